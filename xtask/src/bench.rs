@@ -1,4 +1,4 @@
-//! Runs `tenure-bench` on the program that a user would build.
+//! Runs `tenure-bench` against the release build.
 
 use crate::needs::{GO, NGINX, NODE, PYTHON, REDIS};
 use crate::run::{Result, Runner};

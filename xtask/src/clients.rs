@@ -18,7 +18,8 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
     t.run("go", "test -count=1 -vet=off -parallel 16 ./...", args)
 });
 
-/// `-selfcheck` plants bugs in a client, which the scenarios must find.
+/// The conformance scenarios for our clients. `-selfcheck` injects bugs into a client, which the
+/// scenarios must detect.
 pub(crate) const CONFORMANCE: Suite =
     suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/clients.md", conformance);
 

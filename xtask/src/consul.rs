@@ -1,4 +1,4 @@
-//! Runs clients and applications of Consul, unmodified, on members of Tenure.
+//! Runs unmodified Consul clients and applications against Tenure.
 
 use crate::clients::with_member;
 use crate::needs::{DIG, GO, HAPROXY, JAVA, NODE, POSTGRESQL, PYTHON};

@@ -11,10 +11,10 @@ use crate::tools::ours;
 
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 
-/// The C library is linked into the binary, from the `libc.a` of `libc6-dev`. A static program
-/// finds no symbols at run time, so random numbers come directly from the system call. The other
-/// flags make the binary smaller: a panic ends the process and names its line, so there are no
-/// tables for unwinding.
+/// Compiler flags for the static binary. They link in `libc.a` from `libc6-dev`. A static program
+/// cannot look up symbols at run time, so random numbers come directly from the system call. The
+/// other flags shrink the binary: a panic prints its line and aborts, so no unwind tables are
+/// needed.
 const FLAGS: &str = "-C target-feature=+crt-static --cfg getrandom_backend=\"linux_getrandom\" \
                      -C force-unwind-tables=no -C link-arg=-Wl,-z,pack-relative-relocs";
 

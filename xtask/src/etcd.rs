@@ -63,7 +63,7 @@ fn lone_member(t: &Runner) -> Result<String> {
     Ok(format!("{} serve --data-dir {{dir}} --listen 127.0.0.1:{{port}}", ours(t, "tenure")?))
 }
 
-/// A runner for programs that start a single member or a cluster.
+/// A runner for test programs that start a single member or a cluster.
 fn with_members(t: &Runner) -> Result<Runner> {
     let command = format!("{} --name {{name}} --peer-listen 127.0.0.1:{{peer}} --cluster {{cluster}}", lone_member(t)?);
     Ok(t.with("SUBJECT_CMD", &command).with("TENURE_CLUSTER_SECRET", TEST_SECRET))
@@ -131,7 +131,7 @@ fn java(t: &Runner, args: &[&str]) -> Result<ClientTests> {
     Ok(ClientTests::new("java", &["java", "-cp", &jars, "Jetcd.java"], args))
 }
 
-/// Compiles the tests of the client for Rust, which takes minutes.
+/// Compiles the Rust client's tests, which takes minutes.
 fn rust(t: &Runner) -> Result<Runner> {
     tools::etcd(t)?;
     let t = t.in_directory("tests/clients/rust").with("CARGO_TARGET_DIR", &path("target/clients-rust"));
@@ -151,7 +151,8 @@ fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
     with_members(&rust(t)?)?.run("unshare", "--net sh -c", &[&words, args].concat())
 }
 
-/// Patroni and Kubernetes have test programs of their own, which kill members when necessary.
+/// Runs an application's test program (Patroni or Kubernetes), which kills members itself when
+/// necessary.
 fn application(t: &Runner, name: &str, args: &[&str]) -> Result {
     with_members(t)?.run(&build_go(t, "tests", &format!("./clients/{name}"), name)?, SECURE, args)
 }

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Words that no name may contain, each group with the terms to use instead.
+/// Project jargon that is banned from identifiers. Each group lists the standard terms to use
+/// instead.
 const PRIVATE_WORDS: [(&str, &str); 15] = [
     ("door doors", "API"),
     ("front fronts", "listener"),
@@ -22,21 +23,21 @@ const PRIVATE_WORDS: [(&str, &str); 15] = [
     ("whoever nobody somebody everybody untaken apart liar liars", "a noun of the field"),
 ];
 
-/// Pronouns are not names, though they may be part of one.
+/// Pronouns, which may be part of an identifier but not the whole of it.
 const PRONOUNS: &str = "who what why Who What";
 
 /// Participles and other vague words that must not be the whole name of a type.
 const VAGUE_TYPES: &str =
     "Held Found Seen Known Asked Added Asker Refusal Refused Mail Line Account Share Spent Face Aside Kept Begun Ran";
 
-/// Names that standard libraries, other libraries and protocols define.
+/// Names defined by external libraries and protocols, which are exempt from the naming rules.
 const FOREIGN_NAMES: &str = "push_front pop_front pop_front_if front_mut block_in_place bring_to_front LookPath Look \
     look_set_prefix AUTHORITATIVE_ANSWER .front( .tell( .answers";
 
 /// Type names that are conventional in any number of modules.
 const CONVENTIONAL_TYPES: [&str; 3] = ["Error", "Result", "Args"];
 
-/// Returns the complaints about `files`: pairs of a path in the repository and its text.
+/// Returns the naming violations in `files`, each given as its repository path and contents.
 pub(crate) fn check(files: &[(&str, String)]) -> Vec<String> {
     let mut complaints = Vec::new();
     let mut definitions: BTreeMap<(&str, String), BTreeSet<&str>> = BTreeMap::new();
@@ -151,8 +152,8 @@ fn without_comments_and_strings(path: &str, text: &str) -> Option<String> {
             continue;
         };
         let (bytes, mut at) = (rest.as_bytes(), start.len());
-        // A quote in a regular expression of JavaScript has no end, so these strings end with the
-        // line.
+        // A quote inside a JavaScript regular expression may be unmatched, so treat such a string
+        // as ending with its line.
         let ends_with_line = !path.ends_with(".rs") && ["\"", "'"].contains(start);
         let first = end.as_bytes()[0];
         let is_end = |at: usize| match bytes[at] {

@@ -7,14 +7,14 @@ use crate::run::{Result, is_ci, once, search_path};
 use std::io::IsTerminal as _;
 use std::process::{Command, Stdio};
 
-/// A program or a privilege.
+/// A test suite's prerequisite: a program or a privilege.
 #[derive(PartialEq)]
 pub(crate) struct Need {
     /// The name, as used in `#[ignore = "needs PostgreSQL, curl"]`.
     pub(crate) name: &'static str,
     /// The oldest version that works, if that matters.
     version: Option<&'static str>,
-    /// A shell command that succeeds if the need is met.
+    /// A shell command that succeeds if the prerequisite is met.
     probe: &'static str,
     /// The Debian packages that provide it, if any do.
     packages: &'static str,
@@ -31,7 +31,7 @@ pub(crate) const CURL: Need = need("curl", "command -v curl", "curl");
 pub(crate) const DIG: Need = need("dig", "command -v dig", "bind9-dnsutils");
 pub(crate) const FAKETIME: Need = need("libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1", "libfaketime");
 pub(crate) const GIT: Need = need("git", "command -v git", "git");
-/// Since 1.21, Go fetches the newer version that a module asks for.
+/// Go 1.21 or later, which downloads a newer toolchain by itself if a module requires one.
 pub(crate) const GO: Need = need("Go", "go env GOTOOLCHAIN | grep .", "golang-go").at_least("1.21");
 pub(crate) const HAPROXY: Need = need("HAProxy", "command -v haproxy", "haproxy");
 pub(crate) const IP: Need = need("ip", "command -v ip", "iproute2");
@@ -48,15 +48,15 @@ pub(crate) const PROTOC: Need = need(
     "protobuf-compiler libprotobuf-dev",
 );
 pub(crate) const PYTHON: Need = need("Python", "python3 -c 'import ensurepip'", "python3-venv");
-/// Django 6 needs Python 3.12. The variable lets pyenv find a version that is installed but not
-/// selected.
+/// Python 3.12, for Django 6. The environment variable lets pyenv find a version that is installed
+/// but not selected.
 pub(crate) const PYTHON_3_12: Need = need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
 pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
 pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
 pub(crate) const SYSTEMD: Need = need("systemd", "command -v systemd-analyze", "systemd");
 pub(crate) const XZ: Need = need("xz", "command -v xz", "xz-utils");
 
-/// The needs that an ignored Rust test may name as its reason.
+/// The prerequisites that a Rust test may name in its `#[ignore]` reason.
 pub(crate) const OF_RUST_TESTS: &[Need] = &[
     CURL,
     FAKETIME,
@@ -64,8 +64,8 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     IP,
     POSTGRESQL,
     PYTHON,
-    // This need is always met. It keeps tests that wait for one of the product's timers out of
-    // plain `cargo test`.
+    // This prerequisite is always met. It only keeps slow tests, which wait for one of the server's
+    // timers, out of plain `cargo test`.
     need("a minute", "true", ""),
     need("flock", "command -v flock", "util-linux"),
     need("jq", "command -v jq", "jq"),
@@ -86,7 +86,8 @@ impl Need {
         self.version.map_or(self.name.to_owned(), |version| format!("{} {version} or newer", self.name))
     }
 
-    /// Whether the need is met. The result is cached, so do not call this before [`install`].
+    /// Whether the prerequisite is met. The result is cached, so do not call this before
+    /// [`install`].
     pub(crate) fn is_met(&self) -> bool {
         once(self.probe, || self.probe().then_some(()).ok_or_else(String::new)).is_ok()
     }
@@ -96,14 +97,14 @@ impl Need {
     }
 }
 
-/// The names of the needs that are not met, or `None` if all are.
+/// The names of the unmet prerequisites, or `None` if all are met.
 pub(crate) fn unmet<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Option<String> {
     let names: Vec<String> = needs.into_iter().filter(|need| !need.is_met()).map(Need::description).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// The needs in the reason of an ignored test. Any other reason is an error, because such a test
-/// would never run.
+/// Parses the prerequisites from a test's `#[ignore]` reason. Any other reason is an error, because
+/// such a test would never run.
 pub(crate) fn parse(reason: &str) -> Result<Vec<&'static Need>> {
     let find = |name| OF_RUST_TESTS.iter().find(|need| need.name == name);
     reason.strip_prefix("needs ").and_then(|names| names.split(", ").map(find).collect()).ok_or_else(|| {

@@ -50,8 +50,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts programs for one suite. Its copies differ in directory and environment, and add to the
-/// same results.
+/// Starts programs for one suite. Its copies may have their own directory and environment, but
+/// share the suite's results.
 #[derive(Default, Clone)]
 pub(crate) struct Runner {
     directory: String,
@@ -66,7 +66,7 @@ impl Runner {
         Self { prefix, ..Self::default() }
     }
 
-    /// `directory` is relative to the workspace.
+    /// Returns a runner with another working directory, given relative to the workspace.
     pub(crate) fn in_directory(&self, directory: &str) -> Self {
         Self { directory: directory.to_owned(), ..self.clone() }
     }
@@ -115,7 +115,7 @@ impl Runner {
         self.building().run(env!("CARGO"), words, more)
     }
 
-    /// Runs a program with `words`, which are split at spaces, and then with `more`. It fails
+    /// Runs a program with the space-separated arguments in `words`, followed by `more`. Fails
     /// unless the exit code is 0.
     pub(crate) fn run(&self, program: &str, words: &str, more: &[&str]) -> Result {
         let name = program.rsplit('/').next().unwrap_or(program);

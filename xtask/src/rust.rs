@@ -40,7 +40,7 @@ pub(crate) const PROOFS: &[Suite] = &[
         .with_environment(&[("GATE_PROOF", "whole")]),
     TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_OBJECTS", "100000")]),
     suite("properties", &[], "", properties),
-    // The test builds its object store itself.
+    // The test builds its own object store server, which needs Go.
     suite("objects", &[GO], "", |t, args| {
         t.cargo(&format!("test --test objects {WORKSPACE} -- --include-ignored"), args)
     }),
@@ -60,7 +60,7 @@ fn properties(t: &Runner, args: &[&str]) -> Result {
     })
 }
 
-/// Runs what plain `cargo test` runs, and then each ignored test whose needs are met.
+/// Runs what plain `cargo test` runs, and then each ignored test whose prerequisites are met.
 fn tests(t: &Runner, args: &[&str]) -> Result {
     if let Some(flag) = args.iter().find(|arg| ["-q", "--quiet"].contains(arg) || arg.starts_with("--format")) {
         return Err(format!("{flag} is not supported, because it hides which tests are ignored"));

@@ -16,9 +16,10 @@ type Run = fn(&Runner, &[&str]) -> Result;
 #[derive(Clone, Copy)]
 pub(crate) struct Suite {
     pub(crate) name: &'static str,
-    /// The suite is skipped if any of these needs is not met.
+    /// The suite's prerequisites. It is skipped if any is unmet.
     pub(crate) needs: &'static [Need],
-    /// Needs of only some of the suite's tests. The suite skips those tests itself.
+    /// Prerequisites for only some of the suite's tests. If one is unmet, the suite skips those
+    /// tests itself.
     pub(crate) wants: &'static [Need],
     /// The arguments for `run` if the command line has none.
     default_args: &'static str,

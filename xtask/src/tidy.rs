@@ -11,10 +11,12 @@ use std::process::Command;
 /// The maximum width of a comment line.
 const COMMENT_COLUMNS: usize = 100;
 
-/// How many [`PHRASES`] all texts together may contain. This number may only fall.
+/// The maximum total number of [`PHRASES`] occurrences in the repository. This number may only
+/// decrease.
 const ALLOWED_PHRASES: usize = 35;
 
-/// Phrases that hide who does something, or what it is about. "is no longer" does not count.
+/// Discouraged phrases, which obscure the subject or object of a sentence. "is no longer" does not
+/// count.
 const PHRASES: &str = "told, tells, hears, whoever, nobody, somebody, everybody, one that, ones that, one who, \
     ones who, those that, those who, what there is, also if, also when, also after, so long, so many, the one where, \
     of which, as it is, goes on, go on, comes back, stands in, there is no such, say it with, says so, say so, is no";
@@ -68,7 +70,7 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     if complaints.is_empty() { Ok(()) } else { Err(format!("{} complaints", complaints.len())) }
 }
 
-/// Whether people of this project write a file, and can reword it.
+/// Whether a file is maintained by this project, so that its wording can be changed.
 fn is_our_text(name: &str) -> bool {
     let others = ["CHANGELOG.md", "docs/record.md", "xtask/src/names.rs", "xtask/src/tidy.rs"];
     let kinds = ["rs", "proto", "md", "py", "ts", "js", "go", "sql", "html", "sh", "yaml", "toml", "txt"];

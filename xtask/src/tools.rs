@@ -7,8 +7,8 @@
 use crate::needs::{GO, JAVA, NODE, Need, PYTHON, PYTHON_3_12};
 use crate::run::{Result, Runner, once, path, root};
 
-/// Every build selects the whole workspace. A smaller one would select other features of the
-/// dependencies, and compile all of them again.
+/// The cargo arguments that select the whole workspace, used for every build. Selecting fewer
+/// packages would change the dependencies' features and recompile them all.
 pub(crate) const WORKSPACE: &str = "--workspace";
 
 const QUIET_PIP: &str = "--quiet --disable-pip-version-check";
@@ -36,12 +36,12 @@ pub(crate) const DOWNLOADS: [(&Need, &str, Install); 17] = [
     (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
 ];
 
-/// Compiles all programs and tests in the profile of the tests.
+/// Compiles all programs and tests with the test profile.
 pub(crate) fn build(t: &Runner) -> Result {
     once("build", || t.plain().cargo("build --keep-going --bins --tests --examples", &[WORKSPACE]))
 }
 
-/// One of our programs, in the profile of the tests.
+/// Builds our programs with the test profile, and returns the path of `program`.
 pub(crate) fn ours(t: &Runner, program: &str) -> Result<String> {
     build(t).map(|()| path(&format!("target/debug/{program}")))
 }
@@ -95,7 +95,7 @@ pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
     build_go(t, "tests", "./gate/proxy", "gate-proxy")
 }
 
-/// pytest for the web page, with a driver for browsers.
+/// pytest for the web page tests, with a browser driver.
 pub(crate) fn page_tests(t: &Runner) -> Result<String> {
     pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.8")
 }
@@ -128,7 +128,7 @@ pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
     virtual_environment(&t, "python3.12", "python-frameworks", packages)
 }
 
-/// pytest with the client kazoo for ZooKeeper, and the tests that it ships.
+/// pytest with the ZooKeeper client kazoo, and kazoo's own tests.
 pub(crate) fn kazoo(t: &Runner) -> Result<String> {
     pytest(t, "kazoo", "kazoo[eventlet,gevent,test]==2.11.0 pytest-xdist==3.9.0")
 }
@@ -184,7 +184,7 @@ pub(crate) fn jars(t: &Runner, name: &str, project: &str) -> Result<String> {
     })
 }
 
-/// Installs the packages of a project for Node, from its lock file if it has one.
+/// Installs a Node project's packages, from its lock file if it has one.
 pub(crate) fn node_modules(t: &Runner, project: &str) -> Result<String> {
     let (list, npm) = match read(&format!("{project}/package-lock.json")) {
         Ok(locked) => (locked, "ci --silent"),
@@ -219,8 +219,8 @@ fn python_source(t: &Runner, environment: &str, package: &str, version: &str) ->
     })
 }
 
-/// Fills a directory, unless an earlier run has finished doing that for the same `contents`. So an
-/// installation that was interrupted, or that has other versions, is replaced.
+/// Installs into a directory, unless an earlier run completed an installation with the same
+/// `contents`. An interrupted installation, or one with different versions, is replaced.
 fn installed(directory: &str, contents: &str, install: impl FnOnce(&str) -> Result) -> Result<String> {
     let absolute = path(directory);
     let stamp = format!("{absolute}/.installed");

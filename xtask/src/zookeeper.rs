@@ -1,4 +1,4 @@
-//! Runs clients and applications of ZooKeeper, unmodified, on members of Tenure.
+//! Runs unmodified ZooKeeper clients and applications against Tenure.
 
 use crate::clients::with_member;
 use crate::needs::{CLICKHOUSE, FAKETIME, GO, JAVA, NODE, PYTHON};
@@ -55,7 +55,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     }),
 ];
 
-/// Runs the script of an application once for each number of members.
+/// Runs an application's test script once for each cluster size.
 fn each(t: &Runner, script: &str, sizes: &[&str]) -> Result {
     sizes.iter().try_for_each(|members| t.run("python3", script, &[members]))
 }

@@ -28,12 +28,12 @@ use crate::fields::{Fields, check_name, duration_text, is_blank};
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DEREGISTER_MIN: Duration = Duration::from_secs(60);
-/// Fields of a check that have no effect here.
+/// Health check fields that are accepted but ignored.
 const IGNORED: [&str; 7] =
     ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "DisableRedirects", "H2PingUseTLS"];
 
-/// The `(is_stale, is_heavy)` flags of a read from this member's local state, from which an agent
-/// describes itself, as in Consul.
+/// The `(is_stale, is_heavy)` flags for reading this member's local state. As in Consul, an agent
+/// describes itself from local state.
 const LOCAL: (bool, bool) = (true, true);
 
 // ---- The cluster ----
@@ -158,7 +158,8 @@ async fn local_services(
     call.query(read_mode(call), read).await
 }
 
-/// A `tenure agent` may switch members between a write and a read, so its reads are linearizable.
+/// The `(is_stale, is_heavy)` flags for the caller's reads. Reads through a `tenure agent` are
+/// linearizable, because the agent may switch members between a write and a read.
 fn read_mode(call: &Call) -> (bool, bool) {
     (call.agent.is_none(), true)
 }
@@ -502,7 +503,7 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<S
 
 // ---- Internal endpoints for `tenure agent` ----
 
-/// Keeps the node of the agent alive. Returns the addresses of all members.
+/// Handles an agent's heartbeat, which keeps its catalog node alive. Returns all member addresses.
 pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
     let (name, address) = (fields.name("Node")?, fields.name("Address")?);

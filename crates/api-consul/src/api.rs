@@ -23,10 +23,11 @@ use tokio::time::Instant;
 
 /// The release of Consul whose behaviour is followed.
 pub const CONSUL_VERSION: &str = "1.16.3";
-/// The start of the error text from a member without a quorum. Such a request had no effect.
+/// The prefix of the error message from a member without a quorum. A request that fails with this
+/// message had no effect.
 pub const NO_LEADER: &str = "No cluster leader";
 
-/// How often a member renews the session of its node.
+/// How often a member renews the session that keeps its catalog node alive.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the node of a removed member stays in the catalog.
 const LEAVE_AFTER_MS: u64 = 3_600_000;
@@ -134,7 +135,7 @@ impl ConsulApi {
     }
 }
 
-/// The description of a node that has an agent.
+/// Builds the catalog entry for a node that runs an agent.
 pub(crate) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -> NodeSpec {
     let family = if address.contains(':') { "ipv6" } else { "ipv4" };
     let tagged =

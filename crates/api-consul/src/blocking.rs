@@ -38,7 +38,8 @@ const IGNORED_PARAMS: [&str; 9] =
 
 /// The result of evaluating a query against the state, before it is rendered.
 pub(crate) struct QueryResult {
-    /// The index reported to the client. Two results with the same index have the same response.
+    /// The Consul index reported to the client. Results with the same index render the same
+    /// response.
     pub(crate) index: u64,
     /// The response has been the same since this revision.
     pub(crate) changed: u64,

@@ -22,7 +22,7 @@ pub(crate) struct Call {
     pub(crate) api: Arc<ConsulApi>,
     /// The context for reads and writes, with the caller's permissions.
     pub(crate) context: Context,
-    /// The endpoint's path. `name` is the rest of the URL path, such as a key or a service name.
+    /// The endpoint's path, without the trailing key or service name, which is in `name`.
     pub(crate) path: &'static str,
     pub(crate) name: String,
     pub(crate) params: Params,
@@ -30,7 +30,7 @@ pub(crate) struct Call {
     /// The node of the `tenure agent` that has forwarded the request.
     pub(crate) agent: Option<Box<str>>,
     pub(crate) budget: Arc<ConnectionBudget>,
-    /// The memory permit for the body.
+    /// Charges the request body to the memory budget until dropped.
     pub(crate) _permit: Option<MemoryPermit>,
 }
 
@@ -40,7 +40,7 @@ impl Call {
         self.agent.as_ref().unwrap_or(&self.api.node.name).clone()
     }
 
-    /// The name at the end of the path, which must not be empty.
+    /// Returns the name at the end of the URL path. Fails if it is empty.
     pub(crate) fn required_name(&self, label: &str) -> Result<Arc<str>, ConsulError> {
         if self.name.is_empty() {
             Err(ConsulError::bad_request(format!("Missing {label}")))

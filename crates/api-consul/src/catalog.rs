@@ -37,7 +37,8 @@ pub(crate) async fn deregister(call: &Call) -> HandlerResult {
     call.reply(&json!(true))
 }
 
-/// The operation that removes the service if one is given, otherwise the check, otherwise the node.
+/// Builds a deregistration. It removes `service` if that is non-empty, else `check` if that is
+/// non-empty, else the whole node.
 pub(crate) fn removal(node: Box<str>, service: Box<str>, check: Box<str>) -> ConsulOp {
     let verb = CatalogVerb::Delete(None);
     match (service.is_empty(), check.is_empty()) {

@@ -211,7 +211,7 @@ pub(crate) fn service(service: &CatalogService) -> Value {
     rendered
 }
 
-/// A service without its indexes.
+/// Renders a service for the agent endpoints, without its create and modify indexes.
 pub(crate) fn agent_service(service: &CatalogService) -> Value {
     let ServiceSpec { id, name, tags, address, port, meta, weights, details } = &service.spec;
     let meta: Map<_, _> = meta.iter().map(|(key, value)| (key.to_string(), json!(value))).collect();

@@ -35,7 +35,7 @@ use crate::call::{Call, HandlerResult, Payload};
 
 const HEADER_BYTES: usize = 12;
 const QUESTION_MAX: usize = 1 << 10;
-/// The limits of a UDP response without EDNS: its size, and its number of records as in Consul.
+/// The maximum size and (as in Consul) the maximum record count of a UDP response without EDNS.
 const PLAIN_BYTES: usize = 512;
 const PLAIN_RECORDS: usize = 3;
 /// The maximum size of a UDP datagram, in bytes.
@@ -215,7 +215,7 @@ enum LookupTarget {
     Unknown,
 }
 
-/// `labels` are in lower case, without the domain.
+/// Parses a queried name. `labels` must be lowercase and must not include the domain.
 fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
     let labels = match labels {
         [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => &labels[..=rest.len()],

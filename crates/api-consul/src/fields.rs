@@ -59,7 +59,7 @@ impl Fields {
         self.typed(name, "a string", text)
     }
 
-    /// A name or an id, which may be empty.
+    /// Reads a field that holds a name or an id. The value may be empty.
     pub(crate) fn name(&mut self, name: &str) -> Result<Box<str>, ConsulError> {
         self.text(name).and_then(|text| check_name(name, &text).map(|()| text))
     }

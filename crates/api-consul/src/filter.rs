@@ -13,7 +13,8 @@ use tenure_json_schema::Regex;
 use crate::api::ConsulError;
 use crate::fields::is_blank;
 
-/// Limits the work for each row, and the depth of the parser.
+/// The maximum number of tokens in a filter. Bounds the work per row and the parser's recursion
+/// depth.
 const TOKENS_MAX: usize = 512;
 
 /// Fields that responses omit when they are empty.

@@ -22,7 +22,7 @@ use crate::fields::Fields;
 /// Consul's limits on the size of a value and on the operations in a transaction.
 pub(crate) const VALUE_MAX: usize = 512 << 10;
 const OPS_MAX: usize = 128;
-/// Tenure's own limit: Consul does not limit the length of keys.
+/// The maximum key length in bytes. Consul itself has no such limit.
 const KEY_MAX: usize = 16 << 10;
 
 /// A placeholder for a session id that is not a UUID. It matches no session.
@@ -36,7 +36,7 @@ enum ReadMode {
     Tree,
     /// Only key names, each cut off after this separator.
     Keys(Arc<str>),
-    /// The keys of a tree that have changed after this revision, even if they were deleted.
+    /// The keys under a prefix that have changed after this revision, including deleted keys.
     Changes(u64),
 }
 
@@ -67,7 +67,7 @@ fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, C
         machine.consul_keys(&key).filter(|pair| machine.can_list(view.asker, Kind::Keys, &pair.key)).cloned().collect()
     };
     let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
-    // A key in this span may have been deleted and its tombstone purged.
+    // The queried range may have had deletions whose tombstones have since been purged.
     let forgotten = if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
     let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
     match mode {
@@ -171,7 +171,8 @@ async fn change(call: &Call, op: KeyOp) -> HandlerResult {
     Ok(call.respond(Payload::new(JSON, if is_done { "true" } else { "false" })))
 }
 
-/// The verb that the query parameters select. At most one of `verbs` may be given.
+/// Returns the key operation (verb) that the query parameters select. Fails if they name more than
+/// one of `verbs`.
 fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, ConsulError> {
     let mut given = verbs.iter().filter(|(name, _)| call.params.has(name));
     match (given.next(), given.next()) {

@@ -154,7 +154,8 @@ fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'
     })
 }
 
-/// The server for Consul's own port. The API must be mounted on `shared`.
+/// Builds the server for the dedicated Consul port. The API's routes must already be registered on
+/// `shared`.
 pub fn dedicated_server(shared: &HttpServer, tls: Option<Arc<ListenerTls>>) -> HttpServer {
     // Accept host names under `.consul`, because clients reach a member as `consul.service.consul`.
     shared.dedicated(tls, ".consul", IDLE_TIMEOUT)
@@ -212,7 +213,7 @@ fn audit_path(endpoint: &Endpoint) -> &'static str {
     }
 }
 
-/// Identifies the caller, and reads its request.
+/// Authenticates the caller and reads the request.
 async fn read_call(
     api: &Arc<ConsulApi>,
     request: Request<Body>,

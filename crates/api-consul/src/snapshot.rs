@@ -41,7 +41,7 @@ const KEY: u8 = 2;
 /// The approximate size of each write during a restore.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The live keys, and the nodes without an agent.
+/// Collects the snapshot contents: the live keys, and the external nodes (nodes without an agent).
 fn contents(machine: &Machine) -> (Vec<Arc<ConsulKey>>, Vec<NodeEntry>) {
     let external = machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_none()).map(|node| {
         let (services, checks) = (machine.on_node(&node.spec.name).cloned(), machine.on_node(&node.spec.name).cloned());

@@ -49,11 +49,12 @@ pub(crate) struct ChunkedList {
     list_bytes: usize,
     reservation: Reservation,
     identity: Arc<Identity>,
-    /// The value of [`Identity::dropped`] before the records were read.
+    /// The dropped-bytes counter, [`Identity::dropped`], from before the records were read.
     dropped_before: u64,
 }
 
-/// The memory permit of a response, with a large-response slot for ranges. Released on drop.
+/// The memory reserved for a response, released on drop. A range response also holds one of the
+/// limited slots for large responses.
 #[derive(Debug)]
 enum Reservation {
     Memory(MemoryPermit),
@@ -101,8 +102,8 @@ pub(crate) async fn build(
 }
 
 impl ChunkedList {
-    /// The response to a range. `dropped_before` is the value of [`Identity::dropped`] before the
-    /// range was read.
+    /// Builds a chunked range response. `dropped_before` is the dropped-bytes counter,
+    /// [`Identity::dropped`], from before the range was read.
     pub(crate) fn range(
         identity: &Arc<Identity>,
         revision: Revision,

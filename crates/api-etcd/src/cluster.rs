@@ -105,7 +105,7 @@ fn peer_of(urls: &[String]) -> Result<Box<str>, Status> {
     }
 }
 
-/// The record of a live member.
+/// Looks up a member that has not been removed.
 async fn live_member(context: &Context, id: u64) -> Result<MemberRecord, Status> {
     let found = context.query(true, move |view| view.machine.member(MemberId(id)).cloned()).await.map_err(failed)?;
     found.filter(MemberRecord::is_live).ok_or_else(|| errors::MEMBER_NOT_FOUND.into())

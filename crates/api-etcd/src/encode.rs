@@ -33,7 +33,7 @@ pub(crate) fn put_header(out: &mut BytesMut, identity: &Identity, revision: u64)
     put_number(out, 4, term);
 }
 
-/// Writes a header inside the response of a transaction, which only has a revision.
+/// Writes the header of an operation inside a transaction response. It contains only the revision.
 fn put_inner_header(out: &mut BytesMut, revision: u64) {
     put_message_head(out, 1, number_len(revision));
     put_number(out, 3, revision);
@@ -255,7 +255,8 @@ fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, tracker: &mut Rev
             range_body(out, reply, KeyFields::of(reply.keys_only, range.sort_target));
             1
         }
-        // etcd transactions have no other operations. Write an empty range response to be safe.
+        // Unreachable: etcd transactions contain only the operations above. Write an empty range
+        // response to be safe.
         _ => {
             put_inner_header(out, tracker.revision());
             1
@@ -263,7 +264,7 @@ fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, tracker: &mut Rev
     }
 }
 
-/// The response to a keep-alive.
+/// Encodes a lease keep-alive response.
 pub(crate) fn keep_alive(identity: &Identity, revision: Revision, id: i64, ttl: i64) -> BytesMut {
     let mut out = BytesMut::with_capacity(48);
     put_header(&mut out, identity, revision.0);
@@ -314,7 +315,7 @@ mod tests {
         assert!(keys.kvs[1].value.is_empty() && keys.kvs[1].lease == 0);
     }
 
-    /// Until the first change, operations have the revision before the transaction. The header of a
+    /// Operations before a transaction's first write report the previous revision. The header of a
     /// nested transaction is empty.
     #[test]
     fn txn_headers() {

@@ -1,6 +1,6 @@
 //! The errors of the etcd API.
 //!
-//! They have the exact codes and texts of etcd 3.7, because its clients compare both.
+//! They have the exact codes and messages of etcd 3.7, because its clients compare both.
 
 use tenure_machine::{Rejection, RuleErrorCode};
 use tenure_replica::AdmissionError;
@@ -9,7 +9,7 @@ use tenure_runtime::call::{Code, Status};
 use tenure_runtime::driver::handle::RequestError;
 use tenure_runtime::error_codes::{code_of, native_code};
 
-/// An error of etcd: its code and its text.
+/// An etcd error: its gRPC code and message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EtcdError(pub(crate) Code, pub(crate) &'static str);
 
@@ -69,8 +69,8 @@ etcd_errors! {
     UNKNOWN_METHOD = Unknown, "unknown method";
 }
 
-/// The etcd error for a rejection. If etcd has no equivalent, uses Tenure's text and the closest
-/// code.
+/// The etcd error for a state machine rejection. If etcd has no equivalent, uses Tenure's message
+/// and the closest code.
 pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
     let error = match rejection.cause() {
         Rejection::EmptyKey => EMPTY_KEY,
@@ -84,8 +84,8 @@ pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
         Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
         Rejection::Refused(refusal) if is_denial(refusal) => return etcd_denied(refusal),
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::Quota => NO_SPACE,
-        // The transaction is too expensive. etcd has no text for this, but its clients handle the
-        // code.
+        // The transaction is too expensive. etcd has no message for this, but its clients handle
+        // the code.
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::TooLarge => {
             return Status::new(Code::ResourceExhausted, format!("etcdserver: {}", refusal.reason));
         }
@@ -129,7 +129,7 @@ pub(crate) fn etcd_auth_error(auth_error: AuthError) -> Status {
     }
 }
 
-/// The etcd error for a failure.
+/// Converts a request failure to the matching etcd error.
 pub fn etcd_failure(failure: &RequestError) -> Status {
     let error = match failure {
         RequestError::Overloaded => TOO_MANY_REQUESTS,
@@ -142,7 +142,8 @@ pub fn etcd_failure(failure: &RequestError) -> Status {
             AdmissionError::Memory(_) | AdmissionError::DiskFull => NO_SPACE,
             AdmissionError::TooExpensive(rejection) => return etcd_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
-            // Unreachable in practice: the first behaviour version supports all etcd calls.
+            // Unreachable in practice: even the oldest state machine behaviour version supports all
+            // etcd calls.
             AdmissionError::NotYet { .. } => UNKNOWN_METHOD,
             AdmissionError::Stopping => STOPPED,
         },
@@ -150,7 +151,7 @@ pub fn etcd_failure(failure: &RequestError) -> Status {
     error.into()
 }
 
-/// Whether `status` reports a failed login. etcd gives these errors the code of a bad argument.
+/// Whether `status` reports a failed login. etcd uses the code InvalidArgument for these errors.
 pub fn is_login_failure(status: &Status, is_identified: bool) -> bool {
     // An authenticated caller gets USER_EMPTY when it adds a user with an empty name.
     status.message == AUTH_FAILED.1 || (status.message == USER_EMPTY.1 && !is_identified)

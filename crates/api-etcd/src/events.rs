@@ -19,7 +19,7 @@ use crate::encode::{self, KeyFields, KeyValueRef};
 /// Encoded events and values of at least this size are shared between responses, not copied.
 const SHARED_BYTES: usize = 16 << 10;
 
-/// Fields of `WatchResponse`.
+/// Protobuf field numbers in `WatchResponse`.
 const FRAGMENT: u8 = 7;
 const EVENTS: u8 = 11;
 
@@ -78,7 +78,7 @@ impl EventEncoder<'_> {
     }
 }
 
-/// The maximum size of a header.
+/// The maximum encoded size of a response header.
 const HEADER_BYTES: usize = 48;
 
 /// A watch event that borrows from the change that it reports.

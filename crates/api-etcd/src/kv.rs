@@ -260,7 +260,7 @@ fn sort_chunk(records: &mut [Record], sort_target: i32) {
     }
 }
 
-/// A `RangeStreamResponse` with this `range_response`, framed.
+/// Wraps an encoded `RangeResponse` in a `RangeStreamResponse` and a gRPC frame.
 fn framed_range(body: &[u8]) -> Bytes {
     let head = 1 + protobuf::varint_len(body.len() as u64);
     let mut out = BytesMut::with_capacity(FRAME_HEAD + head + body.len());

@@ -115,7 +115,8 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
                 |info: &tenure_machine::SessionInfo| view.member.remaining_ms(info.id, view.now).unwrap_or(info.ttl_ms);
             let leases: Vec<(u64, i64)> =
                 page.iter().filter(is_lease).map(|info| (remaining(info), info.id.0 as i64)).collect();
-            // As in etcd, the caller needs permission to read every key with a lease.
+            // As in etcd, the caller needs read permission on every key that is attached to a
+            // lease.
             if view.machine.require_root(view.asker).is_err() {
                 let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
                 keys.try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key)))?;

@@ -1,7 +1,8 @@
 //! The etcd v3 API: all services of `etcdserverpb`.
 //!
-//! Requests are checked in the same order as in etcd 3.7. Header fields, revisions, codes, texts
-//! and limits are the same wherever a client can see them. COMPAT.md lists the differences.
+//! Requests are checked in the same order as in etcd 3.7. Header fields, revisions, error codes,
+//! messages and limits are the same wherever a client can see them. COMPAT.md lists the
+//! differences.
 //!
 //! `machine` implements the semantics of transactions. This module only translates.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -65,8 +66,8 @@ pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'stat
     context.admit(call, path).await.map_err(errors::etcd_auth_error)
 }
 
-/// Mounts a streaming method. If the caller requires a leader, the stream ends when the leader is
-/// lost. Otherwise it stays open, as in etcd.
+/// Registers the handler for a streaming method. If the caller requires a leader, the stream ends
+/// when the leader is lost. Otherwise it stays open, as in etcd.
 pub(crate) fn stream<F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
 where
     F: Fn(Context, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
@@ -89,7 +90,7 @@ where
     });
 }
 
-/// Mounts a call that decodes its request and encodes its response as messages.
+/// Registers the handler for a unary method whose request and response are protobuf structs.
 pub fn unary<Q, A, F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
 where
     Q: Message + Default + 'static,

@@ -18,7 +18,8 @@ use crate::{encode, failed, hash, unary};
 pub(crate) const UNHEALTHY: EtcdError = EtcdError(Code::Unavailable, "etcdserver: unhealthy cluster");
 const INVALID_DOWNGRADE_TARGET_VERSION: EtcdError =
     EtcdError(Code::InvalidArgument, "etcdserver: invalid downgrade target version");
-/// etcd returns this error without a gRPC code, so clients see Unknown.
+/// The error for a leadership transfer that timed out. etcd returns it without a gRPC code, so
+/// clients see Unknown.
 const TIMEOUT_LEADER_TRANSFER: EtcdError =
     EtcdError(Code::Unknown, "etcdserver: request timed out, leader transfer took too long");
 
@@ -103,7 +104,7 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
     Ok(pb::AlarmResponse { header: Some(encode::header(&context.identity, revision)), alarms })
 }
 
-/// There is nothing to defragment. Like in etcd, the response has no header.
+/// A no-op, because Tenure has nothing to defragment. As in etcd, the response has no header.
 async fn defragment(_: Context, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: None })
 }
@@ -124,7 +125,7 @@ async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result
         return Err(errors::NOT_LEADER.into());
     }
     let to = MemberId(request.target_id);
-    // As in etcd, moving the leader to itself succeeds.
+    // As in etcd, transferring leadership to the current leader succeeds.
     if to == status.member {
         return Ok(pb::MoveLeaderResponse { header: None });
     }

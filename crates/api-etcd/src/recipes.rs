@@ -109,7 +109,8 @@ async fn leader(context: Context, request: election::LeaderRequest) -> Result<el
     }
 }
 
-/// Sends the leader, each value that it publishes, and then the next leader.
+/// Streams the current leader of an election, each value that it proclaims, and then its
+/// successors.
 async fn observe(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request: election::LeaderRequest = decode(message?)?;
@@ -194,7 +195,8 @@ impl Drop for Contender {
 }
 
 impl Contender {
-    /// Puts the key, or finds the existing key of this lease and returns its record too.
+    /// Joins the queue by creating this lease's key. If the key already exists, also returns its
+    /// record.
     async fn enqueue(
         context: &Context,
         name: &[u8],
@@ -281,7 +283,7 @@ fn oldest_key_request(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-/// The end of the range of keys with this prefix, which ends with a slash.
+/// The exclusive end of the key range for a prefix. The prefix must end with a slash.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from([&prefix[..prefix.len() - 1], b"0"].concat())
 }

@@ -82,7 +82,7 @@ async fn send_blob(outgoing: &Outgoing, remaining_bytes: u64, blob: Bytes) -> Re
     outgoing.send_chunk(framed.freeze()).await
 }
 
-/// The position of a version in our snapshot file, and its size in the export.
+/// The position of a key version in Tenure's snapshot file, and its size in the exported etcd file.
 struct RecordIndexEntry {
     at: VersionId,
     offset: u64,

@@ -39,9 +39,9 @@ use tokio::time::Instant;
 use crate::events::{EventEncoder, EventRef, ResponseTail};
 use crate::{decode, encode, errors, failed};
 
-/// The number of requests that are taken from the client at a time.
+/// The maximum number of client requests read in one batch.
 const REQUESTS_MAX: usize = 64;
-/// The maximum number of history slices that one stream requests at a time.
+/// The maximum number of concurrent history reads per stream, for watchers that are catching up.
 const SLICES_MAX: usize = 8;
 /// How many bytes of responses may be unsent before they are charged to the memory budget.
 const UNCOUNTED_BYTES: usize = 8 << 10;
@@ -81,7 +81,7 @@ struct WatchStream {
     unsent: VecDeque<(Bytes, usize)>,
     unsent_bytes: usize,
     held: Option<MemoryPermit>,
-    /// Requests that wait until the watchers created before them have started.
+    /// Requests that are deferred until all earlier watchers on this stream have started.
     requests: VecDeque<pb::watch_request::RequestUnion>,
     watchers: HashMap<Tag, Watcher>,
     next_tag: Tag,
@@ -270,7 +270,7 @@ impl WatchStream {
                 }
                 StreamItem::Behind(revision) => self.fall_behind(tag, revision),
                 StreamItem::History(history) => self.handle_history(tag, history).await?,
-                // A watch stream never subscribes to these items.
+                // A watch stream never receives these kinds of items.
                 StreamItem::Reply(_) | StreamItem::Znodes(_) | StreamItem::Progress(_) => {}
             }
         }
@@ -289,9 +289,9 @@ impl WatchStream {
         }
     }
 
-    /// Queues the events that pass a watcher's filters. `revision` goes into the header. A watcher
-    /// that is behind only accepts events if `history` is set. Returns false if the events cannot
-    /// be queued now.
+    /// Queues the events that pass a watcher's filters, with `revision` in the header. A lagging
+    /// watcher only accepts events replayed from history (`history` is set). Returns false if the
+    /// events cannot be queued now.
     fn send_events<'c>(
         &mut self,
         tag: Tag,
@@ -359,8 +359,8 @@ impl WatchStream {
                 let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else { return Ok(()) };
                 let is_complete = self.send_events(tag, now, changes.iter(), true)?;
                 let (mut is_sent, mut next) = (is_complete, next);
-                // If the memory budget is too small for the whole slice, try its first revision
-                // alone.
+                // If the memory budget is too small for the whole batch of history, try sending
+                // only its first revision.
                 if !is_complete
                     && self.unsent.is_empty()
                     && let Some(first) = changes.first().map(|change| change.record.mod_revision())
@@ -520,7 +520,8 @@ impl WatchStream {
             return Err("mvcc: watcher range is empty".to_owned());
         }
         let budget = self.outgoing.budget();
-        // Charge the keys several times: the span, the index and the request each hold a copy.
+        // Charge the key bytes to the memory budget several times: the span, the index and the
+        // request each hold a copy.
         let held = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
         let held = held.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
         let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
@@ -655,7 +656,7 @@ impl WatchStream {
         tail.parts.iter().try_for_each(|part| self.push(part.clone(), 0))
     }
 
-    /// Writes the frame head and the id of the watcher. Fields of a message may have any order.
+    /// Writes the gRPC frame header and the watch id. Protobuf allows fields in any order.
     fn put_head(&mut self, id: i64, len: usize) {
         let id_len = if id == 0 { 0 } else { 1 + protobuf::varint_len(id as u64) };
         self.buffer.reserve(FRAME_HEAD + id_len + len.min(BUFFER_BYTES));

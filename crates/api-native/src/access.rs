@@ -84,7 +84,8 @@ fn take_password(txn: &mut Txn) -> Option<String> {
     }
 }
 
-/// The salt is derived from the request id if there is one: a retry must send the same hash.
+/// Generates a password salt. It is derived from the request id if there is one, because a retry
+/// must produce the same hash.
 fn salt(request: Option<&RequestId>, password: &str) -> Result<[u8; 16], ApiError> {
     use sha2::Digest as _;
     let mut salt = [0; 16];

@@ -1,4 +1,4 @@
-//! Writes each request of a pipeline to the audit log, as if it were a call of its own.
+//! Writes each request in a pipeline to the audit log, as if it were a separate call.
 
 use std::collections::{HashMap, hash_map};
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ impl PipelineAudit {
         Self { stream, open: Mutex::default() }
     }
 
-    /// Opens the record of a request. `path` and `body` are those of the equivalent unary call.
+    /// Starts a request's audit record. `path` and `body` are those of the equivalent unary call.
     pub(crate) fn begin(&self, id: u64, path: &'static str, body: Bytes) -> Result<(), Box<v1::Error>> {
         let record = OpenRecord::new(self.stream.for_request(path, body));
         let refused = record.entry.must_be_refused();
@@ -30,7 +30,8 @@ impl PipelineAudit {
         if refused { Err(Box::new(errors::unaudited(&self.stream.file().to_string()))) } else { Ok(()) }
     }
 
-    /// Closes the record of a request. `response` is that of the equivalent unary call.
+    /// Completes a request's audit record. `response` is what the equivalent unary call would
+    /// return.
     pub(crate) fn end(&self, id: u64, response: Result<Bytes, Box<v1::Error>>) {
         let mut open = lock(&self.open);
         let hash_map::Entry::Occupied(mut records) = open.entry(id) else { return };

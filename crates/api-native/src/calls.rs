@@ -1,5 +1,6 @@
-//! Mounts the calls whose request message goes into the log unchanged, and whose reply is the
-//! response: see `tenure_machine::Call`. This module only handles what those calls have in common.
+//! Registers the methods whose request is written to the Raft log unchanged, and whose response is
+//! the state machine's reply: see `tenure_machine::Call`. This module only handles what these
+//! methods have in common.
 
 use std::net::IpAddr;
 

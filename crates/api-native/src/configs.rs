@@ -105,7 +105,8 @@ fn key_to_check(call: &Call) -> Option<(&str, u64)> {
     }
 }
 
-/// Checks the contents of a transaction, and adds to each call what it was checked against.
+/// Validates the configuration content in a transaction, and records in each call which schema was
+/// used.
 async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     // Attach the caller's identity first, because it is part of the digest that identifies a retry.
     context.principal.attach_to(txn);
@@ -116,7 +117,7 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     let keys: Vec<(String, u64)> = keys.map(|(key, version)| (key.to_owned(), version)).collect();
     let found = query(context, false, move |view| {
         let machine = view.machine;
-        // Skip validation for a retry, which gets the remembered reply.
+        // Skip validation for a retry, which gets the stored reply to its first attempt.
         if request.is_some_and(|(request, digest)| machine.remembered_reply(&principal, &request, digest).is_some()) {
             return Ok(Vec::new());
         }
@@ -139,7 +140,7 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks one call and returns what it was checked against: see `ServerInput::CheckedWith`.
+/// Validates one call's content and returns which schema was used: see `ServerInput::CheckedWith`.
 /// `copied` is the content that a rollback restores.
 async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Result<u64, ApiError> {
     let Config { current, schema, .. } = config;
@@ -166,7 +167,7 @@ async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Re
     }
 }
 
-/// Checks content against the current schema, and returns the number of the schema.
+/// Validates content against the current schema, and returns the schema number.
 async fn check_against_schema(
     schema: Option<ConfigSchema>,
     content: impl FnOnce() -> Arc<[u8]>,
@@ -376,8 +377,8 @@ impl<'a> ConfigWatcher<'a> {
         }
     }
 
-    /// Sends every change after a revision. Returns the lowest retained revision once the next
-    /// changes have been compacted.
+    /// Streams every change after a revision. Returns only if the next changes have been compacted,
+    /// with the lowest retained revision.
     async fn follow(&mut self, after: Revision) -> Result<Revision, Status> {
         let span = object_span(self.namespace, Config::KIND, self.key.as_bytes(), self.prefix);
         let subscription = Subscription::new(&self.context.handle, span, after.next(), PROGRESS_INTERVAL);
@@ -411,7 +412,8 @@ impl<'a> ConfigWatcher<'a> {
         }
     }
 
-    /// Sends the version that applies to the instance, if it has changed.
+    /// Sends the configuration version that applies to the watching client instance, if it has
+    /// changed.
     async fn send(&mut self, key: &str, config: Option<&Config>, resume: String) -> Result<(), Status> {
         let memory = self.batcher.reserve(config.map_or(0, content_bytes)).await?;
         let version = config.and_then(|config| config.message_for_instance(key, &self.instance, &self.labels));

@@ -22,12 +22,11 @@ use tenure_wire::tenure::v1;
 use crate::kv::omit_value;
 use crate::{record, text};
 
-/// The maximum size of a native error in the response headers, which contain it twice and in
-/// encoded form. Some clients reject headers above 8 KiB, and then see neither the code nor the
-/// facts.
+/// The maximum size of a native error in the response headers, where it appears twice, encoded.
+/// Some clients reject headers above 8 KiB, and then see neither the error code nor its details.
 const ERROR_BYTES_MAX: usize = 3 << 10;
-/// How many bytes at the start and at the end of a long message are kept. The middle is usually a
-/// long name, which is also in the facts.
+/// How many bytes are kept at each end of a truncated error message. The middle is usually a long
+/// name, which is also in the error's `facts`.
 const MESSAGE_ENDS: usize = 400;
 
 /// The native error for a caller that failed authentication.
@@ -37,7 +36,8 @@ pub fn native_auth_error(auth_error: AuthError) -> v1::Error {
         AuthError::RemoteCaller | AuthError::Token | AuthError::Password => with_code("UNAUTHENTICATED"),
         AuthError::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
         AuthError::NoSigner => with_code("CONFLICT"),
-        // The log time is only used to compute ages in error details, and this error has none.
+        // The log's clock is only needed to compute ages in error details. This error reports no
+        // ages.
         AuthError::Refused(refusal) => native_rejection(&refusal.into(), CallKind::Change, LogTime(0)),
         AuthError::Failed(failure) => native_failure(&failure, CallKind::Read),
     }
@@ -49,8 +49,8 @@ pub(crate) fn no_users() -> v1::Error {
     error("CONFLICT", reason.to_owned(), CallKind::Change)
 }
 
-/// Marks the error of a change as "not applied", unless it has an outcome. The error may come from
-/// a read that the change needed first.
+/// Sets the outcome of a failed write to "not applied" if no outcome is set yet, as when the error
+/// comes from a read that preceded the write.
 pub(crate) fn with_change_outcome(mut error: v1::Error) -> v1::Error {
     if error.outcome() == v1::Outcome::None {
         error.outcome = v1::Outcome::NotApplied.into();
@@ -58,7 +58,7 @@ pub(crate) fn with_change_outcome(mut error: v1::Error) -> v1::Error {
     error
 }
 
-/// [`with_change_outcome`] for a status.
+/// Applies [`with_change_outcome`] to a gRPC status.
 pub(crate) fn change_status(status: Status) -> Status {
     match status.problem {
         Some(problem) if problem.outcome() == v1::Outcome::None => native_status(with_change_outcome(*problem)),
@@ -80,7 +80,7 @@ pub(crate) enum CallKind {
     Change,
 }
 
-/// Whether a retry may succeed, and after how many milliseconds to try.
+/// Whether a retry may succeed, and how many milliseconds to wait before retrying.
 fn retry(code: &str) -> (bool, u64) {
     match code {
         "HELD" | "TIMEOUT_WAITING" => (true, 500),
@@ -108,7 +108,7 @@ fn add_fact(error: &mut v1::Error, name: &str, value: impl ToString) {
     error.facts.insert(name.to_owned(), value.to_string());
 }
 
-/// The error for a change while the required audit log cannot be written.
+/// The error for a write that is refused because the mandatory audit log cannot be written.
 pub fn unaudited(log: &str) -> v1::Error {
     let reason = format!(
         "the audit log {log} of this member cannot be written, so it accepts no changes: free space on its disk, or use another member"
@@ -161,7 +161,8 @@ pub(crate) fn budget_exceeded(budget_exceeded: &BudgetExceeded, kind: CallKind) 
     e
 }
 
-/// The native error for a rejection. `stamp` is the current log time, for the ages in its facts.
+/// The native error for a state machine rejection. `stamp` is the log's current time, used to
+/// compute ages in the error details.
 pub(crate) fn native_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTime) -> v1::Error {
     let mut e = error(code_of(rejection), rejection.to_string(), kind);
     match rejection {
@@ -250,12 +251,13 @@ fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
     add_fact(e, "since_ms", stamp.0.saturating_sub(holder.since.0));
 }
 
-/// The native error for a failure. The outcome of a change is only unknown if its response was
-/// lost.
+/// Converts a request failure to a native error. A write's outcome is unknown only if its response
+/// was lost.
 pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Error {
     let (code, flag) = match failure {
         RequestError::Denied(refusal) => return native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
-        // The log time is only used to compute ages in error details, and this error has none.
+        // The log's clock is only needed to compute ages in error details. This error reports no
+        // ages.
         RequestError::Refused(AdmissionError::TooExpensive(rejection)) => {
             return native_rejection(rejection, kind, LogTime(0));
         }
@@ -316,7 +318,8 @@ pub(crate) fn session_expired(session: u64) -> v1::Error {
     e
 }
 
-/// The error for a failed expectation. `current` is the current record of the key.
+/// The error for a conditional write whose `expect` condition failed. `current` is the key's
+/// current record.
 pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
     let message = match &current {
         Some(record) => format!(
@@ -354,7 +357,7 @@ pub(crate) fn response_not_built() -> v1::Error {
     e
 }
 
-/// The gRPC status for a native error, which is also its only detail.
+/// Builds the gRPC status for a native error, with the error attached as the only status detail.
 pub fn native_status(error: v1::Error) -> Status {
     let code = native_code(&error.code);
     let shorter = (error.encoded_len() > ERROR_BYTES_MAX).then(|| shortened(error.clone()));
@@ -435,7 +438,7 @@ mod tests {
             assert_eq!((error.retryable, error.retry_after_ms > 0), (retryable == "yes", later == "yes"), "{code}");
             codes.push(code);
         }
-        // All codes of the state machine are in the table.
+        // Every state machine error code is in the table of native error codes.
         let refusals = [
             RuleErrorCode::Conflict,
             RuleErrorCode::Held,

@@ -97,8 +97,8 @@ pub(crate) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result
     })
 }
 
-/// Validates an expectation. An empty one is rejected: it most likely comes from an unset variable
-/// in the caller's code, and was not meant as an unconditional write.
+/// Validates a write's `expect` condition. An empty condition is rejected: it most likely comes
+/// from an unset variable in the caller's code, and was not meant as an unconditional write.
 fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, ApiError> {
     let empty = || refuse("expect", "set a field of `expect`, or leave it out");
     let fact = expect.map(|expect| expect.fact.as_ref().ok_or_else(empty)).transpose()?;
@@ -115,8 +115,8 @@ fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, Ap
 fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> PendingState {
     txn.compares = expectations(&key, fact);
     txn.otherwise = vec![Op::Range(Range::of(Span::one(key)))];
-    // A transaction needs all its compares to be true, but an expectation needs only one. So negate
-    // the compares and swap the branches.
+    // A transaction ANDs its compares, but an `expect` condition ORs them. So negate the compares
+    // and swap the branches.
     let is_negated = txn.compares.len() > 1;
     if is_negated {
         txn.compares.iter_mut().for_each(|compare| compare.relation = Relation::NotEqual);
@@ -125,7 +125,8 @@ fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> PendingState {
     PendingState::Expectation { is_negated }
 }
 
-/// The compares for an expectation, which is met if at least one of them is true.
+/// Converts an `expect` condition to compares. The condition is met if at least one compare is
+/// true.
 fn expectations(key: &Key, fact: &v1::expect::Fact) -> Vec<Compare> {
     use v1::expect::Fact;
     let compare = |relation, target| Compare { span: Span::one(key.clone()), relation, target };
@@ -144,8 +145,8 @@ fn expectations(key: &Key, fact: &v1::expect::Fact) -> Vec<Compare> {
     }
 }
 
-/// The requirements of a put or delete inside a transaction. If one is not met, the whole
-/// transaction is refused.
+/// Builds the preconditions (`expect` and required locks) of a put or delete inside a transaction.
+/// If one fails, the whole transaction is rejected.
 pub(crate) fn requirements(
     key: &Key,
     expect: Option<&v1::Expect>,
@@ -358,7 +359,7 @@ fn signed(n: u64) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
 
-/// A range inside a transaction, which has no default limit.
+/// Plans a range read inside a transaction, where no default page limit applies.
 pub(crate) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Op, ApiError> {
     let mut range = range_op(namespace, request)?;
     resume(&mut range, &request.resume, namespace)?;

@@ -77,8 +77,8 @@ pub enum PendingState {
     Session(NamespaceId, SessionId),
     /// The upcoming run times of a new schedule.
     Ticks(Box<[u64]>),
-    /// The write has an expectation. If `is_negated` is set, its compares succeed when the
-    /// expectation is not met.
+    /// The write has an `expect` condition. If `is_negated` is set, its compares succeed when the
+    /// condition is not met.
     Expectation {
         is_negated: bool,
     },
@@ -94,18 +94,20 @@ impl PendingState {
     }
 }
 
-/// The calls that a pipeline can name by their path: all changes, and the reads of keys.
+/// The planning function for each method that a pipeline accepts, by path: all writes, and key
+/// reads.
 pub(crate) type Plans = std::collections::HashMap<&'static str, PlanFn>;
 pub(crate) type PlanFn = std::sync::Arc<dyn Fn(&Context, &Caller, Bytes) -> Result<Plan, ApiError> + Send + Sync>;
 
-/// Collects the calls of this API.
+/// Collects the native API's method handlers as they are registered.
 pub struct Routes<'a> {
     router: &'a mut Router,
     plans: Plans,
 }
 
 impl Routes<'_> {
-    /// Mounts a call. If it may change something, its errors state the outcome.
+    /// Registers a unary method. If the method writes, its errors report whether the write was
+    /// applied.
     fn unary<F, R>(&mut self, path: &'static str, method: F)
     where
         F: Fn(RequestMetadata, Bytes) -> R + Send + Sync + 'static,
@@ -117,7 +119,7 @@ impl Routes<'_> {
     }
 }
 
-/// True if a call may change something, so that its errors must state the outcome.
+/// Whether a method may write, so that its errors must report whether the write was applied.
 fn is_change(path: &str) -> bool {
     let reads = ["Kv/Get", "Kv/Range", "Members/List", "Sessions/Get", "Sessions/List", "Status/Get", "Watches/Poll"];
     path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Query::PATHS.contains(&path)
@@ -151,7 +153,7 @@ pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'stat
     context.admit(call, path).await.map_err(|unknown| refusal(Box::new(errors::native_auth_error(unknown))))
 }
 
-/// Mounts a streaming method. The stream ends when its caller logs out or the user is deleted.
+/// Registers a streaming method. The stream ends when its caller logs out or the user is deleted.
 pub(crate) fn stream<F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
 where
     F: Fn(Context, RequestMetadata, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
@@ -182,8 +184,8 @@ pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Re
     Ok(request)
 }
 
-/// Like [`decode_request`], for calls without a [`Plan`]: also counts the call for the rate limit
-/// of its namespace.
+/// Like [`decode_request`], for calls without a [`Plan`]: also charges the call to its namespace's
+/// rate limit.
 pub(crate) fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
     let request: Q = decode_request(context, message)?;
     check_rate_limit(context, namespace(context, request.namespace())?, CallKind::Read)?;
@@ -219,7 +221,7 @@ pub(crate) type ApiError = Box<v1::Error>;
 /// Information about a caller from its connection and request headers.
 #[derive(Clone, Default)]
 pub(crate) struct Caller {
-    /// `Idempotency-Key` of a call over HTTP.
+    /// The `Idempotency-Key` header of an HTTP call.
     pub(crate) idempotency_key: Option<String>,
     pub(crate) deadline: Option<tokio::time::Instant>,
     pub address: Option<IpAddr>,
@@ -246,11 +248,11 @@ pub fn mount(router: &mut Router, context: &Context) {
     status::mount(router, context);
     watches::mount(router, context);
     txns::mount(router, context);
-    // Mount the pipeline last, because it needs the plans of all other calls.
+    // Register the pipeline last, because it needs the planning functions of all other methods.
     pipeline::mount(router, context);
 }
 
-/// Registers a method whose request `plan` converts to a [`Plan`].
+/// Registers a method. The function `plan` converts its request to a [`Plan`].
 pub(crate) fn planned<Q, F>(router: &mut Routes<'_>, context: &Context, path: &'static str, plan: F)
 where
     Q: Method + 'static,
@@ -394,7 +396,8 @@ impl ResponseEncoder {
         let mut results = result.results;
         match results.pop().ok_or_else(wrong_reply_kind)? {
             OpReply::Call(reply) => Ok(pending_state.complete(std::sync::Arc::unwrap_or_clone(reply)).encode(&header)),
-            // The expectation failed, so the transaction read the current key instead.
+            // The `expect` condition failed, so the transaction read the key's current record
+            // instead.
             OpReply::Range(range) => Err(Box::new(errors::conflict(range.records.first().map(record)))),
             OpReply::Put { prev } => Ok(encoded(&kv::put_reply(Some(header), prev.as_ref()))),
             OpReply::Delete { deleted, prev } => Ok(encoded(&kv::delete_reply(Some(header), deleted, &prev))),
@@ -408,9 +411,9 @@ impl ResponseEncoder {
     }
 
     fn rejection_error(&self, context: &Context, rejection: Rejection) -> ApiError {
-        // End the call's own session only if the call waited. A call that was rejected at once may
-        // be a late duplicate of a call whose session is alive, or a different request with the
-        // same id.
+        // End the implicitly created session only if the call waited. A call that was rejected
+        // immediately may be a late duplicate of a call whose session is alive, or a different
+        // request with the same id.
         let has_waited = match &rejection {
             Rejection::TimeoutWaiting { .. } | Rejection::Cancelled { .. } => true,
             Rejection::Refused(refusal) => refusal.code == tenure_machine::RuleErrorCode::Deadlock,
@@ -530,11 +533,12 @@ pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
 
 /// Turns a refusal of the state machine into an error for the caller.
 pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
-    // The log time is only used to compute ages in error details, and this error has none.
+    // The log's clock is only needed to compute ages in error details. This error reports no ages.
     Box::new(errors::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
 }
 
-/// A record as the native API returns it: text wherever the bytes are UTF-8.
+/// Converts a record to its native API message, using text fields wherever the bytes are valid
+/// UTF-8.
 pub fn record(record: &Record) -> v1::Record {
     let (meta, _, value) = record.parts();
     let (key, key_bytes) = text_or_bytes(record.name());

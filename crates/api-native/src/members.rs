@@ -177,7 +177,7 @@ async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, ApiErro
     record.map_err(|rejection| rejected(context, &rejection))
 }
 
-/// Checks that a name needs no quotes, neither on a command line nor in `--cluster`.
+/// Checks that a member name can be used unquoted on a command line and in `--cluster`.
 fn name(text: &str) -> Result<Box<str>, ApiError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > 128 || !text.chars().all(is_plain) {
@@ -224,8 +224,9 @@ async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) ->
     Ok(())
 }
 
-/// Checks that the peer port is free, because a single member does not open it until another member
-/// joins. If another process had the port, the join token would send the new member there.
+/// Checks that the peer port is free, because a single-member cluster does not bind it until a
+/// second member joins. If another process held the port, the join token would point the new member
+/// at that process.
 fn check_peer_port(context: &Context) -> Result<(), ApiError> {
     let settings = &context.settings;
     let Some(address) = settings.peer_listen.filter(|_| context.peers.get().is_none()) else { return Ok(()) };
@@ -281,7 +282,7 @@ fn secrets(context: &Context) -> Option<Secrets> {
     context.settings.peer_tls.get()?.secrets()
 }
 
-/// The address at which this member is connected to another.
+/// The address at which this member is currently connected to the member `id`.
 fn connected_address(context: &Context, id: MemberId) -> Option<String> {
     let links = context.peers.get()?.stats().links;
     links.into_iter().find(|link| link.member == id && link.is_connected).map(|link| link.address)

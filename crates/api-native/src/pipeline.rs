@@ -1,4 +1,4 @@
-//! The pipeline: one stream with many requests in flight, several to a message.
+//! The pipeline: one stream with many requests in flight, batched several per message.
 //!
 //! All requests from one read of the stream go to the driver as one message, and the responses from
 //! one driver iteration are sent as one message. Responses may arrive in any order. A rejected
@@ -6,7 +6,7 @@
 //!
 //! Limits:
 //! - A stream has at most `OPEN_MAX` open requests. At the limit the server stops reading. A large
-//!   request counts as several, and so does one whose response may be large.
+//!   request counts as several, as does one with a potentially large response.
 //! - Requests that may wait for other clients are counted separately, up to `WAITS_MAX`. Further
 //!   ones are refused.
 //! - Open requests are charged to the memory budget, and the server stops reading while responses
@@ -43,8 +43,8 @@ use crate::{
     is_unknown_namespace, refuse,
 };
 
-/// The maximum number of slots for the open requests of one stream, excluding requests that may
-/// wait.
+/// The maximum in-flight requests per stream, counted in slots (a large request takes several).
+/// Requests that may block are counted separately.
 const OPEN_MAX: usize = 4_096;
 /// The maximum number of open requests that may block on a lock, a job, an idempotency key or a
 /// pool.
@@ -77,7 +77,7 @@ struct OpenRequest {
     /// report how stale it may be.
     stale: Option<LastContact>,
     waits: bool,
-    /// How many slots the request takes.
+    /// How many of the stream's `OPEN_MAX` slots the request takes.
     slots: usize,
     /// The request's share of the bytes of the message that it arrived in.
     bytes: usize,
@@ -94,7 +94,8 @@ struct OpenRequests {
     bytes: OpenBytes,
     /// Whether responses are waiting for the client to read them.
     is_blocked: AtomicBool,
-    /// Cancels the remaining waits when the stream ends.
+    /// The requests that may be blocked, for example on a lock. They are cancelled when the stream
+    /// ends.
     waiting: OpenWaits,
     audited: Option<PipelineAudit>,
 }
@@ -193,7 +194,8 @@ fn stopping(_: RequestError) -> Status {
     stopped_status()
 }
 
-/// A request whose plan depends on the state, with its id and its bytes.
+/// The id, size in bytes and pending plan of a request that must read the state before it can be
+/// planned.
 type PendingRequest = (u64, usize, PendingPlan);
 
 /// One open stream, shared by the three parts of its task: `read`, `finish_plans` and
@@ -209,7 +211,8 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    /// Reads requests until the client has closed its side and has its responses.
+    /// Reads requests until the client has closed its side of the stream and has received its
+    /// responses.
     async fn read(&self, mut incoming: Incoming) -> Result<(), Status> {
         while let Some(message) = incoming.next().await {
             let mut batch = RequestBatch::default();
@@ -221,8 +224,8 @@ impl Pipeline {
             }
             self.submit_all(batch).await?;
         }
-        // Wait for the open requests, except for those requests that may wait: they get no
-        // response.
+        // Wait for the in-flight requests to finish. Requests that may block are not awaited and
+        // get no response.
         while self.open.requests.load(Ordering::Relaxed) > 0 {
             self.open.slot_freed.notified().await;
         }
@@ -288,8 +291,8 @@ impl Pipeline {
                 Ok(request) => self.context.request_all(&self.queue, vec![request]).await.map_err(stopping)?,
                 Err(error) => self.refuse(vec![(id, error)]).await?,
             }
-            // Release the pending plan's slot: `open_request` has counted the request again, or it
-            // was rejected.
+            // Release the slot that the request held while it was being planned. By now
+            // `open_request` has taken new slots for it, or has rejected it.
             self.open.requests.fetch_sub(1, Ordering::Relaxed);
             self.open.slot_freed.notify_one();
         }
@@ -456,7 +459,7 @@ fn open_request(
     Ok((tag as Tag, request))
 }
 
-/// How many slots a request takes, based on the possible size of its response.
+/// How many in-flight slots a request takes, based on the possible size of its response.
 fn slots(request: &Request) -> usize {
     let returns_many = |op: &Op| match op {
         Op::Range(range) => range.span.end.is_some(),
@@ -480,8 +483,8 @@ fn plan(context: &Context, plans: &Plans, caller: &Caller, request: v1::Request)
     plan(context, caller, request.body).map_err(with_outcome)
 }
 
-/// Plans the request `id` of a message after this member has caught up with the log: another member
-/// may have just created the namespace.
+/// Defers planning the request `id` until this member has caught up with the log, because another
+/// member may have just created its namespace.
 async fn plan_later(
     context: Context,
     plans: Arc<Plans>,
@@ -498,8 +501,8 @@ async fn plan_later(
     }
 }
 
-/// Ends a pipeline when the member stops. The status has no outcome, because the open requests may
-/// or may not have been applied.
+/// The status that ends a pipeline when the member stops. It reports no outcome, because in-flight
+/// requests may or may not have been applied.
 fn stopped_status() -> Status {
     Status::unavailable("this member is stopping")
 }

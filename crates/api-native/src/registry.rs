@@ -1,5 +1,5 @@
-//! Service discovery: watches, long polls, and the check of probe targets. The state machine
-//! handles the other service calls.
+//! Service discovery: watches, long polls, and validation of health probe targets. The state
+//! machine handles the other service calls.
 //!
 //! A watch starts with all instances, unless the caller already has them. Each later response
 //! updates the caller to the state at one revision. A watch may skip intermediate states, but never
@@ -151,7 +151,7 @@ struct ServiceWatch {
     services: Subscription,
     /// The subscription to the instances.
     changes: Subscription,
-    /// Memory for the instances and for a response with all of them.
+    /// The memory permit that covers the instances and one response listing all of them.
     permit: MemoryPermit,
 }
 

@@ -1,5 +1,5 @@
-//! Adds the upcoming ticks of schedules to responses. The state machine stores at most the next
-//! tick, because only the server evaluates calendars.
+//! Adds the upcoming ticks (run times) of schedules to responses. The state machine stores at most
+//! the next tick, because only the server evaluates calendars.
 
 use tenure_cron::Calendar;
 use tenure_machine::QueryReply;
@@ -8,16 +8,16 @@ use tenure_wire::tenure::v1;
 
 use crate::{ApiError, refuse};
 
-/// The number of next ticks in the response for a single schedule.
+/// The number of upcoming run times in the response for a single schedule.
 const TICKS: usize = 5;
 
-/// The next ticks of a new schedule. Refuses an invalid calendar and one without ticks.
+/// The upcoming run times of a new schedule. Rejects a calendar that is invalid or never fires.
 pub(crate) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, ApiError> {
     let calendar = Calendar::read(&put.calendar, &put.time_zone).map_err(|error| refuse(error.field, error.reason))?;
     Ok(calendar.ticks_after(unix_ms(), TICKS).into())
 }
 
-/// Adds the next ticks to the schedules of a response.
+/// Adds the upcoming run times to each schedule in a response.
 pub(crate) fn with_next(mut found: QueryReply) -> QueryReply {
     match &mut found {
         QueryReply::ScheduleGet(reply) => reply.schedule.iter_mut().for_each(|it| fill(it, TICKS)),

@@ -44,7 +44,7 @@ pub fn mount(router: &mut Routes<'_>, context: &Context) {
     crate::stream(router, context, "/tenure.v1.Sessions/KeepAlive", keep_alive);
 }
 
-/// Mounts a unary call whose handler returns its response directly, without a [`Plan`].
+/// Registers a unary method whose handler returns its response directly, without a [`Plan`].
 pub(crate) fn native_unary<Q, A, F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
 where
     Q: Method + 'static,
@@ -155,8 +155,8 @@ fn renewal_targets(context: &Context, request: &v1::SessionRenewRequest) -> Resu
     }
     request.sessions.iter().try_for_each(|session| check_token("sessions.token", session.token)).map_err(to_error)?;
     let ids = request.sessions.iter().map(|session| session.id).collect();
-    // Clamp the token: `TTL_QUERY` would query the remaining time instead of renewing, and no
-    // session has that token.
+    // Clamp the session token below `TTL_QUERY`, a reserved value that would query the remaining
+    // time instead of renewing. No session has that token.
     let token = |session: &v1::SessionRef| session.token().min(TTL_QUERY - 1);
     let sessions = request.sessions.iter().map(|session| (SessionId(session.id), token(session))).collect();
     Ok((Renewals { namespace, sessions }, ids))
@@ -205,8 +205,8 @@ async fn keep_alive(
     while let Some(message) = incoming.next().await {
         let request = decode_request(&context, message?).map_err(refusal)?;
         let (sessions, ids) = renewal_targets(&context, &request).map_err(refusal)?;
-        // The response reports sessions that have ended. An error would end the stream, and with it
-        // the renewals of other sessions.
+        // Report ended sessions in the response, not as an error. An error would close the stream
+        // and stop the renewals of other sessions.
         let response = renew_response(&context, &ids, context.renew(sessions).await).map_err(refusal)?;
         outgoing.send(response.encode_to_vec().into()).await.map_err(|_| Status::cancelled())?;
     }
@@ -255,8 +255,8 @@ async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::S
     Ok(v1::SessionListReply { header, sessions, next })
 }
 
-/// Fetches from the leader the remaining times that are still 0, because only the leader tracks
-/// session deadlines. A stale read must not depend on the leader, so its times stay 0.
+/// Fills in the sessions' missing (0) remaining times from the leader, which alone tracks session
+/// deadlines. A stale read must not depend on the leader, so its times stay 0.
 pub(crate) async fn fill_remaining_from_leader(context: &Context, is_stale: bool, mut times: Vec<(u64, &mut u64)>) {
     times.retain(|(_, remaining_ms)| **remaining_ms == 0);
     if is_stale || times.is_empty() {

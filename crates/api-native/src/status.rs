@@ -1,6 +1,6 @@
 //! The status of this member, as a unary call and as a stream. Neither needs a quorum.
 //!
-//! A stream reads the status once per interval, however much changes meanwhile.
+//! A stream reads the status once per interval, no matter how often it changes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tenure_wire::tenure::v1;
 use crate::sessions::{native_unary, query};
 use crate::{ApiError, Routes, decode_request, errors, members, refusal, refuse};
 
-/// A stream sends a response after this time even if nothing has changed.
+/// A status stream sends a response at least this often, even if nothing has changed.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub fn mount(router: &mut Routes<'_>, context: &Context) {

@@ -49,15 +49,16 @@ fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Resu
     steps.required = required.len();
     txn.otherwise = required.iter().cloned().chain(sub.otherwise).collect();
     txn.then = required.into_iter().chain(sub.then).collect();
-    // `Op::Explain` must come first. Requirements can only reject the transaction, so they may run
-    // after it.
+    // `Op::Explain`, which finds the failed compare, must be first in the branch. Preconditions can
+    // only reject the transaction, so they may run after it.
     if steps.explains {
         txn.otherwise.swap(0, steps.required);
     }
     configs::planned(context, txn, ResponseEncoder::Txn(Box::new(steps)))
 }
 
-/// Turns a request into operations, and into the steps that make the responses.
+/// Converts a transaction request to state machine operations, and to the [`Step`]s that build
+/// their responses.
 struct Planner<'a> {
     context: &'a Context,
     caller: Option<IpAddr>,
@@ -67,7 +68,7 @@ struct Planner<'a> {
     count: u64,
 }
 
-/// How to make the response of one operation.
+/// How to build the response for one operation.
 enum Step {
     /// A precondition of the next operation. It produces no response.
     Required,
@@ -77,9 +78,10 @@ enum Step {
     Once(Vec<Step>),
 }
 
-/// How to make the responses of a transaction.
+/// How to build the responses for a transaction's operations.
 pub struct Steps {
-    /// The number of requirements at the start of each branch. They have no responses.
+    /// The number of precondition operations at the start of each branch. They produce no
+    /// responses.
     required: usize,
     /// Whether the `otherwise` branch starts with `Op::Explain`, which finds the compare that
     /// failed.

@@ -11,7 +11,8 @@ use tenure_machine::Txn;
 use tenure_runtime::driver::handle::Request;
 use tenure_runtime::{Context, lock};
 
-/// The open waits of one call or pipeline: for each request, the transaction that cancels its wait.
+/// The potentially blocking requests of one call or pipeline, each with the transaction that
+/// cancels it.
 #[derive(Default)]
 pub(crate) struct OpenWaits {
     context: Option<Context>,
@@ -23,7 +24,8 @@ impl OpenWaits {
         Self { context: Some(context.clone()), waits: Mutex::default() }
     }
 
-    /// Call this before sending a request that may wait.
+    /// Registers a request for cancellation on disconnect. Call this before sending a request that
+    /// may block.
     pub(crate) fn register(&self, id: u64, request: &Request) {
         let Request::Write(txn) = request else { return };
         if let Some(cancel) = txn.disconnect_txn() {

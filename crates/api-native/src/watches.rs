@@ -37,7 +37,7 @@ const BOOKMARK_DEFAULT_MS: u64 = 5_000;
 const BOOKMARK_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 const POLL_MAX_MS: u64 = 20_000;
 const KEY_BYTES_MAX: usize = 64 << 10;
-/// A page of a snapshot ends at this number of objects or at `PAGE_BYTES`.
+/// The maximum number of objects in a snapshot page. `PAGE_BYTES` also limits its size.
 const PAGE: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 /// The size of a snapshot page is checked each time this many objects have been read.
@@ -57,7 +57,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     revision: u64,
-    /// The number of the change within its revision, or `WHOLE` for all of them.
+    /// The index of the change within its revision, or `WHOLE` for the end of the revision.
     index: u64,
 }
 
@@ -95,7 +95,7 @@ impl Position {
 struct WatchSpec {
     span: Span,
     is_keys: bool,
-    /// The position to start after. `None` starts with the next change.
+    /// The position after which the watch starts. `None` starts with the next change.
     after: Option<Position>,
     /// The part of the resume token that identifies the cluster that issued it.
     mark: Option<String>,
@@ -261,9 +261,9 @@ async fn stream(context: &Context, spec: WatchSpec, sender: &mut EventSender<'_>
         }
         let mut resync = resync(lowest);
         if spec.snapshot {
-            // A snapshot follows. A client that disconnects during it must resume from its old
-            // position, which leads to a new snapshot. Resuming from this position would skip the
-            // changes that it missed.
+            // A snapshot follows. A client that disconnects during the snapshot must resume from
+            // its old position, which triggers a new snapshot. Resuming from the new position would
+            // skip the missed changes.
             resync.resume.clear();
         }
         sender.put(resync).await?;
@@ -466,7 +466,8 @@ fn compacted(lowest: Revision) -> Status {
 }
 
 fn resync(lowest: Revision) -> v1::WatchReply {
-    // A client that does not want a snapshot may continue from `lowest`, and knows what it missed.
+    // A client that does not want a snapshot can resume from `lowest`, the oldest retained
+    // revision, and knows which revisions it missed.
     v1::WatchReply { from: lowest.0, ..position_event(Type::ResyncRequired, before(lowest)) }
 }
 

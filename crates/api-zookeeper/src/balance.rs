@@ -43,9 +43,9 @@ pub(crate) struct Rebalancer {
 struct RebalancePlan {
     left_at: Instant,
     returned_at: Instant,
-    /// The number of connections that this member keeps.
+    /// The connection count at which this member stops shedding clients.
     keep: u64,
-    /// How many connections may be closed per tick, and how many of those remain in the current
+    /// How many connections may be closed per tick. `permits` is the remainder for the current
     /// tick.
     per_tick: u64,
     permits: u64,

@@ -42,7 +42,7 @@ const OPEN_MAX: usize = 1_000;
 const OPEN_BYTES_MAX: usize = 1 << 20;
 /// The server stops producing responses while this many bytes wait for the client to read.
 const UNSENT_MAX: usize = 256 << 10;
-/// The limits for `addauth`: every write carries the identities of its client.
+/// The maximum number of `addauth` identities per client. Limited because every write carries them.
 const IDENTITIES_MAX: usize = 32;
 const CREDENTIALS_MAX: usize = 1 << 10;
 /// A busy session is renewed at this interval, or six times per timeout if that is more often. So
@@ -79,7 +79,7 @@ pub(crate) struct ClientConnection<'a> {
     renewed: Instant,
     /// Whether a request has arrived since the last renewal.
     must_renew: bool,
-    /// Whether the connection's last request has started, such as `closeSession`.
+    /// Whether a request that ends the connection, such as `closeSession`, has started.
     is_closing: bool,
     has_ephemerals: bool,
     watch_bytes: usize,
@@ -148,7 +148,7 @@ impl<'a> ClientConnection<'a> {
     pub(crate) async fn serve(mut self) -> Result<(), CloseReason> {
         let ended = self.run().await;
         if self.must_renew {
-            // Renew the session a last time, because its timeout must run from the client's last
+            // Renew the session one last time, because its timeout must run from the client's last
             // request.
             self.renew(RENEWAL).await?;
         }
@@ -527,7 +527,7 @@ impl Drop for ClientConnection<'_> {
     }
 }
 
-/// The audit log uses the codes of gRPC for all calls.
+/// Maps a ZooKeeper result to a gRPC code, because the audit log uses gRPC codes for all APIs.
 fn audit_code(reply: &TreeReply) -> &'static str {
     match reply {
         TreeReply::Done(_) => "OK",

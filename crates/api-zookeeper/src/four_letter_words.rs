@@ -15,7 +15,7 @@ const REFUSED: [&str; 8] = ["cons", "dump", "wchc", "wchp", "dirs", "srst", "gtm
 
 /// The version reported to clients, which use it to detect the supported features.
 const VERSION: &str = concat!("3.9.4-tenure-", env!("CARGO_PKG_VERSION"));
-/// Monitoring tools match this exact sentence.
+/// The response while this member is not serving requests. Monitoring tools match the exact text.
 const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
 
 /// Parses the first four bytes of a connection as a command. A valid frame length never consists of

@@ -7,18 +7,18 @@ use tenure_runtime::context::{ApiMetrics, ApiStatus};
 use tenure_runtime::driver::handle::MemberStats;
 use tenure_runtime::metrics::{Counter, Exposition};
 
-/// Counters of the port for ZooKeeper's clients.
+/// Counters for the ZooKeeper client port.
 #[derive(Debug)]
 pub(crate) struct ZooKeeperMetrics {
     address: SocketAddr,
     /// Connections with a session.
     pub(crate) connections: Counter,
-    /// Connections that were closed because their address has too many.
+    /// Connections that were closed because their source address exceeded the per-address limit.
     pub(crate) refused_connections: Counter,
     pub(crate) received: Counter,
     /// Responses and watch events sent.
     pub(crate) sent: Counter,
-    /// The time from requests to their responses, in microseconds: the sum and the longest.
+    /// The sum of all request latencies in microseconds, followed by their maximum.
     pub(crate) latency: Counter,
     pub(crate) latency_max: AtomicU64,
 }

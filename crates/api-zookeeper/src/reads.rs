@@ -19,7 +19,8 @@ use crate::requests::{self, ReadRequest, RestoredWatch, op};
 
 const BATCH_BYTES: usize = 64 << 10;
 const BATCH_TIME: Duration = Duration::from_micros(500);
-/// The limits for one `multiRead`, which may name the same large znode thousands of times.
+/// The size and time limits for one `multiRead`, which may name the same large znode thousands of
+/// times.
 const MULTI_BYTES: usize = 64 << 20;
 const MULTI_TIME: Duration = Duration::from_secs(1);
 
@@ -33,10 +34,10 @@ pub(crate) struct ReadBatch {
     pub(crate) out: Vec<u8>,
     /// Once the client has received `out`, it has all events up to this zxid.
     pub(crate) zxid: u64,
-    /// The memory of the connection's watches.
+    /// The memory used by the connection's watches, in bytes.
     pub(crate) watch_bytes: usize,
-    /// The path of a znode whose response was too long for clients with default settings, and that
-    /// length.
+    /// The path and response length of a znode whose response was too long for clients with default
+    /// settings.
     pub(crate) longest: Option<(Box<str>, usize)>,
 }
 

@@ -51,7 +51,7 @@ pub const NO_AUTH: i32 = -102;
 pub const AUTH_FAILED: i32 = -115;
 pub(crate) const NO_WATCHER: i32 = -121;
 
-/// The xid of an event.
+/// The reserved xid that marks a frame as a watch event.
 const EVENT: i32 = -1;
 
 pub(crate) enum DecodedRequest {
@@ -151,7 +151,7 @@ pub(crate) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, put_body: impl F
 }
 
 pub(crate) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i64) {
-    /// The `SyncConnected` keeper state.
+    /// The `SyncConnected` value of `KeeperState`, the connection state that watch events carry.
     const CONNECTED: i32 = 3;
     put_frame(out, EVENT, zxid, |out| {
         out.int(0);

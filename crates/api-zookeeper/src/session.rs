@@ -26,7 +26,7 @@ use crate::socket::{CloseReason, Socket};
 pub(crate) struct ConnectRequest {
     seen: Revision,
     timeout_ms: u64,
-    /// Zero for a new session.
+    /// The id of the session to resume, or zero to create a session.
     session: SessionId,
     secret: [u8; 16],
     /// Whether the client omitted the `readOnly` flag. Such older clients do not expect the flag in
@@ -84,7 +84,7 @@ impl Session {
         socket: &mut Socket,
     ) -> Result<Self, CloseReason> {
         // If this member has stalled, the client may have moved to another member long ago. Do not
-        // take its session back.
+        // take the session away from the client's new connection.
         if connect_request.session != SessionId(0) && socket.has_hung_up() {
             return Err(CloseReason::Normal);
         }

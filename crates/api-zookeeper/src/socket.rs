@@ -50,10 +50,10 @@ impl From<RequestError> for CloseReason {
 
 pub(crate) struct Socket {
     stream: MaybeTlsStream,
-    /// The received bytes, and how many of them have been consumed.
+    /// The receive buffer. Its first `consumed` bytes have been processed.
     received: Vec<u8>,
     consumed: usize,
-    /// The bytes to send, and how many of them have been sent.
+    /// The send buffer. Its first `sent` bytes have been written to the socket.
     pub(crate) out: Vec<u8>,
     sent: usize,
     /// Whether the TLS layer may still buffer bytes that were counted as sent.
@@ -118,7 +118,7 @@ impl Socket {
         self.out.len() - self.sent
     }
 
-    /// The memory of both buffers.
+    /// The memory used by the receive and send buffers.
     pub(crate) fn bytes(&self) -> usize {
         self.received.capacity() + self.out.capacity()
     }
@@ -126,7 +126,7 @@ impl Socket {
     /// Sends some bytes, or receives some if `may_read` is set. Cancel-safe.
     pub(crate) async fn exchange(&mut self, may_read: bool) -> Result<(), CloseReason> {
         discard_consumed(&mut self.received, &mut self.consumed);
-        // The buffer grows with the bytes that really arrive, whatever length a frame claims.
+        // Grow the buffer only as bytes arrive, regardless of the length that a frame declares.
         self.received.reserve(READ_BYTES);
         poll_fn(|cx| {
             if self.poll_send(cx)?.is_ready() {

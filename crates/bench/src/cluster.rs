@@ -16,9 +16,9 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The longest wait until all members are up to date.
+/// How long to wait for all members to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two checks of a cluster.
+/// The interval at which the cluster's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Members that were started together. Dropping the cluster kills them.
@@ -73,7 +73,7 @@ impl Cluster {
         self.wait_until_caught_up().await
     }
 
-    /// The index of the member that leads.
+    /// The index of the current leader.
     pub(crate) async fn leader(&self) -> Result<usize> {
         let began = Instant::now();
         while began.elapsed() < CATCH_UP_TIMEOUT {
@@ -236,7 +236,7 @@ impl ElectionCounts {
 }
 
 /// The result of adding a member: the time of the request, the id of the learner to promote (Tenure
-/// promotes automatically), and the flags to start it with.
+/// promotes automatically), and the new member's command-line flags.
 type Admission = (Instant, Option<u64>, Vec<String>);
 
 async fn call<Q: Method>(endpoint: &str, request: &Q) -> Result<Q::Reply> {

@@ -88,8 +88,8 @@ fn print(work: &str, proxy: &str, it: &RunStats) {
     );
 }
 
-/// Starts an nginx that responds itself, or proxies everything to `upstream`. With `reuses`, it
-/// keeps its upstream connections open.
+/// Starts an nginx that either responds directly or proxies everything to `upstream`. With
+/// `reuses`, it keeps its upstream connections open.
 async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Result<Server> {
     let program = find("nginx").context("nginx is not installed: apt-get install nginx-light")?;
     let (directory, port) = (Directory::new(name)?, free_port()?);
@@ -135,7 +135,7 @@ async fn measure(proxy: &Server, work: RequestKind, clients: usize, duration: Du
     closed_loop(&target, connected).await
 }
 
-/// One connection that sends the same request again and again.
+/// A connection that sends the same HTTP request repeatedly.
 struct Http {
     stream: BufReader<TcpStream>,
     work: RequestKind,

@@ -20,7 +20,7 @@ pub(crate) struct LanguagesArgs {
     /// How long each call is measured, in whole seconds
     #[arg(long, default_value = "4s", value_parser = duration)]
     duration: Duration,
-    /// Callers at once, comma separated: each count is measured
+    /// Numbers of concurrent callers to measure, comma separated
     #[arg(long, value_delimiter = ',', default_value = "1,32")]
     clients: Vec<usize>,
     /// A language, and the command that measures its clients
@@ -33,7 +33,7 @@ fn program(text: &str) -> Result<(String, String)> {
     Ok((name.to_owned(), command.to_owned()))
 }
 
-/// What a program prints for each kind of call.
+/// The result that a benchmark program prints for each kind of call.
 #[derive(Deserialize)]
 struct Measurement {
     peer: String,

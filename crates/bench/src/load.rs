@@ -15,7 +15,7 @@ use tenure_wire::etcd::v3lockpb;
 pub(crate) struct Target {
     /// One endpoint per member. The clients are spread evenly over them.
     pub(crate) endpoints: Vec<String>,
-    /// The processes whose processor time is counted.
+    /// The processes whose CPU time is measured.
     pub(crate) pids: Vec<u32>,
     pub(crate) clients: usize,
     pub(crate) duration: Duration,
@@ -46,7 +46,7 @@ impl Rng {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// Bytes that do not compress.
+    /// Generates incompressible random bytes.
     pub(crate) fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut b = Vec::with_capacity(len + 8);
         while b.len() < len {
@@ -63,7 +63,7 @@ pub(crate) fn key(n: u64) -> String {
 }
 
 pub(crate) trait Load: Send + 'static {
-    /// Does one operation and waits for its response.
+    /// Performs one operation and waits for its response.
     fn operate(&mut self) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -181,7 +181,7 @@ impl Load for GetClient {
     }
 }
 
-/// Linearizable gets over the etcd API, of keys that exist.
+/// Measures linearizable gets of existing keys over the etcd API.
 pub(crate) async fn get(target: &Target) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
@@ -241,7 +241,7 @@ pub(crate) async fn fill(endpoint: &str, keys: u64, value_bytes: usize) -> Resul
     Ok(began.elapsed().as_secs_f64())
 }
 
-/// Does `work` for each number below `count`, in `tasks` tasks.
+/// Runs `work` for each number in `0..count`, spread over `tasks` tasks.
 pub(crate) async fn in_parallel<F, R>(count: u64, tasks: u64, work: F) -> Result<()>
 where
     F: Fn(u64) -> R + Clone + Send + 'static,
@@ -368,8 +368,8 @@ impl Load for RecipeMutex {
     }
 }
 
-/// Acquire and release by the recipe of etcd's Go client. With `shared` all clients contend for one
-/// lock.
+/// Measures lock acquire and release using the recipe from etcd's Go client. With `shared`, all
+/// clients contend for one lock.
 pub(crate) async fn recipe_mutex(target: &Target, shared: bool) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
@@ -395,7 +395,7 @@ impl Load for LockRpc {
     }
 }
 
-/// Acquire and release of one lock by etcd's lock service.
+/// Measures acquire and release of a single lock using etcd's Lock service.
 pub(crate) async fn lock_rpc(target: &Target) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
@@ -496,8 +496,8 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
     Ok(stats)
 }
 
-/// Keeps `leases` leases alive, each every 20 s, on a few streams. Each keep-alive response counts
-/// as an operation.
+/// Keeps `leases` leases alive over a few streams, renewing each every 20 s. Each keep-alive
+/// response counts as an operation.
 pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Result<RunStats> {
     let streams = 16;
     let renewed = Arc::new(AtomicU64::new(0));

@@ -34,8 +34,8 @@ use clap::Parser;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The load generator shares the processor with the server, so it uses the same allocator as
-/// `tenure`.
+/// The same allocator as in `tenure`, because the load generator competes with the server for CPU
+/// time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -67,11 +67,11 @@ enum Workload {
     Get,
     /// Ranges of 10,000 keys over the etcd API
     Range,
-    /// Acquire and release as etcd's Go client does it, each client its own lock
+    /// Acquire and release as etcd's Go client does, with one lock per client
     Mutex,
     /// Like mutex, with all clients on one lock
     MutexHot,
-    /// Watchers of one key
+    /// Many watchers on one key
     Watch,
     /// Live leases, each kept alive every 20 s
     Leases,
@@ -79,7 +79,7 @@ enum Workload {
     NativePut,
     /// Linearizable gets over the native stream
     NativeGet,
-    /// Native acquire and release, each caller its own lock
+    /// Native acquire and release, with one lock per caller
     NativeLock,
     /// Like native-lock, with all callers on one lock
     NativeLockHot,
@@ -93,26 +93,26 @@ struct RunArgs {
     /// Addresses of members, as host:port, comma separated
     #[arg(long, env = "TENURE_ENDPOINTS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Clients (watchers, leases) at once
+    /// Number of concurrent clients (or watchers, or leases)
     #[arg(long, default_value_t = 64)]
     clients: usize,
     /// How long to measure
     #[arg(long, default_value = "5s", value_parser = duration)]
     duration: Duration,
-    /// Bytes of each value
+    /// Value size in bytes
     #[arg(long, default_value_t = 256)]
     value_bytes: usize,
     /// Number of distinct keys
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
-    /// The process ids of the members, comma separated, to read their processor time
+    /// Process ids of the members, comma separated, for measuring their CPU time
     #[arg(long, value_delimiter = ',')]
     pid: Vec<u32>,
 }
 
 #[derive(clap::Args)]
 struct CompareArgs {
-    /// The program of the real etcd
+    /// Path of the etcd executable
     #[arg(long, value_name = "FILE")]
     etcd: PathBuf,
     #[command(flatten)]
@@ -123,7 +123,7 @@ struct CompareArgs {
     /// Only run the rows whose name contains one of these, comma separated; for one member only
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Members of each cluster
+    /// Number of members in each cluster
     #[arg(long, default_value = "1", value_parser = ["1", "3"], value_name = "N")]
     members: String,
     #[command(flatten)]

@@ -69,7 +69,7 @@ impl Histogram {
     }
 }
 
-/// Processor seconds that a process has used, in user and kernel mode, all its threads.
+/// The CPU seconds that a process has used, in user and kernel mode, across all threads.
 pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
     // The second field is the program's name in parentheses and may hold spaces.
@@ -100,7 +100,7 @@ pub(crate) struct RunStats {
     /// each key of a range counts as an operation.
     pub(crate) operations: u64,
     pub(crate) server_cpu_seconds: Option<f64>,
-    /// The most and the fewest operations of any client.
+    /// The highest and lowest operation counts among the clients.
     pub(crate) fairness: Option<(u64, u64)>,
     pub(crate) errors: u64,
 }
@@ -110,7 +110,7 @@ impl RunStats {
         self.operations as f64 / self.seconds
     }
 
-    /// Microseconds of the server's processor time for each operation; NaN if it was not measured.
+    /// Server CPU time per operation in microseconds; NaN if it was not measured.
     pub(crate) fn server_us_per_op(&self) -> f64 {
         self.server_cpu_seconds.unwrap_or(f64::NAN) * 1e6 / self.operations.max(1) as f64
     }
@@ -149,7 +149,7 @@ impl fmt::Display for RunStats {
     }
 }
 
-/// Measures the time and the processor time of the server between `open` and `close`.
+/// Measures elapsed time and server CPU time between `open` and `close`.
 pub(crate) struct Window {
     pids: Vec<u32>,
     started: Instant,

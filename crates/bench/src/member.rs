@@ -59,7 +59,7 @@ impl MemberAddress {
     }
 }
 
-/// The flags of members that start together as a new cluster.
+/// The command-line flags for members that bootstrap a new cluster together.
 pub(crate) fn initial_cluster_flags(kind: Kind, addresses: &[MemberAddress]) -> Vec<String> {
     let members = |scheme: &str| {
         addresses.iter().map(|p| format!("{}={scheme}{}", p.name, p.peer())).collect::<Vec<String>>().join(",")
@@ -143,7 +143,7 @@ impl Member {
         Ok(rustix::process::kill_process(pid, signal)?)
     }
 
-    /// Waits for the end of the process after a signal.
+    /// Waits for the process to exit after a signal.
     pub(crate) async fn wait_for_end(&mut self) -> Result<()> {
         let began = Instant::now();
         while self.child.try_wait()?.is_none() {
@@ -161,7 +161,7 @@ impl Member {
         Ok(())
     }
 
-    /// Fails if the process has ended by itself; the error contains its log.
+    /// Fails if the process has exited unexpectedly. The error contains its log.
     pub(crate) fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
             let log = std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();

@@ -31,7 +31,7 @@ impl Load for PutCaller {
     }
 }
 
-/// Puts, each with a request id from the client.
+/// Measures native puts, each with a client-generated request id.
 pub(crate) async fn put(target: &Target) -> Result<RunStats> {
     let clients = connect(target).await?;
     let callers = (0..target.clients)
@@ -57,7 +57,7 @@ impl Load for GetCaller {
     }
 }
 
-/// Linearizable gets.
+/// Measures native linearizable gets.
 pub(crate) async fn get(target: &Target) -> Result<RunStats> {
     let clients = connect(target).await?;
     let callers = (0..target.clients)
@@ -83,8 +83,8 @@ impl Load for LockCaller {
     }
 }
 
-/// Acquire and release, with a session and a connection for each caller. With `shared` all callers
-/// contend for one lock.
+/// Measures lock acquire and release, with one session and connection per caller. With `shared`,
+/// all callers contend for one lock.
 pub(crate) async fn lock(target: &Target, shared: bool) -> Result<RunStats> {
     let mut callers = Vec::new();
     for i in 0..target.clients {

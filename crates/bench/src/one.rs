@@ -167,8 +167,8 @@ async fn million(table: &mut Table, programs: &Programs, duration: Duration) -> 
     Ok(())
 }
 
-/// Measures the slowest puts, first without snapshots and then during back-to-back snapshots of a
-/// million keys.
+/// Measures tail latency of puts, first without snapshots and then during back-to-back snapshots of
+/// a million keys.
 async fn snapshot_under_load(table: &mut Table, member: &mut Member, duration: Duration) -> Result<()> {
     let duration = duration.max(Duration::from_secs(8));
     let usual = load::put(&target(member, 16, duration)).await?.printed("tenure", "put, 16 clients").p(0.999);

@@ -18,7 +18,7 @@ pub(crate) struct Rpc {
     authority: Arc<str>,
 }
 
-/// A stream of messages in both directions.
+/// A bidirectional gRPC stream.
 pub(crate) struct Stream {
     pub(crate) send: h2::SendStream<Bytes>,
     pub(crate) receive: ResponseStream,
@@ -132,7 +132,7 @@ impl ResponseStream {
         Some(whole.split_off(5).freeze())
     }
 
-    /// Reads the rest up to the trailers, which have the status.
+    /// Drains the stream up to the trailers, which carry the gRPC status.
     async fn finish(&mut self) -> Result<()> {
         let Some(body) = self.body.as_mut() else { return Ok(()) };
         while let Some(chunk) = body.data().await {

@@ -1,7 +1,7 @@
 //! The tables of docs/performance.md. Each row has Tenure's result, etcd's result, and the
 //! project's goal for Tenure.
 
-/// Operations for each second of processor time of the server: the unit of most rows.
+/// The unit of most rows: operations per second of server CPU time.
 pub(crate) const PER_CPU: &str = "op/server CPU s";
 
 struct Row {

@@ -2,8 +2,8 @@
 //! leader, and the time until a new member has caught up.
 //!
 //! The clients are spread evenly over the members. Each has its own connection; native callers
-//! share one for each member. The processor time is that of all members together. Every cell starts
-//! new clusters, first of Tenure, then of etcd, and only one cluster runs at a time.
+//! share one per member. CPU time is summed over all members. Every table cell starts a new Tenure
+//! cluster and then a new etcd cluster, so only one cluster runs at a time.
 
 use crate::cluster::Cluster;
 use crate::load::{self, Target, key};
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
 const MEMBERS: usize = 3;
-/// Clients that put while a cluster grows.
+/// The number of clients that write while a member is being added.
 const GROWTH_CLIENTS: usize = 16;
 /// The [`Writer`] starts a put this often.
 const WRITE_INTERVAL: Duration = Duration::from_millis(4);
@@ -29,13 +29,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, clap::ValueEnum, PartialEq, Eq)]
 enum Cell {
-    /// Puts of 64 clients over the etcd API
+    /// Puts from 64 clients over the etcd API
     Put64,
-    /// Puts of 256 clients over the etcd API
+    /// Puts from 256 clients over the etcd API
     Put256,
-    /// Puts of 256 callers over the native stream, against etcd's 256 clients
+    /// Puts from 256 callers over the native stream, compared with 256 etcd clients
     Native,
-    /// Linearizable gets of 64 clients over the etcd API
+    /// Linearizable gets from 64 clients over the etcd API
     Get64,
     /// From kill -9 of the leader to the next acknowledged write
     Failover,
@@ -44,11 +44,11 @@ enum Cell {
     LeadershipTransfer,
     /// A new member joins under a load of puts
     Growth,
-    /// Changes of leader under full load
+    /// Leader changes under full load
     Elections,
 }
 
-/// Options for the table of three members only.
+/// Options that apply only to the three-member benchmarks.
 #[derive(clap::Args)]
 pub(crate) struct Settings {
     /// With three members: run only these cells, comma separated
@@ -293,9 +293,9 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<f64> {
 /// How a leadership transfer is triggered.
 #[derive(Clone, Copy)]
 enum TransferMethod {
-    /// SIGTERM of the leader.
+    /// Send SIGTERM to the leader.
     Stop,
-    /// The call `MoveLeader`.
+    /// Call `MoveLeader`.
     Move,
 }
 
@@ -308,7 +308,7 @@ impl TransferMethod {
     }
 }
 
-/// The longest time without an acknowledgement, in milliseconds.
+/// The longest gap between acknowledged writes, in milliseconds.
 struct WriteGap {
     before: f64,
     during: f64,

@@ -7,7 +7,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 /// The smallest page size. Page sizes are powers of two, so sixteen sizes are possible.
 const PAGE_MIN: u64 = 1 << 10;
 const PAGE_MAX: u64 = 1 << 25;
-/// The longest page including its overflow. A value in etcd is at most as long as a request.
+/// The maximum page size, including overflow pages. An etcd value is never larger than a request.
 const BYTES_MAX: u64 = 1 << 30;
 /// The maximum tree depth. Even a tree with two children per page would exceed any disk long before
 /// this depth.
@@ -29,7 +29,7 @@ pub enum Error {
 /// An open database, at its newest intact transaction.
 pub struct Reader<R> {
     file: R,
-    /// The end of the database, which may be before the end of the file.
+    /// The size of the database in bytes. The file may be longer.
     bytes: u64,
     page_bytes: u64,
     buckets: BTreeMap<Vec<u8>, Bucket>,

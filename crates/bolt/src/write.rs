@@ -6,7 +6,7 @@ use std::io::{self, Write};
 const PAGE: usize = 4096;
 /// The number of the first data page, after the two meta pages and an empty freelist.
 const FIRST_DATA_PAGE: u64 = 3;
-/// bbolt refuses longer keys.
+/// bbolt's maximum key length.
 const KEY_BYTES_MAX: usize = 32_768;
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 /// Bucket names are limited so that all buckets fit into a single page, the last of the file.

@@ -22,11 +22,11 @@ use tenure_machine::MemberId;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor};
 
-/// Names the format of a secret and its version.
+/// The prefix of an encoded secret, which identifies its format and version.
 const PREFIX: &str = "tenure-secret1-";
 /// The maximum number of cluster secrets. Normally there is one; there are more during a rotation.
 const SECRETS_MAX: usize = 4;
-/// The host name in the certificates of all members. No machine has this name.
+/// The placeholder host name in every member certificate. No real machine has this name.
 pub const MEMBER_NAME: &str = "member.tenure.internal";
 /// Certificates cannot contain a time after the year 9999.
 const TIME_MAX: Duration = Duration::from_secs(250_000_000_000);
@@ -54,7 +54,7 @@ impl ClusterSecret {
         Self(secret)
     }
 
-    /// The secret as one word, which includes a checksum.
+    /// Encodes the secret as a single word that includes a checksum.
     pub fn to_text(&self) -> String {
         let sum = crc32c::crc32c(&self.0).to_le_bytes();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([&sum[..], &self.0].concat()))
@@ -211,7 +211,8 @@ fn anchor(key: &AuthorityKey) -> TrustAnchor<'static> {
     TrustAnchor { subject: subject.into(), subject_public_key_info: public.into(), name_constraints: None }
 }
 
-/// Each authority has its own name, so that a certificate of another cluster is recognized.
+/// The authority's name. It is unique per authority, so that certificates from another cluster can
+/// be recognized.
 fn name(key: &AuthorityKey) -> String {
     format!("Tenure cluster {:016x}", fingerprint(key))
 }

@@ -1,7 +1,7 @@
 //! Warns before operator-supplied certificates expire, because only the operator can renew them.
 //!
-//! The log has one warning two weeks before, and one error when the certificate has expired. The
-//! certificate stays in use, because the clock of this machine may be wrong.
+//! A warning is logged two weeks before expiry, and an error once the certificate has expired. The
+//! certificate stays in use, because this machine's clock may be wrong.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,8 +25,8 @@ struct Expiry {
 }
 
 impl Expiry {
-    /// Returns `None` if the certificate does not expire soon, or if the file is unreadable, which
-    /// the code that loads the certificate reports.
+    /// Reads a certificate's expiry. Returns `None` if it does not expire soon, or if the file is
+    /// unreadable (the code that loads the certificate reports that).
     fn of(file: &Path, now: i64) -> Option<Self> {
         // The first certificate is the member's own; CA certificates follow it.
         let at = CertInfo::read(file).ok()?.first()?.not_after;

@@ -71,8 +71,8 @@ pub struct CertsError(String);
 /// The authority that issues client certificates, and server certificates for the client port.
 pub struct ClientPortAuthority {
     issuer: Issuer<'static, KeyPair>,
-    /// The root certificate. Apart from its signature, it is identical wherever the secret is the
-    /// same.
+    /// The root certificate. The same cluster secret always yields the same certificate, apart from
+    /// its signature.
     root: CertificateDer<'static>,
     root_pem: String,
     fingerprint: u64,
@@ -170,7 +170,7 @@ fn distinguished_name(name: &str) -> DistinguishedName {
     all
 }
 
-/// A certificate with its key, and the authority that others need to check it, all in PEM.
+/// A certificate, its private key, and the CA certificate needed to verify it, all in PEM.
 #[derive(Debug)]
 pub struct CertFiles {
     pub cert: String,
@@ -185,7 +185,7 @@ pub struct Certs {
 }
 
 impl Certs {
-    /// `secrets` is the content of the file `cluster-secret`.
+    /// Creates the authorities from `secrets`, the contents of the `cluster-secret` file.
     pub fn new(secrets: &str) -> Result<Self, CertsError> {
         let secrets = Secrets::parse(secrets).map_err(CertsError)?;
         let authorities = secrets.all().map(ClientPortAuthority::of).collect::<Result<_, _>>().map_err(CertsError)?;
@@ -277,7 +277,7 @@ impl ClientPortAuthority {
     }
 }
 
-/// The current time since 1970.
+/// The current Unix time.
 fn now() -> Duration {
     Duration::from_millis(unix_ms())
 }
@@ -291,8 +291,8 @@ mod tests {
     use super::*;
     use crate::CertInfo;
 
-    /// Clients keep the authority in files for years, so the key that is derived from a secret must
-    /// not change.
+    /// Clients keep the CA certificate for years, so the key derived from a given secret must never
+    /// change.
     #[test]
     fn golden() {
         let secret = ClusterSecret::for_tests([7; 32]);

@@ -3,8 +3,8 @@
 //! An unusable file is refused with a one-sentence error that names the file and the fix. Private
 //! keys can be PKCS #1, SEC 1 (even after `EC PARAMETERS`) and PKCS #8.
 //!
-//! The signature and the age of a revocation list are not checked: anyone who can write that file
-//! can also write the one with the authorities.
+//! A revocation list's signature and age are not checked: anyone who can write that file can also
+//! write the CA file.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod authority;
@@ -63,7 +63,7 @@ fn version(certificate: &[u8]) -> u8 {
     number.and_then(<[u8]>::last).map_or(1, |number| number.saturating_add(1))
 }
 
-/// Refuses a file with a private key that every user of this machine can read.
+/// Rejects a private key file that is world-readable.
 pub fn check_private(file: &Path) -> Result<(), String> {
     let is_world_readable = |found: Metadata| found.is_file() && found.mode() & 0o004 != 0;
     // A missing file is refused when it is read.
@@ -291,7 +291,7 @@ pub fn owner(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
     (!name.is_empty() && name != tenure_machine::SYSTEM).then(|| name.into())
 }
 
-/// True if TLS failed because the certificate of the other side has an old version.
+/// Whether TLS failed because the peer's certificate has an old X.509 version.
 pub fn is_unsupported_version(error: &CertificateError) -> bool {
     // `rustls` has no name for this error of `webpki`.
     matches!(error, CertificateError::Other(reason) if reason.to_string().contains("UnsupportedCertVersion"))

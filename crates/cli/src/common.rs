@@ -15,7 +15,7 @@ pub(crate) use tenure_client::units::duration;
 
 use crate::error::{Failure, exit, print_failure};
 
-/// Parses a duration into milliseconds, the unit of messages.
+/// Parses a duration into milliseconds, the unit used in API messages.
 pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
     duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
@@ -171,7 +171,7 @@ pub(crate) fn payload(argument: OsString) -> Result<Vec<u8>, Failure> {
 
 /// Reads a file; `-` is standard input.
 pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
-    /// The limit on the bytes read, which is more than any server accepts.
+    /// The maximum number of bytes read from the file. It exceeds what any server accepts.
     const BYTES_MAX: usize = 64 << 20;
     let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
     let read = match path.as_os_str() == "-" {
@@ -208,7 +208,7 @@ pub(crate) trait BuilderExt: Sized {
         given.into_iter().fold(self, set)
     }
 
-    /// Calls `set` if a switch was given.
+    /// Calls `set` if a boolean flag was given.
     fn set_if(self, given: bool, set: impl FnOnce(Self) -> Self) -> Self {
         if given { set(self) } else { self }
     }

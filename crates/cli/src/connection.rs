@@ -49,7 +49,8 @@ const ENDPOINT: &str = "127.0.0.1:2379";
 pub(crate) const HEADING: &str = "Connection";
 const PASSWORD: &str = "connection_password";
 
-/// The connection flags of every command, named as etcdctl's so that scripts carry over.
+/// The connection flags shared by all commands. They have the same names as in etcdctl, so that
+/// scripts carry over.
 #[derive(Clone, Args)]
 pub(crate) struct CommonArgs {
     /// Members to talk to, as host:port, comma separated
@@ -83,8 +84,8 @@ pub(crate) struct CommonArgs {
     /// The connection flags and variables that were set explicitly, keyed by flag name.
     #[arg(skip)]
     pub(crate) given: BTreeMap<String, FlagValue>,
-    /// Whether the command line or the environment names the endpoints, or a context that has them.
-    /// False if the endpoints only come from the current context.
+    /// Whether the endpoints were chosen explicitly: the command line or the environment names
+    /// them, or names a context that has them. False if they only come from the current context.
     #[arg(skip)]
     pub(crate) endpoints_given: bool,
 }
@@ -125,9 +126,9 @@ pub(crate) fn flags() -> Vec<Arg> {
     all.map(|flag| flag.help_heading(HEADING).hide_env_values(true)).collect()
 }
 
-/// Adds the connection flags to a command and its subcommands. They are not global flags of clap,
-/// because some commands have their own `-n`, `--key` or `--password-file`. There, these flags must
-/// come before the command.
+/// Adds the connection flags to a command and its subcommands. They are not clap global flags,
+/// because some commands have their own `-n`, `--key` or `--password-file`. For those commands, the
+/// connection flags must precede the command name.
 pub(crate) fn with_flags(command: Command) -> Command {
     fn add(command: Command, flags: &[Arg]) -> Command {
         let command = command.mut_subcommands(|inner| add(inner, flags));
@@ -173,8 +174,8 @@ fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, F
     Ok(all)
 }
 
-/// The connection flags of an unfinished command line, for the command that completes it. `None` if
-/// a password would have to be typed.
+/// The connection flags of a partial command line, for the query that fetches shell completions.
+/// `None` if a password would have to be typed.
 pub(crate) fn flags_for_completion(line: &[OsString]) -> Option<Vec<String>> {
     let given = explicit_flags(&crate::command_line().ignore_errors(true).try_get_matches_from(line).ok()?).ok()?;
     if given.contains_key("user") && given.get("password-file").is_none_or(|file| file.value == "-") {
@@ -239,7 +240,7 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     let env_user = std::env::var("TENURE_USER").ok().filter(|name| !name.is_empty());
     let is_for_another_user = env_user.is_some_and(|name| identity.user.as_ref() != Some(&name));
     identity.password_file.take_if(|_| is_for_another_user && given.get("password-file").is_some_and(|it| !it.is_flag));
-    // The login of the context is not used for another user.
+    // Do not use the context's stored login for a different user.
     identity.token = token.filter(|_| identity.user.as_deref().is_none_or(|user| user == context.flag("user")));
     set_command_prefixes(named.as_ref().filter(|it| it.is_flag), name.is_some() || named.is_some(), &given);
     let is_named = named.is_some() || given.contains_key("endpoints");
@@ -249,8 +250,9 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     Ok(common)
 }
 
-/// Merges what a context sets with the given flags and variables. Returns all flags, and the login
-/// of the context if it may be sent. Variables that do not apply are removed from `given`.
+/// Merges a context's settings with the given flags and environment variables. Returns all flags,
+/// plus the context's login token if it may be sent to these endpoints. Variables that do not apply
+/// are removed from `given`.
 fn merge(
     name: &str,
     context: &Context,
@@ -260,7 +262,7 @@ fn merge(
     let (own_user, mut flags, mut token) = (context.flag("user"), context.flags.clone(), context.token.clone());
     let user = given.get("user").filter(|it| it.is_flag || !is_named);
     if user.is_some_and(|it| !own_user.is_empty() && it.value != own_user) {
-        // The password file of the context belongs to its own user only.
+        // The context's password file is only valid for the context's user.
         flags.remove("password-file");
     }
     if is_named {
@@ -344,8 +346,8 @@ impl CommonArgs {
             .namespace(namespace.clone().unwrap_or_default())
             .with(self.tls()?, |it, tls| it.tls(tls))
             .with(token, |it, token| it.token(token));
-        // A user name from the context does not prompt for a password: that user may have logged
-        // out.
+        // Do not prompt for a password if the user name only comes from the context: that user may
+        // have logged out.
         let may_prompt = token.is_none() && self.given.contains_key("user");
         Ok(match (user, password_file) {
             // The client reads the file at each login, so the password may change while this
@@ -356,8 +358,8 @@ impl CommonArgs {
         })
     }
 
-    /// Scales a short timeout by the factor by which `--command-timeout` exceeds its default.
-    /// Without this, a slow server would miss the last request of a command, such as a release.
+    /// Scales a short timeout by the ratio of `--command-timeout` to its default. Without this, a
+    /// command's final request, such as a lock release, could time out on a slow server.
     pub(crate) fn scale_timeout(&self, limit: Duration) -> Duration {
         scale_timeout(limit, self.command_timeout)
     }
@@ -401,8 +403,8 @@ impl CommonArgs {
         Ok(self.client()?.proof().await?)
     }
 
-    /// A connection to the first member that accepts one. A request may take `wait` longer than the
-    /// command timeout.
+    /// Connects to the first member that accepts a connection. `wait` is added to the command
+    /// timeout of each request.
     pub(crate) async fn connect(&self, wait: Duration) -> Result<(Remote, Channel), Failure> {
         let (mut reason, tls) = (Vec::new(), self.tls()?);
         for endpoint in &self.endpoints {
@@ -414,7 +416,8 @@ impl CommonArgs {
         Err(unreachable_failure(&reason))
     }
 
-    /// The variables with which a child process connects to the same servers as the same user.
+    /// The environment variables that make a child process connect to the same servers as the same
+    /// user.
     pub(crate) fn variables(&self) -> Vec<(&'static str, OsString)> {
         let Identity { namespace, user, password_file, context, .. } = &self.identity;
         let password_file = match password_file {
@@ -581,7 +584,7 @@ fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
 static COMMAND_PREFIX: OnceLock<String> = OnceLock::new();
 /// `tenure` with only the connection flags that a login needs.
 static LOGIN_COMMAND_PREFIX: OnceLock<String> = OnceLock::new();
-/// Why the login of the context in use was not sent, and how to log in.
+/// A hint that explains why the active context's login token was not sent, and how to log in.
 static WITHHELD_LOGIN_HINT: OnceLock<String> = OnceLock::new();
 
 /// Returns the start of a suggested command that people copy. It repeats the connection flags,
@@ -676,7 +679,7 @@ impl Context {
     }
 }
 
-/// The file of contexts. It is created so that only its owner can read it.
+/// The file that stores the connection contexts. It is created readable only by its owner.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Contexts {
@@ -720,7 +723,7 @@ impl Contexts {
             if let Some(directory) = self.path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             }
-            // The file keeps its mode, unless that would show a login to every user.
+            // Keep the file's mode, unless that would make a login token world-readable.
             let is_public = fs::metadata(&self.path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
             if is_public && self.all.values().any(|context| context.token.is_some()) {
                 fs::set_permissions(&self.path, fs::Permissions::from_mode(0o600))?;
@@ -852,7 +855,7 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     let user = named.map_or_else(|| prompt("User: ", false), Ok)?;
     check_name(&user)?;
     let client = CommonArgs { identity: Identity::default(), ..common.clone() }.client()?;
-    // The context or the variables may have the password file of another user.
+    // The context or the environment may name another user's password file.
     let mut identity = common.identity.clone();
     let is_for_login = |file: &FlagValue| file.is_flag || !common.given.contains_key("user");
     let is_own = identity.user.as_ref() == Some(&user) || common.given.get("password-file").is_some_and(is_for_login);
@@ -932,7 +935,8 @@ pub(crate) struct AsMember {
 }
 
 impl AsMember {
-    /// Replaces the login by the member's secret if `--data-dir` is given.
+    /// If `--data-dir` is given, replaces the login token with the member's secret from that
+    /// directory.
     pub(crate) fn apply(&self, common: &CommonArgs) -> Result<CommonArgs, Failure> {
         let mut common = common.clone();
         let Some(directory) = &self.data_dir else { return Ok(common) };
@@ -947,9 +951,9 @@ impl AsMember {
         })?;
         let mut lines = text.lines().map(|line| line.trim().to_owned());
         let token = Some(lines.next().unwrap_or_default());
-        // Only this member accepts the secret, so its own address replaces the endpoints of a
-        // variable or context, which name the whole cluster. A flag may name another address of
-        // this member.
+        // Only this member accepts the secret. So use its address instead of endpoints from the
+        // environment or a context, which cover the whole cluster. An explicit flag may still name
+        // another address of this member.
         let is_named = common.given.get("endpoints").is_some_and(|given| given.is_flag);
         if let Some(address) = lines.next().filter(|address| !address.is_empty() && !is_named) {
             common.endpoints = vec![address];

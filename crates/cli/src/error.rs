@@ -16,7 +16,8 @@ pub(crate) type CommandResult = Result<ExitCode, Failure>;
 
 /// The exit codes for failures of `tenure` itself. Most correspond to an error code of the API.
 pub(crate) mod exit {
-    /// Any failure without its own code. Also a lock that is taken, as with `flock -n` and `-w`.
+    /// Any failure without a more specific exit code. Also used for a busy lock, as with `flock -n`
+    /// and `-w`.
     pub(crate) const FAILURE: u8 = 1;
     pub(crate) const CONFLICT: u8 = 10;
     pub(crate) const DEADLOCK: u8 = 11;

@@ -174,7 +174,7 @@ server.")]
     ManPages { directory: PathBuf },
 }
 
-/// Commands without `--output`, because they print no response of a server.
+/// Commands that have no `--output` flag, because they print no server response.
 const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settle, \
     guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
     login, logout, context use, context put, context delete, \
@@ -346,8 +346,8 @@ fn overview() -> String {
     format!("{about}\n\nUsage: tenure COMMAND\n\n{groups}\n{EXAMPLES}\n`tenure --help` describes all commands.")
 }
 
-/// Sets the usage of each command to the one in its help. Otherwise, the usage in an error depends
-/// on the variables that are set.
+/// Pins each command's usage line to the one in its help. Otherwise, the usage line in an error
+/// would depend on which environment variables are set.
 fn with_usages(command: clap::Command) -> clap::Command {
     let mut command = command.mut_subcommands(with_usages);
     if command.has_subcommands() {

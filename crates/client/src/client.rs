@@ -1,6 +1,6 @@
 //! The client: it chooses endpoints, numbers its requests, and decides which failures to retry.
 //!
-//! All tries of a change use the same request id, so the change is applied at most once. If a
+//! All attempts of a change use the same request id, so the change is applied at most once. If a
 //! change was sent but no response arrived, the call ends with [`Error::Unknown`] instead of a
 //! plain failure.
 //!
@@ -36,7 +36,7 @@ use crate::requests::{OPEN_MAX, RequestId, RequestIds, WAITS_SPAN, jitter};
 
 /// The longest time for which a request id is used.
 pub const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
-/// Pause before the second try. It doubles up to [`BACKOFF_MAX`].
+/// Pause before the first retry. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
@@ -53,7 +53,8 @@ const NAMESPACE_FIELD: u32 = 14;
 const REQUEST_FIELD: u32 = 15;
 /// The maximum number of times that one call logs in again after its token has expired.
 const LOGINS_MAX: u32 = 4;
-/// The largest number of sessions and locks that a client watches; see `hints.rs`.
+/// The maximum number of sessions and locks that a client watches to detect their loss early; see
+/// `hints.rs`.
 const WATCHED_MAX: usize = 64;
 
 /// Settings of a client.
@@ -87,15 +88,15 @@ impl Default for ClientOptions {
 }
 
 setters! { impl ClientOptions;
-    /// How long a call may take in total, with all tries and pauses: 5 s by default, at most
-    /// [`RETRY_MAX`]. The time of a wait, for example for a lock, is added.
+    /// How long a call may take in total, including retries and pauses: 5 s by default, at most
+    /// [`RETRY_MAX`]. Any requested wait, for example for a lock, is added.
     fn timeout(it, timeout: Duration) { it.timeout = timeout.min(RETRY_MAX) }
 
     /// How long one endpoint may take to accept a connection before the next one is tried: 1 s by
     /// default. If all of them take longer, they get more time.
     fn connect_timeout(it, connect_timeout: Duration) { it.connect_timeout = connect_timeout }
 
-    /// The namespace of all names. Empty means `default`.
+    /// The namespace for all keys and object names. Empty means `default`.
     fn namespace(it, namespace: impl Into<String>) { it.namespace = namespace.into() }
 
     /// Uses TLS for endpoints that begin with `https://` or have no scheme. Without this setting,
@@ -116,8 +117,8 @@ setters! { impl ClientOptions;
     /// workers do not log outages themselves.
     fn on_outage(it, listener: fn(Option<&str>)) { it.on_outage = Some(listener) }
 
-    /// The user of this client, if the service has users. The client logs in before its first call,
-    /// and again when the login expires. Calls, watches and sessions continue.
+    /// The user to log in as, if access control is on. The client logs in before its first call,
+    /// and again when the login expires, without interrupting calls, watches or sessions.
     fn user(it, name: impl Into<String>, password: impl Into<String>) {
         it.login.user = Some((name.into(), Password::Text(password.into())));
     }
@@ -128,7 +129,7 @@ setters! { impl ClientOptions;
         it.login.user = Some((name.into(), Password::File(password_file.into())));
     }
 
-    /// A token from an earlier login. If a user is set, too, the client logs in when the token
+    /// A token from an earlier login. If a user is also set, the client logs in when the token
     /// expires.
     fn token(it, token: impl Into<String>) { it.login.token = Some(token.into()) }
 }
@@ -167,8 +168,8 @@ struct ClientInner {
     request_ids: RequestIds,
     /// Request ids for calls that may block, such as waiting for a lock.
     wait_ids: RequestIds,
-    /// The endpoints. Their channels are for calls that do not use the pipeline, such as lists and
-    /// watches. They connect when they are first used.
+    /// The endpoints, each with a lazily connected channel for calls that do not use the shared
+    /// pipeline connection, such as lists and watches.
     members: Vec<(Remote, Channel)>,
     /// The index of the member that responded last.
     last_member: AtomicUsize,
@@ -210,7 +211,7 @@ impl Client {
         }
     }
 
-    /// Creates a client that connects when it is first used. Must be called inside of a tokio
+    /// Creates a client that connects when it is first used. Must be called inside a tokio
     /// runtime, on which its connections run.
     ///
     /// # Errors
@@ -271,7 +272,7 @@ impl Client {
         self.inner.watch_permits.acquire().await.ok()
     }
 
-    /// Sets the namespace of this client, unless the request has one.
+    /// Fills in this client's namespace, unless the request already has one.
     pub(crate) fn with_namespace<Q: Method>(&self, mut request: Q) -> Q {
         if request.namespace().is_empty() {
             request.set_namespace(self.inner.options.namespace.clone());
@@ -299,7 +300,8 @@ impl Client {
         self.inner.outage.record_failure(reason);
     }
 
-    /// The reason of the current outage, unless [`ClientOptions::on_outage`] reports it.
+    /// Subscribes to the reason for the current outage. It stays `None` if
+    /// [`ClientOptions::on_outage`] is set.
     pub(crate) fn unreported_outages(&self) -> watch::Receiver<Option<String>> {
         self.inner.outage.unreported()
     }
@@ -310,7 +312,7 @@ impl Client {
         self.inner.outage.record_success();
     }
 
-    /// When to give up on a call that started at `began` and has failed on every try: at `until`,
+    /// When to abandon a call that started at `began` and has failed on every attempt: at `until`,
     /// or sooner with [`ClientOptions::fail_fast`].
     fn give_up_at(&self, began: Instant, until: Instant, leaderless: bool) -> Instant {
         if !self.should_fail_fast() {
@@ -319,8 +321,8 @@ impl Client {
         until.min(began + if leaderless { FAIL_FAST_LEADERLESS } else { FAIL_FAST_REFUSED })
     }
 
-    /// Whether a try that started at `began` and got no response took at least the connect timeout.
-    /// The member may only be busy, so that is not a reason to fail fast.
+    /// Whether an unanswered attempt that started at `began` took at least the connect timeout. The
+    /// member may only be busy, so that is not a reason to fail fast.
     fn is_slow(&self, began: Instant) -> bool {
         began.elapsed() >= self.inner.options.connect_timeout
     }
@@ -343,7 +345,7 @@ impl Client {
         if self.inner.members.len() == 1 { timeout } else { third(timeout) }
     }
 
-    /// Closes the connection of the pipeline, unless it has received something since `sent`.
+    /// Closes the shared pipeline connection, unless it has received something since `sent`.
     pub(crate) fn suspect(&self, sent: Instant) {
         self.inner.pipeline.suspect(sent);
     }
@@ -528,8 +530,8 @@ impl Client {
             let unclear = tries.sent && plan.changes;
             let until =
                 if unclear || is_slow { plan.until } else { self.give_up_at(began, plan.until, tries.refusals > 0) };
-            // Do not start a try with too little time left: if it timed out, a known outcome would
-            // become unknown.
+            // Do not start an attempt with too little time left: if it timed out, a known outcome
+            // would become unknown.
             let least = if unclear { Duration::ZERO } else { self.timeout() / 10 };
             let next = Instant::now() + tries.pause;
             if next >= until || next + least >= plan.until || (plan.sent_once && tries.sent) {
@@ -580,13 +582,14 @@ impl Client {
         Ok(response)
     }
 
-    /// A new request id for a change. It must be kept until the call is over.
+    /// A new request id for a change. The caller must hold it until the call has finished.
     pub(crate) fn request_id(&self) -> Result<RequestId, Error> {
         self.inner.request_ids.next()
     }
 
-    /// Like `request_id`, for a change that may block. While it is blocked, the server must
-    /// remember all later responses of its series, so such changes use separate, short series.
+    /// Like `request_id`, for a change that may block. While the change is blocked, the server must
+    /// remember all later responses in the same request id series, so such changes use separate,
+    /// short series.
     pub(crate) fn wait_id(&self) -> Result<RequestId, Error> {
         self.inner.wait_ids.next()
     }
@@ -792,7 +795,7 @@ where
     }
 }
 
-/// A third of the timeout, so that one unresponsive member cannot use up all of it.
+/// A third of the timeout, so that one unresponsive member cannot use up the whole timeout.
 fn third(timeout: Duration) -> Duration {
     (timeout / 3).max(Duration::from_millis(300))
 }
@@ -805,22 +808,22 @@ pub(crate) struct CallPlan {
     /// Whether the call changes state. If a change gets no response, its outcome is unknown.
     pub(crate) changes: bool,
     pub(crate) until: Instant,
-    /// How long to wait for the response to one try. `None` if the response may take the whole
-    /// time.
+    /// The timeout for one attempt. `None` if one attempt may use all of the call's time.
     pub(crate) try_timeout: Option<Duration>,
-    /// Never retry after a try that may have arrived: the caller has to find out the outcome.
+    /// Whether to stop retrying once an attempt may have reached a server. The caller then has to
+    /// find out the outcome.
     pub(crate) sent_once: bool,
 }
 
-/// The outcomes of the tries of one call.
+/// The outcomes of one call's attempts so far.
 struct RetryState {
     plan: CallPlan,
-    /// Whether the change may have been applied: a try was sent but got no response, or its outcome
-    /// is unknown.
+    /// Whether the change may have been applied: an attempt was sent but got no response, or its
+    /// outcome is unknown.
     sent: bool,
-    /// How many tries a server refused because it has no majority.
+    /// How many attempts a server refused because it has no majority.
     refusals: usize,
-    /// How many tries got no response in time.
+    /// How many attempts timed out.
     timeouts: usize,
     reason: String,
     pause: Duration,
@@ -832,16 +835,16 @@ impl RetryState {
         self.reason = reason;
     }
 
-    /// Records a try that was never sent. Keeps an earlier failure reason, because that names the
-    /// members.
+    /// Records an attempt that was never sent. Keeps any earlier failure reason, which is more
+    /// useful because it names the members.
     fn not_sent(&mut self, reason: &str) {
         if self.reason.is_empty() {
             reason.clone_into(&mut self.reason);
         }
     }
 
-    /// Whether to try another member without pausing. Every member gets one try before the call may
-    /// fail fast.
+    /// Whether to try another member without pausing. Every member gets one attempt before the call
+    /// may fail fast.
     fn may_try_another(&self, members: usize) -> bool {
         let is_over = (self.plan.sent_once && self.sent) || Instant::now() >= self.plan.until;
         self.refusals + self.timeouts < members && !is_over
@@ -858,9 +861,9 @@ impl RetryState {
         true
     }
 
-    /// Builds the error for a try that the server refused. If an earlier try with the same id had
-    /// been applied, the server would have returned its remembered response. So the refusal covers
-    /// all tries, unless the server may have forgotten that response.
+    /// Builds the error for an attempt that the server refused. If an earlier attempt with the same
+    /// id had been applied, the server would have returned its remembered response. So the refusal
+    /// proves that no attempt was applied, unless the server may have forgotten that response.
     fn refused(&self, mut problem: Problem) -> Error {
         if self.sent && self.plan.changes && hides_earlier_tries(problem.code) {
             problem.outcome = Outcome::Unknown;
@@ -888,8 +891,8 @@ impl RetryState {
     }
 }
 
-/// Whether a refusal with this code leaves the outcome of earlier tries unknown. A server may send
-/// these codes without looking up the request id, or after it has forgotten the id.
+/// Whether a refusal with this code leaves the outcome of earlier attempts unknown. A server may
+/// send these codes without looking up the request id, or after it has forgotten the id.
 pub(crate) fn hides_earlier_tries(code: Code) -> bool {
     matches!(code, Code::SessionExpired | Code::RateLimited | Code::Quota)
 }

@@ -31,7 +31,7 @@ impl BootTime {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The moment `by` later.
+    /// This moment plus the duration `by`.
     #[must_use]
     pub fn plus(self, by: Duration) -> Self {
         Self(self.0.saturating_add(by))

@@ -35,7 +35,7 @@ use crate::stream::ResumableStream;
 
 /// Pause before a refused stream is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The first line of a stored value.
+/// The first line of a configuration cache file.
 const MAGIC: &str = "tenure-config 1";
 
 mirror! {
@@ -45,13 +45,13 @@ mirror! {
     pub struct ConfigVersion from version: v1::ConfigVersion {
         /// The key.
         pub key: String,
-        /// The number of the version. Numbers are never used twice.
+        /// The version number. Numbers are never reused.
         pub version: u64,
         /// The content.
         pub content: Bytes = either(version.content, version.content_bytes),
         /// The media type, such as `application/json`.
         pub media_type: String,
-        /// The revision of its commit.
+        /// The revision at which this version was committed.
         pub revision: u64,
         /// Whether this version is still being rolled out, so that only some instances get it.
         pub candidate: bool,
@@ -110,7 +110,8 @@ impl Client {
         }
     }
 
-    /// Watches the versions that an instance gets of one key, or of all keys with a prefix.
+    /// Watches one configuration key, or all keys with a prefix, for the versions that an
+    /// application instance should use.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -131,7 +132,7 @@ impl Client {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigEvent {
-    /// From now on, the instance gets this version.
+    /// A new version that the watching instance should use from now on.
     Put(ConfigVersion),
     /// The key was deleted.
     Deleted(String),
@@ -148,11 +149,11 @@ setters! { impl WatchConfig;
     /// Treats the key as a prefix, and watches all keys that begin with it.
     fn prefix(it) { it.request.prefix = true }
 
-    /// The name of the instance. Without a name or labels, the watch reports the current versions
-    /// and no candidates.
+    /// The name of the application instance. Without a name or labels, the watch reports only
+    /// current versions, never candidates that are being rolled out.
     fn instance(it, instance: impl Into<String>) { it.request.instance = instance.into() }
 
-    /// A label of the instance.
+    /// Adds a label to the application instance, for roll-outs by label.
     fn label(it, name: &str, value: &str) { it.request.labels.push(format!("{name}={value}")) }
 }
 
@@ -171,9 +172,11 @@ impl WatchConfig {
 #[derive(Debug)]
 pub struct ConfigWatch {
     stream: ResumableStream<v1::ConfigWatchRequest>,
-    /// The last reported version and revision of each key. A new stream repeats them.
+    /// The last reported version and revision of each key, to recognise duplicates after a
+    /// reconnect.
     known: BTreeMap<String, (u64, u64)>,
-    /// Keys that were known when the stream restarted, and that it has not repeated yet.
+    /// Keys that were known before the stream restarted, and that the new stream has not reported
+    /// yet.
     unconfirmed: BTreeSet<String>,
     events: VecDeque<ConfigEvent>,
 }
@@ -365,7 +368,7 @@ impl<T> Config<T> {
     /// Waits for a new value, or for a change of [`is_stale`](Self::is_stale).
     pub async fn changed(&mut self) {
         if self.receiver.changed().await.is_err() {
-            // The task has ended, so nothing will change.
+            // The update task has ended, so the value will never change again.
             std::future::pending().await
         }
     }

@@ -68,7 +68,7 @@ impl Counter {
     /// Reads the counter. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// The errors of every read.
+    /// The usual errors of a read; see [`Client::read`].
     pub async fn get(&self) -> Result<Option<v1::Counter>, Error> {
         let request = v1::CounterGetRequest { name: self.name.clone(), ..Default::default() };
         not_found_as_none(self.client.read(request).await.map(|reply| reply.counter))
@@ -76,8 +76,8 @@ impl Counter {
 }
 
 /// A call that adds to a counter, and returns its new state. Refused with
-/// [`Code::Conflict`](crate::Code::Conflict) if the sum is outside of the bounds or of 64 bits. The
-/// fact `value` then has the current value.
+/// [`Code::Conflict`](crate::Code::Conflict) if the sum is out of bounds or overflows 64 bits. The
+/// error detail `value` then has the current value.
 #[derive(Clone, Debug)]
 pub struct CounterAdd<'a> {
     client: &'a Client,

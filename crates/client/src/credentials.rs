@@ -76,7 +76,7 @@ impl fmt::Debug for LoginOptions {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Login {
     pub(crate) proof: AuthToken,
-    /// The number of earlier login attempts, which identifies this login.
+    /// Identifies this login: the number of login attempts before it.
     number: u64,
 }
 
@@ -92,7 +92,7 @@ struct CredentialsInner {
 
 struct LoginState {
     login: Login,
-    /// The client has a token, or needs none.
+    /// Whether the client has a token or needs none.
     is_ready: bool,
     /// When to log in again in the background. `None`: never.
     due: Option<Instant>,
@@ -107,7 +107,7 @@ impl Credentials {
         let proof = token.map(|token| bearer(&token)).transpose()?;
         let state = LoginState {
             is_ready: proof.is_some() || user.is_none(),
-            // The age of a token from the settings is unknown.
+            // A token from the client options may be of any age.
             due: proof.is_some().then(|| Instant::now() + RECHECK_INTERVAL),
             login: Login { proof, number: 0 },
             is_busy: false,

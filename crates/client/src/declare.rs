@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tenure_wire::tenure::v1;
 
-/// Runs a call when it is awaited.
+/// Implements `IntoFuture` for a call builder, so that awaiting it runs the call.
 macro_rules! awaitable {
     ($name:ident<'a> => $output:ty) => {
         impl<'a> ::std::future::IntoFuture for $name<'a> {
@@ -24,7 +24,7 @@ macro_rules! awaitable {
 }
 pub(crate) use awaitable;
 
-/// Methods that change a setting and return the call: `fn wait(it, wait: Duration) { … }` becomes
+/// Generates builder methods: `fn wait(it, wait: Duration) { … }` becomes
 /// `pub fn wait(self, wait: Duration) -> Self`.
 macro_rules! setters {
     (impl $of:ty; $(
@@ -87,7 +87,7 @@ macro_rules! field {
 }
 pub(crate) use field;
 
-/// Converts a field of a message into a field of a structure.
+/// Converts a protobuf message field into the field of a client struct.
 pub(crate) trait FromWire<W> {
     fn from_wire(wire: W) -> Self;
 }

@@ -35,7 +35,7 @@ pub enum Error {
     NotApplied {
         /// The name of the call.
         request: &'static str,
-        /// The reason from the members.
+        /// The reason that the members gave.
         reason: String,
     },
     /// No endpoint could be reached, so the request was never sent.
@@ -90,7 +90,7 @@ impl Error {
         }
     }
 
-    /// The reason alone, if no server could be reached. For other errors, the whole text.
+    /// Only the reason if no server could be reached, and the whole message for other errors.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Unavailable { reason } => reason.clone(),
@@ -129,7 +129,7 @@ pub struct Problem {
     pub message: String,
     /// Whether the same request may succeed later.
     pub retryable: bool,
-    /// Whether the request was applied. If a retry is refused, an earlier try may have been
+    /// Whether the request was applied. If a retry is refused, an earlier attempt may have been
     /// applied.
     pub outcome: Outcome,
     /// How long to wait before a retry, if the server suggests a delay.
@@ -263,7 +263,8 @@ pub struct Holder {
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $code:ident = $name:literal,)*) => {
-        /// The codes of refusals. They have the same names in the API.
+        /// The error codes with which the server refuses requests. They have the same names in the
+        /// API.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Code {

@@ -120,7 +120,8 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     };
     #[cfg(target_os = "linux")]
     if has_group {
-        // With an ACL, the mode's bits for the group are the most that any entry may allow.
+        // If the file has an ACL, the mode's group bits are the ACL mask: an upper bound for the
+        // ACL entries.
         const ACL: &str = "system.posix_acl_access";
         let mut acl = vec![0; 64 << 10];
         if let Ok(length) = rustix::fs::getxattr(old_path, ACL, &mut acl[..]) {
@@ -209,7 +210,8 @@ mod tests {
         let mut first = NewFile::create(&file).unwrap();
         first.write_all(b"old").unwrap();
         first.commit().unwrap();
-        // Two writers do not disturb each other, and the file of a killed one is removed later.
+        // Concurrent writers do not interfere, and a killed writer's temporary file is removed
+        // later.
         fs::write(directory.join("backup.12-34.part"), "left").unwrap();
         fs::write(directory.join("backup.notes.part"), "notes").unwrap();
         let (mut one, mut two) = (NewFile::create(&file).unwrap(), NewFile::create(&file).unwrap());

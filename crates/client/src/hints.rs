@@ -20,10 +20,10 @@ use crate::watch::ObjectWatch;
 const WATCH_DELAY: Duration = Duration::from_millis(300);
 /// Changes within this interval cause only one read of the state.
 const DEBOUNCE: Duration = Duration::from_millis(150);
-/// Pause between two tries to open the watch.
+/// Pause between attempts to open the watch.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The pause between tries if this client has no permission to watch. The client works without the
-/// watch, and each try adds a refusal to the logs.
+/// The pause between attempts if this client has no permission to watch. The client works without
+/// the watch, and each attempt adds a refusal to the logs.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Reports when to read the state of a session or lock again.

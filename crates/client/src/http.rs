@@ -48,14 +48,16 @@ use crate::pipeline::SPLIT_BRAIN;
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Set to `true` in a replayed response.
 pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
-/// In a response of the service: `final` stores it whatever its status is, and `retryable` frees
-/// the key. The client does not receive this header.
+/// A response header with which the service overrides the status policy: `final` stores the
+/// response whatever its status, and `retryable` frees the key. The client does not receive this
+/// header.
 pub const IDEMPOTENCY_OUTCOME: HeaderName = HeaderName::from_static("idempotency-outcome");
-/// In a replay: how many seconds ago the first request with the key came.
+/// A header of replayed responses: how many seconds ago the first request with the key arrived.
 pub const IDEMPOTENCY_FIRST_SEEN: HeaderName = HeaderName::from_static("idempotency-first-seen");
-/// In a response to a refused request: what the client should do, see [`Retry`].
+/// A header of refusals that advises the client what to do; see [`Retry`].
 pub const IDEMPOTENCY_RETRY: HeaderName = HeaderName::from_static("idempotency-retry");
-/// The `type` of a problem is this prefix and a short name, such as `mismatch`.
+/// The prefix of the `type` field in problem+json errors. A short name such as `mismatch` follows
+/// it.
 pub const PROBLEM_TYPES: &str = "urn:tenure:idempotency:";
 
 /// Headers that are not stored with a response, because they belong to one login, time, connection
@@ -103,8 +105,8 @@ const LOGIN_WORDS: [&str; 10] =
 /// The printable characters that [`escape`] encodes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
-/// Names the rules for fingerprints, which are the same in all languages. Fingerprints of different
-/// rules cannot be compared, so a change of the rules needs a new name.
+/// The name of the fingerprint algorithm, which is the same in all client languages. Fingerprints
+/// from different algorithms cannot be compared, so any change to it needs a new name.
 pub const ALGORITHM: &str = "sha256-http-1";
 /// Form fields with CSRF tokens in Django, Rails, Laravel, ASP.NET, Express and Flask. They change
 /// each time a page is loaded.
@@ -112,9 +114,9 @@ const FORGERY_TOKENS: [&str; 6] =
     ["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken", "_csrf", "csrf_token"];
 /// 2^53: above this value, a 64-bit float cannot represent every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
-/// The longest scope of a record.
+/// The maximum length of an idempotency record's scope, in bytes.
 const SCOPE_BYTES_MAX: usize = 1_024;
-/// The shortest key of a caller without a login.
+/// The minimum length of an anonymous caller's idempotency key.
 pub const GUEST_KEY_MIN: usize = 16;
 /// Faulty programs send these words if a value is missing.
 const MISSING_VALUES: [&str; 3] = ["undefined", "null", "nan"];
@@ -125,7 +127,8 @@ const GUESTS: [&str; 5] = ["guest", "anonymous", "anonymoususer", "nobody", "vis
 /// How deep arrays and objects may be nested. Deeper documents are compared byte by byte.
 const DEPTH_MAX: usize = 100;
 
-/// How a response ends the attempt of its idempotency key.
+/// What a response means for its idempotency key: store the response, free the key, or record an
+/// unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The response is stored and replayed.
@@ -140,10 +143,10 @@ pub enum Verdict {
 /// [`IDEMPOTENCY_OUTCOME`].
 pub type StatusPolicy = fn(StatusCode) -> Verdict;
 
-/// 2xx, 3xx and 4xx are stored. Some statuses free the key instead, because nothing was done and a
-/// retry may succeed: 401, 403, 407, 409, 412, 419 (Laravel: the CSRF token has expired), 421, 423,
-/// 425, 428, 429, and also 307 and 308, after which the client sends the same request to another
-/// path. After 408 and 5xx, it is unknown what was done.
+/// The default status policy: 2xx, 3xx and 4xx are stored. Some statuses free the key instead,
+/// because nothing was done and a retry may succeed: 401, 403, 407, 409, 412, 419 (Laravel: the
+/// CSRF token has expired), 421, 423, 425, 428, 429, and also 307 and 308, after which the client
+/// sends the same request to another path. After 408 and 5xx, the outcome is unknown.
 #[must_use]
 pub fn standard(status: StatusCode) -> Verdict {
     match status.as_u16() {
@@ -159,8 +162,8 @@ pub fn keep_errors(status: StatusCode) -> Verdict {
     if status == StatusCode::INTERNAL_SERVER_ERROR { Verdict::Store } else { standard(status) }
 }
 
-/// Only 2xx is stored. After 408 and 5xx, it is unknown what was done. All other statuses free the
-/// key.
+/// A status policy that stores only 2xx. After 408 and 5xx, the outcome is unknown. All other
+/// statuses free the key.
 #[must_use]
 pub fn success_only(status: StatusCode) -> Verdict {
     match status.as_u16() {
@@ -303,7 +306,7 @@ pub fn is_placeholder(text: &str) -> bool {
         || letters.len() >= GUEST_KEY_MIN && letters.bytes().all(|b| b == letters.as_bytes()[0])
 }
 
-/// Whether services use this name for all unknown callers.
+/// Whether this is a name that services commonly give to all anonymous callers.
 #[must_use]
 pub fn is_guest(caller: &str) -> bool {
     GUESTS.contains(&caller.to_ascii_lowercase().as_str())
@@ -338,7 +341,7 @@ pub fn service_of_host(host: &str) -> Option<String> {
     (!is_address).then_some(name)
 }
 
-/// Reads a string of RFC 9651. Parameters after it are not part of the key.
+/// Parses an RFC 9651 quoted string. Parameters after it are not part of the key.
 fn unquoted(text: &str) -> Option<String> {
     let mut key = String::new();
     let mut rest = text.strip_prefix('"')?.chars();
@@ -520,8 +523,8 @@ impl Rejection {
                 // Only log the details: the HTTP client must not see internal addresses and host
                 // names.
                 tracing::warn!(%error, "a request is refused because its key cannot be checked");
-                // The error messages only claim that this try did not run, because an earlier try
-                // may have done the work.
+                // The error messages only claim that this attempt did not run, because an earlier
+                // attempt may have done the work.
                 Self::unavailable(match code {
                     _ if error.reason().contains(SPLIT_BRAIN) => {
                         "the stored keys were deleted or replaced, so earlier requests could run again: \
@@ -583,7 +586,7 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
     let kind = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     add(&mut all, &kind);
     let content = if kind.starts_with("multipart/") {
-        // Compare multipart forms by their fields, because each try has a different boundary.
+        // Compare multipart forms by their fields, because each retry has a different boundary.
         let field = |(head, value): (&[u8], &'_ [u8])| FormField {
             name: parameter(head, "name").unwrap_or_else(|| head.to_vec()),
             file: parameter(head, "filename").unwrap_or_default(),
@@ -610,7 +613,7 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
     Fingerprint { algorithm: ALGORITHM.to_owned(), digest: Sha256::digest(all).to_vec() }
 }
 
-/// Appends the length of a part, and the part.
+/// Appends one fingerprint input, prefixed with its length.
 fn add(all: &mut Vec<u8>, part: impl AsRef<[u8]>) {
     all.extend_from_slice(&(part.as_ref().len() as u64).to_be_bytes());
     all.extend_from_slice(part.as_ref());
@@ -626,7 +629,7 @@ struct FormField {
 }
 
 impl FormField {
-    /// Reads a field of a form without files.
+    /// Parses a field of a URL-encoded form.
     fn read(text: &[u8]) -> Self {
         let end = text.iter().position(|byte| *byte == b'=').unwrap_or(text.len());
         let value = form_decoded(text.get(end + 1..).unwrap_or_default());
@@ -660,7 +663,7 @@ pub fn has_forgery_token(headers: &HeaderMap, body: &[u8]) -> bool {
         || FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some())
 }
 
-/// Decodes a name or a value of a form without files.
+/// Decodes a name or a value of a URL-encoded form.
 fn form_decoded(text: &[u8]) -> Vec<u8> {
     let text: Vec<u8> = text.iter().map(|byte| if *byte == b'+' { b' ' } else { *byte }).collect();
     percent_decode(&text).collect()
@@ -688,7 +691,7 @@ pub fn form_field(media: &str, body: &[u8], name: &str) -> Option<String> {
     String::from_utf8(value).ok()
 }
 
-/// Returns a parameter from the headers of a part, such as its `name`.
+/// Returns a parameter, such as `name`, from the headers of one part of a multipart form.
 fn parameter(head: &[u8], name: &str) -> Option<Vec<u8>> {
     let start = format!("; {name}=\"");
     let value = &head[find(head, start.as_bytes())? + start.len()..];
@@ -724,7 +727,7 @@ fn json(body: &[u8], without: &[String]) -> Option<String> {
     reader.value(&mut String::new(), 0)
 }
 
-/// Reads a document that has been validated.
+/// Converts an already validated JSON document to its canonical form.
 struct JsonCanonicalizer<'a> {
     text: &'a str,
     at: usize,
@@ -745,7 +748,7 @@ impl JsonCanonicalizer<'_> {
         is_next
     }
 
-    /// The next string, number or word, without decoding it.
+    /// The next JSON string, number or literal, without decoding it.
     fn plain(&mut self) -> &str {
         let rest = &self.text[self.at..];
         let len = match rest.strip_prefix('"') {
@@ -822,7 +825,8 @@ impl JsonCanonicalizer<'_> {
     }
 }
 
-/// A number as JavaScript writes it. A number of 2^53 or more keeps all of its digits.
+/// Formats a number as JavaScript does, except that a number of 2^53 or more keeps all of its
+/// digits.
 fn number(text: &str) -> Option<String> {
     let value: f64 = text.parse().ok().filter(|value: &f64| value.is_finite())?;
     let written = if value.abs() < EXACT_MAX { format!("{value:e}") } else { text.to_ascii_lowercase() };

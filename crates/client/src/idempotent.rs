@@ -1,4 +1,4 @@
-//! Idempotency records: do the work of a key once, and get its stored result afterwards.
+//! Idempotency records: run work once per key, and get its stored result afterwards.
 //!
 //! Across all processes, at most one caller at a time gets an attempt at a key. Other callers get
 //! the stored result, or learn that the work is running. Heartbeats keep the attempt alive until
@@ -39,7 +39,7 @@ pub const BODY_BYTES_MAX: usize = 256 << 10;
 pub const FOREVER: Duration = Duration::from_millis(3_155_760_000_000);
 /// The shortest lease of an attempt.
 const TTL_MIN: Duration = Duration::from_secs(1);
-/// Pause before a new wait if the response to the last one was lost.
+/// Pause before waiting again if the response to the previous wait was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
@@ -155,7 +155,7 @@ fn size_and_digest(body: &[u8]) -> v1::IdempotencyBodyLost {
     v1::IdempotencyBodyLost { size: body.len() as u64, sha256: Sha256::digest(body).to_vec().into() }
 }
 
-/// Collects a body in parts. If it becomes too large, only its size and digest are computed.
+/// Collects a body chunk by chunk. If it becomes too large, only its size and digest are computed.
 #[derive(Clone, Debug, Default)]
 pub struct BodySink {
     body: Vec<u8>,
@@ -164,7 +164,7 @@ pub struct BodySink {
 }
 
 impl BodySink {
-    /// Adds the next part.
+    /// Adds the next chunk.
     pub fn push(&mut self, bytes: &[u8]) {
         self.size += bytes.len() as u64;
         self.hash.update(bytes);
@@ -208,7 +208,7 @@ pub enum BeginOutcome {
 }
 
 mirror! {
-    /// An attempt of another caller.
+    /// Another caller's running attempt.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct InFlight from flight: v1::IdempotencyInFlight {
         /// The attempt's token.
@@ -228,7 +228,7 @@ mirror! {
     pub struct Replay from replay: v1::IdempotencyReplay {
         /// The stored result, byte for byte.
         pub result: StoredResult = replay.result.unwrap_or_default(),
-        /// The work failed permanently.
+        /// Whether the work failed permanently.
         pub failed: bool,
         /// The token of the attempt that finished the work.
         pub attempt: u64,
@@ -240,8 +240,8 @@ mirror! {
         pub first_seen: Duration = replay.first_seen_ms,
         /// How much longer the result is stored.
         pub retention_remaining: Duration = replay.retention_remaining_ms,
-        /// The attempt died, and its policy was [`OnDeath::Skip`]: the work may never have been
-        /// done.
+        /// Whether the work may never have been done, because its attempt died under
+        /// [`OnDeath::Skip`].
         pub unconfirmed: bool,
         /// The [note](Idempotent::note) of the attempt.
         pub note: String,
@@ -284,9 +284,10 @@ pub struct Idempotent {
 pub struct RunOutcome<T = StoredResult> {
     /// The result of the work.
     pub result: T,
-    /// The result was stored earlier, and nothing ran now.
+    /// Whether the result was stored by an earlier run, so that this call ran nothing.
     pub replayed: bool,
-    /// The work may never have been done, and the result is empty; see [`OnDeath::Skip`].
+    /// Whether the work may never have been done, in which case the result is empty; see
+    /// [`OnDeath::Skip`].
     pub unconfirmed: bool,
 }
 
@@ -337,7 +338,7 @@ pub enum RunError {
         status: u32,
         /// The body of the stored result. `None` if it was not retained.
         output: Option<Bytes>,
-        /// The failure was stored earlier, and nothing ran now.
+        /// Whether the failure was stored by an earlier run, so that this call ran nothing.
         replayed: bool,
     },
     /// The work counts as done because its attempt died with [`OnDeath::Skip`], so it has no result
@@ -388,8 +389,8 @@ setters! { impl Idempotent;
     /// default. A longer retention in a later call extends it, and no call shortens it.
     fn retention(it, retention: Duration) { it.request.retention_ms = unless_zero(millis(retention)) }
 
-    /// How long the key is remembered after its completion, if that is longer than the result is
-    /// stored. After the retention of the result, callers get [`Code::ResultNotRetained`].
+    /// How long the key is remembered after its completion, if that is longer than the result's
+    /// retention. Once the result has expired, callers get [`Code::ResultNotRetained`].
     fn key_retention(it, retention: Duration) { it.request.key_retention_ms = millis(retention) }
 
     /// A human-readable description of the request or its sender, for listings. At most 256 bytes.
@@ -510,8 +511,8 @@ impl Idempotent {
         });
         let heartbeat_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
         let attempt = Attempt { inner, heartbeat_task: Some(heartbeat_task) };
-        // The lease began when the attempt was granted, at an unknown time during the wait. A
-        // heartbeat makes the deadline exact.
+        // The lease began when the attempt was granted, at an unknown time during the wait. Send a
+        // heartbeat to get an exact deadline.
         if may_repeat && self.request.wait_ms > 0 {
             attempt.heartbeat(None, None).await?;
         }
@@ -643,8 +644,8 @@ impl Idempotent {
         record.ok_or_else(|| wrong_response_type("get record"))
     }
 
-    /// Decides about an attempt that died. `attempt` is the token of the attempt that you have
-    /// checked; 0 means the newest.
+    /// Resolves the unknown outcome of a dead attempt. `attempt` is the token of the attempt that
+    /// you have checked; 0 means the newest.
     ///
     /// # Errors
     /// [`Code::InFlight`] if it is running, [`Code::Conflict`] if it has a result, [`Code::Fenced`]
@@ -666,7 +667,7 @@ impl Idempotent {
     }
 }
 
-/// A decision about an attempt that died.
+/// How to resolve the unknown outcome of an attempt that died.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The work was done, with this result.
@@ -675,8 +676,8 @@ pub enum Decision {
     Release,
 }
 
-/// The right to do the work of a key, until the attempt ends or is replaced. All clones are the
-/// same attempt.
+/// The right to do the work for an idempotency key, until the attempt ends or is replaced. All
+/// clones are the same attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     inner: Arc<AttemptInner>,
@@ -701,7 +702,7 @@ struct AttemptInner {
 struct AttemptState {
     /// Set when a heartbeat was refused because the attempt is over.
     fenced: Option<Problem>,
-    /// Another attempt may follow once the lease is over.
+    /// Whether another attempt may start once the lease has expired.
     may_repeat: bool,
     /// When the last successful heartbeat was sent, and the lease that it got.
     last_heartbeat: Option<(BootTime, Duration)>,
@@ -753,8 +754,8 @@ impl Attempt {
         self.checkpoints().iter().find(|checkpoint| checkpoint.name == name)
     }
 
-    /// Waits until a heartbeat is refused because the attempt is over, and returns the refusal.
-    /// Then stop the work: another attempt may be running.
+    /// Waits until a heartbeat is refused because the attempt is over, and returns the refusal. The
+    /// caller must then stop the work: another attempt may be running.
     pub async fn fenced(&self) -> Problem {
         let mut state = self.inner.state.subscribe();
         loop {
@@ -766,8 +767,8 @@ impl Attempt {
         }
     }
 
-    /// After this moment, this process must stop the work, because another attempt may begin. Each
-    /// heartbeat moves it. `None` if no attempt follows automatically ([`OnDeath::Ask`] and
+    /// The time by which this process must stop the work, because another attempt may begin. Each
+    /// heartbeat extends it. `None` if no attempt follows automatically ([`OnDeath::Ask`] and
     /// [`OnDeath::Skip`]): then the work may continue even if heartbeats fail.
     #[must_use]
     pub fn deadline(&self) -> Option<BootTime> {
@@ -944,7 +945,8 @@ async fn keep_alive(inner: Arc<AttemptInner>, mut ttl: Duration) {
 mod tests {
     use super::*;
 
-    /// New clients must find the keys of old ones.
+    /// A new client version must derive the same keys as older versions, or it would not find their
+    /// records.
     #[test]
     fn derived_keys_never_change() {
         let key = derive("order-42", "charge");

@@ -18,7 +18,7 @@ use crate::lock::LockGuard;
 use crate::record::Record;
 use crate::requests::jitter;
 
-/// The maximum number of tries of [`Client::update`].
+/// The maximum number of attempts that [`Client::update`] makes.
 const UPDATE_TRIES: u64 = 40;
 
 /// Attached to a change to prove that the caller holds a lock. Create it from a [`LockGuard`], or
@@ -29,7 +29,7 @@ pub struct LockProof {
     pub name: String,
     /// The fencing token of the grant.
     pub token: u64,
-    /// The session that holds it. 0 if unknown.
+    /// The session that holds the lock, or 0 if unknown.
     pub session: u64,
 }
 
@@ -156,7 +156,7 @@ setters! { impl Get<'_>;
     /// Reads the key as it was at this revision.
     fn at(it, revision: u64) { it.request.revision = Some(revision) }
 
-    /// Reads from any member, which may be behind.
+    /// Allows a stale read from any member, which may lag behind the leader.
     fn stale(it) { it.request.stale = true }
 }
 
@@ -183,7 +183,8 @@ mirror! {
         pub revision: u64 = revision(reply.header.as_ref()),
         /// The previous record, if it was requested and the key existed.
         pub prev: Option<Record>,
-        /// An earlier try of this call has succeeded, but its response was lost.
+        /// Whether this is the remembered response to an earlier attempt of this call, whose
+        /// response was lost.
         pub replayed: bool = replayed(reply.header.as_ref()),
     }
 }
@@ -238,7 +239,8 @@ mirror! {
         pub deleted: u64,
         /// The deleted records, if they were requested.
         pub prev: Vec<Record>,
-        /// An earlier try of this call has succeeded, but its response was lost.
+        /// Whether this is the remembered response to an earlier attempt of this call, whose
+        /// response was lost.
         pub replayed: bool = replayed(reply.header.as_ref()),
     }
 }
@@ -307,7 +309,7 @@ setters! { impl Range<'_>;
     /// Lists the keys from the given key up to, but not including, `end`.
     fn until(it, end: impl Into<Bytes>) { it.request.end_bytes = end.into() }
 
-    /// The largest number of keys on a page. Default: 1,000.
+    /// The maximum number of keys per page. Default: 1,000.
     fn limit(it, limit: u32) { it.request.limit = Some(limit) }
 
     /// Reads the keys as they were at this revision.
@@ -319,7 +321,7 @@ setters! { impl Range<'_>;
     /// Returns only the number of keys.
     fn count_only(it) { it.request.count_only = true }
 
-    /// Reads from any member, which may be behind.
+    /// Allows a stale read from any member, which may lag behind the leader.
     fn stale(it) { it.request.stale = true }
 
     /// Continues after an earlier page. Pass that page's `next`.

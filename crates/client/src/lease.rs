@@ -1,8 +1,8 @@
 //! Computes how long a client may rely on a session.
 //!
 //! - The deadline is `sent + ttl * 99 % - margin`. `sent` is the moment when the client sent the
-//!   *first* try of its last successful renewal. The server starts to count later, so it never ends
-//!   the session before the deadline.
+//!   *first* attempt of its last successful renewal. The server starts to count later, so it never
+//!   ends the session before the deadline.
 //! - A lost lease stays lost, even if a response arrives afterwards.
 //! - Callers pass the time with each call. So a process that was frozen notices at its next call
 //!   that the deadline has passed, even if no timer has run.
@@ -19,8 +19,8 @@ use std::time::Duration;
 pub enum LeaseState {
     /// The lease was renewed recently.
     Safe,
-    /// No renewal has succeeded for half of the TTL, so at least one try was lost. Start nothing
-    /// new on other systems.
+    /// No renewal has succeeded for half of the TTL, so at least one attempt was lost. The holder
+    /// should start no new work on other systems.
     AtRisk,
     /// The deadline has passed, or the server has ended the session. Write nothing more.
     Lost,
@@ -73,7 +73,7 @@ pub struct LeaseTiming {
     margin: Duration,
 }
 
-/// The smallest margin, so that a short TTL still leaves time to stop.
+/// The minimum safety margin before a lease expires, so that a short TTL still leaves time to stop.
 const MARGIN_MIN: Duration = Duration::from_millis(200);
 /// The maximum drift between the client's and the server's clock: one part in `DRIFT`.
 const DRIFT: u32 = 100;
@@ -85,7 +85,8 @@ impl LeaseTiming {
         Self { ttl, margin: (ttl / 10).max(MARGIN_MIN) }
     }
 
-    /// Sets the margin, at most half of the TTL. For work that needs longer to stop.
+    /// Sets the safety margin before expiry, at most half of the TTL. Use it for work that needs
+    /// longer to stop.
     #[must_use]
     pub fn with_margin(self, margin: Duration) -> Self {
         Self { margin: margin.min(self.ttl / 2), ..self }
@@ -103,7 +104,8 @@ impl LeaseTiming {
         (self.ttl - self.ttl / DRIFT).saturating_sub(self.margin)
     }
 
-    /// The time without a successful renewal after which at least one try was lost.
+    /// How long without a successful renewal until the lease counts as at risk, because at least
+    /// one attempt was lost.
     #[must_use]
     pub fn at_risk_after(&self) -> Duration {
         self.ttl / 2
@@ -117,7 +119,7 @@ impl LeaseTiming {
         third - third / 10 * u32::from(jitter) / 255
     }
 
-    /// How long one try of a renewal may take. There is time for three tries before the deadline.
+    /// The timeout for one renewal attempt. Three attempts fit before the deadline.
     #[must_use]
     pub fn try_timeout(&self) -> Duration {
         self.ttl / 6
@@ -128,17 +130,15 @@ impl LeaseTiming {
 #[derive(Clone, Debug)]
 pub struct Lease {
     timing: LeaseTiming,
-    /// When the first try of the last successful renewal was sent.
+    /// When the first attempt of the last successful renewal was sent.
     sent: BootTime,
     lost: Option<LostReason>,
 }
 
 impl Lease {
-    /// A lease that the server has granted. `first_sent` is when the first try of the request was
-    /// sent.
-    ///
-    /// This is important if a retry got the remembered response: the TTL has been running since the
-    /// first try.
+    /// Creates a lease that the server has granted. `first_sent` is when the request was first
+    /// sent, not when it was last retried: a retry may get the remembered response, whose TTL has
+    /// been running since the first attempt.
     #[must_use]
     pub fn granted(timing: LeaseTiming, first_sent: BootTime) -> Self {
         Self { timing, sent: first_sent, lost: None }
@@ -156,7 +156,7 @@ impl Lease {
         self.timing
     }
 
-    /// When the first try of the last successful renewal was sent.
+    /// When the first attempt of the last successful renewal was sent.
     #[must_use]
     pub const fn renewed_at(&self) -> BootTime {
         self.sent
@@ -185,8 +185,8 @@ impl Lease {
         self.lost.clone().map_or(Ok(()), Err)
     }
 
-    /// Processes the response to a renewal whose first try was sent at `first_sent`. A response
-    /// after the deadline has no effect.
+    /// Processes the response to a renewal that was first sent at `first_sent`. A response after
+    /// the deadline has no effect.
     pub fn renewed(&mut self, first_sent: BootTime, ttl: Duration, now: BootTime) -> LeaseState {
         if self.state(now) == LeaseState::Lost || first_sent < self.sent {
             return self.state(now);
@@ -241,16 +241,16 @@ mod tests {
 
     #[test]
     fn the_deadline_is_send_time_plus_ttl_minus_drift_and_margin() {
-        // 15 s: 1 % drift is 150 ms, the margin a tenth.
+        // With a 15 s TTL, 1 % drift is 150 ms, and the safety margin is a tenth of the TTL.
         assert_eq!(lease(15_000, 1_000).deadline(), at(1_000 + 15_000 - 150 - 1_500));
-        // 1 s: the minimum margin applies.
+        // With a 1 s TTL, the minimum safety margin applies.
         assert_eq!(lease(1_000, 0).deadline(), at(1_000 - 10 - 200));
     }
 
     #[test]
     fn a_replayed_create_does_not_extend_the_deadline() {
-        // The first try at 0 got no response. The second one at 3 s got the remembered response,
-        // but the TTL has been running since 0.
+        // The first attempt at 0 s got no response. The second one at 3 s got the remembered
+        // response, but the TTL has been running since 0 s.
         let lease = lease(15_000, 0);
         assert_eq!(lease.deadline(), at(13_350));
     }

@@ -2,8 +2,8 @@
 //! else that applications need. For administration, such as the settings of a queue, send the
 //! messages of [`v1`] with [`Client::change`] and [`Client::read`].
 //!
-//! - **Changes happen at most once.** All tries of a call have the same request id, so the server
-//!   ignores repetitions.
+//! - **Changes happen at most once.** All attempts of a call have the same request id, so the
+//!   server ignores repetitions.
 //! - **Errors report what is known** ([`Error`]): the service refused the call, did not apply it,
 //!   was unavailable, or the outcome is unknown.
 //! - **A [`Session`] detects its own expiry.** Its deadline is computed from the last successful

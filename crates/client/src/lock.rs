@@ -32,7 +32,7 @@ use crate::lease::{LeaseState, LostReason};
 use crate::requests::{RequestId, random_name};
 use crate::session::{Session, SessionCore};
 
-/// Pause between two tries to release a lock, or to cancel a wait that was not found.
+/// Pause between attempts to release a lock, or to cancel a wait that was not found.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 impl Session {
@@ -121,7 +121,8 @@ setters! { impl Acquire<'_>;
     /// time, at most a minute. For resources that do not check tokens.
     fn lock_delay(it, delay: Duration) { it.request.lock_delay_ms = millis(delay) }
 
-    /// After the grant, no one else gets the lock for this time, even if it is released sooner.
+    /// Keeps the lock unavailable to others for this long after the grant, even if it is released
+    /// sooner.
     fn min_hold(it, least: Duration) { it.request.min_hold_ms = millis(least) }
 
     /// Which wait fails if this one would cause a deadlock.
@@ -217,8 +218,7 @@ struct Waiter {
     names: Vec<String>,
     /// The request for the first lock. The remaining locks use the same settings.
     request: v1::LockAcquireRequest,
-    /// Held until the last try, so that the server keeps remembering the response for this request
-    /// id.
+    /// The request id, held until the last retry so that the server keeps remembering its response.
     _id: RequestId,
 }
 
@@ -318,7 +318,7 @@ struct PendingRelease {
     /// for an exclusive lock, which the token alone identifies.
     owner: String,
     token: u64,
-    /// The names that are not released yet. Each has one request id for all tries: an owner may
+    /// The locks that are not released yet. Each keeps one request id across retries: an owner may
     /// hold a lock several times under one token, so a release must not count twice if its response
     /// is lost.
     remaining: Vec<(String, Option<RequestId>)>,
@@ -353,8 +353,8 @@ impl PendingRelease {
             let tried = tried.await;
             match &tried {
                 Err(error) if error.retryable() => {
-                    // After a refusal, no try has had an effect. The same id would only get the
-                    // same refusal again.
+                    // A refusal means that no attempt took effect. Retrying with the same request
+                    // id would only get the same refusal.
                     if matches!(error, Error::Refused(problem) if problem.outcome == Outcome::NotApplied) {
                         *id = None;
                     }
@@ -484,7 +484,7 @@ impl LockGuard {
         Duration::from_millis(self.grant.waited_ms)
     }
 
-    /// After this moment, this process must stop. Each renewal of the session moves it.
+    /// The time by which this process must stop using the lock. Each session renewal extends it.
     #[must_use]
     pub fn deadline(&self) -> BootTime {
         self.session.deadline()
@@ -532,8 +532,8 @@ impl LockGuard {
         Ok(self.session.client().change(request).await?.should_yield)
     }
 
-    /// Waits until a waiter has a higher priority than this holder, which each renewal of the
-    /// session reports.
+    /// Waits until a waiter has a higher priority than this holder. Session renewals report whether
+    /// there is one.
     pub async fn should_yield(&self) {
         self.session.core().should_yield(self.name()).await;
     }

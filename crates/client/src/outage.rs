@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// Shorter outages are not reported, such as a restart or an election.
+/// How long an outage must last to be reported, so that a restart or an election goes unreported.
 const REPORTED_AFTER: Duration = Duration::from_secs(1);
 
-/// The function of [`crate::ClientOptions::on_outage`]. It is called with the reason when an outage
+/// The callback of [`crate::ClientOptions::on_outage`]. It is called with the reason when an outage
 /// begins, and with `None` when it is over.
 pub(crate) type Listener = fn(Option<&str>);
 

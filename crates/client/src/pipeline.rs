@@ -60,7 +60,7 @@ pub(crate) enum SendError {
 }
 
 impl From<Error> for SendError {
-    /// Converts the error of a login, before anything was sent.
+    /// Converts a login error, which occurs before the request is sent.
     fn from(error: Error) -> Self {
         match error {
             Error::Refused(problem) => Self::Refused(problem),
@@ -88,7 +88,7 @@ pub(crate) struct Call {
     pub(crate) waits: bool,
 }
 
-/// A response, and the number of its connection.
+/// A response, and the number of the connection on which it arrived.
 #[derive(Debug)]
 pub(crate) struct CallResponse {
     pub(crate) result: Result<Bytes, v1::Error>,
@@ -183,12 +183,11 @@ impl Pipeline {
     }
 
     /// Whether the pipeline has been disconnected the whole time since `since_epoch`. If so,
-    /// requests that were made since then, and whose callers have given up, were not sent and never
-    /// will be.
+    /// requests that were made and abandoned since then were not sent, and never will be.
     pub(crate) fn was_disconnected_since(&self, since_epoch: u64) -> bool {
-        // The caller first gives up, and then checks for a connection. The connection task first
-        // marks the connection, and then checks whether the caller has given up. So at least one of
-        // them notices the other.
+        // The caller first abandons its request, and then checks for a connection. The connection
+        // task first marks itself as connected, and then checks whether the request was abandoned.
+        // So at least one of them sees the other's write.
         fence(Ordering::SeqCst);
         self.in_process.is_none() && since_epoch.is_multiple_of(2) && self.epoch() == since_epoch
     }
@@ -216,7 +215,8 @@ impl Pipeline {
 
     /// Reports that a request sent at `sent` has timed out.
     pub(crate) fn suspect(&self, sent: Instant) {
-        // If the queue is full, the connection is busy. The next timeout reports it again.
+        // If the command queue is full, the connection is busy. Drop this report: the next timeout
+        // sends another.
         let _ = self.commands.try_send(Command::Suspect(sent));
     }
 
@@ -252,7 +252,7 @@ struct Link {
     is_authenticated: bool,
     /// The id of the member's cluster. 0 if unknown.
     cluster: u64,
-    /// The issuer of the tokens of that cluster. Empty if unknown.
+    /// The issuer of the cluster's fencing tokens. Empty if unknown.
     issuer: String,
 }
 
@@ -273,8 +273,8 @@ impl Dispatcher {
                     self.info.epoch.fetch_add(1, Ordering::SeqCst);
                 }
                 Err(reason) => {
-                    // Requests that arrived during the attempt fail with it, so that each caller
-                    // can decide whether it has time for another one.
+                    // Requests that arrived during the failed connection attempt fail too, so that
+                    // each caller can decide whether it has time to retry.
                     while let Ok(command) = self.queue.try_recv() {
                         waiting.push(command);
                     }
@@ -344,8 +344,8 @@ impl Dispatcher {
             }
             let has_capacity = state.open.len() - state.waits < OPEN_MAX;
             tokio::select! {
-                // If the stream is closed, the reply side reports the reason, which may be a
-                // refusal.
+                // If the request stream is closed, the response stream reports the reason, which
+                // may be a refusal.
                 Ok(permit) = link.requests.reserve(), if !state.unsent.is_empty() => {
                     permit.send(v1::Requests { requests: state.next_message() });
                 }
@@ -419,7 +419,7 @@ impl ConnectionState {
         }
         for command in commands.drain(..) {
             match command {
-                // The caller has stopped waiting, so nothing is sent for it.
+                // The caller has stopped waiting, so its request is not sent.
                 Command::Call(job) if job.reply_to.is_closed() => {}
                 Command::Call(job) => self.add(*job),
                 Command::Probe(reply_to) => drop(reply_to.send(Ok(()))),
@@ -499,7 +499,7 @@ fn not_sent(command: Command, reason: &SendError) {
     }
 }
 
-/// Returns an error text if `cluster` is not ours.
+/// Returns an error message if `cluster` is not the cluster that this client uses.
 pub(crate) fn wrong_cluster(cluster: u64, ours: u64) -> Option<String> {
     let is_ours = cluster == ours || cluster == 0 || ours == 0;
     (!is_ours).then(|| format!("it serves another cluster ({cluster}, and not {ours}): {SPLIT_BRAIN}"))

@@ -30,7 +30,7 @@ use crate::error::Error;
 use crate::lease::{Lease, LeaseTiming};
 use crate::requests::random_name;
 
-/// The longest wait of one receive.
+/// The maximum time that one receive call waits for a job.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
 
 impl Client {
@@ -126,14 +126,15 @@ setters! { impl NewJob;
     /// this key is accepted.
     fn key(it, key: impl Into<String>) { it.0.dedup_key = key.into() }
 
-    /// Rejects jobs with the same deduplication key for this time after the enqueue, whatever
+    /// Rejects jobs with the same deduplication key for this long after the enqueue, whatever
     /// happens to this job.
     fn key_window(it, window: Duration) {
         it.0.dedup_scope = v1::DedupScope::Window.into();
         it.0.dedup_window_ms = Some(millis(window));
     }
 
-    /// Attempts before the job becomes dead, 1 to 1,000, instead of the setting of the queue.
+    /// The number of attempts before the job becomes a dead letter, 1 to 1,000. Overrides the
+    /// queue's setting.
     fn max_attempts(it, attempts: u32) { it.0.max_attempts = Some(attempts) }
 }
 
@@ -159,8 +160,8 @@ setters! { impl Receive;
     /// concurrently, because the visibility timeouts of all of them start immediately.
     fn max(it, max: u32) { it.request.max = Some(max) }
 
-    /// Waits up to 20 s for a job. If this is dropped before the response, the wait ends, and jobs
-    /// that were already sent are released.
+    /// Waits up to 20 s for a job. If the call is dropped before the response, the wait ends, and
+    /// jobs that were already sent are released.
     fn wait(it, wait: Duration) { it.request.wait_ms = millis(wait.min(WAIT_MAX)) }
 
     /// How long each delivery lasts without a heartbeat.
@@ -201,7 +202,7 @@ impl IntoFuture for Receive {
         if self.request.wait_ms == 0 {
             return Box::pin(self.send());
         }
-        // Name the receiver here; otherwise the server would choose a different name for each try
+        // Name the receiver here; otherwise the server would choose a different name for each retry
         // of this call.
         if self.request.receiver.is_empty()
             && let Ok(receiver) = random_name()
@@ -251,7 +252,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// `began` is when the call that received the job was sent, plus the time that it waited.
+    /// Creates a delivery. `began` is when the receive call was sent, plus the time that it waited.
     fn new(client: Client, job: v1::DeliveredJob, began: BootTime) -> Self {
         let lease = Lease::granted(LeaseTiming::of(Duration::from_millis(job.visibility_ms)), began);
         let [cancelled, yielding, stopping] = [const { AtomicBool::new(false) }; 3];
@@ -295,7 +296,7 @@ impl Delivery {
         self.job.attempt
     }
 
-    /// The largest number of attempts.
+    /// The maximum number of attempts.
     #[must_use]
     pub fn max_attempts(&self) -> u32 {
         self.job.max_attempts
@@ -335,7 +336,7 @@ impl Delivery {
         self.lease.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// After this moment, this process must stop working on the job. Each heartbeat moves it.
+    /// The time by which this process must stop working on the job. Each heartbeat extends it.
     #[must_use]
     pub fn deadline(&self) -> BootTime {
         self.lease().deadline()
@@ -363,8 +364,8 @@ impl Delivery {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Whether the queue was paused or has a more urgent job, as of the last heartbeat. Then
-    /// release the job if that is cheap.
+    /// Whether the queue was paused or has a more urgent job, as of the last heartbeat. If so, the
+    /// handler should release its job if that is cheap.
     #[must_use]
     pub fn should_yield(&self) -> bool {
         self.yielding.load(Ordering::Relaxed)
@@ -439,7 +440,7 @@ impl Delivery {
 /// the queue's backoff. The job stores the error with its causes.
 #[derive(Clone, Debug)]
 pub struct JobFailure {
-    /// `None` if the job is only released.
+    /// The error to record for the attempt. `None` if the job is only released.
     pub(crate) error: Option<Arc<DynError>>,
     pub(crate) action: JobAction,
 }
@@ -467,20 +468,21 @@ impl JobFailure {
         Self { error: Some(reason.into().into()), action: JobAction::Retry(Some(delay)) }
     }
 
-    /// No attempt can succeed: the job becomes a dead letter.
+    /// Makes the job a dead letter, because no attempt can succeed.
     #[must_use]
     pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
         Self { error: Some(reason.into().into()), action: JobAction::Reject }
     }
 
-    /// The job cannot be done now. It is queued behind the other jobs, after a pause that grows
-    /// each time. This does not count as an attempt.
+    /// Releases a job that cannot be done now. It is queued behind the other jobs, after a pause
+    /// that grows each time. This does not count as an attempt.
     #[must_use]
     pub fn release() -> Self {
         Self { error: None, action: JobAction::Release }
     }
 
-    /// The worker is stopping. This does not count as an attempt, and the job is delivered next.
+    /// Returns the job to the front of the queue because the worker is stopping. This does not
+    /// count as an attempt.
     pub(crate) fn put_back() -> Self {
         Self { error: None, action: JobAction::PutBack }
     }

@@ -28,11 +28,11 @@ use crate::requests::RequestId;
 use crate::session::Session;
 use crate::stream::ResumableStream;
 
-/// The default TTL.
+/// The default TTL of a registration.
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// How often to check that a registration without heartbeats still exists.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
-/// The longest pause between two tries to reach a member.
+/// The longest pause between attempts to reach a member.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// How the service checks the health of an instance. The members of the cluster connect to the
@@ -48,7 +48,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct ServiceCheck(v1::ServiceCheck);
 
 setters! { impl ServiceCheck;
-    /// Uses another port than the one of the instance.
+    /// Probes this port instead of the instance's own.
     fn port(it, port: u16) { it.0.port = Some(port.into()) }
 
     /// The time between two checks: 10 s by default, at least 1 s.
@@ -63,8 +63,8 @@ setters! { impl ServiceCheck;
     /// How many consecutive checks must succeed before the instance is passing. Default: 1.
     fn success_before_passing(it, successes: u32) { it.0.success_before_passing = Some(successes) }
 
-    /// Probes over TLS. The instance needs a certificate for its address, from an authority that the
-    /// members' machines trust.
+    /// Probes over TLS. The instance needs a certificate for its address, from an authority that
+    /// the members' machines trust.
     fn tls(it) { it.0.tls.get_or_insert_default(); }
 
     /// Probes over TLS, and expects this name in the certificate instead of the address.
@@ -79,26 +79,26 @@ impl ServiceCheck {
         Self(v1::ServiceCheck { kind: Some(kind), ..Default::default() })
     }
 
-    /// The instance must send a heartbeat at least this often.
+    /// A TTL check: the instance must send a heartbeat at least this often.
     #[must_use]
     pub fn ttl(ttl: Duration) -> Self {
         Self::of(v1::service_check::Kind::TtlMs(millis(ttl)))
     }
 
-    /// A GET of this path must return 2xx.
+    /// An HTTP check: a GET of this path must return 2xx.
     #[must_use]
     pub fn http(path: impl Into<String>) -> Self {
         Self::of(v1::service_check::Kind::Http(v1::HttpProbe { path: path.into() }))
     }
 
-    /// The port must accept connections.
+    /// A TCP check: the instance's port must accept connections.
     #[must_use]
     pub fn tcp() -> Self {
         Self::of(v1::service_check::Kind::Tcp(v1::TcpProbe {}))
     }
 
-    /// `grpc.health.v1` must report that this service is serving. An empty name means the whole
-    /// server.
+    /// A gRPC check: `grpc.health.v1` must report that this service is serving. An empty name means
+    /// the whole server.
     #[must_use]
     pub fn grpc(service: impl Into<String>) -> Self {
         Self::of(v1::service_check::Kind::Grpc(v1::GrpcProbe { service: service.into() }))
@@ -115,7 +115,7 @@ mirror! {
         pub token: u64,
         /// The instance's address.
         pub address: String,
-        /// The instance's port. Zero if the address is complete without one.
+        /// The instance's port. Zero if the address needs no separate port.
         pub port: u32,
         /// The instance's tags, for filtering.
         pub tags: Vec<String>,
@@ -127,8 +127,8 @@ mirror! {
         pub health: Health,
         /// The reason for the instance's health status.
         pub reason: String,
-        /// The instance is critical, but is still returned because too many instances became
-        /// critical at the same time.
+        /// Whether the instance is returned despite being critical, because too many instances
+        /// became critical at the same time.
         pub kept_by_guard: bool,
         /// The session whose end removes the registration, or zero.
         pub session: u64,
@@ -162,9 +162,10 @@ mirror! {
     /// The instances of a service.
     #[derive(Clone, Debug, Default, PartialEq)]
     pub struct ServiceInstances from reply: v1::ServiceGetReply {
-        /// The revision of the last change. It only grows.
+        /// The revision of the service's last change. It never decreases.
         pub index: u64,
-        /// Too many instances became critical at the same time, so the service still returns them.
+        /// Whether critical instances are still returned, because too many became critical at the
+        /// same time.
         pub guarded: bool,
         /// The instances, sorted by id.
         pub instances: Vec<ServiceInstance>,
@@ -186,7 +187,7 @@ impl ServiceInstances {
         self.at(getrandom::u64().unwrap_or(0).checked_rem(all)?, wanted)
     }
 
-    /// Applies a message of a watch.
+    /// Applies one watch message to the instance list.
     fn update(&mut self, response: v1::ServiceWatchReply) {
         let is_old = |one: &ServiceInstance| {
             response.whole
@@ -208,14 +209,14 @@ impl ServiceInstances {
     }
 }
 
-/// The registry of services; see [`Client::registry`].
+/// The service registry; see [`Client::registry`].
 #[derive(Clone, Debug)]
 pub struct Registry {
     client: Client,
 }
 
 impl Client {
-    /// The registry of services.
+    /// Returns the service registry.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -306,13 +307,13 @@ setters! { impl RegisterInstance<'_>;
     /// The instance's share of the traffic, relative to the other instances. Default: 1.
     fn weight(it, weight: u32) { it.request.weight = Some(weight) }
 
-    /// The registration ends with this session.
+    /// Removes the registration when this session ends.
     fn session(it, session: &Session) { it.request.session = session.id() }
 
     /// How the service checks the instance's health.
     fn check(it, check: ServiceCheck) { it.request.check = Some(check.0) }
 
-    /// Removes the registration after the instance has been critical for this time: 10 minutes by
+    /// Removes the registration after the instance has been critical for this long: 10 minutes by
     /// default, at least 1 minute.
     fn deregister_critical_after(it, after: Duration) {
         it.request.deregister_critical_after_ms = Some(millis(after));
@@ -366,7 +367,7 @@ struct RegistrationCore {
     client: Client,
     request: v1::ServiceRegisterRequest,
     token: watch::Sender<u64>,
-    /// The health that heartbeats send.
+    /// The health status that heartbeats report.
     health: watch::Sender<(Health, String)>,
     replaced: watch::Sender<bool>,
     /// The request id and send time of a re-registration that has not received a response. A retry
@@ -386,7 +387,7 @@ impl fmt::Debug for Registration {
 }
 
 impl Registration {
-    /// The service.
+    /// The service name.
     #[must_use]
     pub fn service(&self) -> &str {
         &self.core.request.service
@@ -426,18 +427,19 @@ impl Registration {
         self.core.client.change(request).await.map(drop)
     }
 
-    /// Waits until another process has replaced this registration, which is then no longer kept. A
-    /// registration with only a session does not notice this.
+    /// Waits until another process has replaced this registration, after which this client stops
+    /// maintaining it. A registration that has a session but no health check never detects a
+    /// replacement.
     pub async fn replaced(&self) {
         let mut replaced = self.core.replaced.subscribe();
         if replaced.wait_for(|replaced| *replaced).await.is_err() {
-            // The sender lives as long as `self`.
+            // The sender lives as long as `self`, so the channel cannot close here.
             std::future::pending().await
         }
     }
 
-    /// Leaves the registration in place when this handle is dropped, until its check or its session
-    /// ends it.
+    /// Leaves the registration in place when this handle is dropped, until its health check fails
+    /// or its session ends.
     pub fn leave_on_drop(&self) {
         self.leave_on_drop.store(true, Ordering::Relaxed);
     }
@@ -544,7 +546,8 @@ impl RegistrationCore {
 
     fn pending_request(&self) -> Option<Arc<RequestId>> {
         let mut pending_request = self.pending_request.lock().unwrap_or_else(PoisonError::into_inner);
-        // After this time, the server may have forgotten the id, and would register again.
+        // After `RETRY_MAX`, the server may have forgotten the request id, and would treat a retry
+        // as a new registration.
         pending_request.take_if(|(_, since)| since.elapsed() >= RETRY_MAX);
         pending_request.as_ref().map(|(id, _)| id.clone())
     }
@@ -685,7 +688,7 @@ impl ServiceCache {
 async fn follow(mut stream: ResumableStream<v1::ServiceWatchRequest>, now: watch::Sender<Arc<ServiceInstances>>) {
     loop {
         match stream.advance().await {
-            // After a reconnect, the server sends everything again.
+            // After a reconnect, the server resends all instances.
             Ok(Some(response)) => drop(now.send_if_modified(|known| {
                 let mut new = ServiceInstances::clone(known);
                 new.update(response);
@@ -694,7 +697,8 @@ async fn follow(mut stream: ResumableStream<v1::ServiceWatchRequest>, now: watch
                 is_changed
             })),
             Ok(None) => {}
-            // The request was accepted before, so this refusal is temporary.
+            // The server accepted the same watch request earlier, so treat this refusal as
+            // temporary.
             Err(error) => {
                 tracing::warn!(%error, service = stream.request.service, "cannot watch the instances of a service");
                 sleep(PAUSE_MAX).await;

@@ -47,12 +47,11 @@ setters! { impl TlsOptions;
     /// A PEM file with the certificate authorities to trust. By default, those of the system.
     fn ca_file(it, file: impl Into<PathBuf>) { it.ca = Some(file.into()) }
 
-    /// The certificate and the key of this client, in PEM files. The common name of the certificate
-    /// is the name of the user.
+    /// The client's certificate and private key, as PEM files. The certificate's common name is the
+    /// user name.
     fn cert_files(it, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) { it.pair = Some((cert.into(), key.into())) }
 
-    /// The name that the certificate of the server must contain, instead of the host of the
-    /// endpoint.
+    /// The name that the server's certificate must contain, instead of the endpoint's host.
     fn server_name(it, name: impl Into<String>) { it.server_name = Some(name.into()) }
 
     /// DANGER: accepts every certificate. Only for tests.
@@ -76,7 +75,7 @@ struct Tls {
 }
 
 impl Remote {
-    /// `text` is `host:port`, optionally after `http://` or `https://`.
+    /// Parses an endpoint. `text` is `host:port`, optionally after `http://` or `https://`.
     ///
     /// # Errors
     /// [`Error::Invalid`] if `text` is malformed.
@@ -110,7 +109,7 @@ impl Remote {
         Ok(Self { endpoint: endpoint.origin(origin), tls: Some(tls) })
     }
 
-    /// Changes the settings of the connections.
+    /// Changes the connection settings.
     #[must_use]
     pub fn with(self, change: impl FnOnce(Endpoint) -> Endpoint) -> Self {
         Self { endpoint: change(self.endpoint), ..self }
@@ -377,7 +376,8 @@ fn system_roots() -> Result<Arc<RootCertStore>, String> {
     }
 }
 
-/// Accepts every certificate if the server has its key.
+/// A verifier that accepts any certificate, as long as the server proves that it has the private
+/// key.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

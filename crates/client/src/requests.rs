@@ -4,7 +4,7 @@
 //! A client numbers its changes in series. No id is used for two requests. Each request contains
 //! `acked_below`: the server may forget the responses to all requests with lower numbers. So
 //! `acked_below` never passes a request whose response may still be needed. An old open request
-//! does not block the others: the next series begins. Requests that may wait have their own series,
+//! does not block later ones: they use a new series. Requests that may wait have their own series,
 //! so a wait of some hours makes the server remember at most [`WAITS_SPAN`] later responses.
 
 use std::collections::BTreeSet;
@@ -14,16 +14,16 @@ use tenure_wire::tenure::v1;
 
 use crate::error::Error;
 
-/// The largest distance between the oldest open request of a series and the newest, which is the
-/// default limit of the server.
+/// The maximum gap between the sequence numbers of the oldest and the newest open request in one
+/// series. It matches the server's default limit.
 pub(crate) const OPEN_MAX: usize = 1_000;
 
-/// The largest distance between the oldest and the newest open request in a series of waiting
-/// requests. The server remembers all responses after the oldest open request, so each long wait
-/// costs it up to this many responses.
+/// The maximum gap between the sequence numbers of the oldest and the newest open request in a
+/// series of blocking requests. The server remembers all responses after the oldest open request,
+/// so each long wait costs it up to this many responses.
 pub(crate) const WAITS_SPAN: usize = 64;
 
-/// The sequence numbers of one series: the next number, and the open requests.
+/// The sequence numbers of one request id series: the next number, and those of the open requests.
 #[derive(Debug)]
 struct SeqWindow {
     next: u64,
@@ -54,7 +54,7 @@ impl SeqWindow {
         self.open.remove(&seq);
     }
 
-    /// All requests below this number are closed.
+    /// The sequence number below which all requests are closed.
     fn acked_below(&self) -> u64 {
         self.open.first().copied().unwrap_or(self.next)
     }
@@ -101,7 +101,8 @@ impl RequestIds {
     }
 }
 
-/// The id of a change. Drop it after the last try, so that the server may forget the response.
+/// The request id of a change. Drop it after the last attempt, so that the server may forget the
+/// response.
 #[derive(Debug)]
 pub(crate) struct RequestId {
     series: Arc<Series>,

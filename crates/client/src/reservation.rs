@@ -66,7 +66,7 @@ setters! { impl Reserve<'_>;
         it.request.wait = Some(Wait::WaitMs(millis(it.wait)));
     }
 
-    /// If this session ends, the hold or the wait is cancelled.
+    /// Ties the reservation to a session: if the session ends, the hold or the wait is cancelled.
     fn session(it, session: &Session) { it.request.session = session.id() }
 
     /// The owner's name, for display.
@@ -88,14 +88,14 @@ impl<'a> Reserve<'a> {
         let first_sent = BootTime::now();
         let (sender, sent) = (client.clone(), request.clone());
         let reserving = async move { sender.change_raw(plan, sent).await };
-        // Keep the request id open until the last try.
+        // Keep the request id open until the last attempt.
         let (canceller, open) = (client.clone(), Arc::new((id, client.returning())));
         let undo = |_| async move {
             undo(|| cancel(&canceller, &request)).await;
             drop(open);
         };
         let grant = undo_if_lost(client, reserving, undo).await?;
-        // At the service, the hold began after the call was sent and the wait was over.
+        // The server started the hold no earlier than the send time plus the wait.
         let deadline = first_sent.plus(Duration::from_millis(grant.waited_ms + grant.hold_ms));
         Ok(Reservation { client: client.clone(), grant, deadline, resolved: false })
     }
@@ -103,15 +103,15 @@ impl<'a> Reserve<'a> {
 
 awaitable!(Reserve<'a> => Result<Reservation, Error>);
 
-/// Cancels the wait, or the hold that it got.
+/// Cancels the wait, or the hold if it was already granted.
 async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Error> {
     let (pool, reserve) = (request.pool.clone(), request.request.clone());
     let cancel_wait = v1::ReservationCancelWaitRequest { pool, reserve, ..Default::default() };
     if client.change(cancel_wait).await.is_ok_and(|reply| reply.waits > 0) {
         return Ok(());
     }
-    // The request was granted or refused, or has not arrived yet. Repeat it under the same id to
-    // get its response, and cancel the hold if it was granted.
+    // The reserve request was granted or refused, or has not reached the server yet. Repeat it
+    // under the same id to get its response, and cancel the hold if it was granted.
     let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await {
         // `HELD` and `TIMEOUT_WAITING` are retryable, but they mean that there is no hold to
         // cancel.
@@ -148,7 +148,7 @@ impl fmt::Debug for Reservation {
 }
 
 impl Reservation {
-    /// The pool.
+    /// The pool's name.
     #[must_use]
     pub fn pool(&self) -> &str {
         &self.grant.pool
@@ -160,7 +160,7 @@ impl Reservation {
         self.grant.id
     }
 
-    /// The token of the grant. Calls need it together with the id.
+    /// The hold's token. Calls on the hold need both the token and the id.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.grant.token

@@ -56,12 +56,12 @@ impl Client {
 }
 
 setters! { impl CreateSession<'_>;
-    /// The time after the last renewal when the service ends the session: 15 s by default. The
-    /// service may grant a longer one.
+    /// How long after the last renewal the service ends the session: 15 s by default. The service
+    /// may grant a longer TTL.
     fn ttl(it, ttl: Duration) { it.request.ttl_ms = Some(millis(ttl)) }
 
-    /// How long before the end of the TTL the session counts as lost: by default a tenth of the
-    /// TTL, but at least 200 ms. At most half of the TTL.
+    /// How long before its TTL expires the session counts as lost: by default a tenth of the TTL,
+    /// but at least 200 ms. At most half of the TTL.
     fn margin(it, margin: Duration) { it.margin = Some(margin) }
 
     /// A display name, such as the host or the process.
@@ -77,8 +77,8 @@ setters! { impl CreateSession<'_>;
 impl CreateSession<'_> {
     async fn run(self) -> Result<Session, Error> {
         let Self { client, request, margin } = self;
-        // Read the clock before the first try. A retry may get the remembered response, and the TTL
-        // has been running since the first try.
+        // Read the clock before the first attempt. A retry may get the remembered response, and the
+        // TTL has been running since the first attempt.
         let first_sent = BootTime::now();
         let reply = client.change(request).await?;
         let timing = LeaseTiming::of(Duration::from_millis(reply.ttl_ms));
@@ -111,8 +111,8 @@ pub(crate) struct SessionCore {
     token: u64,
     lease: Mutex<Lease>,
     state: watch::Sender<LeaseState>,
-    /// Notified when the session has changed at the service: renew it now, to check that it is
-    /// alive.
+    /// Notified when the server reports a change to the session. Triggers an immediate renewal, to
+    /// check that the session is still alive.
     renew_now: Notify,
     /// The locks for which a waiter has a higher priority than this session, as of the last
     /// renewal.
@@ -171,8 +171,8 @@ impl Session {
         self.core().lease().timing().ttl()
     }
 
-    /// After this moment, this process must stop everything that relies on the session. Each
-    /// renewal moves it.
+    /// The time by which this process must stop everything that relies on the session. Each renewal
+    /// extends it.
     #[must_use]
     pub fn deadline(&self) -> BootTime {
         self.core().lease().deadline()
@@ -259,8 +259,8 @@ impl SessionCore {
     fn update_state(&self, now: BootTime) -> LeaseState {
         let mut lease = self.lease();
         let state = lease.state(now);
-        // Publish it under the lock, so that two threads cannot publish their states in the wrong
-        // order.
+        // Publish the state under the mutex, so that two threads cannot publish their states in the
+        // wrong order.
         if self.state.send_if_modified(|known| std::mem::replace(known, state) != state) {
             tracing::debug!(session = self.id, %state, lost = ?lease.lost(), "the state of a session has changed");
         }
@@ -312,7 +312,7 @@ async fn keep_alive(core: Arc<SessionCore>) {
     }
 }
 
-/// Renews the session whenever the service reports a change of it.
+/// Renews the session whenever the service reports that it has changed.
 async fn listen(core: &SessionCore) {
     let mut hints = Hints::of(&core.client, "session", core.id.to_string());
     loop {
@@ -321,7 +321,7 @@ async fn listen(core: &SessionCore) {
     }
 }
 
-/// Publishes changes of the state that are due to time. Ends when the session is lost.
+/// Publishes the state changes that the passage of time causes. Ends when the session is lost.
 async fn watch_time(core: &SessionCore) {
     loop {
         let now = BootTime::now();

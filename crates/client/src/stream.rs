@@ -1,4 +1,4 @@
-//! Streams of the service that reconnect.
+//! Server streams that reconnect automatically.
 //!
 //! A stream that ends, breaks or stays silent is opened again after a growing pause, if necessary
 //! at another member. The request contains the position after which the next stream continues
@@ -15,17 +15,18 @@ use crate::credentials::Login;
 use crate::error::{Code, Error, Problem, read_error};
 use crate::grpc;
 
-/// The longest pause between two tries to reconnect.
+/// The longest pause between reconnect attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long one member may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Watches of changes send a keep-alive message every 5 s. After this much silence, the stream is
-/// considered lost.
+/// How long a stream of changes may be silent before it is considered lost. Such streams send a
+/// keep-alive message every 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// The request of a stream that reconnects.
 pub(crate) trait ResumableRequest: Method + Clone + 'static {
-    /// Whether a member sends the first message at once. If it does not, another member is tried.
+    /// Whether the server sends this stream's first message immediately. If so, a silent member is
+    /// skipped for another one.
     const RESPONDS_IMMEDIATELY: bool = true;
     /// Whether the messages are changes rather than the current state. Such a stream regularly
     /// sends keep-alive messages.
@@ -71,7 +72,7 @@ pub(crate) struct ResumableStream<Q: ResumableRequest> {
     client: Client,
     pub(crate) request: Q,
     responses: Option<tonic::Streaming<Q::Reply>>,
-    /// Failed tries to open the stream since the last message.
+    /// The number of failed attempts to open the stream since the last message.
     tries: u32,
     /// Whether the client has logged in again since the last message.
     has_new_login: bool,
@@ -198,14 +199,14 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
         }
         let credentials = self.client.credentials();
         // If the client already has a newer login, that one may have expired too, so allow one more
-        // try.
+        // attempt.
         let is_newest = credentials.is_newest(&self.login);
         match credentials.renew(&self.login).await {
             Ok(is_new) => {
                 self.has_new_login = is_new && is_newest;
                 is_new
             }
-            // No member is reachable now. The next try will log in again.
+            // No member is reachable now. The next attempt will log in again.
             Err(error) => matches!(error, Error::Unavailable { .. }),
         }
     }

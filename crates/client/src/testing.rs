@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use crate::client::{Client, ClientOptions};
 
-/// The limit for the start and for each call. It is generous, because CI machines stall.
+/// The timeout for server startup and for each call. It is generous, because CI machines stall.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server that runs until this is dropped. Its methods panic instead of returning errors.
@@ -34,7 +34,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct TestServer {
     endpoint: String,
     client: Client,
-    /// Dropping this closes the standard input of the server, which then deletes its data and ends.
+    /// The server process. Dropping it closes its standard input, so that it deletes its data and
+    /// exits.
     _process: Child,
 }
 
@@ -119,7 +120,7 @@ impl TestServer {
     pub async fn revoke_lock(&self, name: &str) {
         let holders = self.client.lock_info(name).await.expect("the server responds").holders;
         assert!(!holders.is_empty(), "the lock `{name}` is not held");
-        // Readers may share a token.
+        // Holders of a shared lock may have the same token, so release each token only once.
         for expected_token in holders.iter().map(|holder| holder.token).collect::<std::collections::BTreeSet<_>>() {
             let (name, reason) = (name.to_owned(), "revoked by a test".to_owned());
             let request = v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() };

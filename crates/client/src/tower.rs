@@ -97,7 +97,7 @@ use crate::http::{
 };
 use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay};
 
-/// How long the rest of a refused request is read.
+/// How long to keep reading and discarding the body of a refused request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
@@ -116,8 +116,8 @@ pub struct IdempotencyLayer {
     ignored_fields: Vec<String>,
     headers: Vec<HeaderName>,
     not_stored_headers: Vec<HeaderName>,
-    /// The CORS cache is shared by all routes, because a preflight request takes a different route
-    /// than its POST.
+    /// A cache of the service's CORS headers. All routes share it, because a preflight request
+    /// takes a different route than its POST.
     cors: Arc<CorsCache>,
 }
 
@@ -178,7 +178,7 @@ setters! { impl IdempotencyLayer;
     fn key_retention(it, retention: Duration) { it.records = it.records.key_retention(retention) }
 
     /// The lease of a running request: 1 s to 1 h, 60 s by default. It is extended automatically.
-    /// If the process dies, others notice it after this time.
+    /// If the process dies, other processes notice after this time.
     fn attempt_ttl(it, ttl: Duration) { it.records = it.records.attempt_ttl(ttl) }
 
     /// How long a retry waits while the first request is running, before it gets 409: 10 s by
@@ -190,8 +190,8 @@ setters! { impl IdempotencyLayer;
     /// the second time.
     fn on_death(it, on_death: OnDeath) { it.records = it.records.on_death(on_death) }
 
-    /// The largest request body in bytes, 16 MiB by default. Larger ones get 413. The extractors of
-    /// axum have their own limit, `DefaultBodyLimit`.
+    /// The maximum request body size in bytes, 16 MiB by default. Larger bodies get 413. axum's
+    /// extractors have their own limit, `DefaultBodyLimit`.
     fn request_bytes_max(it, max: usize) { it.request_bytes_max = max }
 
     /// Fields of the body that may be different in a retry, as JSON pointers (RFC 6901) such as
@@ -385,8 +385,8 @@ fn refuse(refusal: Rejection) -> Response<BoxBody> {
 
 /// Returns the key, or `None` if the request has none and does not need one.
 fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, Rejection> {
-    // An outer idempotency layer may have begun the key already. This layer would then wait for its
-    // own request.
+    // An outer idempotency layer may already have begun an attempt for the key. This layer would
+    // then wait for its own request.
     let is_begun = parts.extensions.get::<Attempt>().is_some();
     if parts.method.is_safe() || is_begun || (!settings.protects_logins && is_login(parts.uri.path())) {
         return Ok(None);
@@ -399,7 +399,7 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, 
     }
 }
 
-/// The scope of a key: who owns it.
+/// The scope of an idempotency key, which identifies the key's owner.
 fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Rejection> {
     let caller = (settings.principal)(parts).filter(|name| !is_placeholder(name)).ok_or_else(|| {
         let reason = "a request with a key needs a known caller";

@@ -80,19 +80,19 @@ impl From<Fact> for Check {
 }
 
 impl Check {
-    /// The key has this version. Version 0 means that the key does not exist.
+    /// Checks that the key has this version. Version 0 means that the key does not exist.
     #[must_use]
     pub fn key_at(key: impl Into<Bytes>, version: u64) -> Self {
         Self::key(key.into(), v1::compare::Fact::Version(version))
     }
 
-    /// The last change of the key has this revision.
+    /// Checks that the key was last modified at this revision.
     #[must_use]
     pub fn key_unchanged(key: impl Into<Bytes>, mod_revision: u64) -> Self {
         Self::key(key.into(), v1::compare::Fact::ModRevision(mod_revision))
     }
 
-    /// The key has this value.
+    /// Checks that the key has this value.
     #[must_use]
     pub fn key_is(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self::key(key.into(), v1::compare::Fact::ValueBytes(value.into()))
@@ -102,26 +102,26 @@ impl Check {
         Fact::Key(v1::Compare { key_bytes, fact: Some(fact), ..Default::default() }).into()
     }
 
-    /// The lock is held under this token.
+    /// Checks that the lock is held under this token.
     #[must_use]
     pub fn lock_held(proof: impl Into<LockProof>) -> Self {
         Fact::LockHeld(proof.into().into()).into()
     }
 
-    /// The delivery is the newest one of its job, and has not ended.
+    /// Checks that the delivery is its job's newest one, and has not ended.
     #[must_use]
     pub fn receipt_valid(job: &Delivery) -> Self {
         Fact::ReceiptValid(v1::ReceiptRef { id: job.id().to_owned(), token: job.token() }).into()
     }
 
-    /// The attempt is the newest one at its key, and has not ended.
+    /// Checks that the attempt is the newest one for its idempotency key, and has not ended.
     #[must_use]
     pub fn attempt_valid(attempt: &Attempt) -> Self {
         let (scope, key, attempt) = (attempt.scope().to_owned(), attempt.key().to_owned(), attempt.token());
         Fact::AttemptValid(v1::HeldAttempt { scope, key, attempt }).into()
     }
 
-    /// The counter is within these bounds. If it does not exist, it counts as 0.
+    /// Checks that the counter is within these bounds. A missing counter counts as 0.
     ///
     /// ```
     /// # use tenure_client::Check;
@@ -143,7 +143,8 @@ impl Check {
         Fact::Counter(v1::CounterRange { name: counter.into(), min, max }).into()
     }
 
-    /// The work of a key is not done, is not running, and no attempt may have done it.
+    /// Checks that the work for an idempotency key is not done, not running, and has no attempt
+    /// with an unknown outcome.
     #[must_use]
     pub fn not_done(records: &Idempotent, key: &str) -> Self {
         Fact::NotDone(v1::IdempotencyKey { scope: records.request.scope.clone(), key: key.to_owned() }).into()
@@ -184,7 +185,7 @@ impl Check {
 ///     println!("condition {} is not met: {}", failed.index, failed.message);
 /// }
 ///
-/// // Reserves two seats, takes a ticket number and publishes a configuration, or nothing of that.
+/// // Reserves two seats, takes a ticket number and publishes a configuration, or does nothing.
 /// let flags = v1::ConfigPublishRequest { key: "flags".into(), content: "sold: true".into(), ..Default::default() };
 /// client
 ///     .transaction()
@@ -229,7 +230,7 @@ impl Step {
     #[must_use]
     pub fn get(key: impl Into<Bytes>) -> Self {
         let key: Bytes = key.into();
-        // The next possible key has an additional zero byte.
+        // End the range at the next possible key, which is this key plus a zero byte.
         let end = [&key[..], &[0]].concat().into();
         Op::Range(v1::RangeRequest { key_bytes: key, end_bytes: end, ..Default::default() }).into()
     }
@@ -286,7 +287,7 @@ impl Step {
         Op::IdempotencyCheckpoint(attempt.checkpoint_at(name.into(), data.into())).into()
     }
 
-    /// Confirms a hold. Then drop its guard with [`Reservation::forget`].
+    /// Confirms a reservation. After the commit, drop its guard with [`Reservation::forget`].
     #[must_use]
     pub fn confirm(hold: &Reservation) -> Self {
         Op::ReservationConfirm(hold.confirmation()).into()

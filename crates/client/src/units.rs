@@ -17,7 +17,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The sum of numbers with units.
+/// Parses a sequence of numbers with units, such as `1m30s`, and returns their sum in seconds.
 fn seconds(mut text: &str) -> Option<f64> {
     let mut total = 0.0;
     loop {

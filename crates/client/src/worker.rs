@@ -31,12 +31,12 @@ use crate::error::{Code, Error, Problem};
 use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, WAIT_MAX, cancel_wait};
 use crate::requests::{jitter, random_name};
 
-/// Pauses of a worker whose server cannot be reached. They double from the first value to the
-/// second.
+/// A worker's initial pause when its server cannot be reached. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping worker tries to cancel its wait for jobs, or a tenth of the client's timeout
-/// if that is longer. A job that is delivered after it gives up stays leased for its visibility.
+/// if that is longer. A job that is delivered later stays leased until its visibility timeout
+/// expires.
 const CANCEL_WAIT_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long running jobs may continue after the worker was stopped.
 const GRACE: Duration = Duration::from_secs(30);
@@ -132,16 +132,16 @@ setters! { impl Work;
     /// The worker's name, for display.
     fn worker(it, worker: impl Into<String>) { it.receive.request.worker = worker.into() }
 
-    /// How long a delivery lasts after the last heartbeat, instead of the setting of the job or its
-    /// queue.
+    /// The visibility timeout: how long a delivery lasts after the last heartbeat. Overrides the
+    /// job's or the queue's setting.
     fn visibility(it, visibility: Duration) { it.receive.request.visibility_ms = Some(millis(visibility)) }
 
     /// How long running jobs may continue after the worker was stopped: 30 s by default. Then they
     /// are dropped and released.
     fn grace(it, grace: Duration) { it.grace = grace }
 
-    /// How long a handler may continue after [`Delivery::must_stop`] becomes true, or after the
-    /// deadline of its delivery. Then it is dropped. By default, this happens at once.
+    /// How long a handler may continue after [`Delivery::must_stop`] becomes true, or after its
+    /// delivery's deadline, before it is dropped. By default, it is dropped at once.
     fn stop_time(it, time: Duration) { it.stop_time = time }
 
     /// Called with each error or panic of the handler after it was logged, for example to send it
@@ -204,7 +204,7 @@ impl Work {
         let mut receive = self.receive.clone();
         // Use one receiver name, so that a new call replaces a call whose response was lost.
         receive.request.receiver = random_name()?;
-        // The next call acknowledges this job.
+        // A finished job, whose ack is piggybacked on the next receive call.
         let mut finished: Option<Arc<Delivery>> = None;
         // Also stop if the sender was dropped, because nothing could stop the worker any more.
         while stopped.borrow().is_none() && stopped.has_changed().is_ok() {
@@ -221,8 +221,8 @@ impl Work {
                             done.finished(was_acked(&error, &job));
                             continue;
                         }
-                        // The worker could not receive, but the job is done: acknowledge it
-                        // separately.
+                        // The receive call that carried the ack failed, but the job is done:
+                        // acknowledge it separately.
                         done.finished(self.ack(&job, &mut stopped).await);
                     }
                     if is_permanent(&error) {
@@ -286,7 +286,7 @@ impl Work {
                 got = call => got,
                 () = out_of_time(stopped) => Err(error),
             },
-            // The wait ends with the connection.
+            // The server ends the wait when the connection closes.
             Err(error) => Err(error),
         }
     }
@@ -351,7 +351,7 @@ impl Work {
             outcome = heartbeat_loop(job) => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
-        // After the deadline, a handler with a stop time may still report a success: the ack is
+        // After the deadline, a handler with a `stop_time` allowance may still succeed: the ack is
         // accepted unless the job was delivered again.
         if matches!(outcome, JobOutcome::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
@@ -391,8 +391,9 @@ impl Work {
     }
 }
 
-/// Runs the handler, and reports its failure. After `given_up` it is polled one last time, which
-/// aborting the task would not do, so a handler that only has to return still succeeds.
+/// Runs the handler, and reports its failure. When `given_up` fires, the handler is polled one last
+/// time, so a handler that only has to return still succeeds. Aborting the task would skip that
+/// poll.
 async fn handle(
     handler: Handler,
     on_error: ErrorHook,
@@ -447,7 +448,7 @@ async fn log_outages(queue: Queue) {
 /// continue.
 type StopSignal = watch::Receiver<Option<Instant>>;
 
-/// Waits until the worker was stopped, and its time is over.
+/// Waits until the worker has been stopped and its grace period is over.
 async fn out_of_time(stopped: &mut StopSignal) {
     loop {
         let end = *stopped.borrow_and_update();
@@ -471,8 +472,8 @@ fn is_permanent(error: &Error) -> bool {
     matches!(error, Error::Invalid(_)) || error.code().is_some_and(is_final)
 }
 
-/// Whether an ack was refused only because an earlier try succeeded and the job's record was
-/// deleted. No other worker can have finished the job while this delivery is valid.
+/// Whether an ack was refused only because an earlier attempt to ack succeeded and the job's record
+/// was deleted. No other worker can have finished the job while this delivery is valid.
 fn was_acked(error: &Error, job: &Delivery) -> bool {
     let is_gone = |problem: &Problem| problem.facts.get("state").is_some_and(|state| state == "gone");
     error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.check().is_ok()
@@ -506,8 +507,8 @@ async fn keep_alive<T>(job: &Delivery) -> T {
 async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
     loop {
         let timing = job.lease().timing();
-        // Sleep for a third of the visibility timeout, which leaves time for two more tries. Never
-        // sleep past the deadline, which must be checked.
+        // Sleep for a third of the visibility timeout, which leaves time for two more attempts.
+        // Never sleep past the deadline, which must be checked.
         let left = job.deadline().since(BootTime::now());
         sleep(timing.renew_every(jitter()).min(left)).await;
         if job.check().is_err() {

@@ -24,9 +24,10 @@ use tokio::sync::mpsc;
 
 /// The timeout that ends a hanging test.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout of a call that must succeed at its first try.
+/// The timeout of a call that must succeed on its first attempt.
 const LONG_MS: u64 = 60_000;
-/// The timeout of a call that must succeed after a try has timed out, which takes a third of it.
+/// The timeout of a call that must succeed on a retry. The first attempt times out after a third of
+/// this.
 const RETRY_MS: u64 = 9_000;
 /// The TTL of a session that is never renewed, and must not end.
 const TTL_MS: u64 = 600_000;
@@ -34,7 +35,8 @@ const TTL: Duration = Duration::from_millis(TTL_MS);
 
 macro_rules! calls {
     ($($name:ident($request:ident, $reply:ident);)*) => {
-        /// A request, decoded if the scripts inspect it.
+        /// A request to the scripted service. Only the kinds that the tests inspect get their own
+        /// variant.
         #[derive(Debug)]
         #[allow(dead_code, reason = "of some requests, only the kind matters")]
         enum Call {
@@ -261,14 +263,15 @@ fn client(addresses: &[SocketAddr], timeout_ms: u64) -> Client {
     Client::with_options(&endpoints, ClientOptions::default().timeout(Duration::from_millis(timeout_ms))).unwrap()
 }
 
-/// A client that waits long for a connection or a response, but not for a member that refuses.
+/// A fail-fast client: it has long connect and call timeouts, but gives up quickly if connections
+/// are refused.
 fn failing_fast(address: SocketAddr) -> Client {
     let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(TEST_TIMEOUT).fail_fast();
     Client::with_options([address.to_string()], options).unwrap()
 }
 
-/// The stream is already closed when the client wants to send its first request. The reason is in
-/// the replies, and must not be reported as a member that cannot be reached.
+/// The stream is already closed when the client wants to send its first request. The client must
+/// report the refusal from the response stream, not an unreachable member.
 #[tokio::test]
 async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -280,8 +283,8 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
             tokio::spawn(async move {
                 let mut connection = h2::server::handshake(socket).await.unwrap();
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
-                    // The client sends its request only after it has also received the status
-                    // response.
+                    // Delay the status response, because the client sends its request only after it
+                    // has received that too.
                     let delay = if request.uri().path().ends_with("/Stream") { 0 } else { 20 };
                     tokio::spawn(async move {
                         tokio::time::sleep(Duration::from_millis(delay)).await;
@@ -363,7 +366,7 @@ async fn no_quorum_moves_on_to_the_next_endpoint() {
     assert!(matches!(error, Error::NotApplied { .. }), "{error}");
 }
 
-/// A last try that timed out would turn a known outcome into an unknown one.
+/// A final attempt that timed out would turn a known outcome into an unknown one.
 #[tokio::test]
 async fn no_try_begins_with_too_little_time() {
     let address = serve(|_| {
@@ -467,7 +470,7 @@ async fn a_replayed_create_does_not_lengthen_the_deadline() {
     let seen = Arc::clone(&first_try);
     let address = serve(move |call| match call {
         Call::SessionCreate(_) if seen.lock().unwrap().is_some() => Action::Respond(created(TTL_MS)),
-        // The first try was accepted, and its response is lost.
+        // The first attempt was accepted, and its response is lost.
         Call::SessionCreate(_) => {
             *seen.lock().unwrap() = Some(BootTime::now());
             Action::Silence
@@ -499,14 +502,14 @@ async fn a_session_that_cannot_be_renewed_is_lost_at_its_own_deadline() {
     assert!(matches!(reason, LostReason::DeadlinePassed { .. }), "{reason}");
     let after = BootTime::now().since(before);
     assert!(after >= usable, "{after:?}");
-    // Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+    // Latency limits are only checked by `cargo xtask proof latency`, on an idle machine.
     if std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1") {
         assert!(after < usable + Duration::from_millis(160), "{after:?}");
     }
     assert!(matches!(session.check(), Err(Error::Lost(_))));
     assert_eq!(*states.borrow_and_update(), LeaseState::Lost);
     assert!(matches!(session.lock("l").await, Err(Error::Lost(_))), "a lost session requests nothing");
-    // Let the task that keeps the session run once more.
+    // Let the session's keep-alive task run once more.
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(!states.has_changed().unwrap(), "the loss is reported only once");
 }
@@ -528,7 +531,7 @@ async fn renewals_keep_a_session_until_the_server_ends_it() {
     })
     .await;
     let before = BootTime::now();
-    // A shorter session would be lost if this process were delayed for three seconds.
+    // A session with a shorter TTL would be lost if this process were delayed for three seconds.
     let session = client(&[address], LONG_MS).session().ttl(Duration::from_secs(6)).await.unwrap();
     assert_eq!(session.lost().await, LostReason::EndedByServer);
     let lived = BootTime::now().since(before);
@@ -566,7 +569,7 @@ async fn a_grant_to_a_dropped_caller_is_released() {
     assert_eq!(tokio::time::timeout(TEST_TIMEOUT, released.recv()).await.unwrap(), Some(41));
 }
 
-/// Some threads, such as those of rayon, have no runtime.
+/// Some threads, such as rayon's, have no tokio runtime.
 #[tokio::test]
 async fn a_guard_that_is_dropped_on_a_plain_thread_frees_its_lock() {
     let (release_sent, mut released) = mpsc::unbounded_channel();
@@ -664,7 +667,8 @@ async fn reads_skip_a_frozen_member_and_then_avoid_it() {
     let ((stopped, listener), live) = (frozen().await, serve_paths(live).await);
     let client = client(&[stopped, live], RETRY_MS);
     client.read(v1::QueueGetRequest::default()).await.unwrap();
-    // The frozen member wakes up, and its responses differ from those of the other.
+    // The frozen member wakes up. Its responses differ from the healthy member's, so the test can
+    // see which one was called.
     serve_paths_on(listener, |_| {
         Some(frame(&v1::QueueGetReply { queue: Some(v1::Queue::default()), ..Default::default() }))
     });
@@ -746,7 +750,8 @@ async fn a_reregistration_with_a_lost_response_is_recognized_as_our_own() {
     }
     assert_eq!(kept.token(), 9);
     let registered = registered.lock().unwrap();
-    // On a busy machine, a try that got a response may have timed out, too.
+    // On a busy machine, the client may also have timed out on an attempt that the server responded
+    // to.
     assert!(registered.len() >= 3 && registered[2..].iter().all(|retry| retry.id == registered[1].id));
 }
 

@@ -32,10 +32,11 @@ const EVERY_MAX: u64 = 366 * DAY;
 /// The search for the next tick ends after a century: every valid calendar recurs within that time.
 const CENTURY: i64 = 36_525 * DAY as i64;
 const DAY_MINUTES: i64 = 24 * 60;
-/// A clock change of at least this size is a correction, and not a daylight saving transition.
+/// The threshold from which a clock change counts as a correction rather than a daylight saving
+/// transition.
 const CORRECTION: i64 = 3 * HOUR as i64;
-/// The spacing between jobs that a clock change has skipped and that run after it. It is reduced if
-/// they would not fit into one minute.
+/// The spacing between catch-up ticks, which a clock change skipped and which run right after it.
+/// It is reduced if they would not fit into one minute.
 const CATCH_UP_SPACING: i64 = 10 * SECOND as i64;
 
 const NAMES: [(&str, &str); 7] = [
@@ -106,7 +107,8 @@ struct Cron {
     /// If true, a day must match both the day-of-month and the day-of-week field; otherwise either.
     /// It is true if one of them begins with `*`, or the day of the week with `+`.
     needs_both_days: bool,
-    /// The minute or the hour begins with `*`, so changes of the clock need no special rules.
+    /// Whether the minute or the hour field begins with `*`, so that clock changes need no special
+    /// rules.
     follows_clock: bool,
 }
 
@@ -164,9 +166,9 @@ impl Calendar {
         }
     }
 
-    /// How far the last tick may be ahead of the clock before the clock must have been wrong. The
-    /// clocks of members differ a little, and cron(8) repeats no job at fixed hours when the clock
-    /// is set back by less than three hours.
+    /// How far the last tick may be ahead of the clock before the clock counts as having been
+    /// wrong. Members' clocks differ slightly, and cron(8) does not repeat fixed-time jobs when the
+    /// clock is set back by less than three hours.
     pub fn max_clock_skew_ms(&self) -> u64 {
         match &self.rule {
             CalendarRule::Every(_) => SECOND,
@@ -175,7 +177,7 @@ impl Calendar {
         }
     }
 
-    /// The last tick up to `now`. `from` is a tick, and the result is not before it.
+    /// The last tick up to `now`, but not before `from`, which must itself be a tick.
     pub fn last_until(&self, from: u64, now: u64) -> u64 {
         if let CalendarRule::Every(length) = self.rule {
             return from + now.saturating_sub(from) / length * length;
@@ -220,7 +222,8 @@ impl OffsetPeriod {
         Some(Self { begins: begins.unwrap_or(i64::MIN / 2), ends, offset, before })
     }
 
-    /// How far the clocks were set forward at the start of the period; 0 for a correction.
+    /// How far the clocks were set forward at the start of the period. Returns 0 if the change is
+    /// too large to be daylight saving time.
     fn step(&self) -> i64 {
         let step = self.offset - self.before;
         if step.abs() < CORRECTION { step } else { 0 }
@@ -258,8 +261,7 @@ impl Cron {
         Some(minute * MINUTE as i64 - period.offset)
     }
 
-    /// The first matching minute from `from` on and before `until`. Minutes count from 1970 in
-    /// local time.
+    /// The first matching minute in `from..until`. Minutes count from 1970 in local time.
     fn next_minute(&self, from: i64, until: i64) -> Option<i64> {
         let mut day = from.div_euclid(DAY_MINUTES);
         while day * DAY_MINUTES < until {
@@ -284,7 +286,7 @@ impl Cron {
         has(self.months, date.month()) && if self.needs_both_days { of_month && of_week } else { of_month || of_week }
     }
 
-    /// The first matching minute of a day, from `least` on.
+    /// The first matching minute of a day that is at least `least`.
     fn next_of_day(&self, least: i64) -> Option<i64> {
         let first_hour = least / 60;
         let mut hours = (first_hour..24).filter(|hour| self.hours >> hour & 1 == 1);
@@ -363,7 +365,7 @@ fn read_rule(text: &str) -> Result<CalendarRule, String> {
     }
 }
 
-/// A length such as `90s` or `1h30m`.
+/// Parses an interval such as `90s` or `1h30m`.
 fn read_every(text: &str) -> Result<u64, String> {
     let wrong = || format!("`@every {text}` needs a length of whole numbers, such as 90s, 15m or 1h30m");
     let (mut rest, mut total) = (text, 0_u64);
@@ -537,7 +539,8 @@ mod tests {
         check("0 0 * JAN,dec 0", "", "2026-01-20T00:00:00Z", &["2026-01-25T00:00:00Z", "2026-12-06T00:00:00Z"]);
         check("0 0 * * 7", "", "2026-01-28T00:00:00Z", &["2026-02-01T00:00:00Z"]);
         check("\t5-59/15  0 * * 5-7 ", "", "2026-01-30T00:30:00Z", &["2026-01-30T00:35:00Z", "2026-01-30T00:50:00Z"]);
-        // One matching day is enough. But if a field begins with `*`, both must match.
+        // A day needs to match only one of the day-of-month and day-of-week fields, or both if
+        // either begins with `*`.
         check("0 0 13 * FRI", "", "2026-02-07T00:00:00Z", &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"]);
         check("30 7 */3 * TUE", "", "2026-01-01T00:00:00Z", &["2026-01-13T07:30:00Z", "2026-02-10T07:30:00Z"]);
         check("0 0 13 * */5", "", "2026-02-13T00:00:00Z", &["2026-03-13T00:00:00Z", "2026-09-13T00:00:00Z"]);
@@ -572,7 +575,7 @@ mod tests {
             ("? * L", "2026-01-01", "2026-01-03 2026-01-10"),
             ("L * MON#1", "2026-01-01", "2026-01-05 2026-01-31 2026-02-02"),
             ("13 * +FRI", "2026-02-14", "2026-03-13 2026-11-13"),
-            // Only a field that begins with `*` must match together with the other one.
+            // Both day fields must match only if one of them begins with `*`.
             ("*/2 * MON", "2026-01-01", "2026-01-05 2026-01-19"),
             ("1/2 * MON", "2026-01-10", "2026-01-11 2026-01-12 2026-01-13"),
         ] {
@@ -617,7 +620,7 @@ mod tests {
         check("*/30 2 * * *", berlin, "2026-03-28T12:00:00Z", &["2026-03-30T00:00:00Z", "2026-03-30T00:30:00Z"]);
         let hourly = ["2026-03-29T00:00:00Z", "2026-03-29T01:00:00Z", "2026-03-29T02:00:00Z"];
         check("0 * * * *", berlin, "2026-03-28T23:30:00Z", &hourly);
-        // The skipped job and the job at 03:00 are two jobs.
+        // The tick that daylight saving time skipped and the regular tick at 03:00 both fire.
         let both = ["2026-03-29T01:00:00Z", "2026-03-29T01:00:10Z", "2026-03-30T00:00:00Z"];
         check("0 2,3 * * *", berlin, "2026-03-28T12:00:00Z", &both);
         check("0 2,14 * * *", berlin, "2026-03-28T13:00:00Z", &["2026-03-29T01:00:00Z", "2026-03-29T12:00:00Z"]);
@@ -742,7 +745,7 @@ mod tests {
         assert_eq!(zone.reason, "`Mars/Olympus` is not the name of a time zone, such as `Europe/Berlin`");
     }
 
-    /// The minutes in which cronie starts a job, computed like cronie does it: it wakes every
+    /// The minutes in which cronie starts a job, computed the way cronie does: it wakes every
     /// minute, compares the local time with the last minute that it has handled, and uses the
     /// difference to decide which jobs may run.
     fn cronie(cron: &Cron, zone: &TimeZone, from: i64, until: i64) -> Vec<i64> {

@@ -10,7 +10,7 @@
 //!   ([`check`](crate::config::Route::check)).
 //!
 //! An opaque token, an API key or a session cookie contains no name, so the token itself identifies
-//! the caller. If it is renewed between two tries, the repeat seems to come from another caller. It
+//! the caller. If it is renewed between attempts, the retry seems to come from another caller. It
 //! is refused and never runs.
 
 use base64::Engine as _;
@@ -42,8 +42,8 @@ const HEADER_WORDS: [&str; 13] = [
     "principal",
     "identity",
 ];
-/// Names with these words do not identify a caller. CSRF tokens change with every page, each try
-/// has a new captcha, and third-party scripts set cookies at any time.
+/// Names with these words do not identify a caller. CSRF tokens change with every page, each
+/// attempt has a new captcha, and third-party scripts set cookies at any time.
 const OTHER_WORDS: [&str; 16] = [
     "idempotency-key",
     "csrf",
@@ -70,7 +70,7 @@ pub(crate) const GUEST: &str = "nobody";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
-    /// `None` if the credentials are opaque.
+    /// The caller's name, from its credentials. `None` if they are opaque.
     pub(crate) name: Option<String>,
     pub(crate) proof: [u8; 16],
 }
@@ -82,8 +82,9 @@ impl Caller {
         Self { name, proof }
     }
 
-    /// A caller whose name comes from the application or from a proxy, so no other proof is needed.
-    /// An empty name, or a placeholder such as `undefined` or `anonymous`, counts as no name.
+    /// A caller whose name comes from the application or from a proxy, so its credentials need not
+    /// be compared. An empty name, or a placeholder such as `undefined` or `anonymous`, counts as
+    /// no name.
     pub(crate) fn named(name: &str) -> Self {
         let is_known = !name.is_empty() && !is_placeholder(name) && !is_guest(name);
         Self::new(Some(if is_known { format!("user {}", escape_word(name)) } else { GUEST.to_owned() }), b"")
@@ -99,8 +100,8 @@ impl Caller {
                 let cookie = cookies(headers, |given| given == name);
                 return Self::new(cookie.is_empty().then(|| GUEST.to_owned()), cookie.as_bytes());
             }
-            // Webhooks share one caller: each try may have a new signature, and the response is not
-            // confidential.
+            // All webhook requests count as one caller: each attempt may have a new signature, and
+            // the response is not confidential.
             None if route.profile == Profile::Webhook => return Self::new(Some("webhook".to_owned()), b""),
             Some(config::CallerSource::Check(_)) | None => {}
         }
@@ -147,8 +148,8 @@ pub(crate) fn split_query(query: &str, ignored: &[String]) -> (String, String) {
     (counted.join("&"), credentials.join("&"))
 }
 
-/// True for the credentials of a page whose user is not logged in, such as `Bearer undefined`. All
-/// guests send the same ones.
+/// True for the placeholder credentials that a web page sends when its user is not logged in, such
+/// as `Bearer undefined`. All anonymous users send the same ones.
 fn is_missing(value: &[u8]) -> bool {
     let text = String::from_utf8_lossy(value).to_ascii_lowercase();
     let token = text.strip_prefix("bearer").or_else(|| text.strip_prefix("token")).unwrap_or(&text);

@@ -61,7 +61,7 @@ pub struct Route {
     /// The method and the path, such as `POST /orders*`.
     #[serde(rename = "match")]
     pub pattern: Pattern,
-    /// Which responses are stored, and whether a repeat waits.
+    /// The preset that decides which responses are stored, and whether a retry waits.
     pub profile: Profile,
     /// Whether to refuse requests without a key. This applies to POST, PATCH and the method in
     /// `match`.
@@ -69,7 +69,7 @@ pub struct Route {
     /// Whether to ignore the keys of requests. This is the default for logins, because a login may
     /// run again, and its response is a secret.
     pub ignore_key: Option<bool>,
-    /// How long a repeat waits for the response of the first request.
+    /// How long a retry waits for the first request's response.
     #[serde(deserialize_with = "some_duration")]
     pub wait: Option<Duration>,
     /// How long a response is kept.
@@ -78,29 +78,29 @@ pub struct Route {
     /// How long a key is remembered.
     #[serde(deserialize_with = "a_duration")]
     pub key_retention: Duration,
-    /// Where a request has its key.
+    /// Where to find a request's idempotency key.
     pub key: KeyLocation,
-    /// Whether the application gets the header of the key as the client sent it.
+    /// Whether the idempotency key header is forwarded to the application unchanged.
     pub pass_key: bool,
     /// How to identify the caller, if not with `Authorization`.
     pub caller: Option<CallerSource>,
-    /// Headers that separate keys, such as the organisation: equal keys with different values are
-    /// different keys.
+    /// Headers that partition the idempotency keys, such as one that names the organisation: the
+    /// same key with different header values counts as different keys.
     #[serde(deserialize_with = "header_names")]
     pub scope_headers: Vec<HeaderName>,
-    /// What may differ when a request is sent again: fields of the body, and with a leading `?`
-    /// parameters of the query.
+    /// Body fields that may differ in a retry. An entry with a leading `?` names a query parameter
+    /// instead.
     pub ignore_fields: Vec<String>,
-    /// A request to which the application responds with 2xx as long as the caller may read its
-    /// stored responses.
+    /// A request that the gate sends to the application before a replay. A 2xx response means that
+    /// the caller may still read its stored responses.
     pub check: Option<Check>,
     /// Whether a replayed response includes the original `Set-Cookie` headers.
     pub keep_cookies: bool,
     /// Which part of a response is stored.
     pub store: Store,
-    /// What to do with a repeat if the outcome of the first request is unknown.
+    /// What to do with a retry if the first request's outcome is unknown.
     pub on_unknown: OnUnknown,
-    /// The URL of a hook that decides about unknown outcomes.
+    /// The URL of a hook that resolves unknown outcomes.
     pub settle: Option<String>,
     /// The maximum size of a request with a key.
     #[serde(deserialize_with = "a_size")]
@@ -108,8 +108,8 @@ pub struct Route {
     /// How long a client waits for the application.
     #[serde(deserialize_with = "a_duration")]
     pub timeout: Duration,
-    /// The resource for a `Fencing-Token` that names none. `{1}` is replaced by the text that the
-    /// first `*` in `match` matched.
+    /// The resource to fence if a `Fencing-Token` header names none. `{1}` is replaced by the text
+    /// that the first `*` in `match` matched.
     pub fence: Option<String>,
 }
 
@@ -219,13 +219,14 @@ impl Route {
     }
 }
 
-/// A preset for which responses are stored and whether a repeat waits, modelled on known services.
+/// A preset for which responses are stored and whether a retry waits, modelled on known services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Profile {
-    /// Stores every response, unless it means that nothing was done. A repeat waits.
+    /// Stores every response, unless it means that nothing was done. A retry waits for the first
+    /// request.
     #[serde(rename = "standard")]
     Standard,
-    /// Follows the IETF draft: a repeat is refused while the first request is running.
+    /// Follows the IETF draft: a retry is refused while the first request is running.
     #[serde(rename = "ietf")]
     Ietf,
     /// Behaves like Stripe: 500 is stored too.
@@ -235,8 +236,8 @@ pub enum Profile {
     #[serde(rename = "2xx")]
     SuccessOnly,
     /// For events from a provider, which sends each event until it gets 2xx. Only 2xx is stored,
-    /// and after any other outcome the next try runs. A repeated event gets the stored response,
-    /// even with other credentials.
+    /// and after any other outcome the next attempt runs. A repeated event gets the stored
+    /// response, even with other credentials.
     #[serde(rename = "webhook")]
     Webhook,
 }
@@ -252,17 +253,17 @@ pub enum Store {
     Status,
 }
 
-/// What to do with a repeat if the outcome of the first request is unknown.
+/// What to do with a retry if the first request's outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnUnknown {
-    /// Refuse the repeat until an operator or a hook has settled the outcome.
+    /// Refuse the retry until an operator or a hook has settled the outcome.
     Ask,
-    /// Run the repeat. The application may do the work twice.
+    /// Run the request again. The application may do the work twice.
     Retry,
 }
 
-/// Where a request has its key.
+/// Where to find a request's idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum KeyLocation {
@@ -288,7 +289,7 @@ pub enum CallerSource {
     Header(HeaderName),
     /// A cookie.
     Cookie(String),
-    /// A field of the response to `check`.
+    /// A field in the application's response to the route's `check` request.
     Check(String),
 }
 
@@ -415,7 +416,7 @@ impl Pattern {
 }
 
 impl Settings {
-    /// The settings without a file.
+    /// The default settings, used if there is no settings file.
     #[must_use]
     pub fn standard() -> Self {
         Self::read("").expect("an empty file is valid")
@@ -467,7 +468,8 @@ impl Settings {
                     first + 1
                 )));
             }
-            // If a route for a login has settings for keys, its keys must not be ignored.
+            // Login routes ignore idempotency keys by default, but not if the route has explicit
+            // key settings.
             if route.keys().any(|name| !["match", "timeout", "fence"].contains(&name.as_str())) {
                 read.ignore_key.get_or_insert(false);
             }

@@ -20,7 +20,7 @@ use tenure_client::{Client, Error, Record};
 use tokio::sync::OwnedMutexGuard;
 
 pub(crate) const FENCING_TOKEN: HeaderName = HeaderName::from_static("fencing-token");
-/// The prefix of the keys with the highest tokens.
+/// The prefix of the Tenure keys that store each resource's highest fencing token.
 const KEYS: &str = "tenure/gate/fence/";
 const RESOURCE_BYTES_MAX: usize = 512;
 
@@ -30,9 +30,9 @@ pub(crate) struct Fences {
     mutexes: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-/// Reads the resource and the token of a request. If the route sets the resource, the header may
-/// have only the token. In this case a token for this resource is required. Otherwise a stale
-/// client could avoid the check.
+/// Reads a request's resource and fencing token. If the route sets the resource, the header may
+/// contain just the token, and a token for that resource is mandatory, because a stale client could
+/// otherwise avoid the check.
 pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<Option<(String, u64)>, Rejection> {
     let mut values = headers.get_all(FENCING_TOKEN).iter();
     let Some(value) = values.next() else {

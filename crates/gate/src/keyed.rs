@@ -1,4 +1,4 @@
-//! Runs each request with a key once. Every repeat gets the stored response.
+//! Runs each request with an idempotency key once. Every retry gets the stored response.
 //!
 //! # How it works
 //!
@@ -26,12 +26,12 @@
 //! credentials ([`Caller`]). So the gate can distinguish a different request from a different
 //! caller.
 //!
-//! A caller with an opaque token has no name, and its token may change before the next try. So its
+//! A caller with an opaque token has no name, and its token may change before the retry. So its
 //! record belongs to the content. If the content is repeated under the same key with another token,
 //! the gate detects it, and nothing runs twice. A second record belongs to the token. It detects
 //! that the same token uses the key for different content.
 //!
-//! A visitor may log in before the next try, and an app may switch from a JWT to a cookie. So
+//! A visitor may log in before the retry, and an app may switch from a JWT to a cookie. So
 //! callers with a name, and callers without credentials, also write a second record, in the scope
 //! that a caller with an opaque token would use. Its fingerprint is the same for all named callers,
 //! and different for visitors.
@@ -70,41 +70,43 @@ use crate::proxy::{GateState, ResponseBody, without_hops};
 use crate::spool::{BufferedBody, Relay, Spool};
 use crate::upstream::{Failure, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain};
 
-/// The header with the key for the application. It has another name than `Idempotency-Key`, because
-/// some HTTP clients automatically resend requests with that header when a connection breaks.
+/// The header that passes the idempotency key to the application. It is not called
+/// `Idempotency-Key`, because some HTTP clients automatically resend requests with that header when
+/// a connection breaks.
 pub(crate) const TENURE_KEY: HeaderName = HeaderName::from_static("tenure-key");
 pub(crate) const HIDDEN_KEYS: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
 /// Headers that select the operation, so that requests with the same method, path and body may have
 /// different effects.
 const OPERATIONS: [&str; 5] =
     ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
-/// Lists the headers of the original response that were not stored.
+/// A replay header that lists the original response's headers that were not stored.
 pub(crate) const OMITTED: HeaderName = HeaderName::from_static("idempotency-omitted");
-/// The time until which a repeat is safe.
+/// A response header with the key's expiry time, until which a retry is safe.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-expires");
 /// The name of the checkpoint that stores the application's response to a request whose outcome is
 /// unknown.
 pub const RESPONSE_CHECKPOINT: &str = "answer";
-/// The scopes of all records of a gate start with this.
+/// The prefix of the scope of every idempotency record that a gate writes.
 pub const SCOPE_PREFIX: &str = "gate ";
 
 /// How long the application may work on a request whose client has disconnected.
 const RUN_MAX: Duration = Duration::from_secs(3_600);
-/// How long a client may pause inside a body.
+/// How long a client may pause while sending a request body.
 const BODY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a response is held back, so that it can be stored before it is sent. A slower response
 /// is streamed.
 const HOLD: Duration = Duration::from_secs(1);
-/// How long a client waits if the records cannot be reached.
+/// How long a client is kept waiting if the server with the idempotency records cannot be reached.
 const STORE_WAIT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a response to a `check` request or from a `settle` hook.
 const SHORT_RESPONSE_MAX: usize = 1 << 20;
-/// Larger bodies are compared byte by byte, unless they are forms.
+/// The size limit for comparing bodies by content. Larger bodies are compared byte by byte, unless
+/// they are forms.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
-/// The total memory for comparing large bodies.
+/// The memory budget for fingerprinting large bodies, in KiB.
 pub(crate) const READING_KIB_MAX: usize = 512 << 10;
-/// The longest note of a record.
+/// The maximum length of an idempotency record's note, in bytes.
 const NOTE_BYTES_MAX: usize = 256;
 
 /// The error for every request with an idempotency key after the server has lost the gate's
@@ -131,7 +133,7 @@ pub(crate) struct KeyedRequest {
     pub(crate) fence: Option<(String, u64)>,
 }
 
-/// The granted attempts under which a request runs.
+/// The idempotency attempts that were granted for a running request.
 struct Run {
     attempt: Attempt,
     /// The attempt on [`KeyedRequest::second`]. It is never completed, because that record only
@@ -140,7 +142,8 @@ struct Run {
 }
 
 impl GateState {
-    /// Reads the whole request and finds its key. The inner `Err` has a request without a key.
+    /// Reads the whole request and finds its idempotency key. If it has none, the inner `Err`
+    /// returns the request.
     pub(crate) async fn read(
         &self,
         route: &Arc<Route>,
@@ -172,8 +175,8 @@ impl GateState {
         let path = whole.path();
         let counted = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
         parts.uri = counted.parse().unwrap_or(parts.uri);
-        // A webhook provider may change everything except the event id between tries. It sends an
-        // event to each registered URL, so the whole URL is part of the scope.
+        // A webhook provider may change everything except the event id between attempts. It sends
+        // an event to each registered URL, so the whole URL is part of the scope.
         let is_event = route.profile == config::Profile::Webhook;
         let address = if is_event { counted } else { path.to_owned() };
         let content = match is_event {
@@ -209,7 +212,7 @@ impl GateState {
             }
             _ => Caller::of(route, &parts.headers, &in_query),
         };
-        // The ids of events may be short, because a single provider chooses all of them.
+        // Event ids may be short, because a single provider chooses all of them.
         if caller.name.as_deref() == Some(GUEST) && !is_event {
             check_guest_key(&key).map_err(|reason| Rejection::malformed(reason).into_response())?;
         }
@@ -309,7 +312,7 @@ impl GateState {
         if let BufferedBody::Memory(body) = body {
             return Ok((body.clone(), None));
         }
-        // A form has a new boundary in each try, so its digest would differ.
+        // A multipart form has a new boundary in each retry, so its digest would differ.
         let is_form = parts.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
         if body.len() > COMPARED_BYTES_MAX && !is_form && !matches!(route.key, KeyLocation::Body(_)) {
             let mut digest = Sha256::new();
@@ -418,8 +421,8 @@ impl GateState {
                 }
                 Ok(BeginOutcome::InFlight(flight)) => return Err(self.refuse(Rejection::in_flight(&flight))),
                 Ok(BeginOutcome::Replay(replay)) => {
-                    // The stored response is a rejection, so keep the key free for a corrected
-                    // request, even though the rejected one was repeated.
+                    // The replayed response is a rejection, so release the second idempotency
+                    // record: a corrected request must still be able to use the key.
                     if replay.result.replaceable {
                         release_second(second.as_ref()).await;
                     }
@@ -461,7 +464,8 @@ impl GateState {
         Err(self.refuse(Rejection::unavailable("the record of the key kept changing: nothing was done")))
     }
 
-    /// Asks the application whether it still accepts the caller. If not, `Err` has its response.
+    /// Asks the application whether it still accepts the caller. If not, `Err` contains the
+    /// application's response.
     async fn check(
         &self,
         route: &Route,
@@ -554,7 +558,7 @@ impl GateState {
             }
             trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
         };
-        // Events must reach the client at once.
+        // Event streams must reach the client without buffering.
         let is_events = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/event-stream");
         let hold = if parts.headers.get(CONTENT_TYPE).is_some_and(is_events) { Duration::ZERO } else { HOLD };
         let until = Instant::now() + hold;
@@ -583,7 +587,7 @@ impl GateState {
             }
         };
         drop(body);
-        // A gRPC call has its status at the end.
+        // A gRPC call has its status in the trailers.
         let status = call_status(&trailers).unwrap_or(status);
         let verdict = verdict_for(status);
         let mut is_fenced = false;
@@ -643,7 +647,8 @@ impl GateState {
         run.end(AttemptEnd::Unknown(response.to_owned())).await;
     }
 
-    /// Asks the hook of the route for the outcome of a request. Returns true if it is decided.
+    /// Asks the route's `settle` hook for a request's outcome. Returns true if the outcome is now
+    /// decided.
     async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> bool {
         let Some(url) = &keyed.route.settle else { return false };
         let attempt = error.problem().and_then(|problem| problem.number("attempt")).unwrap_or_default();
@@ -669,14 +674,15 @@ impl GateState {
         };
         match records.reconcile(&keyed.key, attempt, decision).await {
             Ok(()) => true,
-            // These errors mean that another decision came first.
+            // These errors mean that the outcome was already settled elsewhere.
             Err(error) => matches!(error.code(), Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight)),
         }
     }
 
     fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Rejection {
         let mut refusal = Rejection::of(error);
-        // The request may come from anyone, so do not reveal the address of the records.
+        // The client is untrusted, so suggest the settle command only if it does not reveal the
+        // Tenure server's address.
         if self.command == "tenure" {
             refusal = refusal.fact("settle", settle_command(&keyed.key, &self.command));
         }
@@ -707,7 +713,7 @@ impl GateState {
     }
 }
 
-/// The request as the application gets it.
+/// Builds the request to forward to the application.
 fn request(keyed: &KeyedRequest) -> Request<UpstreamRequestBody> {
     let mut request = Request::new(UpstreamRequestBody::from(keyed.body.clone()));
     *request.method_mut() = keyed.parts.method.clone();
@@ -871,14 +877,14 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
 enum AttemptEnd {
     NothingRan,
     Released,
-    /// The outcome is unknown. The text is the response of the application.
+    /// The outcome is unknown. The string is the application's response.
     Unknown(String),
     Result(StoredResult),
 }
 
 impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
-    /// records have stored the end, but the client waits only for a short time.
+    /// Tenure server has stored the outcome, but the client waits only briefly.
     async fn end(&self, end: AttemptEnd) -> bool {
         let (attempt, second) = (self.attempt.clone(), self.second.clone());
         let storing = tokio::spawn(async move {

@@ -50,7 +50,7 @@ use tokio::time::timeout;
 pub use crate::keyed::{RESPONSE_CHECKPOINT, SCOPE_PREFIX};
 pub use crate::upstream::Upstream;
 
-/// How long requests may take to end when the gate stops.
+/// How long running requests may take to finish when the gate stops.
 const STOP_LIMIT: Duration = Duration::from_secs(8);
 /// The pause after a connection could not be accepted, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -60,9 +60,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub struct Config {
     /// Accepts the connections of clients.
     pub listener: TcpListener,
-    /// Accepts connections for metrics and health checks.
+    /// The listener for metrics and health checks.
     pub pages: TcpListener,
-    /// The application.
+    /// The application that requests are forwarded to.
     pub upstream: Upstream,
     /// The settings from the file, or [`config::Settings::standard`].
     pub settings: config::Settings,
@@ -82,7 +82,7 @@ pub struct Config {
 pub struct Gate {
     address: SocketAddr,
     stop: watch::Sender<bool>,
-    /// Closed once no request is running.
+    /// A channel that closes once no request is running, for graceful shutdown.
     idle: mpsc::Receiver<std::convert::Infallible>,
     tasks: JoinSet<()>,
 }

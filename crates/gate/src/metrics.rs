@@ -16,7 +16,7 @@ macro_rules! outcomes {
 }
 
 outcomes! {
-    /// The request had no key.
+    /// The request had no idempotency key, so it was simply forwarded.
     Passed = "passed",
     /// The request ran, and its response is stored.
     Executed = "ran",
@@ -26,9 +26,9 @@ outcomes! {
     Released = "released",
     /// It is unknown whether the request ran.
     Unknown = "unknown",
-    /// The first request with the same key is still running.
+    /// The first request with the same idempotency key is still running.
     InFlight = "in_flight",
-    /// The key was used for a different request.
+    /// The idempotency key was already used for a different request.
     Mismatch = "mismatch",
     /// The outcome of an earlier request with the same key is unknown.
     Undecided = "undecided",
@@ -41,7 +41,7 @@ outcomes! {
 }
 
 impl Outcome {
-    /// The outcome for a kind of refusal.
+    /// The outcome under which a rejection of this kind is counted.
     pub(crate) fn of(kind: &str) -> Self {
         match kind {
             "in-flight" => Self::InFlight,

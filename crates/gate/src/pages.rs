@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::keyed::REPLACED;
 use crate::proxy::GateState;
 
-/// The timeout of each readiness check: of the Tenure server and of the application.
+/// The timeout for each of the two readiness checks (the Tenure server and the application).
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn serve(gate: Arc<GateState>, stream: TcpStream) {

@@ -57,7 +57,7 @@ const PROXY_HEAD_TIMEOUT: Duration = Duration::from_secs(620);
 const HEADERS_MAX: usize = 256;
 /// Bodies up to this size are read completely before they are forwarded.
 const SMALL_BODY_BYTES: u64 = 8 << 10;
-/// How long a refusal waits for the end of a short body.
+/// How long to wait for the rest of a short request body before sending a rejection.
 const UNREAD_WAIT: Duration = Duration::from_millis(500);
 const HEAD_BYTES_MAX: usize = 128 << 10;
 
@@ -87,9 +87,9 @@ pub(crate) struct GateState {
     pub(crate) metrics: Metrics,
     /// The directory for the temporary files of large bodies.
     pub(crate) spool_dir: Arc<SpoolDir>,
-    /// Memory for comparing large bodies, in KiB.
+    /// The memory budget for comparing large bodies, in KiB.
     pub(crate) reading: Semaphore,
-    /// The name of the application, to which the keys belong.
+    /// The name of the application to which the idempotency keys belong.
     pub(crate) service: String,
     /// The `tenure` command line that reaches the gate's Tenure server, such as
     /// `tenure --endpoints=10.0.0.1:2379`.
@@ -118,8 +118,8 @@ impl Routes {
         Self { settings, names }
     }
 
-    /// True if a header identifies the caller or matters for a key. A client must not be able to
-    /// remove such a header by listing it in `Connection`.
+    /// True if a header identifies the caller or affects idempotency or fencing. A client must not
+    /// be able to remove such a header by listing it in `Connection`.
     fn is_protected(&self, name: &HeaderName) -> bool {
         let others = [COOKIE, FORWARDED, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, FENCING_TOKEN, CONTENT_TYPE];
         self.names.contains(name) || others.contains(name) || is_credential(name)
@@ -274,8 +274,9 @@ impl GateState {
         self.forward_fenced(parts, body, upgrade, fence).await
     }
 
-    /// Refuses a request whose body has not been read. Reads a short body first: if the response
-    /// arrives before its end, some HTTP/2 clients, such as curl, only report a broken stream.
+    /// Rejects a request whose body has not been read. A short body is read first, because some
+    /// HTTP/2 clients, such as curl, only report a broken stream if the response arrives while they
+    /// are still sending.
     async fn refuse_unread(&self, body: Option<Incoming>, refusal: Rejection) -> Response<ResponseBody> {
         if let Some(mut body) = body {
             let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL_BODY_BYTES as usize).collect()).await;
@@ -586,7 +587,8 @@ fn forwarded(headers: &mut HeaderMap, peer: IpAddr, is_trusted: bool) {
     }
 }
 
-/// The header with the key. `X-Idempotency-Key` is accepted instead of the usual header.
+/// The name of the header that carries the idempotency key. `X-Idempotency-Key` is the fallback if
+/// `Idempotency-Key` is missing.
 fn key_header<'a>(name: &'a HeaderName, headers: &HeaderMap) -> &'a HeaderName {
     let is_older = *name == IDEMPOTENCY_KEY && !headers.contains_key(name);
     if is_older { &X_IDEMPOTENCY_KEY } else { name }

@@ -19,9 +19,9 @@ use std::sync::{Mutex, PoisonError};
 
 use tenure_client::BootTime;
 
-/// More changes than a cluster can make in a second.
+/// An upper bound on the number of revisions that a cluster can create per second.
 const REVISIONS_PER_SECOND: u64 = 1 << 20;
-/// A tolerance for the clocks of the machines.
+/// The tolerance for clock skew between machines.
 const SLACK_SECONDS: u64 = 60;
 
 /// The token of the newest idempotency attempt that this gate was granted, and when it was seen.

@@ -140,7 +140,7 @@ impl BufferedBody {
     }
 }
 
-/// Collects a body.
+/// Buffers a whole request body, in memory or in a temporary file.
 #[derive(Debug)]
 pub(crate) struct Spool {
     spool_dir: Arc<SpoolDir>,
@@ -294,7 +294,7 @@ impl Relay {
         Ok(self.last.pop_front().expect("there is more"))
     }
 
-    /// Drops everything, because the client has disconnected.
+    /// Drops all buffered response data, because the client has disconnected.
     fn forget(&mut self) {
         (self.first, self.last, self.spilled) = Default::default();
         (self.first_bytes, self.read) = (0, 0);

@@ -57,7 +57,7 @@ const IDLE_MAX: usize = 256;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// A connection that was used this recently is assumed to be open.
 const FRESH: Duration = Duration::from_millis(100);
-/// Limits for the head of a response.
+/// The maximum number of headers in a response.
 pub(crate) const HEADERS_MAX: usize = 1_000;
 pub(crate) const HEAD_BYTES_MAX: usize = 1 << 20;
 /// How much is read from the application at once.
@@ -66,7 +66,7 @@ const READ_BYTES_MAX: u64 = 64 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 type Sender = http1::SendRequest<UpstreamRequestBody>;
-/// The progress of a body from a client.
+/// Tracks how the upload of a client's request body is progressing.
 pub(crate) type Progress = Arc<Mutex<BodyProgress>>;
 
 #[derive(Debug)]
@@ -99,7 +99,7 @@ pub(crate) enum Failure {
     /// The application may have processed the request.
     #[error("the application gave no response: {0}")]
     NoResponse(String),
-    /// The application could not read the request.
+    /// The application uses another HTTP version, so it could not read the request.
     #[error("the application uses another version of HTTP")]
     OtherProtocol,
 }
@@ -108,7 +108,7 @@ pub(crate) enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reuse {
     Never,
-    /// Only recently used connections, for requests that change something.
+    /// Only recently used connections. For requests with side effects.
     Recent,
     /// Any idle connection, for requests that may be sent again.
     Any,
@@ -299,7 +299,7 @@ impl Upstream {
             match sender.try_send_request(request).await {
                 Ok(response) => return Ok(self.from_app(sender, response, reuse)),
                 Err(mut error) => match error.take_message().or(again) {
-                    // The request was never sent, or it may be sent twice.
+                    // Retrying is safe: the request was never sent, or may be sent twice.
                     Some(unsent) => request = unsent,
                     None => return Err(no_response(error.error())),
                 },
@@ -465,7 +465,7 @@ impl Drop for UpstreamResponseBody {
 /// The body of a request to the application.
 #[derive(Debug)]
 pub(crate) enum UpstreamRequestBody {
-    /// A complete body, from position `at` on.
+    /// A fully buffered body. `at` is the offset of the next byte to send.
     Whole {
         body: BufferedBody,
         at: u64,
@@ -630,7 +630,7 @@ impl AsyncWrite for TolerantStream {
     }
 }
 
-/// Waits for a response until `limit` after the last progress of the request body.
+/// Waits for a response. Times out once `limit` has passed without progress on the request body.
 pub(crate) async fn with_idle_timeout<T>(
     response: impl Future<Output = T>,
     limit: Duration,

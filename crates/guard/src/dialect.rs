@@ -20,7 +20,8 @@ pub trait Dialect: Database {
     const WHOLE: &'static str;
     #[doc(hidden)]
     const FENCE: &'static str;
-    /// Reads the newest token of a resource, for databases whose error does not contain it.
+    /// A query for a resource's highest fencing token, for databases whose stale-token error omits
+    /// it.
     #[doc(hidden)]
     const USED: Option<&'static str> = None;
 
@@ -59,7 +60,7 @@ pub trait Dialect: Database {
     ) -> impl Future<Output = sqlx::Result<u64>> + Send;
 }
 
-/// The meaning of a database error for the guards.
+/// The class of a database error, as far as the guards are concerned.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {

@@ -113,12 +113,12 @@ pub struct InvalidToken;
 /// Why a token may not write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// Another worker has taken over. This one must stop.
+    /// Another worker has taken over with a newer token, so the caller must stop.
     #[error("token {token} is stale, token {highest} has already written: stop, another worker has taken over")]
     Stale {
         /// The token of the caller.
         token: u64,
-        /// The highest token so far.
+        /// The highest fencing token that the resource has seen.
         highest: u64,
     },
     /// The two tokens have different issuers, so they cannot be compared.
@@ -129,7 +129,7 @@ pub enum Rejection {
     OtherIssuer {
         /// The token of the caller.
         token: Token,
-        /// The highest token so far.
+        /// The highest fencing token that the resource has seen.
         highest: Token,
     },
 }
@@ -178,7 +178,7 @@ pub enum Problem {
     /// containers would not see its fence.
     #[error("only this file is mounted, so it cannot be replaced: mount the directory that contains it")]
     Mounted,
-    /// An error of the system.
+    /// An I/O error from the operating system.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -213,7 +213,7 @@ pub fn change_issuer(path: impl AsRef<Path>, token: Token) -> Result<(), Error> 
     })
 }
 
-/// The locked directory next to a file.
+/// The locked `.fence` directory next to a guarded file, which stores its highest token.
 struct FenceDirectory {
     file: PathBuf,
     directory: PathBuf,
@@ -273,7 +273,7 @@ impl FenceDirectory {
         self.directory.join("token")
     }
 
-    /// The highest token so far, if there is one.
+    /// The highest fencing token stored for the file, if any.
     fn highest(&self) -> Result<Option<Token>, Problem> {
         let file = self.token_file();
         match fs::read_to_string(&file) {
@@ -310,7 +310,7 @@ impl FenceDirectory {
             .stage(&staged, target, content)
             .and_then(|()| fs::rename(self.directory.join(&staged), target).map_err(displaced));
         if placed.is_err() {
-            // Remove the file, because the disk may be full.
+            // Remove the temporary file, because the disk may be full.
             let _ = unlinkat(&self.lock, &staged, AtFlags::empty());
         }
         placed?;
@@ -351,7 +351,8 @@ fn wait_for(lock: File) -> Result<File, Problem> {
     }
 }
 
-/// Adds the path to an error. The file may be writable while its fence is not.
+/// Adds the path to an error, because the guarded file may be writable while its `.fence` directory
+/// is not.
 fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -60,12 +60,12 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, Update
 
 use crate::files::{InvalidToken, Rejection, Token};
 
-/// The start of the first line.
+/// The prefix of a guarded object's first line, which holds its fencing token.
 const MARK: &str = "tenure-fence ";
 /// The object for testing the store, in the directory of the first opened object. It is never
 /// deleted.
 const PROBE: &str = "tenure-probe";
-/// The number of concurrent writes in the test. Only one of them may succeed.
+/// The number of concurrent writes used to test a store's conditional writes. Only one may succeed.
 const PROBE_WRITERS: u64 = 8;
 /// How often to retry a write that was refused although nothing has changed. S3 refuses writes with
 /// status 409 during a delete or another write.
@@ -75,7 +75,7 @@ const CONFLICT_RETRIES: u32 = 10;
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {problem}")]
 pub struct Error {
-    /// The object.
+    /// The object's path.
     pub path: Path,
     /// The cause of the failure.
     pub problem: ObjectProblem,
@@ -94,7 +94,7 @@ pub enum ObjectProblem {
     /// The token may not write here. Nothing was written.
     #[error(transparent)]
     Refused(#[from] Rejection),
-    /// The first line has no fencing token.
+    /// The object's first line has no fencing token.
     #[error("its first line has no fencing token: call `adopt` to guard it, when all its readers can skip that line")]
     NotGuarded,
     /// The object was deleted after this worker had opened it.
@@ -141,7 +141,7 @@ struct ObjectVersion {
     fence: Option<FenceLine>,
 }
 
-/// The first line of an object.
+/// The first line of a guarded object: the highest fencing token and a write counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FenceLine {
     highest: Token,
@@ -212,7 +212,8 @@ impl GuardedStore {
         Ok(object)
     }
 
-    /// Reads the current version and the content after the fence.
+    /// Reads the object's current version and its content, without the first line that holds the
+    /// token.
     async fn get_version(&self, path: &Path) -> Result<(ObjectVersion, Bytes), object_store::Error> {
         let found = match self.store.get(path).await {
             Err(object_store::Error::NotFound { .. }) => return Ok(Default::default()),
@@ -251,7 +252,7 @@ impl GuardedStore {
     async fn test_conditions(&self, probe: &Path) -> Result<Etags, ObjectProblem> {
         let (mut etags, mut refusals) = (Etags::Quoted, 0);
         loop {
-            // If the probe does not exist, all of the concurrent writes try to create it.
+            // If the probe object does not exist yet, the concurrent writes race to create it.
             let (known, _) = self.get_version(probe).await?;
             let is_new = known.version.is_none();
             let mut winners = 0;
@@ -372,20 +373,21 @@ impl GuardedObject {
     }
 }
 
-/// True if the store refused the write because of its condition.
+/// True if the store rejected a conditional write because its precondition failed.
 fn is_refusal(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. })
 }
 
 impl ObjectVersion {
-    /// The number of the version that replaces this one.
+    /// The write counter for the object's next version.
     fn next(&self) -> u64 {
         self.fence.map_or(0, |fence| fence.writes) + 1
     }
 }
 
 impl Etags {
-    /// Some stores also mark ETags as weak (`W/`), but do not accept them in this form.
+    /// Formats an ETag as the store expects it. Strips the weak prefix (`W/`), which some stores
+    /// send but do not accept.
     fn format(self, etag: &str) -> String {
         let bare = etag.trim_start_matches("W/").trim_matches('"');
         match self {

@@ -18,14 +18,15 @@ pub enum Pack {
     Sqlite,
 }
 
-// One installation at a time: two `create table if not exists` of one table can fail. So PostgreSQL
-// takes an advisory lock until the end of the transaction.
+// Installations must not run concurrently, because two `create table if not exists` for the same
+// table can fail. So the PostgreSQL script holds an advisory lock until its transaction ends.
 impl Pack {
     /// The SQL to install, for `psql`, `mysql` or `sqlite3`.
     #[must_use]
     pub const fn sql(self) -> &'static str {
         match self {
-            // A single statement is always one transaction, even if the tool has started its own.
+            // Use a single statement, which is atomic whether or not the SQL client has begun a
+            // transaction.
             Self::Postgres => concat!(
                 include_str!("../sql/postgres.sql"),
                 "do $pack$ begin\nperform pg_advisory_xact_lock(7305808868281148777);\n",
@@ -51,7 +52,7 @@ impl Pack {
         }
     }
 
-    /// Only the tables, for a role that may not create functions.
+    /// The SQL that installs only the tables, for a role that may not create functions.
     #[must_use]
     pub const fn plain(self) -> &'static str {
         match self {
@@ -71,7 +72,7 @@ impl Pack {
 mod tests {
     use super::*;
 
-    /// Words that only one of MySQL and MariaDB supports, or only their newest versions.
+    /// SQL keywords that only one of MySQL and MariaDB supports, or only their newest versions.
     const NOT_BOTH: &[&str] = &[
         "returning",
         " as new",

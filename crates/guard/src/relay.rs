@@ -34,22 +34,22 @@ use crate::tx::{self, Tx};
 const IDLE: Duration = Duration::from_millis(200);
 /// The longest pause after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The longest time for which a queue remembers a key.
+/// The maximum time for which a queue remembers a deduplication key.
 const KEY_WINDOW: Duration = Duration::from_secs(7 * 86_400);
 
 /// Why a relay stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The outbox belongs to another service.
+    /// The outbox is bound to a different Tenure cluster.
     #[error(
         "this outbox belongs to issuer {remembered}, but this service is issuer {met}. Is this a copy of the database? \
          Nothing was sent. To send its messages here, use `--allow {met}`"
     )]
     OtherIssuer {
-        /// The issuer of the service that got earlier messages.
+        /// The issuer id of the cluster that received the earlier messages.
         remembered: String,
-        /// The issuer of the service that responded.
+        /// The issuer id of the cluster that the relay has now reached.
         met: String,
     },
     /// The database returned an error, or could not be reached.
@@ -60,7 +60,7 @@ pub enum Error {
     Service(String),
 }
 
-/// A relay from a database to a service.
+/// Relays messages from a database's outbox table to Tenure's queues.
 pub struct Relay<DB: Dialect> {
     pool: Pool<DB>,
     client: Client,
@@ -82,7 +82,7 @@ struct Message {
     id: i64,
     key: String,
     queue: String,
-    /// `None` if it is not UTF-8.
+    /// The message payload, or `None` if it is not valid UTF-8.
     payload: Option<String>,
 }
 
@@ -98,15 +98,16 @@ impl<DB: Dialect> Relay<DB> {
         Self { pool, client, allowed: None }
     }
 
-    /// Allows sending to this issuer, even if the outbox belongs to another one.
+    /// Allows sending to the cluster with this issuer id, even if the outbox is bound to another
+    /// cluster.
     #[must_use]
     pub fn allow(mut self, issuer: Option<String>) -> Self {
         self.allowed = issuer;
         self
     }
 
-    /// Sends messages until there is an error that a person must solve. If the database or the
-    /// service cannot be reached, this tries again.
+    /// Sends messages until an error needs an operator's attention. Retries if the database or
+    /// Tenure is unreachable.
     pub async fn run(&self) -> Error {
         let (mut pause, mut last) = (IDLE, SweepStats::default());
         loop {
@@ -137,8 +138,8 @@ impl<DB: Dialect> Relay<DB> {
         self.sweep_open_queues(&mut HashMap::new()).await
     }
 
-    /// Adds the queues that currently accept nothing to `closed`, with the reason. Their other rows
-    /// are skipped.
+    /// Makes one pass over the outbox. A queue that currently accepts no messages is added to
+    /// `closed` with the reason, and its remaining rows are skipped.
     async fn sweep_open_queues(&self, closed: &mut HashMap<String, String>) -> Result<SweepStats, Error> {
         let (mut all, mut after) = (SweepStats::default(), i64::MIN);
         let newest = "select cast(max(id) as char(20)) from tenure_outbox where refused is null";
@@ -186,7 +187,7 @@ impl<DB: Dialect> Relay<DB> {
         Ok(rows.into_iter().map(|row| message(row).expect("a row of the outbox has a key")).collect())
     }
 
-    /// Checks that the outbox belongs to this service.
+    /// Checks that the outbox is bound to the Tenure cluster that the client is connected to.
     async fn check_issuer(&self) -> Result<(), Error> {
         let met = self.client.issuer().await.map_err(service)?;
         loop {

@@ -38,15 +38,15 @@ pub enum Error {
     /// The token is stale. Stop this work, because another worker has taken over.
     #[error("{0}")]
     Fenced(String),
-    /// Another transaction did not end in time. If the database knows its session, the text names
-    /// it.
+    /// Timed out waiting for another transaction. The error message names the blocking database
+    /// session, if known.
     #[error("{0}")]
     Blocked(String),
     /// The transaction has read old data, or was aborted to resolve a deadlock. Repeat all of it in
     /// a new transaction.
     #[error("{0}")]
     Retry(String),
-    /// The key was already used for a different request.
+    /// The idempotency key was already used for a different request.
     #[error("key `{0}` was first used for another request: use a new key for a new request")]
     Mismatch(String),
     /// An update matched no row, because another transaction has changed or deleted it.
@@ -266,7 +266,8 @@ pub async fn install<DB: Dialect>(pool: &Pool<DB>) -> Result<(), Error> {
     DB::execute(&mut connection, DB::INSTALL, &[]).await.map(|_| ()).map_err(error::<DB>)
 }
 
-/// Checks a name. Names are keys, so the database must not truncate them.
+/// Checks the length of a name. Names are used as table keys, so the database must not truncate
+/// them.
 fn name(text: &str) -> Result<Value<'_>, Error> {
     if text.is_empty() || text.len() > 1_024 {
         return Err(Error::Invalid(format!("a name must have 1 to 1,024 bytes, not {}", text.len())));

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tenure_guard::files::{self, Problem, Rejection, Token};
 use worker::Worker;
 
-/// Large enough to interrupt a process while it writes.
+/// A content size large enough that a process can be interrupted while writing it.
 const LARGE: usize = 8 << 20;
 
 /// How long a writer waits for the lock.
@@ -24,7 +24,7 @@ const LOCK_WAIT: Duration = Duration::from_secs(10);
 
 const WORKER_ENTRY: &str = "a_worker_that_was_frozen_before_its_write_is_refused";
 
-/// The code of the [`Worker`]s. Each one writes its own token, again and again.
+/// The entry point of the [`Worker`] processes. Each one writes its own token in a loop.
 fn work(task: &[&str]) {
     let [how, path, number] = *task else { panic!("{task:?}") };
     let number: u64 = number.parse().unwrap();
@@ -125,7 +125,7 @@ impl Guarded {
     }
 }
 
-/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+/// Whether to assert time limits. Only `cargo xtask proof latency` does, on an idle machine.
 fn checks_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }
@@ -139,7 +139,7 @@ fn until(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A stale write, with and without a guard.
+/// Attempts a write with a stale token, both with and without the file guard.
 #[test]
 fn a_worker_that_was_frozen_before_its_write_is_refused() {
     worker::divert(work);
@@ -286,7 +286,7 @@ fn a_damaged_token_is_not_treated_as_zero() {
     assert_eq!(guarded.content(), "34");
 }
 
-/// A leftover temporary file would keep a full disk full.
+/// On a full disk, a leftover temporary file would keep occupying the last free space.
 #[test]
 fn a_write_that_fails_leaves_nothing_behind() {
     let guarded = Guarded::new();

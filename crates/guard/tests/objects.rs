@@ -32,7 +32,7 @@ use tenure_guard::files::{Rejection, Token};
 use tenure_guard::objects::{GuardedStore, ObjectProblem};
 use worker::Worker;
 
-/// Larger than the socket buffers between a worker and the server.
+/// A content size that exceeds the socket buffers between a worker and the server.
 const LARGE: usize = 32 << 20;
 const BUCKET: &str = "guarded";
 
@@ -71,7 +71,7 @@ fn server() -> SocketAddr {
     *address
 }
 
-/// The program from the variable VERSITYGW, or a new build of its Go module.
+/// The path of the S3 server binary: taken from `$VERSITYGW`, or built from its Go module.
 fn versitygw() -> PathBuf {
     if let Some(program) = std::env::var_os("VERSITYGW") {
         return program.into();
@@ -137,7 +137,7 @@ fn fresh() -> Path {
 
 const WORKER_ENTRY: &str = "a_worker_that_was_frozen_before_its_write_is_refused";
 
-/// The code of the [`Worker`]s: they read the object, pause, and write it with token 33.
+/// The entry point of the [`Worker`] processes: read the object, pause, and write it with token 33.
 #[tokio::main(flavor = "current_thread")]
 async fn work(task: &[&str]) {
     let [how, address, path, size] = *task else { panic!("{task:?}") };
@@ -297,7 +297,7 @@ enum Fault {
     Deletes,
 }
 
-/// The real server behind a fault.
+/// Wraps the real S3 store and injects a fault.
 #[derive(Clone, Debug)]
 struct Faulty {
     s3: Arc<dyn ObjectStore>,
@@ -354,8 +354,8 @@ impl ObjectStore for Faulty {
         }
         let put = self.s3.put_opts(path, payload.clone(), options.clone()).await;
         match fault {
-            // Spare the probe, because a store with this fault would fail the test for conditional
-            // writes.
+            // Do not inject the fault into writes of the probe object, or the store would fail the
+            // initial test for conditional writes.
             _ if is_probe => put,
             Fault::LosesResponses => {
                 put?;
@@ -448,7 +448,8 @@ async fn unquoted_etags_are_used_if_the_store_needs_them() {
     assert_eq!(new.read().await.unwrap(), "old");
 }
 
-/// All workers test the store with the same probe, and then open the same object.
+/// All workers concurrently test the store with the same probe object, and then open the same
+/// guarded object.
 #[tokio::test]
 async fn many_workers_may_begin_at_the_same_moment() {
     let path = fresh();

@@ -138,7 +138,7 @@ async fn metrics(app: &ServerState, metadata: http::HeaderMap, peer: ClientInfo)
         client_cn: peer.certified,
         ..RequestMetadata::local(Encoding::NativeJson)
     };
-    // A port that only serves pages is for the operators, who may see everything.
+    // The dedicated monitoring port is for operators, who may see all metrics.
     let limited = if app.is_for_pages() { Ok(None) } else { app.health.metrics_for(&caller).await };
     match limited {
         Ok(text) => {
@@ -170,7 +170,7 @@ async fn health(app: &ServerState, query: &str) -> Response<Body> {
     }
 }
 
-/// `/livez` and `/readyz`, and their single checks such as `/readyz/non_learner`.
+/// Serves `/livez`, `/readyz`, and individual checks such as `/readyz/non_learner`.
 async fn checks(app: &ServerState, live: bool, only: Option<&str>, query: &str) -> Response<Body> {
     let mut wanted = CHECKS.to_vec();
     wanted.retain(|name| !live || *name == LIVE_CHECK);
@@ -206,7 +206,7 @@ async fn with_timeout(check: CheckFuture<'_>) -> Result<(), String> {
     tokio::time::timeout(CHECK_TIMEOUT, check).await.unwrap_or_else(|_| Err("context deadline exceeded".into()))
 }
 
-/// The values of a parameter of the URL.
+/// The values of a URL query parameter.
 fn parameter<'q>(query: &'q str, name: &'q str) -> impl Iterator<Item = Cow<'q, str>> {
     form_urlencoded::parse(query.as_bytes()).filter(move |(known, _)| known == name).map(|(_, value)| value)
 }

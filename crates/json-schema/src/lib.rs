@@ -47,11 +47,11 @@ pub struct Violation {
 pub enum ValidationError {
     /// The content does not match the schema.
     Content(Violation),
-    /// The check would take more work than is allowed.
+    /// Validating against this schema would exceed the work limit.
     Schema(LimitExceeded),
 }
 
-/// The limit that stopped a check.
+/// The resource limit that aborted a validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitExceeded {
     Steps,
@@ -69,7 +69,7 @@ impl fmt::Display for LimitExceeded {
     }
 }
 
-/// A regular expression outside of a schema, with the same limits.
+/// A standalone regular expression, with the same work limits as a pattern in a schema.
 pub struct Regex(pattern::Pattern);
 
 impl Regex {
@@ -85,7 +85,7 @@ impl Regex {
     }
 }
 
-/// The work that a check may still do.
+/// The remaining work budget of one validation.
 struct StepBudget {
     /// The remaining work, in quarters of a step.
     remaining: u64,

@@ -131,7 +131,7 @@ impl Pattern {
 /// The NFA threads: the instructions that wait for the next character.
 struct Threads {
     list: Vec<usize>,
-    /// The generation in which each instruction was last reached.
+    /// For each instruction, the value of `generation` when it was last visited.
     seen: Vec<u32>,
     generation: u32,
     open: Vec<usize>,

@@ -41,7 +41,7 @@ pub(crate) enum Rule<'s> {
     },
     Bound(Bound, &'s Number),
     MultipleOf(&'s Number),
-    /// A lower limit, or an upper one if `is_most`.
+    /// A size limit: a maximum if `is_most` is set, otherwise a minimum.
     Size {
         of: Size,
         is_most: bool,
@@ -107,7 +107,7 @@ impl<'s> Schema<'s> {
             pattern_budget: pattern::INSTRUCTIONS_MAX,
         };
         reader.node(schema, 0, "")?;
-        // References can be resolved only after everything was read.
+        // Resolve references last, once the whole schema has been read.
         while let Some(reference) = reader.references.pop() {
             let target = reader.resolve(&reference)?;
             reader.rules[reference.from].push(Rule::Reference(target));

@@ -483,7 +483,7 @@ fn short(text: &str) -> String {
     }
 }
 
-/// The highest cost of a comparison with this value.
+/// The worst-case cost, in steps, of comparing this value with another.
 pub(crate) fn weight(value: &Value) -> usize {
     match value {
         Value::String(text) => 1 + text.len() / 64,
@@ -501,7 +501,7 @@ fn is_whole(number: &Number) -> bool {
     !number.is_f64() || number.as_f64().is_some_and(|number| number.fract() == 0.0)
 }
 
-/// The exact value, if the number has no fraction and is not too large.
+/// The number as an exact integer, or `None` if it has a fraction or is too large.
 fn whole(number: &Number) -> Option<i128> {
     const LARGEST: f64 = 1e36;
     let exact = number.as_i64().map(i128::from).or_else(|| number.as_u64().map(i128::from));

@@ -48,7 +48,7 @@ const DUE_PER_ENTRY: usize = 1_000;
 /// Why a member must stop: if it continued, its state would differ from that of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The entry follows rules that this release does not support.
+    /// The log entry needs a newer behaviour version than this release supports.
     UnknownBehaviour {
         index: Index,
         behaviour: u16,
@@ -131,8 +131,8 @@ impl Machine {
         self.position = at;
     }
 
-    /// Advances past an entry that an operator has ordered all members to skip. Skipping changes
-    /// the checksum, so a member that applied the entry is detected.
+    /// Advances past a log entry that an operator has ordered all members to skip. Skipping changes
+    /// the checksum, so any member that applied the entry instead is detected.
     pub fn skip_by_operator(&mut self, at: Position) {
         self.position = at;
         self.sums.event([sum_event::ENTRY_SKIPPED, at.index.0, at.term.0]);
@@ -224,8 +224,8 @@ impl Machine {
                         known: self.supported_behaviour,
                     });
                 }
-                // If the member table will refuse the new behaviour version anyway, a member that
-                // does not support it need not stop.
+                // If the upgrade to the new behaviour version will be rejected anyway (see
+                // `check_behaviour`), a member that does not support that version need not stop.
                 Op::RaiseBehaviour { to }
                     if *to > self.supported_behaviour && self.members.check_behaviour(*to).is_ok() =>
                 {
@@ -322,8 +322,9 @@ impl Machine {
             RequestId::Session { session, .. } => Some(*session),
             RequestId::Uuid(_) | RequestId::Series { .. } => None,
         };
-        // A remembered request takes memory, and one under a session acknowledges earlier replies.
-        // So the caller must be a known user, and the session must be theirs.
+        // Storing a request for deduplication takes memory, and a session-scoped request id also
+        // acknowledges that session's earlier replies. So the caller must be a known user who owns
+        // the session.
         if self.access_mode() == AccessMode::On {
             let principal = self.principal_ref(&txn.principal, txn.proof.as_ref());
             let allowed =
@@ -344,7 +345,8 @@ impl Machine {
                 return None;
             }
         }
-        // A denial is not remembered: the caller may be granted the permission and retry.
+        // A permission denial is not stored for retries: the caller may be granted the permission
+        // and try again.
         if let Err(denied) = self.authorize(txn) {
             return Some(self.reply(Err(denied)));
         }
@@ -361,7 +363,8 @@ impl Machine {
                 None
             }
             TxnOutcome::Replied(result) => {
-                // A quota error is not remembered, because a retry may fit within the quota.
+                // A quota error is not stored for retries, because a retry may fit within the
+                // quota.
                 let is_over_quota =
                     matches!(&result, Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Quota);
                 let reply = self.reply(result);
@@ -416,7 +419,7 @@ impl Machine {
             },
             Err(rejection) => {
                 commit.undo();
-                // Native calls update the metric of stale tokens themselves.
+                // Native API calls update the stale-token metric themselves.
                 if let (Rejection::Fenced { .. }, [op, ..]) = (&rejection, ops)
                     && !matches!(op, Op::Call(_))
                 {

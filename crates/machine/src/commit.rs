@@ -30,7 +30,8 @@ pub(crate) struct NewWaiter {
     pub(crate) target: WaitTarget,
 }
 
-/// Events that are included in the checksum in addition to changes. The numbers never change.
+/// Codes for events that go into the state checksum in addition to changes. The codes must never
+/// change.
 pub(crate) mod sum_event {
     pub(crate) const WAIT_ENDED: u64 = 1;
     pub(crate) const WAIT_BEGAN: u64 = 2;
@@ -43,7 +44,7 @@ pub(crate) mod sum_event {
     pub(crate) const ENTRY_SKIPPED: u64 = 9;
 }
 
-/// How to undo one step.
+/// An undo log entry: how to revert one step of a transaction.
 pub(crate) enum Undo {
     Session(SessionId, Option<Session>),
     Attach(SessionId, Key),
@@ -85,12 +86,12 @@ pub(crate) struct Commit<'a> {
     pub(crate) out: &'a mut ApplyOutput,
     pub(crate) txn: &'a Txn,
     ticket: Ticket,
-    /// Whether anyone needs the reply: a caller that waits here, or a later retry.
+    /// Whether the reply must be built: for a caller waiting at this member, or for a later retry.
     pub(crate) needs_reply: bool,
     succeeded: bool,
     /// The revision before the transaction.
     pub(crate) base: Revision,
-    /// The revision that the transaction takes if it changes anything.
+    /// The revision that the transaction is assigned if it changes anything.
     pub(crate) at: Revision,
     /// The number of changes so far.
     index: u32,
@@ -107,8 +108,8 @@ pub(crate) struct Commit<'a> {
     granted: BTreeSet<ObjectKey>,
     /// The locks of `granted` that were granted exclusively.
     granted_exclusively: BTreeSet<ObjectKey>,
-    /// The `Lock::Wide` locks that the transaction has changed. Watchers get one change for each,
-    /// with its final state.
+    /// The locks in their general (non-compact) form, `Lock::Wide`, that the transaction has
+    /// changed. Watchers get one change per lock, with its final state.
     pub(crate) touched: BTreeSet<ObjectKey>,
     /// The semaphore permits that the transaction has granted, by lock and slot.
     pub(crate) granted_slots: BTreeSet<(ObjectKey, u32)>,
@@ -119,9 +120,9 @@ pub(crate) struct Commit<'a> {
     pub(crate) alone: bool,
     /// Keeps the changes so far even if the operation is refused. Only valid while `alone` is set.
     pub(crate) keeps_changes: bool,
-    /// What the server added to the current call.
+    /// The server-generated input to the current call, such as a new session's id.
     pub(crate) server_input: ServerInput,
-    /// Objects that got this revision as a token.
+    /// The objects for which this commit's revision has been issued as a fencing token.
     tokens_issued: BTreeSet<ObjectKey>,
     /// The failed compare that selected the `otherwise` branch, until `Op::Explain` takes it.
     pub(crate) failed: Option<Box<FailedCompare>>,
@@ -308,8 +309,8 @@ impl<'a> Commit<'a> {
         Ok(&session.attrs)
     }
 
-    /// Turns the current operation into a wait. The caller gets its reply when the wait ends. The
-    /// operation must be `alone`.
+    /// Turns the current operation into a wait. The caller gets its reply when the wait ends. This
+    /// must be the transaction's only operation.
     pub(crate) fn wait(&mut self, new: NewWaiter) {
         assert!(self.alone, "only the one operation of a transaction may wait");
         let waiter = Waiter {
@@ -405,8 +406,8 @@ impl<'a> Commit<'a> {
         self.push_change(Change { record, before: None });
     }
 
-    /// Records that this revision is issued as a token of the lock. A commit can do that only once,
-    /// except for shared holds.
+    /// Records that this revision is issued as a fencing token for the lock. A commit may do so
+    /// only once per lock, unless the lock is granted in shared mode.
     pub(crate) fn record_grant(&mut self, key: &ObjectKey, alone: bool) -> Result<(), Rejection> {
         if self.granted_exclusively.contains(key) || (alone && self.granted.contains(key)) {
             return Err(Rejection::invalid(format!("a transaction can grant lock `{}` only once", text(key.name()))));
@@ -469,7 +470,7 @@ impl<'a> Commit<'a> {
         self.undo.push(Undo::Object(key.clone(), old));
     }
 
-    /// Puts, replaces or removes an object that is not watched, without taking a revision.
+    /// Puts, replaces or removes an unwatched object, without advancing the revision.
     pub(crate) fn set_object_silently(&mut self, key: &ObjectKey, new: Option<Object>) {
         let old = self.m.objects.set(key, new);
         self.undo.push(Undo::Object(key.clone(), old));

@@ -30,14 +30,14 @@ pub struct Import {
     pub records: Vec<Record>,
     /// Every lease, with its time to live in ms.
     pub leases: BTreeMap<SessionId, u64>,
-    /// `None` if there were never any users.
+    /// The imported users and roles. `None` if the source server never had any users.
     pub access: Option<Access>,
     pub users: BTreeMap<String, User>,
     pub roles: BTreeMap<String, Role>,
     /// The znodes by path. Call [`Self::complete_tree`] after adding the last one.
     pub znodes: BTreeMap<Box<str>, Znode>,
     pub revision: Revision,
-    /// Zero before the first compaction.
+    /// The source server's compaction revision, or zero if it was never compacted.
     pub compacted: Revision,
     /// Where the new log begins.
     pub position: Position,

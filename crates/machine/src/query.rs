@@ -98,14 +98,14 @@ impl Machine {
         self.keys.for_key(key.as_bytes()).compacted()
     }
 
-    /// From this revision on, everything can be read in all namespaces.
+    /// The lowest revision that is readable in every namespace.
     pub fn compacted_anywhere(&self) -> Revision {
         self.keys.compacted_anywhere()
     }
 
-    /// Whether the behaviour version is about to rise, or this member has yet to register the
-    /// version that it supports. While this is true, a new cluster refuses calls that all of its
-    /// members support.
+    /// Whether the cluster's behaviour version is about to be raised, or this member has yet to
+    /// register the version that it supports. Until then, a new cluster may reject calls even
+    /// though all of its members support them.
     pub fn awaits_behaviour(&self, member: MemberId) -> bool {
         let has_registered = self.member(member).is_some_and(MemberRecord::has_registered);
         let counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
@@ -122,8 +122,8 @@ impl Machine {
         self.issuer
     }
 
-    /// The checksum of everything that changed. Equal on members that have applied the same
-    /// entries.
+    /// The checksum over all changes so far. Members that have applied the same entries have the
+    /// same checksum.
     pub fn checksum(&self) -> u64 {
         self.sums.now()
     }
@@ -452,7 +452,7 @@ impl Machine {
         Err(Overload { subject: "bytes of memory", used, limit })
     }
 
-    /// The size of the keys that the operations replace.
+    /// The size of the existing records that the operations would overwrite.
     fn replaced_bytes(&self, ops: &[Op]) -> u64 {
         let replaced = ops.iter().map(|op| match op {
             Op::Put(put) => self.keys.for_key(put.key.as_bytes()).held_bytes(put.key.as_bytes()),
@@ -528,7 +528,8 @@ impl Machine {
     fn compactable_by_memory(&self, percent: u64) -> Option<Op> {
         let Memory { used, history, soft, hard, .. } = self.memory();
         let limit = [soft, hard].into_iter().find(|limit| *limit > 0);
-        // The effect of the last compaction is not visible yet.
+        // Do not compact if the history is empty, or if the last compaction's memory has not been
+        // reclaimed yet.
         if history == 0 || self.keys.has_reclaimable() {
             return None;
         }
@@ -551,8 +552,8 @@ impl Machine {
         (step > 0).then_some(Op::Compact { revision: to })
     }
 
-    /// Limits the old versions of a namespace to the size of its quota. They do not count towards
-    /// the quota itself.
+    /// The compaction that caps a namespace's history (old key versions) at the size of its quota.
+    /// History does not count towards the quota itself.
     fn cut_by_quota(&self) -> Option<Op> {
         self.namespaces().iter().filter(|(_, (_, quota))| quota.bytes > 0).find_map(|(namespace, (_, quota))| {
             let excess = self.keys.history_in(*namespace).checked_sub(quota.bytes + 1)?;

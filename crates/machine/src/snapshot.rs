@@ -173,8 +173,8 @@ impl RunningSnapshot {
     fn write_ring(&mut self, b: &mut Vec<u8>, max_bytes: usize) -> bool {
         let empty = b.len();
         for change in &self.ring[self.ring_done..] {
-            // Writes at least one change. Otherwise a block of the smallest size would never be
-            // filled.
+            // Write at least one change per block. Otherwise the snapshot would make no progress at
+            // the smallest block size.
             if b.len() > empty && b.len() >= max_bytes {
                 return true;
             }
@@ -418,8 +418,8 @@ mod tests {
     use crate::entry::command::*;
     use crate::entry::reply::ApplyOutput;
 
-    /// A snapshot with the smallest block size once hung here: the ring wrote nothing into a block
-    /// that was already full with its header.
+    /// Regression test: at the smallest block size, the header alone filled a block, so the change
+    /// ring buffer wrote nothing and the snapshot never ended.
     #[test]
     fn snapshot_terminates_with_the_smallest_block_size() {
         let mut machine = Machine::new();

@@ -33,7 +33,7 @@ pub struct Position {
 pub struct LockCounts {
     /// Deadlocks that were found.
     pub deadlocks: u64,
-    /// Searches for deadlocks that stopped at their limit.
+    /// Deadlock searches that were abandoned at their cost limit.
     pub searches_given_up: u64,
 }
 
@@ -41,9 +41,9 @@ pub struct LockCounts {
 /// means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryLimits {
-    /// Above this, history is compacted sooner.
+    /// The memory usage above which history is compacted sooner.
     pub soft: u64,
-    /// Above this, everything that grows is refused.
+    /// The memory usage above which all writes that grow the state are rejected.
     pub hard: u64,
 }
 
@@ -58,7 +58,7 @@ impl MemoryLimits {
 /// Accounted memory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// The total.
+    /// The total accounted memory.
     pub used: u64,
     /// What compaction could free: old versions of keys, and the ring of changes.
     pub history: u64,
@@ -80,8 +80,8 @@ pub struct Machine {
     pub(crate) issuer: [u8; 16],
     /// The values of the limits, indexed by the limit's number minus one.
     pub(crate) limits: [u64; Limit::ALL.len()],
-    /// How many numbers all restores together have skipped. The counters of new objects start after
-    /// this value: see `restore.rs`.
+    /// The total amount by which restores from backup have advanced the counters, to avoid
+    /// reissuing numbers. Counters of new objects start after this value; see `restore.rs`.
     pub(crate) gap: u64,
     /// etcd's compacted revision, which is -1 before the first compaction and can become 0.
     pub(crate) compact_floor: i64,
@@ -109,7 +109,8 @@ pub struct Machine {
     pub(crate) times: RevisionTimes,
     /// The newest behaviour version that this member supports.
     pub(crate) supported_behaviour: u16,
-    /// Per user, the requests that access control would have refused while it only observes.
+    /// Per user, the requests that access control would have denied, had it not been in observe
+    /// mode.
     pub(crate) would_refuse: Mutex<BTreeMap<Box<str>, u64>>,
 }
 
@@ -176,8 +177,8 @@ impl Machine {
         self.stamp
     }
 
-    /// The leader's clock at the last entry, and how long the cluster has been without a leader
-    /// until then.
+    /// The leader's wall-clock time at the last entry, and the total time that the cluster had
+    /// spent without a leader by then.
     pub fn wall(&self) -> (WallTime, u64) {
         (self.wall, self.leaderless_ms)
     }
@@ -187,7 +188,7 @@ impl Machine {
         Age(self.stamp.0.saturating_add(self.leaderless_ms))
     }
 
-    /// The behaviour version that apply follows.
+    /// The behaviour version under which log entries are currently applied.
     pub fn behaviour(&self) -> u16 {
         self.behaviour
     }
@@ -206,7 +207,7 @@ impl Machine {
         self.objects.get(&ObjectKey::of::<T>(ns, name))
     }
 
-    /// The ring that keeps the changes of a native key.
+    /// The ring buffer that holds the recent changes of this native key.
     pub(crate) fn ring_of(&mut self, key: &[u8]) -> &mut ChangeRing {
         if kind_of(key).is_some_and(is_busy) { &mut self.busy_ring } else { &mut self.ring }
     }

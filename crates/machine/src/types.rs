@@ -1,4 +1,4 @@
-//! The numbers and names of the state machine, as types that cannot be mixed up.
+//! Newtypes for the state machine's numbers and names, so that they cannot be mixed up.
 
 use crate::entry::codec::{DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_struct};
@@ -113,8 +113,8 @@ impl Coded for NamespaceId {
     }
 }
 
-/// Separates the keys of different APIs within the one order of revisions. The numbers are stored
-/// and never change.
+/// A key space, which separates the keys of different APIs. All spaces share one revision counter.
+/// The numbers are stored and never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Space {
@@ -150,8 +150,8 @@ impl Key {
         Self(bytes.into_boxed_slice())
     }
 
-    /// The first key after all keys of this space and namespace, as the exclusive end of a range
-    /// without an end.
+    /// The first key after all keys of this space and namespace. Used as the exclusive end of an
+    /// open-ended range.
     pub fn end_of(space: Space, namespace: NamespaceId) -> Self {
         match namespace.0.checked_add(1) {
             Some(next) => Self::new(space, NamespaceId(next), b""),
@@ -159,7 +159,7 @@ impl Key {
         }
     }
 
-    /// Uses stored bytes without a check.
+    /// Wraps the bytes of a stored key without validating them.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         Self(bytes.into())
     }
@@ -196,12 +196,12 @@ impl fmt::Debug for Key {
 }
 
 coded_struct! {
-    /// One key, or the keys from `start` up to `end`, without `end`.
+    /// A single key, or the key range `start..end`.
     #[derive(Eq)]
     pub struct Span as "a span" {
         pub start: Key,
-        /// `None`: only the key `start`. As in etcd, an end at or below the start makes the span
-        /// empty.
+        /// The exclusive end, or `None` for the single key `start`. As in etcd, an end at or below
+        /// the start makes the span empty.
         pub end: Option<Key>,
     }
 }

@@ -159,7 +159,8 @@ fn is_below_end(span: &Span, key: &[u8]) -> bool {
     }
 }
 
-/// The prefix of a kind's names in a span. `None` if the span has nothing of that kind.
+/// The name prefix that a watched span selects for one object kind. `None` if the span excludes
+/// that kind.
 fn names_of(span: &Span, kind: u8) -> Option<&[u8]> {
     match span.start.as_bytes().get(Key::PREFIX..) {
         Some([first, name @ ..]) if *first == kind => Some(name),

@@ -110,7 +110,7 @@ pub struct ImportedState {
     pub orphans: u64,
 }
 
-/// The identity of the new cluster and its first member, and the checksum of the imported data.
+/// The identity of the new cluster and its first member, and the imported data's checksum.
 #[derive(Debug)]
 pub struct NewCluster {
     pub member: MemberId,
@@ -133,8 +133,8 @@ pub fn check(file: &mut File, path: &Path) -> Result<u64, ImportError> {
     }
 }
 
-/// Reads an etcd snapshot; `path` is its name in errors. `unhashed` accepts a file without a hash,
-/// or with a wrong one.
+/// Reads an etcd snapshot. `path` is used in error messages. If `unhashed` is set, a missing or
+/// wrong hash is accepted.
 pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState, ImportError> {
     let length = match check(&mut file, path) {
         // Without a valid hash, use the whole file. Any data after the pages is ignored.

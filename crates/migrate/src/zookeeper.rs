@@ -151,7 +151,8 @@ pub struct Mirror {
     nodes: BTreeMap<Box<str>, MirroredZnode>,
     /// The ancestors of a chroot. They are read only once.
     ancestors: Vec<(Box<str>, Znode)>,
-    /// The znodes that must be read, and the znodes whose children must be listed.
+    /// The znodes still to be read (`unread`), and those whose children are still to be listed
+    /// (`unlisted`).
     unread: Vec<Box<str>>,
     unlisted: Vec<Box<str>>,
     comparison: Comparison,
@@ -207,7 +208,8 @@ impl Mirror {
         self.begin_comparison().await
     }
 
-    /// Whether the source supports recursive watches. Without them, only comparisons find changes.
+    /// Whether the source ZooKeeper supports recursive watches. Without them, changes are only
+    /// found by comparing the whole tree.
     pub fn is_watching(&self) -> bool {
         self.connection.is_watching
     }
@@ -225,7 +227,8 @@ impl Mirror {
         !matches!(self.comparison, Comparison::Done)
     }
 
-    /// True when the first copy or a comparison has ended. Events may still be waiting.
+    /// Whether the initial copy or a full comparison has finished. Watch events may still be
+    /// pending.
     pub fn is_complete(&self) -> bool {
         self.unread.is_empty() && self.unlisted.is_empty() && !self.is_comparing()
     }
@@ -363,8 +366,8 @@ impl Mirror {
     /// Removes a znode and all its descendants.
     fn remove(&mut self, path: &str) {
         let Some(entry) = self.nodes.remove(path) else { return };
-        // If there is no watch, count removed ephemeral znodes as changes too: their removal could
-        // hide a new sibling in the parent's child count.
+        // Without a watch, count removed ephemeral znodes as changes too. A removal and a new
+        // sibling could cancel out in the parent's child count.
         self.changes += u64::from(!is_ephemeral(&entry.node) || !self.is_watching());
         if entry.known_children > 0 {
             // `0` is the character after `/` in ASCII.
@@ -445,7 +448,8 @@ struct SourceConnection {
     /// The highest zxid of any response.
     zxid: u64,
     is_watching: bool,
-    /// The znodes to read again, each with whether it was created or deleted.
+    /// The znodes that watch events have reported. The flag is set if the znode was created or
+    /// deleted.
     changed: BTreeMap<Box<str>, bool>,
 }
 
@@ -638,7 +642,8 @@ fn part_header(body: &mut Vec<u8>, number: i32, is_end: bool) {
     body.int(-1);
 }
 
-/// Reads the header of one response within a `multiRead`, and its code if it failed.
+/// Reads the header of one result in a `multiRead` response, and returns whether the znode was
+/// found.
 fn is_part_found(r: &mut Reader<'_>) -> Result<bool, Malformed> {
     let (number, _is_end, _code) = (r.int()?, r.flag()?, r.int()?);
     if number == op::GET_DATA { Ok(true) } else { r.int().map(|_| false) }

@@ -1,5 +1,6 @@
-//! Replaces the `protobuf` crate, from which the published `raft` needs one trait and one error
-//! type. So neither `protoc` nor a parser with an open advisory is part of the tree.
+//! Replaces the `protobuf` crate, from which the published `raft` crate needs only one trait and
+//! one error type. This keeps `protoc`, and a parser with an open security advisory, out of the
+//! dependency tree.
 //!
 //! The bytes are not Protocol Buffers but the format of `raft-proto`.
 //! docs/design/0001-consensus-library.md gives the reasons.

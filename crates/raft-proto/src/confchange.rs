@@ -43,7 +43,8 @@ impl ConfChangeI for ConfChangeV2 {
 }
 
 impl ConfChangeV2 {
-    /// Whether this change needs a joint configuration and, if so, whether that ends automatically.
+    /// Whether this change needs a joint configuration and, if so, whether Raft leaves the joint
+    /// state automatically.
     ///
     /// A single change is safe without a joint configuration; several changes at once are not.
     pub fn enter_joint(&self) -> Option<bool> {

@@ -1,4 +1,5 @@
-//! The nine structs and four enums, with the accessors that `raft` calls.
+//! The message types of the `raft` crate (nine structs and four enums), with the accessors that it
+//! calls.
 //!
 //! The order of the fields and the numbers of the enums are the encoding: they never change, and a
 //! new field needs a new version.

@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 
-/// The first byte of every encoded value. A changed layout gets the next number, and this one must
-/// remain readable.
+/// The encoding version, which is the first byte of every encoded value. A new layout needs a new
+/// version, and old versions must remain readable.
 pub(crate) const VERSION: u8 = 1;
 
-/// One field of a value.
+/// A type that can be encoded as a field of a Raft message.
 pub(crate) trait Field: Sized {
     fn size(&self) -> usize;
     fn put(&self, out: &mut Vec<u8>);

@@ -50,7 +50,7 @@ pub struct RestoreOptions {
     /// The cluster id and issuer of a clone. `None` if the new cluster replaces the original
     /// cluster.
     pub identity: Option<(u64, [u8; 16])>,
-    /// The storage id of the new data directory: random bytes.
+    /// The random id that identifies the new data directory.
     pub storage: [u8; 16],
 }
 

@@ -13,17 +13,20 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 pub struct Config {
     pub member: MemberId,
     pub name: String,
-    /// The name of the cluster, from the flags. A data directory of another cluster is refused.
+    /// The cluster's name, from the command-line flags. A data directory that belongs to another
+    /// cluster is refused.
     pub cluster_token: String,
     /// All members of a new cluster, including this one: id, name, address. Empty for a
     /// single-member cluster.
     pub peers: Vec<(MemberId, String, String)>,
-    /// The peer port of this member. If its address in `peers` is wrong, other members try this
-    /// port at the IP address that it connects from. Zero disables that fallback.
+    /// This member's peer port. If the member's address in `peers` is wrong, other members try this
+    /// port at the source IP address of its connections. Zero disables that fallback.
     pub peer_port: u16,
-    /// Set for a new member of a running cluster. Then `peers` has only this member.
+    /// The cluster to join, if this is a new member of a running cluster. `peers` then lists only
+    /// this member.
     pub join: Option<Join>,
-    /// Members use TLS, so every connected peer has proved that it belongs to the cluster.
+    /// Whether members use TLS, so that every connected peer has proved that it belongs to the
+    /// cluster.
     pub peers_authenticated: bool,
     /// The URLs that are published to clients.
     pub clients: Vec<String>,
@@ -45,8 +48,8 @@ pub struct Config {
     /// Random bytes: the storage id of a new directory, and the issuer id of a new cluster.
     pub random: [u8; 32],
 
-    /// The size of the first log segment, which each start fills with zeros before serving
-    /// requests.
+    /// The size of the first log segment, which is zero-filled at each startup before requests are
+    /// served.
     pub first_segment_bytes: u64,
     pub segment_bytes: u64,
     /// A snapshot is written after this many bytes of log.
@@ -146,7 +149,7 @@ impl Config {
         self.tick_ms * self.election_ticks as u64
     }
 
-    /// The address of this member according to the flags of this start.
+    /// This member's peer address, as given in the command-line flags.
     pub(crate) fn address(&self) -> Option<&str> {
         let own = self.peers.iter().find(|(id, ..)| *id == self.member)?;
         Some(&*own.2).filter(|address| !address.is_empty())

@@ -105,8 +105,8 @@ mod tests {
     #[derive(Clone, Debug, Default)]
     struct File {
         data: Vec<u8>,
-        /// How to undo what was written since the last sync, oldest first: the previous length and
-        /// the overwritten bytes.
+        /// The undo log of the writes since the last sync, oldest first: each has the previous file
+        /// length and the overwritten bytes.
         undo: Vec<(usize, usize, Vec<u8>)>,
     }
 
@@ -181,7 +181,7 @@ mod tests {
             self.directory().files.keys().cloned().collect()
         }
 
-        /// The number of writes and syncs of files.
+        /// The number of file writes and file syncs so far.
         pub(crate) fn counts(&self) -> (u64, u64) {
             let directory = self.directory();
             (directory.writes, directory.syncs)

@@ -13,8 +13,8 @@ pub struct Effects {
     /// The applied changes, in (revision, index) order.
     pub changes: Vec<Change>,
     pub completions: Vec<(Ticket, Completion)>,
-    /// The whole state was replaced by another member's snapshot. `changes` does not cover the
-    /// skipped entries, so watchers must catch up from the state.
+    /// Whether the whole state was replaced by another member's snapshot. `changes` then omits the
+    /// entries that the snapshot covers, so watchers must catch up from the state.
     pub restored: bool,
     /// Disk jobs that the driver must run in order, on a separate thread.
     pub jobs: Vec<Job>,
@@ -71,8 +71,8 @@ pub enum AdmissionError {
         max: usize,
     },
     Stopping,
-    /// The cluster has not reached the behaviour version that the request needs: a member of an
-    /// older release could not read it.
+    /// The request needs a higher behaviour version (feature level) than the cluster has reached,
+    /// so a member of an older release could not decode it.
     NotYet {
         behaviour: u16,
     },
@@ -88,7 +88,7 @@ impl fmt::Display for AdmissionError {
             Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
             Self::TooLarge { bytes, max } => write!(f, "the request has {bytes} bytes; the limit is {max}"),
             Self::Stopping => write!(f, "the member is stopping"),
-            // The state machine would refuse it with the same message.
+            // Use the same message as the state machine's own rejection of this request.
             Self::NotYet { behaviour } => write!(f, "{}", Rejection::NotYetSupported { behaviour: *behaviour }),
         }
     }
@@ -193,8 +193,8 @@ pub struct Status {
     pub snapshot_index: u64,
     pub snapshot_bytes: u64,
     pub snapshot_running: bool,
-    /// The number of transactions queued for the next poll, and of entries proposed but not yet
-    /// applied.
+    /// The number of transactions queued for the next poll. `proposed` counts the entries proposed
+    /// but not yet applied.
     pub queued: usize,
     pub proposed: usize,
     /// The number of callers waiting for a reply, including lock waiters.

@@ -115,7 +115,7 @@ pub enum Fault {
         file: String,
         error: io::Error,
     },
-    /// Bytes of the log that were read back differ from what was written.
+    /// Data read back from the log differs from what was written.
     Damaged {
         file: String,
         offset: u64,

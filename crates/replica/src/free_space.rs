@@ -27,19 +27,20 @@ const MIN_FREE_BYTES: u64 = 4 << 20;
 pub(crate) struct FreeSpace {
     /// With less free space than this, only requests that free space are accepted.
     reserve: u64,
-    /// The free bytes at the last query.
+    /// The free disk space in bytes, when the file system was last queried.
     measured: u64,
     /// Space that the disk reserves for this member, in addition to the free bytes.
     preallocated: u64,
     /// Bytes written since the last free-space query.
     written: u64,
-    /// The most bytes that the running jobs may still write.
+    /// An upper bound on the bytes that running background jobs may still write.
     pending_jobs: u64,
     refresh_at: u64,
 }
 
 impl FreeSpace {
-    /// Assumes unlimited free space until the first query.
+    /// Creates an estimate that assumes unlimited free space until the file system is first
+    /// queried.
     pub(crate) fn unknown(reserve: u64) -> Self {
         Self { reserve, measured: u64::MAX, preallocated: 0, written: 0, pending_jobs: 0, refresh_at: 0 }
     }
@@ -48,8 +49,8 @@ impl FreeSpace {
         self.measured.saturating_sub(self.written).saturating_sub(self.pending_jobs)
     }
 
-    /// Whether free space is too low for requests that grow the state. Queued requests are
-    /// subtracted only to the extent that the log files must grow for them.
+    /// Whether free space is too low for requests that grow the state. Queued requests count
+    /// against the free space only if they do not fit in the preallocated log files.
     pub(crate) fn is_full(&self, queued: usize, log_capacity: u64) -> bool {
         let growth = (queued as u64).saturating_sub(log_capacity);
         self.free().saturating_sub(growth) < self.reserve

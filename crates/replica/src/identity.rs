@@ -14,7 +14,7 @@ use tenure_machine::MemberId;
 
 pub(crate) const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
-/// The file that stores the number of the last start that the cluster refused.
+/// The file that records the start number with which the cluster last refused this data directory.
 pub(crate) const REFUSED_START_FILE: &str = "turned-away";
 const FIRST_LINE: &str = "tenure member directory, format ";
 const FORMAT: u32 = 1;
@@ -36,8 +36,8 @@ pub fn owner_of(disk: &mut dyn Disk, name: &str) -> Result<Option<(MemberId, Str
     Ok(owner.map(|owner| (MemberId(owner.member), owner.cluster)))
 }
 
-/// The name of the member that owns the directory and its cluster token, for a start without these
-/// flags. Both texts are escaped, as in the file.
+/// Reads the member name and cluster token from the data directory, for when the flags omit them.
+/// Both strings stay escaped, as in the file.
 pub fn read_name(disk: &mut dyn Disk) -> Result<Option<(String, String)>, OpenError> {
     Ok(read_identity(disk)?.map(|owner| (owner.name, owner.cluster)))
 }
@@ -141,13 +141,14 @@ pub(crate) fn write_atomically(disk: &mut dyn Disk, name: &str, bytes: &[u8]) ->
     rename_synced(disk, TEMPORARY, name).during("rename", name)
 }
 
-/// Records that the start with this number was refused.
+/// Records on disk that the cluster refused this data directory at the given start number.
 pub(crate) fn record_refused_start(disk: &mut dyn Disk, boots: u64) -> Result<(), DiskError> {
     let boots = boots.to_le_bytes();
     write_atomically(disk, REFUSED_START_FILE, &[&boots[..], &crc32c::crc32c(&boots).to_le_bytes()].concat())
 }
 
-/// The number of the start that was refused, if the directory has not been accepted since.
+/// The start number at which the cluster refused this data directory, unless the directory has been
+/// accepted since.
 pub(crate) fn refused_start(disk: &mut dyn Disk) -> Result<Option<u64>, OpenError> {
     let Some(bytes) = read_if_exists(disk, REFUSED_START_FILE)? else { return Ok(None) };
     match bytes.split_first_chunk() {

@@ -12,8 +12,8 @@ use std::io;
 use tenure_machine::MemberId;
 
 pub(crate) const PREPARE_TEMPORARY: &str = "prepare.tmp";
-/// Large files are written and synced in pieces, so that a log sync never waits behind a whole
-/// file.
+/// The chunk size for writing and syncing large files, so that a log sync never waits behind a
+/// whole file.
 const ZEROS_AT_ONCE: u64 = 1 << 20;
 const SYNC_BYTES: u64 = 4 << 20;
 
@@ -30,15 +30,15 @@ pub enum Job {
         name: String,
         spare: String,
     },
-    /// Writes one piece of this member's snapshot, or of the snapshot that it fetches. The first
-    /// piece creates the file.
+    /// Writes one chunk of a snapshot that this member is creating or fetching. The first chunk
+    /// creates the file.
     WritePiece {
         number: u64,
         file: &'static str,
         offset: u64,
         bytes: Vec<u8>,
     },
-    /// Writes the last piece of this member's snapshot, and gives the file its final name.
+    /// Writes the last chunk of this member's snapshot, and gives the file its final name.
     FinishSnapshot {
         number: u64,
         index: u64,
@@ -51,7 +51,7 @@ pub enum Job {
         number: u64,
         index: u64,
     },
-    /// Reads a piece of a snapshot for another member.
+    /// Reads a chunk of a snapshot for another member.
     ReadSnapshot {
         to: MemberId,
         index: u64,
@@ -64,7 +64,7 @@ pub enum Job {
 }
 
 impl Job {
-    /// The most bytes that the job may add to the data directory.
+    /// An upper bound on the bytes that the job adds to the data directory.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::PrepareSegment { bytes, spare: None, .. } => *bytes,

@@ -45,7 +45,7 @@ use std::collections::{BTreeSet, VecDeque};
 /// At startup, a log up to this size is copied completely into a new segment, and its old segments
 /// are removed.
 const COPY_WHOLE_BYTES: usize = 256 << 10;
-/// The size of the segment that each start creates, if the disk is nearly full.
+/// The size of the log segment created at startup if the disk is nearly full.
 const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 /// An entry's file offset is indexed once per this many bytes, to find old entries without reading
 /// the whole log.
@@ -55,8 +55,8 @@ const SPARES_MAX: usize = 2;
 /// A segment grows by this many bytes at a time, or by the segment size if that is smaller, so that
 /// growing is rare.
 const GROW_BYTES: u64 = 1 << 20;
-/// The size of a `Grown` record. Each segment keeps this many bytes free at its end, so that the
-/// record always lies within the file's known length.
+/// The size of a `Grown` record, which logs a segment's new length. Each segment keeps this many
+/// bytes free at its end, so that the record always fits within the previously recorded length.
 const GROWN_BYTES: u64 = (RECORD_HEADER + 8) as u64;
 
 pub(crate) fn segment_file(id: u64) -> String {
@@ -117,7 +117,7 @@ impl Segment {
     }
 }
 
-/// A record that waits to be written.
+/// A log record that has not been written yet.
 struct PendingRecord {
     kind: RecordKind,
     /// The record's start offset in `Log::pending`.
@@ -131,7 +131,8 @@ pub(crate) struct Log {
     sizes: SegmentSizes,
     /// The segments, oldest first. Never empty; the last one is being written.
     segments: VecDeque<Segment>,
-    /// The offset up to which a record on disk proves that the last segment is synced.
+    /// The offset up to which the last segment is provably synced, because a later record on disk
+    /// states it.
     proven: u32,
     /// The id and file length of the next segment, once it is ready for writing.
     prepared: Option<(u64, u64)>,
@@ -148,13 +149,13 @@ pub(crate) struct Log {
     /// The commit index on disk.
     durable_commit: u64,
     conf: (u64, ConfState),
-    /// The index and term of the last entry on disk, and of the last entry including pending ones.
+    /// The index and term of the last entry on disk. `pending_last` also covers unwritten entries.
     last: (u64, u64),
     pending_last: (u64, u64),
     pub(crate) bytes_written: u64,
 }
 
-/// About how many bytes of the log an entry takes.
+/// The approximate size of an entry in the log, in bytes.
 pub(crate) fn log_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + 64
 }
@@ -242,8 +243,9 @@ impl RecoveredLog {
 }
 
 impl Log {
-    /// Creates the log of a new directory: one short segment with a header, synced. Everything up
-    /// to entry `before` (index and term) is committed, and in a snapshot.
+    /// Creates the log of a new data directory: one short, synced segment with a header. The log
+    /// starts after entry `before` (index and term), which must be committed and covered by a
+    /// snapshot.
     pub(crate) fn create(
         disk: &mut dyn Disk,
         identity: &Identity,
@@ -304,8 +306,9 @@ impl Log {
         }
     }
 
-    /// Begins a new segment. Copies the unproven tail into it, or the whole log if it is short.
-    /// Returns the files of old segments that are no longer needed.
+    /// Begins a new segment at startup. Copies into it the trailing records that are not known to
+    /// be synced, or the whole log if it is short. Returns the old segment files that are no longer
+    /// needed.
     fn resume(
         &mut self,
         disk: &mut dyn Disk,
@@ -374,8 +377,8 @@ impl Log {
             segment: id,
             previous: previous.0,
             previous_end: previous.1,
-            // Store the durable commit index, not the newest: the entries up to the newest may be
-            // torn while the header is intact.
+            // Store the durable commit index, not the newest: a crash could tear the newer entries
+            // but leave this header intact.
             hard_state: HardState { commit: self.durable_commit, ..self.hard_state.clone() },
             first_index: before.0 + 1,
             before_term: before.1,
@@ -385,7 +388,7 @@ impl Log {
         }
     }
 
-    /// Keeps unused files as spare ones, or removes them.
+    /// Keeps unused segment files as spares for reuse, or deletes them.
     fn recycle(&mut self, disk: &mut dyn Disk, unused: Vec<String>) -> Result<(), OpenError> {
         for name in unused {
             let spare = spare_file(&name);
@@ -534,8 +537,8 @@ impl Log {
         self.segments.back_mut().expect("a log always has a segment")
     }
 
-    /// Whether the pending records, followed by a `Grown` record, fit after offset `end` in a file
-    /// of `len` bytes.
+    /// Whether a file of `len` bytes has space after offset `end` for the pending records plus one
+    /// `Grown` record (which logs a file extension).
     fn fits(&self, end: u32, len: u64) -> bool {
         u64::from(end) + (self.pending.len() - HEADER_BYTES) as u64 + GROWN_BYTES <= len
     }
@@ -579,9 +582,8 @@ impl Log {
     fn next_segment(&mut self) -> Option<(u64, u64)> {
         let segment = self.newest();
         let fits = self.fits(segment.end, segment.len);
-        // Entries that overwrite older ones stay in the current segment, because the next segment's
-        // header names the last entry before it. The same applies to a snapshot that ends before
-        // the log does.
+        // Do not switch segments if the pending records overwrite entries or reset the log to an
+        // earlier index: the next segment's header must name the last entry that precedes it.
         let replaces = |record: &PendingRecord| record.first_entry.is_some_and(|first| first <= self.last.0);
         let goes_back = self.pending_last.0 < self.last.0 || self.pending_records.iter().any(replaces);
         if fits || goes_back { None } else { self.prepared.take() }
@@ -656,7 +658,7 @@ impl Log {
         self.segments.len()
     }
 
-    /// The length of all segments in use and of the prepared one.
+    /// The total size of the segment files in use, plus the preallocated next segment.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.segments.iter().map(|s| s.len).sum::<u64>() + self.prepared.map_or(0, |(_, len)| len)
     }
@@ -726,7 +728,7 @@ fn first_entry(kind: RecordKind, body: &[u8]) -> Option<u64> {
 
 /// The files of a log, in the order that their headers define.
 struct LogFiles {
-    /// The headers of its segments, oldest first. Each continues the one before it.
+    /// The headers of the log's segments, oldest first. Each segment continues the previous one.
     chain: Vec<SegmentHeader>,
     /// Files that do not belong to the log.
     unused: Vec<String>,
@@ -804,8 +806,8 @@ impl LogFiles {
         Ok((recovered, segments, tail))
     }
 
-    /// Removes unused files while the disk has too little space for the segment that each start
-    /// creates.
+    /// Deletes unused files until the disk has enough space for the segment that is created at
+    /// startup.
     fn free_disk_space(&mut self, disk: &mut dyn Disk, bytes: u64) -> Result<(), OpenError> {
         while disk.free_bytes().is_ok_and(|free| free < bytes) {
             let Some(file) = self.unused.pop() else { break };
@@ -880,7 +882,7 @@ fn read_file(disk: &mut dyn Disk, id: u64) -> Result<Bytes, OpenError> {
     Ok(disk.read(&file, 0, len as usize).during("read", &file)?.into())
 }
 
-/// The offset up to which this segment was synced, according to records at or after `from`.
+/// The highest synced offset that any record at or after `from` reports for this segment.
 fn proof_after(data: &Bytes, from: usize, identity: &Identity, id: u64) -> u32 {
     let offsets = (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len()).step_by(ALIGN);
     offsets.filter_map(|at| record::record_at(data, at, identity.seed(), id)).map(|r| r.synced).max().unwrap_or(0)
@@ -943,9 +945,9 @@ fn read_segment(
     Ok((segment, unproven.collect()))
 }
 
-/// Whether a torn or damaged record of this segment follows its last valid record. The flipped bit
-/// may be in the record's segment id. An intact record of an older segment, left in a reused file,
-/// is ignored.
+/// Whether a torn or damaged record follows the segment's last valid record. A record whose segment
+/// id is off by one bit counts as damaged, unless it is an intact leftover from the file's use as
+/// an older segment.
 fn torn(data: &Bytes, at: usize, seed: u32, id: u64) -> bool {
     let Some(header) = data.get(at..at + RECORD_HEADER) else { return false };
     let found = (&header[8..]).get_u64_le();
@@ -1044,7 +1046,8 @@ mod tests {
         }
     }
 
-    /// Creates a log whose newest segment has grown. With `at_once`, it grew during its only write.
+    /// Creates a log whose newest segment file was extended. With `at_once`, that happened during
+    /// the segment's first and only write.
     fn grown(at_once: bool) -> (MemoryDisk, String, u64) {
         let mut disk = MemoryDisk::new();
         let mut log = new_log(&mut disk);

@@ -15,7 +15,7 @@ use raft_proto::{put_varint, take_varint};
 use std::fmt;
 use tenure_machine::{MemberId, SessionId, SessionToken};
 
-/// Which of a peer's two connections carries a message. Snapshot pieces have their own connection,
+/// Which of a peer's two connections carries a message. Snapshot chunks have their own connection,
 /// so that they never delay a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
@@ -48,7 +48,8 @@ pub struct Hello {
     pub join: [u8; 16],
     /// The sender's own addresses, best first, for peers that do not have them yet.
     pub addresses: Vec<String>,
-    /// The sender's peer port, at the IP address that the receiver sees. Zero if unknown.
+    /// The sender's peer port, to be combined with the connection's source IP address. Zero if
+    /// unknown.
     pub port: u16,
     /// The address at which the sender reached the receiver. Empty in a reply.
     pub found_at: String,
@@ -57,7 +58,7 @@ pub struct Hello {
 }
 
 const HELLO_VERSION: u64 = 1;
-/// The maximum length of names and texts in a message.
+/// The maximum length of names and other strings in a peer message.
 const TEXT_MAX: usize = 1 << 10;
 /// How many renewals and members a message may list.
 pub(crate) const RENEWALS_MAX: usize = 10_000;
@@ -84,7 +85,8 @@ impl Hello {
 /// Why a member refuses a peer's connection, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRefusal {
-    /// Whether the refused member must stop, because it cannot be a member with its data directory.
+    /// Whether the refused member must stop, because the cluster will never accept its data
+    /// directory.
     pub fatal: bool,
     pub reason: String,
 }
@@ -181,7 +183,8 @@ macro_rules! messages {
     };
 }
 
-// `to_boot` is the boot id of the receiver's incarnation that a message is meant for.
+// `to_boot` is the receiver's boot id, so that a restarted receiver ignores messages meant for its
+// previous run.
 messages! {
     /// A message of the consensus library.
     1 Raft { bytes: &'a [u8] }
@@ -198,7 +201,7 @@ messages! {
     /// token). Token 0 matches any incarnation.
     6 Renew { to_boot: u64, renewals: Vec<(u64, SessionId, SessionToken)> }
     7 Renewed { to_boot: u64, replies: Vec<(u64, RenewalReply)> }
-    /// Requests a piece of a snapshot.
+    /// Requests a snapshot chunk.
     8 GetPiece { index: u64, offset: u64, len: u64 }
     9 Piece { index: u64, offset: u64, bytes: &'a [u8] }
     /// The snapshot no longer exists, or cannot be read.

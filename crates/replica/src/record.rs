@@ -18,7 +18,7 @@ pub(crate) const RECORD_HEADER: usize = 32;
 pub(crate) const ALIGN: usize = 8;
 pub(crate) const MAGIC: [u8; 8] = *b"TENURELG";
 pub(crate) const FORMAT: u16 = 1;
-/// The sizes of the fixed-length headers of an entries record, and of each entry in it.
+/// The fixed header sizes: one for a record of log entries, and one for each entry in it.
 const ENTRIES_HEADER: usize = 20;
 const ENTRY_HEADER: usize = 17;
 /// The size of a segment header's fields between the checksum and the configuration.

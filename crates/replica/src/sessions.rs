@@ -32,12 +32,13 @@ use crate::peer::RenewalReply;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{NEVER_EXPIRES_MS, Op, SessionEvent, SessionId, SessionToken, Term, Ticket};
 
-/// How often the remaining time of a session is written to the log, if its time to live is longer.
+/// How often a session's remaining time is checkpointed to the log. Sessions with a shorter TTL get
+/// no checkpoints.
 pub(crate) const CHECKPOINT_EVERY_MS: u64 = 300_000;
 
-/// How long to wait for a proposal to be applied before repeating it. Repeating is harmless: an
-/// expiry names the session's incarnation, and a checkpoint is cleared before the renewals that
-/// wait for it succeed.
+/// How long to wait for a proposed session expiry or TTL checkpoint to be applied before proposing
+/// it again. Duplicates are harmless: an expiry names the session's incarnation, and renewals
+/// succeed only after the checkpoint is cleared.
 const RETRY_MS: u64 = 5_000;
 
 /// The result of a renewal that waited for a log entry: the caller's ticket, the session, and the
@@ -54,7 +55,8 @@ struct Session {
     check_at: u64,
     checkpoint_at: u64,
     state: SessionState,
-    /// Renewals that wait for a proposed expiry or checkpoint clearing to be applied.
+    /// Renewals that must wait for a log entry: a proposed expiry, or the removal of the session's
+    /// TTL checkpoint.
     waiting: Vec<Ticket>,
 }
 
@@ -116,8 +118,8 @@ impl SessionDeadlines {
         }
     }
 
-    /// Returns at most `max` operations that the leader of this term should put into the log now.
-    /// Sessions whose expiry is among them count as expiring from now on.
+    /// Returns at most `max` session operations (expiries and TTL checkpoints) that the leader of
+    /// this term should propose now. Sessions with a returned expiry are marked as expiring.
     pub(crate) fn due(&mut self, now: u64, term: Term, max: usize) -> Vec<Op> {
         let mut due = Vec::new();
         while due.len() < max {
@@ -137,8 +139,8 @@ impl SessionDeadlines {
             } else {
                 if session.checkpoint_at <= now {
                     session.checkpoint_at = now + CHECKPOINT_EVERY_MS;
-                    // Mark the session as checkpointed now, not when the entry is applied: a
-                    // renewal in between must append its clearing entry after this one.
+                    // Mark the session as checkpointed now, not when the entry is applied, so that
+                    // a renewal in between proposes an entry that clears the checkpoint.
                     session.state = SessionState::Checkpointed;
                     let remaining_ms = Some(session.deadline - now);
                     due.push(Op::SessionCheckpoint { session: id, token, remaining_ms });

@@ -153,7 +153,7 @@ pub fn is_skipped(disk: &mut dyn Disk, index: u64) -> Result<bool, OpenError> {
 /// process.
 pub trait ApplyObserver: std::fmt::Debug + Send + Sync {
     /// Called before an entry is applied. `is_replay` is true if the entry was already in the log
-    /// at startup, so it may have been tried before.
+    /// at startup, so the previous process may have attempted to apply it.
     fn on_start(&self, index: u64, is_replay: bool, data: &[u8]);
     fn on_finish(&self, index: u64);
     /// Called when the member has no more entries to apply for now.

@@ -83,7 +83,7 @@ impl SnapshotMeta {
     }
 }
 
-/// Encodes a snapshot file piece by piece, in order, and returns each piece with its file offset.
+/// Encodes a snapshot file sequentially, returning each chunk with its file offset.
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) meta: SnapshotMeta,
@@ -134,7 +134,7 @@ fn block_checksum(number: u64, block: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), block)
 }
 
-/// Why a snapshot was not loaded, and where.
+/// Why a snapshot could not be loaded, with the file offset of any damage.
 #[derive(Debug)]
 pub(crate) enum LoadError {
     Io(io::Error),
@@ -226,7 +226,7 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     Ok(SnapshotMeta { cluster, index, term, conf: take_conf_state(conf).ok_or_else(damaged)? })
 }
 
-/// A snapshot file that is read sequentially, in large buffered pieces.
+/// A snapshot file that is read sequentially through a large buffer.
 struct Source<'a> {
     disk: &'a mut dyn Disk,
     name: &'a str,

@@ -180,7 +180,7 @@ impl Store {
         last.min(self.before.0)
     }
 
-    /// Entries that are not applied yet.
+    /// The entries after index `applied`, which are not applied yet.
     pub(crate) fn after(&self, applied: u64) -> impl Iterator<Item = &Entry> {
         self.cached.iter().filter(move |e| e.index > applied)
     }
@@ -252,9 +252,9 @@ impl Storage for Store {
         Ok(self.last)
     }
 
-    /// Returns a snapshot whose data is only the file length; the receiver fetches the file
-    /// separately. Snapshots from before `to` became a member are not offered, because it would
-    /// refuse them.
+    /// Returns a snapshot message whose data is only the file length; the receiver fetches the file
+    /// separately. A snapshot taken before `to` joined the cluster is not offered, because `to`
+    /// would refuse it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |offer: &&SnapshotOffer| {
             let conf = &offer.meta.conf.1;

@@ -15,9 +15,8 @@ use tokio::net::{TcpListener, TcpSocket};
 use crate::config::TLS_ONLY_FILE;
 use crate::{Config, StartError, strip_scheme};
 
-/// Connections that may wait to be accepted. The system reduces this to its own limit
-/// (`net.core.somaxconn`). A connection that does not fit into this queue waits a second before it
-/// tries again, so the queue must be long.
+/// The TCP listen backlog, which the kernel caps at `net.core.somaxconn`. It must be large, because
+/// a client that overflows it waits a second before retrying.
 const BACKLOG: u32 = 65_535;
 
 pub fn resolve(listen: &str) -> Result<SocketAddr, StartError> {
@@ -124,7 +123,8 @@ fn external_address(address: SocketAddr) -> SocketAddr {
 
 /// This machine's source address for outbound traffic, or loopback if it has none.
 fn own_ip(v6: bool) -> IpAddr {
-    // Ask for the route to addresses that are reserved for documentation, which no machine has.
+    // Find the default route by looking up addresses that are reserved for documentation, which no
+    // real machine has.
     let by_v4 = || source_for(Ipv4Addr::new(192, 0, 2, 1).into());
     let by_v6 = || source_for(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into());
     // `[::]` accepts IPv4 too, and is often used on machines without IPv6.

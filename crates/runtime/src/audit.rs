@@ -119,7 +119,7 @@ fn has_word(words: &str, wanted: &str) -> bool {
 pub struct Audit {
     member: String,
     clock: fn() -> u64,
-    /// `-` is standard error.
+    /// The path of the audit log file; `-` means standard error.
     path: PathBuf,
     logs_reads: bool,
     is_required: bool,
@@ -147,7 +147,7 @@ struct LineQueue {
     windows_checked_at: Option<Instant>,
 }
 
-/// A user, or the network of unidentified callers.
+/// The key by which refusals are counted: a user, or the network of unauthenticated callers.
 type RefusedCaller = (Option<Arc<str>>, Option<IpAddr>);
 
 /// The refusals of one caller in one [`WINDOW`].
@@ -246,8 +246,8 @@ impl Audit {
         out.gauge("tenure_audit_writable", help, &[], f64::from(u8::from(lock(&self.queue).is_writable())));
     }
 
-    /// True if the audit log goes to standard error. The server log does too, so while it blocks,
-    /// problems cannot be reported.
+    /// Whether the audit log is written to standard error. The server log is written there too, so
+    /// a blocked audit write cannot be reported.
     fn is_stderr(&self) -> bool {
         self.path.as_os_str() == "-"
     }
@@ -257,7 +257,7 @@ impl Audit {
         format!("{time:.3}").into()
     }
 
-    /// Adds a line. Half of the queue is reserved for changes.
+    /// Queues an audit line for writing. Half of the queue is reserved for calls that change state.
     fn put(&self, line: Vec<u8>, is_change: bool) {
         let max = if is_change { QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX / 2 };
         let mut queue = lock(&self.queue);
@@ -300,8 +300,8 @@ impl Audit {
         has_line
     }
 
-    /// Closes the expired refusal windows, or all windows at shutdown. Adds a summary line for each
-    /// window that omitted refusals.
+    /// Closes the expired windows in which refusals are counted, or all windows at shutdown. Adds a
+    /// summary line for each window with refusals that were not logged individually.
     fn end_windows(&self, queue: &mut LineQueue) {
         let is_ending = queue.is_ending;
         let is_over = |refusals: &RefusalWindow| is_ending || refusals.started.elapsed() >= WINDOW;
@@ -442,7 +442,7 @@ pub struct AuditEntry {
     category: AuditCategory,
     address: Option<SocketAddr>,
     caller: Mutex<AuditCaller>,
-    /// The message of the call, or the start of the first message of a stream.
+    /// The call's encoded request or, for a stream, the start of its first message.
     request: OnceLock<Bytes>,
 }
 
@@ -473,15 +473,18 @@ impl AuditEntry {
         lock(&self.caller).claimed = Some(truncate_name(name.as_bytes(), REFUSED_NAMES_BYTES.1));
     }
 
-    /// Records the first request of a stream. Requests of a pipeline have entries of their own.
+    /// Records the first request of a stream. Pipelined requests get separate audit entries
+    /// instead.
     pub fn set_request(&self, message: &Bytes) {
         if self.path != PIPELINE {
-            // The entry lives as long as the stream, and the message may be long.
+            // The audit entry lives as long as the stream, so keep only the start of a long
+            // message.
             self.request.get_or_init(|| Bytes::copy_from_slice(&message[..message.len().min(NAMES_BYTES.0)]));
         }
     }
 
-    /// An entry for a request on this pipeline. `path` and `request` are those of a single call.
+    /// Creates an audit entry for one request on this pipeline stream. `path` and `request`
+    /// describe the equivalent standalone call.
     pub fn for_request(&self, path: &'static str, request: Bytes) -> Self {
         let caller = lock(&self.caller).clone().into();
         Self { caller, ..self.audit.new_entry(path, self.address, Some(request)) }

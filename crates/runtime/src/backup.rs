@@ -28,7 +28,7 @@ pub struct RestoreConfig {
     pub cluster_token: String,
     /// Generate new cluster and issuer ids, instead of keeping the backup's ids.
     pub clone: bool,
-    /// The first revision. `None` derives it from the clock.
+    /// The revision at which the restored cluster starts. If `None`, it is derived from the clock.
     pub revision: Option<u64>,
 }
 
@@ -144,7 +144,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], RestoreError> {
     Ok(random)
 }
 
-/// A new id for a cluster, which is never zero.
+/// Generates a new, nonzero cluster id.
 pub fn cluster_id() -> Result<u64, RestoreError> {
     Ok(u64::from_le_bytes(random()?).max(1))
 }
@@ -152,8 +152,8 @@ pub fn cluster_id() -> Result<u64, RestoreError> {
 /// A `Disk` that consists of a single file, and refuses all writes.
 pub enum ReadOnlyDisk {
     File(File),
-    /// The content of a pipe, which can be read only once and in order. The state has to fit into
-    /// memory anyway.
+    /// A backup read from a pipe. It is buffered in memory, because a pipe can be read only once
+    /// and in order, and the state has to fit into memory anyway.
     Bytes(Vec<u8>),
 }
 

@@ -213,7 +213,7 @@ impl Status {
         Self::new(Code::Unimplemented, message)
     }
 
-    /// The caller has cancelled the call, or has disconnected. The text is that of grpc-go.
+    /// The status for a caller that has cancelled or disconnected. The message matches grpc-go's.
     pub fn cancelled() -> Self {
         Self::new(Code::Cancelled, "context canceled")
     }
@@ -284,8 +284,8 @@ pub trait ChunkedResponse: Send {
     /// first chunk.
     fn without_list(&self) -> (Bytes, u32);
 
-    /// Charges the memory budget for the records that only this list keeps alive. Call this
-    /// regularly while the response waits to be read.
+    /// Charges the memory budget for the records that are kept alive only by this response. Call
+    /// this regularly while the response waits to be read.
     fn recount(&mut self) -> Result<(), BudgetExceeded>;
 
     /// The next chunk of the encoded message, or `None` after the last.
@@ -313,7 +313,7 @@ impl UnaryResponse {
         }
     }
 
-    /// The start of the message, with at least the whole header.
+    /// The start of the encoded message, including at least its whole response header.
     pub fn head(&self) -> Bytes {
         match self {
             Self::Whole(message) => message.clone(),
@@ -326,7 +326,7 @@ impl UnaryResponse {
         matches!(self, Self::Chunked(response) if response.is_range())
     }
 
-    /// The whole message, for callers in process.
+    /// The whole encoded message, for in-process callers.
     pub fn into_bytes(self) -> Bytes {
         match self {
             Self::Whole(message) => message,
@@ -342,15 +342,15 @@ pub type StreamFuture = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>
 pub type UnaryFn = Arc<dyn Fn(RequestMetadata, Bytes) -> UnaryFuture + Send + Sync>;
 pub type StreamFn = Arc<dyn Fn(RequestMetadata, Incoming, Outgoing) -> StreamFuture + Send + Sync>;
 
-/// A method with one request and one response, or with streams. A server stream reads its only
-/// request from `Incoming`.
+/// The handler of an RPC method, either unary or streaming. A server-streaming handler reads its
+/// single request from `Incoming`.
 #[derive(Clone)]
 pub enum Method {
     Unary(UnaryFn),
     Stream(StreamFn),
 }
 
-/// Methods by path, such as `/etcdserverpb.KV/Put`. Filled at start, read-only afterwards.
+/// RPC handlers by path, such as `/etcdserverpb.KV/Put`. Filled at startup, read-only afterwards.
 #[derive(Default)]
 pub struct Router {
     methods: HashMap<&'static str, Method>,
@@ -402,12 +402,13 @@ impl Router {
         self.methods.get(path)
     }
 
-    /// All mounted paths, in no particular order.
+    /// All registered method paths, in no particular order.
     pub fn paths(&self) -> impl Iterator<Item = &'static str> {
         self.methods.keys().copied()
     }
 
-    /// The error for an unknown path, with the text of Go's gRPC server, because clients show it.
+    /// The error for an unknown method path. It uses the message of Go's gRPC server, because
+    /// clients display it.
     pub fn unknown(&self, path: &str) -> Status {
         let Some((service, method)) = path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/')) else {
             return Status::unimplemented(format!("malformed method name: {path:?}"));
@@ -424,7 +425,7 @@ impl Router {
 /// The size of the prefix of each gRPC message: a compression flag and the length.
 pub const FRAME_HEAD: usize = 5;
 
-/// Appends `message` with its gRPC frame head.
+/// Appends `message` with its gRPC length prefix.
 pub fn frame(message: &[u8], out: &mut BytesMut) {
     out.reserve(FRAME_HEAD + message.len());
     out.put_u8(0);
@@ -433,7 +434,7 @@ pub fn frame(message: &[u8], out: &mut BytesMut) {
     out.put_slice(message);
 }
 
-/// Appends `message` with its frame head, encoded in place without a copy.
+/// Appends `message` with its gRPC length prefix, encoding it in place without a copy.
 pub fn frame_message<M: prost::Message>(message: &M, out: &mut BytesMut) {
     let len = message.encoded_len();
     out.reserve(FRAME_HEAD + len);
@@ -521,10 +522,10 @@ impl Deframer {
 
 type MessageStream = Pin<Box<dyn tokio_stream::Stream<Item = Result<Bytes, Status>> + Send>>;
 
-/// The messages from the caller, without frames.
+/// The stream of request messages from the caller, with gRPC framing removed.
 pub struct Incoming {
     source: IncomingSource,
-    /// Set after the end or an error: nothing more is read.
+    /// Set after the end of the stream or an error; nothing more is read afterwards.
     is_finished: bool,
 }
 
@@ -544,8 +545,8 @@ struct H2Reader {
     budget: Arc<ConnectionBudget>,
     /// The memory permit for the incomplete message, or for the last message returned.
     permit: Option<MemoryPermit>,
-    /// How long a message may take from its start to its end. A unary message starts with the
-    /// headers of its call.
+    /// The time allowed to receive one whole message. For a unary call, it starts with the request
+    /// headers.
     timeout: Duration,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
     is_unary: bool,
@@ -583,8 +584,8 @@ impl Incoming {
         match self.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(item) => item,
             Poll::Pending => {
-                // The time limit of the next message starts when the service waits for it. Until
-                // then the caller may have no window to send the rest.
+                // Start the next message's timeout only when the service waits for that message.
+                // Until then, HTTP/2 flow control may prevent the caller from sending the rest.
                 if let IncomingSource::H2(reader) = &mut self.source {
                     reader.timer = None;
                 }
@@ -636,9 +637,9 @@ impl H2Reader {
             }
             match self.stream.poll_data(cx) {
                 Poll::Ready(Some(Ok(data))) => {
-                    // Only data that a service waits for is read, so releasing the window here
-                    // still slows down the peer. This only fails if the stream has ended, and then
-                    // the next read returns the error.
+                    // Data is read only while a service waits for it, so releasing the flow-control
+                    // window here still applies backpressure. Releasing fails only if the stream
+                    // has ended, and then the next read returns the error.
                     let _ = self.stream.flow_control().release_capacity(data.len());
                     self.deframer.push(data);
                 }
@@ -650,8 +651,8 @@ impl H2Reader {
         }
     }
 
-    /// Called when no more data has arrived: counts the incomplete message and checks the time
-    /// limit.
+    /// Called when no more data has arrived: charges the partial message to the memory budget, and
+    /// checks its timeout.
     fn poll_incomplete(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let incomplete_bytes = self.deframer.incomplete_bytes();
         if incomplete_bytes == 0 && !self.is_unary {
@@ -704,8 +705,8 @@ pub fn too_slow(timeout: Duration) -> Status {
     Status { problem: Some(Box::new(problem)), ..Status::new(Code::DeadlineExceeded, message) }
 }
 
-/// The maximum number of fields in a message, without nested ones. An empty field has two bytes on
-/// the wire, but takes hundreds when it is decoded.
+/// The maximum number of top-level fields in a message. An empty field takes two bytes on the wire,
+/// but hundreds when decoded.
 const FIELDS_MAX: usize = 65_536;
 
 fn has_fields_at_most(mut message: &[u8], max: usize) -> bool {
@@ -767,7 +768,7 @@ struct OutgoingShared {
 
 #[derive(Default)]
 struct OutgoingState {
-    /// Framed messages. A buffer may have several.
+    /// Buffers of framed messages; one buffer may hold several messages.
     queue: VecDeque<Bytes>,
     bytes: usize,
     /// The memory permit for the queue, once it exceeds `OUTGOING_UNCOUNTED_BYTES`.
@@ -852,8 +853,7 @@ impl Outgoing {
         self.send_framed(framed.freeze()).await
     }
 
-    /// Sends a buffer of messages with their frame heads (see [`frame`]). Waits while the queue is
-    /// full.
+    /// Sends a buffer of length-prefixed messages (see [`frame`]). Waits while the queue is full.
     pub async fn send_framed(&self, frames: Bytes) -> Result<(), Closed> {
         let mut waiter = OutgoingWaiter { shared: &self.shared, number: None };
         std::future::poll_fn(|cx| {
@@ -880,8 +880,8 @@ impl Outgoing {
         self.push(frames.clone()).map(|()| true)
     }
 
-    /// Marks a watch stream. While its caller does not read, such a stream only holds a position in
-    /// the history, so the HTTP server may keep it open longer than other stalled streams.
+    /// Marks this as a watch stream. A stalled watch holds only a position in the history, so the
+    /// HTTP server may keep it open longer than other stalled streams.
     pub fn mark_resumable(&self) {
         self.shared.lock().is_resumable = true;
     }

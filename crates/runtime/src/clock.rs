@@ -22,7 +22,8 @@ pub fn now() -> Millis {
     Millis(time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000)
 }
 
-/// Compares the clock of the computer with a monotonic clock.
+/// Provides the time of day, and detects jumps by comparing the system clock with a monotonic
+/// clock.
 #[derive(Debug)]
 pub(crate) struct WallClock {
     clock: fn() -> u64,
@@ -81,7 +82,7 @@ mod tests {
         check(10_000, 3 * YEAR + 3_000, 2 * YEAR + 5_400);
         check(11_000, 2 * YEAR + 6_400, 2 * YEAR + 6_400);
         check(12_000, YEAR, 2 * YEAR + 7_400);
-        // Two jumps in a row: each must last for the full time.
+        // After two consecutive jumps, the second must itself last the full acceptance period.
         check(20_000, 3 * YEAR, 2 * YEAR + 15_400);
         check(29_999, 3 * YEAR + 9_999, 2 * YEAR + 25_399);
         check(30_000, 3 * YEAR + 10_000, 3 * YEAR + 10_000);

@@ -11,7 +11,7 @@ use tenure_machine::{Limit, MemberId};
 
 use crate::clock;
 
-/// The token of clusters whose operator has not chosen one.
+/// The cluster token that is used if the operator has not chosen one.
 pub const DEFAULT_CLUSTER_TOKEN: &str = "tenure-cluster";
 /// A message may exceed the request limit by this much, as in etcd.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
@@ -60,13 +60,14 @@ pub struct Config {
     /// TLS for the client port. The derived fields (`plain_text`, `tls_only` and the data
     /// directory's revocation list) are filled in at startup.
     pub client_tls: Option<TlsSettings>,
-    /// The output of `tenure member add`: this is a new member of a running cluster.
+    /// The join token printed by `tenure member add`. Set if this is a new member of a running
+    /// cluster.
     pub join: Option<String>,
     /// `name=host:port` of every member, with or without a scheme. Empty for a single member.
     pub cluster: Vec<String>,
     /// Distinguishes clusters that were started with the same flags.
     pub cluster_token: String,
-    /// Further names by which browsers may call this member: `name`, `.domain` or `*`.
+    /// Additional host names by which browsers may reach this member: `name`, `.domain` or `*`.
     pub allowed_hosts: Vec<String>,
     /// Allow plain text with other machines, on the client and peer ports. Relaxes no other check.
     pub insecure: bool,
@@ -83,7 +84,7 @@ pub struct Config {
     pub max_watch_streams: u64,
     /// The kind of login tokens: `simple`, or `jwt` with options as in etcd.
     pub auth_token: String,
-    /// A token expires when it was not used for this long.
+    /// The idle timeout of login tokens: a token expires if it is not used for this long.
     pub auth_token_ttl: Duration,
     /// The bcrypt cost of new passwords: each step doubles the time to check one.
     pub bcrypt_cost: u32,
@@ -110,9 +111,10 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// Probe registered instances while this member leads.
     pub active_checks: bool,
-    /// Networks whose addresses may be probed for every caller, such as `10.0.0.0/8`.
+    /// The networks, such as `10.0.0.0/8`, in which any caller may register health checks for the
+    /// leader to probe.
     pub check_networks: Vec<String>,
-    /// Returns milliseconds since 1970. Tests use a wrong clock.
+    /// The wall clock, in milliseconds since 1970. Tests replace it with a skewed clock.
     pub clock: fn() -> u64,
     pub http: HttpConfig,
     /// The settings of `tenure etcd`; `None` for `tenure serve`.
@@ -188,10 +190,10 @@ pub struct HttpConfig {
     pub message_bytes_max: usize,
     /// The largest request of the native API, where one message may carry many requests.
     pub native_message_bytes_max: usize,
-    /// The memory that all callers together may use, besides the state.
+    /// The total memory budget for all callers' buffers, separate from the state's memory.
     pub buffer_bytes_max: usize,
-    /// Host names by which browsers may call this member, besides the names that no attacker can
-    /// own; see `origin_check.rs`.
+    /// Host names by which browsers may reach this member, in addition to names that an attacker
+    /// cannot control; see `origin_check.rs`.
     pub allowed_hosts: Vec<String>,
     /// The maximum number of open connections across all ports. A further connection evicts an idle
     /// one, or waits.
@@ -219,8 +221,8 @@ pub struct HttpConfig {
     pub keepalive_timeout: Duration,
     /// How long calls may continue after shutdown begins.
     pub stop_grace: Duration,
-    /// How long a PING acknowledgement may be delayed, to send it together with the response. Zero
-    /// turns this off.
+    /// How long an HTTP/2 PING acknowledgement may be delayed, so that it is sent together with a
+    /// response. Zero disables the delay.
     pub ping_hold: Duration,
     /// Handles the requests below `/tour/`. The binary supplies the hook, because the tour crate
     /// depends on this crate.
@@ -228,7 +230,7 @@ pub struct HttpConfig {
 }
 
 /// Serves an HTTP request for the interactive tutorial, given the method, the path below `/tour/`,
-/// and whether the caller may start a demo (a story).
+/// and whether the caller may start a demo.
 pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
 pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
 
@@ -253,8 +255,8 @@ impl Default for HttpConfig {
             keepalive_interval: Duration::from_secs(30),
             keepalive_timeout: Duration::from_secs(20),
             stop_grace: Duration::from_secs(5),
-            // Go's client sends a PING with each request. Writing the acknowledgement in a system
-            // call of its own costs a fifth of a put.
+            // Go's client sends a PING with each request. Acknowledging it in a separate system
+            // call costs a fifth as much as a put.
             ping_hold: Duration::from_millis(2),
             tour: None,
         }
@@ -266,7 +268,7 @@ impl Default for HttpConfig {
 pub struct TlsSettings {
     /// Certificate and key files. With `None`, the cluster's built-in authority issues them.
     pub pair: Option<(PathBuf, PathBuf)>,
-    /// Authorities that sign certificates of callers.
+    /// The certificate authorities that are trusted to sign client certificates.
     pub trusted_ca: Option<PathBuf>,
     /// A list of revoked certificates.
     pub crl: Option<PathBuf>,
@@ -281,7 +283,8 @@ pub struct TlsSettings {
     pub cipher_suites: Vec<String>,
     /// Accept plain text on the same port, too.
     pub plain_text: bool,
-    /// While this file exists, plain text is refused, regardless of `plain_text`.
+    /// The path of a marker file. While it exists, plain text is refused, regardless of
+    /// `plain_text`.
     pub tls_only: PathBuf,
 }
 
@@ -311,7 +314,7 @@ impl TlsSettings {
     }
 }
 
-/// The paths of the PEM files.
+/// The paths of the PEM files for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     pub cert: PathBuf,
@@ -395,7 +398,7 @@ pub fn client_tls(config: &Config, plain_text: bool) -> Option<TlsSettings> {
     Some(settings)
 }
 
-/// An address without its scheme.
+/// Returns the address without its URL scheme.
 pub fn strip_scheme(address: &str) -> &str {
     address.strip_prefix("http://").or_else(|| address.strip_prefix("https://")).unwrap_or(address)
 }
@@ -411,7 +414,7 @@ pub fn member_id(name: &str, token: &str) -> MemberId {
 }
 
 impl HttpConfig {
-    /// The size limit of a request, by the path of its method.
+    /// The request size limit for the RPC method at this path.
     pub fn message_bytes_max_of(&self, path: &str) -> usize {
         if path.starts_with("/tenure.") { self.native_message_bytes_max } else { self.message_bytes_max }
     }

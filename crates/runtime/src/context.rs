@@ -30,7 +30,7 @@ pub struct Context {
     pub peers: Arc<OnceLock<Peers>>,
     pub handle: Handle,
     pub settings: Arc<Settings>,
-    /// The audit entry of the call that this context is for.
+    /// The current call's audit log entry, if it has one.
     pub audited: Option<Arc<AuditEntry>>,
     /// The caller's network address.
     pub peer: Option<SocketAddr>,
@@ -129,8 +129,8 @@ pub struct Settings {
     pub peer_urls: Vec<String>,
     /// The listen address for peers, used once the cluster has other members.
     pub peer_listen: Option<SocketAddr>,
-    /// The peer TLS configuration. Unset if peers use plain text, and until a new member has
-    /// received the secret.
+    /// The peer TLS configuration. Unset if peers use plain text, or if this member is joining and
+    /// has not received the cluster secret yet.
     pub peer_tls: OnceLock<Arc<PeerTls>>,
     pub data_dir: PathBuf,
     pub max_request_bytes: usize,
@@ -146,9 +146,10 @@ pub struct Settings {
     pub started: std::time::Instant,
     pub crash_loop: Arc<CrashLoopGuard>,
     pub logins: Logins,
-    /// Callers from other machines are served only while access control is on.
+    /// If true, remote clients are served only while access control is enabled.
     pub(crate) needs_users: bool,
-    /// Refuses membership changes until all members have been connected for a while, as in etcd.
+    /// If true, membership changes are refused until all members have been connected for a while,
+    /// as in etcd.
     pub strict_reconfig: bool,
     pub audit: Option<Arc<Audit>>,
     pub(crate) rates: RateLimiter,

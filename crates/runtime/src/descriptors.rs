@@ -74,7 +74,8 @@ impl MessageIndex {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Cardinality {
-    /// A field without presence: its default value is the same as being absent.
+    /// A field without presence tracking: the default value is indistinguishable from an absent
+    /// field.
     Plain,
     Optional,
     List,

@@ -60,7 +60,7 @@ pub fn code_of_refusal(code: RuleErrorCode) -> &'static str {
     }
 }
 
-/// The gRPC code of a native code, from the table in `errors.proto`.
+/// Maps a native API error code to its gRPC code, following the table in `errors.proto`.
 pub fn native_code(code: &str) -> Code {
     match code {
         "CONFLICT" | "FENCED" | "NEEDS_RECONCILE" | "RESULT_NOT_RETAINED" => Code::FailedPrecondition,

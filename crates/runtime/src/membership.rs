@@ -28,7 +28,8 @@ pub async fn change(context: &Context, op: Op) -> Result<Result<MemberRecord, Re
     }
 }
 
-/// Polls the status of this member until `holds` is true. Returns false if `limit` ends first.
+/// Polls this member's status until `holds` is true. Returns false if the timeout `limit` expires
+/// first.
 pub async fn wait_until(
     context: &Context,
     limit: Duration,

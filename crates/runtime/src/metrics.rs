@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The ticks of schedules that this member has proposed as the leader.
+/// Metrics for the schedule ticks (due runs) that this member has proposed as leader.
 #[derive(Debug, Default)]
 pub struct ScheduleMetrics {
     pub done: AtomicU64,
@@ -164,7 +164,7 @@ pub fn process(out: &mut Exposition) {
         }
     }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        // The open directory itself must not be counted.
+        // Exclude the file descriptor that was opened to list the directory.
         let open = files.count().saturating_sub(1);
         out.gauge("process_open_fds", "Number of open file descriptors.", &[], open as f64);
     }
@@ -175,7 +175,7 @@ pub fn process(out: &mut Exposition) {
 
 fn stat_fields() -> Option<Vec<String>> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The command name is in brackets, and may contain spaces and brackets.
+    // The command name is in parentheses, and may itself contain spaces and parentheses.
     let (_, rest) = stat.rsplit_once(')')?;
     Some(rest.split_whitespace().map(str::to_owned).collect())
 }

@@ -27,9 +27,10 @@ async fn read(context: &Context, serializable: bool) -> Result<(), String> {
     }
 }
 
-/// Fails until the cluster has chosen its behaviour version. A new cluster takes a moment to do so,
-/// and until then refuses calls that need the version. This check is part of `linearizable_read`,
-/// because the list of checks must match etcd's.
+/// Fails until the cluster has chosen its behaviour version (the version of the state machine's
+/// rules). A new cluster takes a moment to choose, and until then refuses calls that need the
+/// version. This check is part of `linearizable_read`, because the list of checks must match
+/// etcd's.
 async fn behaviour(context: &Context) -> Result<(), String> {
     match context.query(true, |view| view.machine.awaits_behaviour(MemberId(view.identity.member()))).await {
         Ok(false) => Ok(()),

@@ -291,7 +291,7 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
     tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());
 }
 
-/// TLS of a port for clients, if it is configured.
+/// The TLS configuration for a client port, if there is one.
 fn listener_tls(
     config: &Config,
     address: SocketAddr,
@@ -330,7 +330,7 @@ fn http_server(
     HttpServer::with_tls(router, Arc::new(MemberHealth(health)), http_config, tls)
 }
 
-/// The port for ZooKeeper's clients, if there is one.
+/// The listener for ZooKeeper clients, if enabled.
 fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
     let Some(address) = &config.zookeeper else { return Ok(None) };
     let address = advertise::resolve(address)?;
@@ -343,7 +343,7 @@ fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener
     Ok(Some((address, listener)))
 }
 
-/// The port for Consul's clients, if there is one.
+/// The listener for Consul clients, if enabled.
 fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
     let Some(address) = &config.consul else { return Ok(None) };
     let address = advertise::resolve(address)?;

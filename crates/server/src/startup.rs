@@ -1,4 +1,4 @@
-//! Checks the settings of a member, and derives from them what its parts need.
+//! Validates a member's settings, and derives each component's configuration from them.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if config.max_txn_keys == 0 || config.max_txn_response_bytes == 0 {
         return wrong("--max-txn-keys and --max-txn-answer-bytes must be at least 1");
     }
-    // A watch event may hold two values, needs three times its size until it is sent, and a single
-    // connection gets only half of the memory budget.
+    // The memory budget must fit the largest watch event: an event may hold two values and needs
+    // three times its size until it is sent, and a single connection gets only half of the budget.
     if config.http.buffer_bytes_max < 16 * config.max_request_bytes as usize {
         return wrong("--memory-buffer-limit must be at least sixteen times --max-request-bytes");
     }
@@ -216,7 +216,8 @@ fn autocompact(config: &Config) -> Option<AutoCompact> {
         None => Some(keep(config.history, config.history_revisions, config.history_share_percent)),
         Some(None) => None,
         Some(Some(Compaction::Periodic(history))) => Some(keep(history, 0, 100)),
-        // Compact only as often as etcd does: clients that read pages or reconnect rely on that.
+        // Compact only as often as etcd does: clients that paginate or reconnect rely on the
+        // history.
         Some(Some(Compaction::Revisions(revisions))) => Some(keep(Duration::from_secs(300), revisions, 100)),
     }
 }

@@ -105,8 +105,8 @@ fn text(item: StreamItem) -> String {
     }
 }
 
-/// Clients rely on the order of one connection: a change comes before the response to a request
-/// that saw it.
+/// Clients rely on per-connection ordering: a watch event arrives before any response that reflects
+/// its change.
 #[tokio::test]
 async fn a_protocol_needs_only_this_directory() {
     let directory = tempfile::tempdir().unwrap();

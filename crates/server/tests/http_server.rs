@@ -373,7 +373,7 @@ async fn unary_calls_of_a_real_client() {
     assert_eq!((status.code(), status.message()), (tonic::Code::InvalidArgument, "etcdserver: key is not provided"));
     let status = client.call(put_of("odd")).await.unwrap_err();
     assert_eq!(status.message(), "50% of \u{fc}ber\n");
-    // A response of 8 MiB is larger than the windows of the client.
+    // An 8 MiB response exceeds the client's flow control windows.
     let mut client = client;
     let reply = client.call(pb::RangeRequest { limit: 8192, ..Default::default() }).await.unwrap().into_inner();
     assert_eq!(reply.kvs.len(), 8192);
@@ -427,7 +427,7 @@ async fn bad_messages_are_refused() {
     check(vec![1, 0, 0, 0, 0], ("12", "grpc: compressed messages are not supported by this server")).await;
     let oversize = [0, 0x7f, 0xff, 0xff, 0xff].to_vec();
     check(oversize, ("8", "grpc: received message larger than max (2147483647 vs. 2097152)")).await;
-    // Empty fields, which are small on the wire but large when decoded.
+    // Send 70,000 empty fields, which are small on the wire but large when decoded.
     let many = [&[0, 0, 2, 0x22, 0xe0][..], &[0x0a, 0].repeat(70_000)].concat();
     check(many, ("8", "grpc: received message with more than 65536 fields")).await;
     let two = [framed(&put_of("a")), framed(&put_of("b"))].concat();
@@ -443,8 +443,8 @@ async fn bad_messages_are_refused() {
 async fn a_whole_request_of_the_largest_size_is_read() {
     let server = start().await;
     let mut client = h2_client(server.address).await;
-    // The message is larger than the window of a stream, so the window must be updated before the
-    // message is complete.
+    // The message exceeds the stream's flow control window, so the server must send a window update
+    // before the message is complete.
     let value = vec![b'x'; (2 << 20) - 100];
     let request = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
     let reply = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&request)).await;
@@ -503,7 +503,7 @@ async fn a_reset_or_a_lost_connection_drops_the_call() {
 #[tokio::test]
 async fn a_slow_reader_is_bounded_and_delays_no_other_call() {
     let server = start().await;
-    // As in all gRPC clients, the window of the connection is larger than the window of a stream.
+    // As in all gRPC clients, the connection's flow control window is larger than a stream's.
     // Otherwise HTTP/2 itself would block the other calls.
     let stream = TcpStream::connect(server.address).await.unwrap();
     let mut builder = h2::client::Builder::new();
@@ -529,7 +529,8 @@ async fn a_slow_reader_is_bounded_and_delays_no_other_call() {
             assert_eq!(reply.status().0, "0");
         }
     }
-    // When the client reads, the sender continues. When it disconnects, the sender ends.
+    // The server's sending task resumes when the client reads, and ends when the client
+    // disconnects.
     let mut body = response.into_body();
     let mut read = 0;
     while read < 4 << 20 {
@@ -622,7 +623,7 @@ async fn etcd_json() {
         (status, reply),
         (200, json!({"header": {"revision": "7"}, "prev_kv": {"key": "Zm9v", "value": "YmFy"}}))
     );
-    // The older prefix of etcd works too.
+    // etcd's older URL prefix works too.
     let (status, reply) = json_call(server.address, "/v3beta/kv/put", "").await;
     assert_eq!((status, reply), (400, json!({"code": 3, "message": "etcdserver: key is not provided"})));
     let (status, reply) = json_call(server.address, "/v3/nothing", "{}").await;
@@ -777,7 +778,7 @@ async fn json_and_pages_over_http2() {
     let server = start().await;
     let mut client = h2_client(server.address).await;
     let request = Request::post("http://localhost/v3/kv/range").body(()).unwrap();
-    // 4 MiB of JSON are larger than the window of the client.
+    // 4 MiB of JSON exceeds the client's flow control window.
     let reply = call(&mut client, request, Bytes::from_static(br#"{"limit":"3000"}"#)).await;
     let value: Value = serde_json::from_slice(&reply.data).unwrap();
     assert_eq!(value["kvs"].as_array().unwrap().len(), 3000);
@@ -1025,7 +1026,8 @@ async fn unconsumed_request_data_is_counted() {
     let config = HttpConfig { buffer_bytes_max: 4 << 20, outgoing_bytes_max: 1 << 10, ..HttpConfig::default() };
     let server = start_with(config, true).await;
     let (from_server, mut to_server) = TcpStream::connect(server.address).await.unwrap().into_split();
-    // The server closes while the client still sends. A failed write must not hide its last frame.
+    // The server closes the connection while the client is still sending. The client's write error
+    // must not hide the server's last frame.
     let (mut written, writer) = tokio::io::simplex(64 << 10);
     tokio::spawn(async move {
         let _ = tokio::io::copy(&mut written, &mut to_server).await;

@@ -44,7 +44,7 @@ struct Directory {
     random: Random,
     faults: FaultRates,
     bug: Option<DiskBug>,
-    /// How many bytes all files may have together. `None`: unlimited.
+    /// The capacity in bytes for all files together. `None` means unlimited.
     capacity: Option<u64>,
     /// The number of disk calls so far, used to schedule a power loss at a given call.
     calls: u64,
@@ -92,7 +92,7 @@ pub enum DiskBug {
     Sync,
     /// Reports a directory sync as successful without performing it.
     SyncDirectory,
-    /// Loses a sector of a synced file at a loss of power.
+    /// Loses a sector of a synced file during a power loss.
     LoseSector,
 }
 
@@ -335,7 +335,7 @@ impl Directory {
     }
 }
 
-/// Which unsynced changes survive a loss of power.
+/// Which unsynced changes survive a power loss.
 enum SurvivalPolicy {
     /// The first `n` changes survive, as with a journal that writes in order. The last one may be
     /// torn.

@@ -154,7 +154,7 @@ fn open(disk: SimDisk, random: &mut Random) -> Result<Member<SimDisk>, OpenError
     Member::open(disk, config(random), Millis(0))
 }
 
-/// The settings of a small member.
+/// A single-member configuration with small log segments and frequent snapshots.
 pub(crate) fn config(random: &mut Random) -> Config {
     let mut config = Config::alone(MemberId(1), "fuzzed", random.u64(), random.bytes());
     (config.first_segment_bytes, config.segment_bytes) = (64 << 10, 64 << 10);

@@ -590,8 +590,8 @@ fn compare<T: PartialEq + std::fmt::Debug>(label: &str, got: &T, wanted: &T) -> 
     if got == wanted { Ok(()) } else { Err(format!("{label}:\ngot    {got:?}\nwanted {wanted:?}")) }
 }
 
-/// Compares two replies, ignoring the rejection texts and numbers that the model does not
-/// reproduce, and the index of the failed operation.
+/// Compares two replies. Ignores the failed operation's index, and the rejection messages and
+/// numbers that the model does not reproduce.
 fn equal(wanted: &Reply, got: &Reply) -> bool {
     let (Err(want), Err(reason)) = (&wanted.result, &got.result) else { return wanted == got };
     let reason = reason.cause();

@@ -55,7 +55,8 @@ enum Case {
     Consul,
 }
 
-/// For each case, how many fixed seeds CI runs, and how many seeds that change with each commit.
+/// For each test case: the number of fixed seeds that CI runs, and the number of seeds that vary
+/// per commit.
 const CI: [(Case, u64, u64); 9] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),

@@ -209,7 +209,8 @@ impl Group {
                 captured.map(|bytes| mutate(bytes.clone(), random)).unwrap_or_default()
             }
             2 => {
-                // Any other type of message, with fields that may be valid or not.
+                // Forge one of the remaining message types, with fields that may or may not be
+                // valid.
                 let mut bytes = vec![random.between(2, 12) as u8];
                 for _ in 0..random.below(6) {
                     put_varint(&mut bytes, self.boundary_value(to, random));

@@ -1,6 +1,6 @@
 //! Writes the stories as one HTML page, and as the chapters of `docs/tour/`.
 //!
-//! Pages need no script, and their texts and pictures are complete even without the style sheet.
+//! Pages need no script, and their text and diagrams are complete even without the style sheet.
 
 use std::fmt::Write as _;
 
@@ -22,8 +22,8 @@ pub fn needs_member(command: &str) -> bool {
     command.strip_prefix("tenure ").is_some_and(|rest| !alone.iter().any(|verb| rest.starts_with(verb)))
 }
 
-/// Adds the address of the member to a command. Otherwise the reader's environment could select
-/// another cluster.
+/// Adds the member's address to an example command. Without it, the reader's environment variables
+/// could select another cluster.
 pub fn with_endpoint(command: &str, address: &str) -> String {
     match command.strip_prefix("tenure ").filter(|_| needs_member(command)) {
         Some(rest) => format!("tenure --endpoints {address} {rest}"),
@@ -62,7 +62,7 @@ pub fn page(runs: &[StoryRun]) -> String {
     html
 }
 
-/// One story as a part of a page, without its title and its introduction.
+/// Renders one story as an HTML fragment, without its title and introduction.
 fn body(run: &StoryRun) -> String {
     let (story, mut html) = (run.story, String::new());
     run.acts.iter().for_each(|played| html.push_str(&act(played)));
@@ -100,7 +100,7 @@ fn act(played: &ActRun) -> String {
     html
 }
 
-/// A simulated run as a page.
+/// Renders a simulated run as an HTML page.
 pub fn simulation_page(title: &str, summary: &[String], scene: &Scene) -> String {
     let lines: String = summary.iter().map(|line| format!("<li>{}</li>\n", escaped(line))).collect();
     format!("{}<figure>{}</figure>\n<ul>\n{lines}</ul>\n</body>\n</html>\n", head(title), draw(scene, title))

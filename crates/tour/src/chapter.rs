@@ -1,19 +1,19 @@
-//! The chapters of `docs/tour`, which are the texts of the stories.
+//! The chapters of `docs/tour`, which hold the text of the tutorial stories.
 //!
 //! A chapter has an introduction, a section for each act, and the rule at the end. In the section
 //! of an act, everything after the picture is the result of the last recorded run.
 
 use crate::{Act, ActFuture, ActRun, Stage, Story};
 
-/// A story: the texts of its chapter, and what its acts do.
+/// A tutorial story: its chapter text, and the functions that run its acts (scenarios).
 pub struct Chapter {
     /// The story's name, as in `tenure tour lost-reply`.
     pub name: &'static str,
     pub title: &'static str,
-    /// The situation, in two or three sentences for a reader who has never met it.
+    /// Introduces the story's problem in two or three sentences, for a reader who is new to it.
     pub intro: &'static str,
     pub acts: Vec<Act>,
-    /// The one rule to remember.
+    /// The story's takeaway, as one rule to remember.
     pub rule: &'static str,
     /// Commands that let the reader try the mechanism, each beginning with `tenure `.
     pub commands: Vec<&'static str>,
@@ -50,7 +50,8 @@ impl Chapter {
         crate::stories().skip_while(|story| story.name != self.name).nth(1)
     }
 
-    /// The text of the chapter with the results of these acts, and a link to the next one.
+    /// The chapter's text, updated with the results of these acts (story runs) and a link to the
+    /// next chapter.
     pub(crate) fn with_results(&self, acts: &[ActRun]) -> String {
         let text = self.text.split("\nNext: ").next().unwrap_or_default();
         let mut sections: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
@@ -68,7 +69,8 @@ impl Chapter {
     }
 }
 
-/// A paragraph of a section, on one line. It is leaked, because each chapter is read only once.
+/// Extracts a paragraph from a section, joined into one line. Leaking the string is fine, because
+/// each chapter is read only once.
 fn paragraph(section: &str, number: usize) -> &'static str {
     section.split("\n\n").nth(number).unwrap_or_default().trim_end().replace('\n', " ").leak()
 }
@@ -86,7 +88,7 @@ fn commands(block: &'static str) -> Vec<&'static str> {
     bounds.windows(2).map(|pair| block[pair[0]..pair[1]].trim()).collect()
 }
 
-/// Breaks a text between words.
+/// Wraps text at word boundaries.
 pub(crate) fn wrapped(text: &str, columns: usize) -> String {
     let mut lines = vec![String::new()];
     for word in text.split_whitespace() {

@@ -6,10 +6,10 @@
 //! really happened ([`scene`]). Stories wait for events, not for time.
 //!
 //! An act without the mechanism must do damage. If it does not, it is repeated, and after the third
-//! try that is an error, because the act would demonstrate nothing. Stories that span days set the
-//! clock themselves, and mention that.
+//! attempt that is an error, because the act would demonstrate nothing. Stories that span days set
+//! the clock themselves, and mention that.
 //!
-//! The texts of a story are in its chapter of `docs/tour` ([`Chapter`]).
+//! A story's text is in its chapter in `docs/tour` ([`Chapter`]).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -39,10 +39,10 @@ pub type Story = LazyLock<Chapter>;
 pub type ActFuture = Pin<Box<dyn Future<Output = Result<Ending>> + Send>>;
 
 pub struct Act {
-    /// Whether the act uses the protective mechanism. Without it there must be damage; with it
-    /// there must be none.
+    /// Whether this act (one run of a story) uses the protective mechanism, such as a fencing
+    /// token. An unprotected run must cause damage; a protected run must not.
     pub guarded: bool,
-    /// What the act does, in a sentence.
+    /// A one-sentence description of this act (one run of a story).
     pub description: &'static str,
     pub play: fn(Stage) -> ActFuture,
 }
@@ -70,7 +70,7 @@ impl Ending {
     }
 }
 
-/// Why an act cannot run on this machine. That is not a failure.
+/// Why an act (one run of a story) cannot run on this machine. This does not count as a failure.
 #[derive(Debug)]
 pub struct Skipped(pub String);
 
@@ -82,7 +82,7 @@ impl std::fmt::Display for Skipped {
 
 impl std::error::Error for Skipped {}
 
-/// An act that has run.
+/// The result of running one act (scenario) of a tutorial story.
 pub struct ActRun {
     pub act: &'static Act,
     pub scene: Scene,
@@ -90,7 +90,8 @@ pub struct ActRun {
     pub took: Duration,
 }
 
-/// How many times an act is tried until it does the expected damage.
+/// The maximum number of attempts for an unprotected story run to cause the damage that it should
+/// demonstrate.
 const TRIES: u32 = 3;
 
 /// Runs one act on a fresh member.
@@ -113,11 +114,11 @@ pub async fn play(act: &'static Act, listener: Listener) -> Result<ActRun> {
     bail!("no damage came in {TRIES} tries, so this shows nothing: {}", act.description)
 }
 
-/// A story with the results of its acts.
+/// A tutorial story with the results of its acts (scenarios).
 pub struct StoryRun {
     pub story: &'static Story,
     pub acts: Vec<ActRun>,
-    /// Why an act was skipped.
+    /// Why one of the story's acts (scenarios) was skipped, if any was.
     pub skipped: Option<String>,
 }
 

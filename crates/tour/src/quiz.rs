@@ -10,7 +10,7 @@ pub struct Question {
     pub correct: usize,
     /// Why that choice is correct.
     pub explanation: &'static str,
-    /// The name of the story that demonstrates it.
+    /// The name of the tutorial story that demonstrates the correct answer.
     pub story: &'static str,
 }
 

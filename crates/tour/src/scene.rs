@@ -17,7 +17,7 @@ pub enum Tone {
     Done,
     /// The actor has ended, is frozen, or is unreachable.
     Over,
-    /// The step does damage.
+    /// The step causes damage, such as a duplicate or lost write.
     Wrong,
 }
 
@@ -33,7 +33,7 @@ impl Tone {
         }
     }
 
-    /// A symbol that conveys the tone without colours.
+    /// A symbol that conveys the colour's meaning when colours are unavailable.
     pub fn sign(self) -> char {
         match self {
             Self::Plain => '·',
@@ -48,11 +48,11 @@ impl Tone {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A state begins. It lasts until the next state of the lane.
+    /// An actor enters a state, which lasts until the next state in its diagram lane.
     State,
-    /// The state of the lane ends.
+    /// The actor's current state ends, leaving its diagram lane empty.
     Idle,
-    /// Something happens at one moment, in this lane or from it to another one.
+    /// An instantaneous event: either within one actor's diagram lane, or an arrow to another lane.
     Mark { to: Option<usize> },
 }
 
@@ -71,13 +71,13 @@ pub struct Step {
 pub struct Scene {
     pub lanes: Vec<String>,
     pub steps: Vec<Step>,
-    /// Draw a time axis. Otherwise each step has a column of its own, because in real time most of
-    /// them would coincide.
+    /// Whether to draw a time axis. If false, each step gets its own column, because most steps
+    /// would overlap on a time scale.
     pub by_time: bool,
 }
 
 impl Scene {
-    /// The lane with this name. Creates it if necessary.
+    /// Returns the diagram lane with this name, creating it if necessary.
     pub fn lane(&mut self, name: &str) -> usize {
         self.lanes.iter().position(|known| known == name).unwrap_or_else(|| {
             self.lanes.push(name.to_owned());
@@ -85,7 +85,7 @@ impl Scene {
         })
     }
 
-    /// Describes a step as text, including the lane that it points to.
+    /// Describes a step as text, including the actor that its arrow points to.
     pub fn describe_step(&self, step: &Step) -> String {
         let to = match step.kind {
             Kind::Mark { to: Some(to) } => format!(" → {}", self.lanes[to]),

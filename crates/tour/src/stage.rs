@@ -18,10 +18,10 @@ use tokio::sync::{oneshot, watch};
 
 use crate::scene::{Kind, Scene, Step, Tone};
 
-/// Called with the scene so far, after each step.
+/// A callback that receives all events recorded so far, after each step of a story.
 pub type Listener = Arc<dyn Fn(&Scene) + Send + Sync>;
 
-/// The environment of one act. Clones share it.
+/// The environment for one run of a story: a real member and the recorded events. Clones share it.
 #[derive(Clone)]
 pub struct Stage {
     inner: Arc<Inner>,
@@ -37,11 +37,11 @@ struct Inner {
     listener: Listener,
 }
 
-/// The directories of all stages, for [`clean_up`].
+/// The temporary directories of all story runs, for [`clean_up`].
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Removes the directories of all stages. Call it before the process exits in the middle of a
-/// story, because destructors do not run then.
+/// Removes the temporary directories of all story runs. Call this before the process exits in the
+/// middle of a story, because destructors do not run then.
 pub fn clean_up() {
     for directory in DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
         // A member that is starting may still add files.
@@ -129,7 +129,7 @@ impl Stage {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(async { work(client(&stage.inner.member)?).await })
             };
-            // Sending fails if the act was cancelled.
+            // The send fails only if the story run was cancelled.
             let _ = done.send(run());
         })?;
         result.await.context("a process of the story has panicked")?
@@ -160,17 +160,18 @@ pub struct Lane {
 }
 
 impl Lane {
-    /// Begins a state, such as `token 33`. It lasts until the next state of this lane.
+    /// Puts the actor into a state, such as `token 33`, which the diagram shows until the actor's
+    /// next state.
     pub fn state(&self, tone: Tone, text: impl Into<String>) {
         self.stage.add(self.number, Kind::State, tone, text.into());
     }
 
-    /// Ends the state.
+    /// Ends the actor's current state.
     pub fn idle(&self, text: impl Into<String>) {
         self.stage.add(self.number, Kind::Idle, Tone::Plain, text.into());
     }
 
-    /// Records an event at one moment.
+    /// Records an instantaneous event for this actor.
     pub fn mark(&self, tone: Tone, text: impl Into<String>) {
         self.stage.add(self.number, Kind::Mark { to: None }, tone, text.into());
     }
@@ -182,7 +183,7 @@ impl Lane {
     }
 }
 
-/// An event that happens once, and for which others wait.
+/// A one-shot signal that other tasks can wait for.
 #[derive(Clone, Default)]
 pub struct Signal(Arc<watch::Sender<bool>>);
 

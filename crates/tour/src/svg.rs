@@ -15,13 +15,13 @@ const NAMES: f64 = 118.0;
 const LANE: f64 = 58.0;
 const BAR: f64 = 24.0;
 const TOP: f64 = 14.0;
-/// The distance from a point, or from the beginning of a bar, to its text.
+/// The padding between a label and its marker, or the start of its bar.
 const INSET: f64 = 8.0;
 const GAP: f64 = 26.0;
 /// The width of the lanes if there is a time axis.
 const TIMED: f64 = 840.0;
 
-/// The colours of a bar and of its text.
+/// The fill colour and text colour of a bar.
 fn colours(tone: Tone) -> (&'static str, &'static str) {
     match tone {
         Tone::Plain => ("#e4e7eb", "#1c1f24"),
@@ -33,7 +33,7 @@ fn colours(tone: Tone) -> (&'static str, &'static str) {
     }
 }
 
-/// The colour of a text on the background of the picture.
+/// The colour for text drawn directly on the diagram's background.
 fn ink(tone: Tone) -> &'static str {
     match tone {
         Tone::Plain | Tone::Over => "#4a515c",
@@ -88,8 +88,9 @@ fn target(step: &Step) -> Option<usize> {
     }
 }
 
-/// The horizontal position of each step. Without a time axis, a step is to the right of the
-/// previous one, and of all texts in its way. The effect of a call is at the tip of its arrow.
+/// The horizontal position of each step. Without a time axis, each step is placed right of the
+/// previous step and of any labels that it would overlap. A call's effect is placed at the tip of
+/// the call's arrow.
 fn positions(scene: &Scene) -> Vec<f64> {
     if scene.by_time {
         let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
@@ -119,7 +120,7 @@ fn positions(scene: &Scene) -> Vec<f64> {
     scene.steps.iter().map(position).collect()
 }
 
-/// The picture of a scene. Screen readers read `title`.
+/// Renders a scene as an SVG diagram. `title` is for screen readers.
 pub fn draw(scene: &Scene, title: &str) -> String {
     let positions = positions(scene);
     let ends = scene
@@ -210,7 +211,7 @@ fn bar(svg: &mut String, step: &Step, from: f64, to: f64, is_inside: bool) {
     }
 }
 
-/// The text of a bar that is too short for it, drawn below the bar.
+/// Draws a label below its bar, for bars that are too short to contain it.
 fn caption(svg: &mut String, step: &Step, from: f64) {
     let (ink, text, y) = (ink(step.tone), escaped(&step.text), top_of(step.lane) + BAR + 15.0);
     let _ = write!(svg, r##"<text x="{from:.1}" y="{y:.0}" fill="{ink}">{text}</text>"##);
@@ -245,7 +246,7 @@ fn mark(svg: &mut String, scene: &Scene, step: &Step, at: f64) {
     }
 }
 
-/// The time axis below the lanes, in whole seconds or tens of them.
+/// Draws the time axis below the lanes, with ticks at round numbers of seconds.
 fn axis(svg: &mut String, scene: &Scene, bottom: f64) {
     let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
     let seconds = last.div_ceil(1_000_000);

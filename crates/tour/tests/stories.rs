@@ -1,4 +1,4 @@
-//! Each story does its damage without the mechanism, and none with it.
+//! Tests that each tutorial story causes damage without its protective mechanism, and none with it.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -8,8 +8,8 @@ use tenure_tour::quiz::QUESTIONS;
 use tenure_tour::terminal::{self, Colours};
 use tenure_tour::{GROUPS, Progress, Scene, StoryRun, book, svg};
 
-/// Runs all acts of a story; each checks its own damage. The chapter in `docs/tour` must match the
-/// run, except for numbers; `UPDATE=1` rewrites it.
+/// Runs all acts (scenarios) of a story; each checks that it caused the expected damage. The
+/// chapter in `docs/tour` must match the run, except for numbers; `UPDATE=1` rewrites it.
 #[tokio::main]
 async fn shows(name: &str) {
     let story = tenure_tour::find(name).unwrap();

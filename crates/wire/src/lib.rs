@@ -14,8 +14,8 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-/// The comments in the files of `tenure.v1`: for each service, method, message and field a line
-/// with its full name, a tab and the text, sorted.
+/// The comments from the `tenure.v1` proto files, as sorted lines. Each line has the full name of a
+/// service, method, message or field, then a tab and the comment.
 pub const DESCRIPTIONS: &str = include_str!("gen/descriptions.txt");
 
 /// The encoded descriptor set of every file below `proto/`, imports included.
@@ -27,7 +27,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("gen/descriptors.bin");
 /// A message with decoding and encoding compiled in this crate. The methods of `prost::Message` are
 /// generic, so every crate that calls them would compile them again for each message.
 pub trait Plain: prost::Message + Default {
-    /// Decodes a message. Fields of bytes share `bytes`.
+    /// Decodes a message. Its `bytes` fields share the input buffer instead of copying it.
     fn from_bytes(bytes: bytes::Bytes) -> Result<Self, prost::DecodeError>;
 
     /// Appends the encoded message.
@@ -56,15 +56,14 @@ macro_rules! plain {
 
 /// A request message, with the path and reply type of its gRPC method.
 pub trait Method: Plain {
-    /// `/package.Service/Method`, as gRPC sends it. If two methods share a request type, this is
-    /// the first.
+    /// The gRPC path, `/package.Service/Method`. If two methods share a request type, this is the
+    /// first method's path.
     const PATH: &'static str;
 
     /// The type of the reply.
     type Reply: ReplyMessage;
 
-    /// The namespace in the request. Empty means `default`, and so does a request without this
-    /// field.
+    /// The request's namespace. An empty or missing field means `default`.
     fn namespace(&self) -> &str {
         ""
     }
@@ -284,7 +283,7 @@ mod tests {
         assert_eq!(acquire.encode_to_vec(), b"\x0a\x04jobs\x10\x05\x28\xac\x02");
     }
 
-    /// One message of each primitive, and the fields that they share.
+    /// Checks the exact encoding of one message per primitive, and of the fields that they share.
     #[test]
     fn golden_bytes_of_the_primitives() {
         use tenure::v1::*;

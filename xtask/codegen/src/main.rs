@@ -21,8 +21,8 @@ use protox::prost_reflect::prost_types::{DescriptorProto, FileDescriptorProto, F
 const USAGE: &str = "usage: tenure-codegen [--check]";
 /// The encoded descriptors of every file, in `gen/`.
 const DESCRIPTORS: &str = "descriptors.bin";
-/// The comments of services, methods, messages and fields in our own files, in `gen/`: a line with
-/// name, tab and text for each.
+/// The file in `gen/` with the comments from our own proto files: one line per service, method,
+/// message or field, with its name, a tab and the comment.
 const DESCRIPTIONS: &str = "descriptions.txt";
 /// The package whose comments are included.
 const DESCRIBED: &str = "tenure.v1";
@@ -76,7 +76,8 @@ fn run() -> Result<String> {
 /// Compiles every file below `proto`, and returns the contents of `gen/`.
 fn generate(proto: &Path) -> Result<Files> {
     let sources = sources(proto)?;
-    // The code needs the comments. The descriptors have none, which saves a third of their size.
+    // The generated code needs the proto comments. The descriptors omit them, which saves a third
+    // of their size.
     let commented = compile(proto, &sources, true)?.file_descriptor_set();
     let descriptions = descriptions(&commented);
     let mut config = prost_build::Config::new();
@@ -111,8 +112,7 @@ fn descriptions(set: &FileDescriptorSet) -> String {
 /// Writes a line for each request, with the path of its method and the type of the reply, and a
 /// line for each reply, with its name. The macros are in `crates/wire/src/lib.rs`.
 struct Methods {
-    /// Full names of the messages that have a `namespace` field, and of the messages that have a
-    /// `header`.
+    /// The full names of the messages that have a `namespace` field.
     in_namespace: BTreeSet<String>,
     with_header: BTreeSet<String>,
     /// Messages that are already written. A request type that two methods share belongs to the

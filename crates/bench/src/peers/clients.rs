@@ -9,12 +9,12 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteEx
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
-/// The bytes of a job, and of a stored result.
+/// The size in bytes of a job payload or a stored result.
 pub(crate) const JOB_BYTES: usize = 256;
 /// The time to live of a lock in Redis.
 const LOCK_MS: u64 = 10_000;
 
-/// A line protocol over TCP.
+/// A TCP connection that speaks a line-based protocol.
 struct LineStream<S = TcpStream> {
     stream: BufReader<S>,
     line: Vec<u8>,
@@ -116,7 +116,8 @@ pub(crate) struct RedisQueue {
 impl RedisQueue {
     pub(crate) async fn connect(server: &Server, i: usize) -> Result<Self> {
         let mut redis = Redis(LineStream::connect(server).await?);
-        // Fails for all workers but the first: the group exists.
+        // Only the first worker creates the consumer group. For the rest this fails, which is
+        // harmless.
         let _ = redis.call(&[b"XGROUP", b"CREATE", b"jobs", b"g", b"$", b"MKSTREAM"]).await;
         Ok(Self { redis, consumer: format!("c{i}"), job: Rng::new(i as u64 + 1).bytes(JOB_BYTES) })
     }
@@ -204,7 +205,7 @@ impl Load for PipelinedWorker<RedisQueue> {
     }
 }
 
-/// The id in `[[stream, [[id, fields]]]]`.
+/// Extracts the entry id from a Redis reply of the form `[[stream, [[id, fields]]]]`.
 fn first_id(response: &Resp) -> Option<&[u8]> {
     let Resp::List(streams) = response else { return None };
     let Resp::List(stream) = streams.first()? else { return None };

@@ -33,8 +33,8 @@ pub(crate) struct PeersArgs {
     /// Only the workloads whose name contains one of these, comma separated
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Measure instead how much memory N jobs, N records and N/10 sessions take, and what happens
-    /// when N leases end in one second
+    /// Instead, measure the memory used by N jobs, N records and N/10 sessions, and the effect of N
+    /// leases expiring within one second
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "1000000")]
     scale: Option<u64>,
 }
@@ -49,7 +49,7 @@ struct Work {
 enum WorkKind {
     /// Enqueue, receive and acknowledge a job of 256 bytes, one request after the other.
     Queue,
-    /// Like `Queue`, but requests that need no earlier response are sent together.
+    /// Like `Queue`, but requests that do not depend on an earlier response are pipelined.
     QueuePipelined,
     /// Tenure begins and completes an idempotency record. The other servers insert a key or return
     /// the existing one; each key is requested twice.

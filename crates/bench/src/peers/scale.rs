@@ -22,7 +22,7 @@ use tenure_wire::tenure::v1;
 
 /// The number of requests in flight while objects are created.
 const MAX_IN_FLIGHT: u64 = 256;
-/// Sessions that are renewed every 20 ms, each on its own connection.
+/// The number of sessions that are renewed every 20 ms, each on its own connection.
 const RENEWERS: usize = 16;
 
 pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {

@@ -1,5 +1,5 @@
-//! The other servers, from their Debian packages. Each runs in a temporary directory with the
-//! strictest durability that it offers.
+//! The servers that Tenure is compared with, installed from Debian packages. Each runs in a
+//! temporary directory with its strictest durability setting.
 
 use crate::member::{Directory, free_port};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -48,8 +48,7 @@ impl Engine {
     }
 }
 
-/// Searches PATH, the system's directories, and Debian's directories for the programs of
-/// PostgreSQL.
+/// Finds an executable in PATH, the system directories, or Debian's PostgreSQL directories.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();

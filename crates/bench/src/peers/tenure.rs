@@ -10,7 +10,7 @@ use tenure_client::{BeginOutcome, Client, Delivery, Idempotent, NewJob, Queue, S
 struct Worker {
     queue: Queue,
     job: Vec<u8>,
-    /// The last job. It is acknowledged with the next receive, as in the loop of a worker.
+    /// The previously received job. It is acknowledged with the next receive, as in a worker loop.
     done: Option<Delivery>,
     together: bool,
 }
@@ -33,8 +33,8 @@ impl Load for Worker {
     }
 }
 
-/// Enqueues a job, then receives one and acknowledges the one before. With `together` both requests
-/// are sent at once and share a commit.
+/// Enqueues a job, then receives a job and acknowledges the previous one. With `together`, both
+/// requests are sent at once and share a commit.
 pub(crate) async fn queue(target: &Target, together: bool) -> Result<RunStats> {
     let mut workers = Vec::new();
     for i in 0..target.clients {
@@ -75,7 +75,7 @@ pub(crate) async fn once(target: &Target, shared: bool) -> Result<RunStats> {
     closed_loop(target, callers).await
 }
 
-/// Adds `jobs` jobs to a queue, a hundred in a commit.
+/// Adds `jobs` jobs to a queue, 100 per commit.
 pub(super) async fn enqueue(endpoint: &str, jobs: u64) -> Result<()> {
     let queue = Client::connect([endpoint]).await?.queue("jobs");
     in_parallel(jobs / 100, 16, move |n| {

@@ -17,7 +17,7 @@ use crate::error::Failure;
 
 const ALIASES: [(&str, &[&str]); 3] = [("list", &["ls"]), ("get", &["show"]), ("delete", &["del", "rm", "remove"])];
 
-/// The commands that take a name instead of a verb, and their arguments in that form.
+/// The commands that accept a name in place of a verb, each with its arguments in that form.
 const NAME_COMMANDS: [(&str, &str); 5] = [
     ("lock", "NAME COMMAND"),
     ("elect", "NAME COMMAND"),
@@ -44,10 +44,11 @@ const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commi
     expire extend fail finish help hold kill mark mark-done observe pause proclaim purge put reconcile refresh renew \
     reset resize resume retry revoke run set settle start stop take try wait watch";
 
-/// Verbs that are also programs, which do no useful work without arguments.
+/// Verbs that are also names of programs that do nothing useful without arguments.
 const USELESS_ALONE: &str = "clear free info kill reset rm view watch";
 
-/// Guesses that need an explanation: the command (empty for `tenure` itself), the words, the hint.
+/// Hints for wrong guesses. Each entry has the command (empty for `tenure` itself), the guessed
+/// words, and the hint.
 const HINTS: [(&str, &str, &str); 29] = [
     ("", "backup dump", "`tenure snapshot save FILE` saves a backup"),
     ("", "recover", "`tenure restore` creates a data directory from a backup"),
@@ -153,8 +154,8 @@ pub(crate) fn verb_as_name_hint(command: &str, word: &str) -> String {
 
 // ---- Command lines that parse, but do not mean what the user intended ----
 
-/// Fails if a verb would be taken for a name or a program, or a kind of object for a key. `cli`
-/// only needs the commands that the line names.
+/// Fails if a verb would be misread as a name or a program, or an object kind (such as `queue`) as
+/// a key. `cli` only needs to define the commands that appear on the command line.
 pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> Result<(), Failure> {
     let Some((name, matches)) = matches.subcommand() else { return Ok(()) };
     let command = cli.find_subcommand(name).expect("its arguments were just read");

@@ -1,9 +1,9 @@
 //! Refuses arguments that are zero or empty, unless that is a valid value.
 //!
-//! In many requests, zero or an empty text means that a field is not set. A script that computes 0
-//! for the remaining time, or uses an empty variable, would then get the default: a job that never
-//! expires, or the jobs of every group instead of one. So this module refuses such arguments of all
-//! commands. Where zero or an empty text is a normal value, the argument is marked with
+//! In many requests, zero or an empty string means that a field is not set. A script that computes
+//! 0 for the remaining time, or uses an empty variable, would then get the default: a job that
+//! never expires, or the jobs of every group instead of one. So this module rejects such arguments
+//! in all commands. Where zero or an empty string is a normal value, the argument is marked with
 //! [`ZeroIsAValue`].
 
 use std::collections::BTreeMap;

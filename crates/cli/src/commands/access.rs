@@ -326,7 +326,7 @@ async fn show_role(client: &Client, name: &str) -> CommandResult {
     })
 }
 
-/// Reads the permissions of a role. The role `root` has none, but may do everything.
+/// Reads a role's permissions. The role `root` has no explicit permissions, but may do everything.
 async fn read_permissions(client: &Client, role: &str) -> Result<Vec<Permission>, Failure> {
     match client.read(v1::RoleGetRequest { name: role.to_owned(), ..Default::default() }).await {
         Err(error) if error.code() == Some(Code::NotFound) && role == ROOT => Ok(Vec::new()),

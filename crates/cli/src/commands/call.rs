@@ -1,5 +1,5 @@
-//! `tenure call`: makes any call of the HTTP API with the endpoints and the login of this command
-//! line, and prints the response. `tenure txn` does the same for a transaction, with a table.
+//! `tenure call`: invokes any HTTP API method, using this command line's endpoints and credentials,
+//! and prints the response. `tenure txn` does the same for a transaction, and prints a table.
 //!
 //! The calls and their fields are read from the API's protobuf descriptors, so new calls need no
 //! code here.

@@ -149,7 +149,7 @@ impl SecretSource {
 }
 
 impl IssueArgs {
-    /// Writes the certificate, its key and the authority, and returns the names of the three files.
+    /// Writes the certificate, its key and the CA certificate, and returns the three file names.
     fn write(&self, name: &str, files: &CertFiles) -> Result<[String; 3], Failure> {
         let stem = file_stem(name);
         std::fs::create_dir_all(&self.out).map_err(|error| cannot_write(&self.out, &error))?;

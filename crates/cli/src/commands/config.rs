@@ -1,7 +1,7 @@
 //! `tenure config`: publishes, reads, watches and rolls back configuration.
 //!
 //! The content comes from an argument, a file (`--file`) or standard input (`-`). It is printed
-//! byte by byte as it was published.
+//! byte for byte as published.
 //!
 //! `tenure config run KEY --file FILE -- command` keeps the settings of a program in a file. The
 //! newest published version is written before the command starts. After a change the file is
@@ -145,7 +145,7 @@ pub(crate) enum ConfigCommand {
     },
 }
 
-/// Selects the candidate of a key.
+/// Selects a key's candidate: the version that is being rolled out to some instances.
 #[derive(Debug, Args)]
 pub(crate) struct Candidate {
     key: String,
@@ -188,7 +188,7 @@ impl Content {
     }
 }
 
-/// Conditions for a change.
+/// The version preconditions for a configuration change.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub(crate) struct VersionCondition {
@@ -206,7 +206,7 @@ impl VersionCondition {
     }
 }
 
-/// The author and the reason of a change, as shown in the history.
+/// The author of a change and the reason for it, as shown in the history.
 #[derive(Debug, Args)]
 pub(crate) struct ChangeNote {
     /// Who makes the change

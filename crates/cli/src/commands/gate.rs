@@ -28,14 +28,15 @@ use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional};
 use crate::output::{format_duration_ms, print_table};
 
-/// The service name under which gates with shared records find each other.
+/// The service registry name under which gates that share idempotency records discover each other.
 const SERVICE: &str = "tenure-gate";
 /// The default data directory of a gate's embedded member.
 const DIRECTORY: &str = "tenure-gate";
-/// The file in a gate's directory that lists the servers which store its records. Only used if the
-/// gate has no embedded member.
+/// The file in a gate's directory that lists the servers storing its idempotency records. Only used
+/// if the gate has no embedded member.
 const SERVERS_FILE: &str = "servers";
-/// The registry metadata key that marks a gate whose embedded member stores the records.
+/// The registry metadata key that marks a gate whose embedded member stores the idempotency
+/// records.
 const OWNS_RECORDS: &str = "owns-records";
 /// The state of a request with an unknown outcome.
 const UNKNOWN: &str = "needs-reconcile";
@@ -312,7 +313,8 @@ async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Opt
     Ok(Some(common.endpoints.clone()))
 }
 
-/// Returns the start of a suggested command, with all the flags that it needs to find the records.
+/// Returns the start of a suggested command, with all the flags needed to find the idempotency
+/// records.
 fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<String, Failure> {
     let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
     if !is_own {
@@ -453,8 +455,8 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints which gates store their records in this cluster, because the user's gate may use another
-/// one.
+/// Prints which gates store their idempotency records in this cluster, because the user's gate may
+/// use a different cluster.
 async fn print_owners(common: &CommonArgs, client: &Client) {
     let Ok(found) = client.registry().find(SERVICE).await else { return };
     let services: BTreeSet<&str> =

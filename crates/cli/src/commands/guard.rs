@@ -103,8 +103,8 @@ fn inherited_tokens() -> impl Iterator<Item = (&'static str, u64, String)> {
     })
 }
 
-/// The error for a missing token. Only a lock excludes other writers, so other tokens are used only
-/// if the user names them.
+/// The error for a missing fencing token. Only a lock excludes other writers, so other kinds of
+/// token are used only if the user passes them explicitly.
 fn no_token() -> Failure {
     let flags: Vec<String> = inherited_tokens().map(|(variable, ..)| format!("--token \"${variable}\"")).collect();
     let flags = if flags.is_empty() { "--token N".to_owned() } else { flags.join(" or ") };
@@ -129,8 +129,8 @@ fn write_file(args: &FileArgs) -> CommandResult {
         (_, true) => files::raise(&args.path, token),
         _ => files::write(&args.path, token, &content),
     };
-    // Use the inherited issuer only if the file already has an issuer. Storing it by default would
-    // lock out writers that only pass the token number.
+    // Use the token issuer from the environment only if the file already records an issuer.
+    // Recording one by default would lock out writers that only pass the token number.
     let inherited = inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
     let done = apply(token).or_else(|error| {
         match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {

@@ -164,8 +164,8 @@ fn lock_proof(text: &str) -> Result<LockProof, String> {
     })
 }
 
-/// Returns the session of the enclosing `tenure lock` if its lock name and token match, or 0
-/// otherwise.
+/// Returns the session of the enclosing `tenure lock` command if its lock name and token match, or
+/// 0 otherwise.
 fn inherited_session(name: &str, token: &str) -> u64 {
     let is = |variable: &str, value: &str| std::env::var(variable).is_ok_and(|of_lock| of_lock == value);
     let session = std::env::var("TENURE_SESSION").ok().filter(|_| is("TENURE_LOCK", name) && is("TENURE_TOKEN", token));

@@ -461,8 +461,8 @@ impl LockedCommand<'_> {
 
     async fn take(&self, acquire: Acquire<'_>, session: &Session) -> Result<LockGuard, Failure> {
         let acquire = match self.wait {
-            // Set no wait time: the server then responds immediately, so the client can quickly
-            // fail over to another member.
+            // Send the request without a wait time: the server then responds immediately, so the
+            // client can quickly fail over to another member.
             _ if self.hold.nonblock => acquire,
             Some(wait) if wait.is_zero() => acquire,
             Some(wait) => acquire.wait(wait),
@@ -538,8 +538,8 @@ impl LockedCommand<'_> {
 async fn wait_status(client: &Client, name: &str, session: u64) -> Option<WaitStatus> {
     let info = client.lock_info(name).await.ok()?;
     let position = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
-    // The request has not reached the queue yet. Report nothing, because a line without the
-    // position would remain in logs.
+    // The request has not reached the lock's wait queue yet. Print nothing, because a status line
+    // without the queue position would remain in logs.
     if position.is_none() && info.waiters.len() as u64 == info.waiter_count {
         return None;
     }

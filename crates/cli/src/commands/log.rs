@@ -125,7 +125,7 @@ fn show(directory: &Path, index: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The user and the operations of a transaction, and the number of its compares.
+/// Describes a transaction: its user, its operations, and its number of compares.
 fn describe(txn: &Txn) -> String {
     let user = if txn.principal.is_empty() { String::new() } else { format!("{}: ", txn.principal) };
     let compares = match txn.compares.len() {

@@ -45,9 +45,9 @@ const COMPARE_EVERY: Duration = Duration::from_secs(60);
 /// The cutover compares the copy with the source at least this many times before it gives up,
 /// because one comparison may take longer than `QUIESCE_TIMEOUT`.
 const COMPARISONS_MIN: u32 = 3;
-/// The number of lease requests that run at the same time.
+/// The maximum number of concurrent lease requests.
 const LEASE_CONCURRENCY: usize = 64;
-/// The size of a page of keys, approximately.
+/// The approximate size of a page of keys, in bytes.
 const PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS_MAX: i64 = 10_000;
 
@@ -224,7 +224,7 @@ async fn second_interrupt(interrupts: &mut Signal) -> Failure {
     Failure::new(exit::CANCELLED, "cancelled; nothing was written")
 }
 
-/// The etcd that is copied.
+/// The etcd cluster to migrate from.
 struct EtcdSource {
     common: CommonArgs,
 }
@@ -348,11 +348,11 @@ impl EtcdSource {
         Ok(ChangeStream { responses, pending_events: Vec::new() })
     }
 
-    /// Waits for a moment without writes, so that the copy has all changes and the leases that
-    /// belong to them.
+    /// Waits for a moment without writes on the source, so that the copy has all changes and a
+    /// matching set of leases.
     async fn cut_over(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
-        // A watch does not send users and roles. An etcd before 3.5 does not report whether they
-        // changed.
+        // A watch does not deliver changes to users and roles, and etcd before 3.5 does not report
+        // whether they changed.
         let users = request_optional(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
         if users.is_none_or(|now| now.auth_revision != copy.access_revision()) {
             err!("users or roles may have changed: copying again");
@@ -402,7 +402,7 @@ impl EtcdSource {
         grpc::call(channel, &proof, request).await
     }
 
-    /// The current revision and the number of keys, by a linearizable read.
+    /// The source's current revision and key count, from a linearizable read.
     async fn revision(&self) -> Result<(u64, i64), Failure> {
         let request = pb::RangeRequest {
             key: ALL_KEYS.into(),
@@ -460,8 +460,8 @@ impl EtcdSource {
         Ok(leases)
     }
 
-    /// The checksum of the source at the revision of the copy; `None` if that was compacted
-    /// meanwhile.
+    /// The source's checksum at the copy's revision, or `None` if that revision has since been
+    /// compacted.
     async fn sum(&self, copy: &ImportedState) -> Result<Option<Checksum>, Failure> {
         let (channel, proof) = self.connect().await?;
         let (mut sum, mut limit) = (ChecksumBuilder::default(), 40);

@@ -1,5 +1,5 @@
-//! Tenure's own commands, one file for each. Close relatives, such as `lock` and `elect`, share
-//! one.
+//! Tenure's own commands, one per file. Closely related commands, such as `lock` and `elect`, share
+//! a file.
 
 pub(crate) mod access;
 pub(crate) mod call;

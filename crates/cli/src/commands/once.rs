@@ -1,14 +1,14 @@
 //! `tenure once`: runs a command once per key, and replays its output and exit code.
 //!
-//! The command starts only if it is granted an attempt. Storing its output and exit code is retried
-//! until a server has them, and later runs of the key print them. If the command or its machine
-//! dies, it is unknown whether the work was done, and `--on-death` decides what the next run does.
-//! A command that could not start leaves no record.
+//! The command starts only if the server grants it an attempt. Its output and exit code are stored,
+//! with retries until a server has them, and later runs with the same key replay them. If the
+//! command or its machine dies, it is unknown whether the work was done, and `--on-death` decides
+//! what the next run does. A command that could not start leaves no record.
 //!
 //! Without a command, `tenure once` shows the record. Marking a key as done needs a flag, because
 //! the command in a script may be an empty variable.
 //!
-//! TENURE_KEY contains a key for other systems, so that they can detect a second attempt.
+//! TENURE_KEY contains an idempotency key that other systems can use to detect a repeated attempt.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Write as _};
@@ -349,8 +349,8 @@ fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, qui
 
 // ---- Running a command ----
 
-/// Requests an attempt for a key. While it waits for another attempt to finish, it displays that
-/// attempt.
+/// Requests permission to run the work for a key (an attempt). If another attempt is running,
+/// displays it while waiting.
 async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutcome, Error> {
     let reason = || async {
         let record = records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
@@ -373,8 +373,8 @@ fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
     Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
 }
 
-/// Ends a run that got no attempt. A missing output is not an error if the caller does not need
-/// it, and never hides that the work failed.
+/// Ends a run that was not allowed to execute the command. Missing stored output is not an error if
+/// the caller does not need it, and never hides that the work failed.
 fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bool) -> CommandResult {
     if let Some((status, failed)) = stored_without_output(&error) {
         let code = stored_exit(status, failed);
@@ -394,7 +394,7 @@ fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bo
 fn replay(replay: &Replay, quiet: bool) -> CommandResult {
     report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.failed, replay.unconfirmed, quiet);
     let StoredResult { status, headers, body, .. } = &replay.result;
-    // Results that programs store have a content type. The output of a command has none.
+    // Results stored through the API have a content type; stored command output does not.
     let content_type = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
     if !quiet && !body.is_empty() {
         let mut out = std::io::stdout();

@@ -1,5 +1,5 @@
-//! `tenure pool`: creates, shows and changes pools. `tenure reserve` has the same verbs, and holds
-//! units.
+//! `tenure pool`: creates, shows and changes pools of reservable units. `tenure reserve` has the
+//! same subcommands, and also reserves units.
 
 use clap::Subcommand;
 use tenure_client::{Client, Code};

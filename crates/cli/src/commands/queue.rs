@@ -38,9 +38,9 @@ use crate::output::{
 };
 use crate::supervise::{self, LeaseStatus, Signals};
 
-/// With this exit code, the job is tried again without losing an attempt.
+/// The exit code (EX_TEMPFAIL) that requeues a job without using up an attempt.
 const TEMPFAIL: i32 = 75;
-/// If a command fails, the last this many bytes of its standard error are stored as the reason.
+/// How many trailing bytes of a failed command's standard error are stored as the failure reason.
 const REASON_BYTES: usize = 500;
 /// How long a command may take to end after it was asked to stop. Includes the time to kill it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -571,7 +571,7 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
             async move {
                 run.once(&job).await.unwrap_or_else(|failure| {
                     // A command that cannot be started would fail for the next job too, so stop the
-                    // worker. If only this job's delivery was lost, continue.
+                    // worker. If the worker only lost its lease on this job, continue.
                     if failure.exit != exit::LOST {
                         locked(&cannot_run).get_or_insert(failure);
                         stopping.send_modify(|end| *end = end.or_else(|| Some(Instant::now() + FOREVER)));
@@ -681,7 +681,8 @@ impl JobRunner {
         command.with_lease(move || {
             let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
             if delivery.check().is_err() {
-                // Check for a lost delivery first, because it leaves no time for a graceful stop.
+                // Check first whether the job's lease was lost, because that leaves no time for a
+                // graceful stop.
                 LeaseStatus::of(delivery.check(), delivery.deadline())
             } else if delivery.is_cancel_requested() {
                 LeaseStatus::StopRequested("the job was cancelled".to_owned())

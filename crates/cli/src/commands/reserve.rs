@@ -27,7 +27,8 @@ use crate::output::waiting::{WaitStatus, with_wait_status};
 use crate::supervise::signals::wait_for_termination;
 use crate::supervise::{self, LeaseStatus, Signals};
 
-/// The longest time until the command notices that its hold was cancelled.
+/// The maximum interval between extensions of a hold (reservation), which bounds how long a
+/// cancellation goes unnoticed.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -161,8 +162,8 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
     run_under(common, client, take, hold, &mut signals).await
 }
 
-/// Cancels the pending wait, and then returns `stopped`. An abandoned wait would block later
-/// waiters, and could be granted units that are never used.
+/// Cancels the pending reservation request, then returns `stopped`. An abandoned request would
+/// block later waiters, and could be granted units that are never used.
 async fn cancel_wait(common: &CommonArgs, client: &Client, stopped: Failure) -> Failure {
     let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), client.reservations_returned()).await;
     stopped

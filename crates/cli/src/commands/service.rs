@@ -42,18 +42,18 @@ pub(crate) enum ServiceCommand {
     Get(InstanceFilter),
     /// Show the instances of a service, now and after every change
     Watch(InstanceFilter),
-    /// Give an instance no new callers
+    /// Stop sending new callers to an instance
     Drain {
         service: String,
         instance: String,
-        /// Give it callers again
+        /// Send callers to the instance again
         #[arg(long)]
         undo: bool,
     },
     /// Keep instances listed if too many of them become critical within a minute
     Guard {
         service: String,
-        /// How many are too many; 0 turns the guard off
+        /// Percentage of critical instances that triggers the guard; 0 turns the guard off
         #[arg(value_parser = clap::value_parser!(u32).range(0..=100), add = ZeroIsAValue)]
         percent: u32,
     },
@@ -89,7 +89,7 @@ no server responded at the start.\n\n{}", supervise::SUPERVISION_HELP))]
 /// The description of an instance.
 #[derive(Debug, Args)]
 pub(crate) struct InstanceArgs {
-    /// Its port
+    /// Port of the instance
     #[arg(long, default_value = "0", hide_default_value = true)]
     port: u16,
     /// Tag to filter by; repeatable
@@ -247,8 +247,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             let (token, issuer) = supervise::Grant::Instance.variables();
             let command = match &registered {
                 Some(registered) => command.token(supervise::Grant::Instance, registered.token(), &client),
-                // Clear the variables, so that the command does not inherit the token of an outer
-                // `service run`.
+                // Clear the token environment variables, so that the command does not inherit the
+                // token of an outer `service run`.
                 None => command.env(token, "").env(issuer, ""),
             };
             run_registered(common, &registry, registered, register, command, &mut signals).await
@@ -263,8 +263,8 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
         None => {
             let request = v1::ServiceGetRequest { service: service.to_owned(), all: true, ..Default::default() };
             let found = client.read(request).await?;
-            // Turn off the service's guard (`tenure service guard`), which would keep it listed
-            // even without instances.
+            // Turn off the mass-failure guard (`tenure service guard`), which would keep the
+            // service listed even without instances.
             if found.guard_percent > 0 {
                 client.change(v1::ServiceGuardRequest { service: service.to_owned(), ..Default::default() }).await?;
                 existed = true;
@@ -434,7 +434,7 @@ async fn register_later(
     }
 }
 
-/// Waits until another registration has replaced this one.
+/// Waits until another registration has replaced this process's instance.
 async fn replaced(registered: Option<&Registration>) {
     match registered {
         Some(registered) => registered.replaced().await,

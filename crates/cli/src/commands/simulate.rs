@@ -132,7 +132,8 @@ fn document(seed: u64, args: &SimulateArgs, played: &RunReport) -> Value {
     })
 }
 
-/// The run as a picture: a lane for each member, one for the network, and one for the clients.
+/// Builds the run's timeline diagram: a lane for each member, one for the network, and one for the
+/// clients.
 fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
     let mut scene = Scene { by_time: true, ..Scene::default() };
     let all = (0..members).map(Subject::Member).chain([Subject::Network, Subject::Clients]);
@@ -144,7 +145,8 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
         let lane = scene.lane(&if *subject == Subject::All { Subject::Network } else { *subject }.to_string());
         let (kind, tone) = match event_kind {
             EventKind::Leads { .. } => (Kind::State, Tone::Held),
-            // A resumed leader still believes that it leads, until another member contradicts it.
+            // A leader that resumes after a pause still believes that it leads, until another
+            // member contradicts it.
             EventKind::Resumes if leads[lane] => (Kind::State, Tone::Held),
             EventKind::Starts
             | EventKind::Resumes

@@ -86,8 +86,8 @@ async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String,
     Ok(format!("{format}-{cluster:016x}-%Y%m%dT%H%M%SZ"))
 }
 
-/// Deletes old backups, keeping `new` and the newest `others`. `new` is exempt because it may have
-/// the oldest name if the clock was set back.
+/// Deletes old backups, keeping `new` and the `others` most recent other files. `new` is always
+/// kept, because its name may sort oldest if the clock was set back.
 fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
     let wrong = |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
     let files = std::fs::read_dir(directory).map_err(|error| wrong(directory, error))?;
@@ -148,7 +148,7 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
     }
 }
 
-/// Connects to a server with etcd's API, and logs in there: etcd has its own kind of login.
+/// Connects and logs in through the etcd API, which has its own login mechanism.
 pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, AuthToken), Failure> {
     let (_, channel) = common.connect(CHUNK_TIMEOUT).await?;
     let Some(name) = common.identity.user.clone().filter(|_| common.identity.token.is_none()) else {
@@ -184,7 +184,7 @@ pub(crate) async fn fetch_for_etcd(
         file.write_all(&chunk.blob).map_err(&unwritable)?;
         progress(received, received + chunk.remaining_bytes);
     }
-    // A complete snapshot has whole pages, and then a hash of 32 bytes.
+    // A complete etcd snapshot consists of whole database pages followed by a 32-byte hash.
     if received % 512 != 32 {
         let reason = format!("the snapshot ended after {received} bytes, before the hash that ends it");
         return Err(Failure::new(exit::UNAVAILABLE, reason));

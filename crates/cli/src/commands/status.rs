@@ -1,8 +1,8 @@
 //! `tenure status`: the state of the cluster and of each member, at a glance.
 //!
 //! It queries every endpoint, and every member that the responses mention. If a member does not
-//! respond, its row shows what another member reports about it. Without a majority the first line
-//! reports that, and the exit code is the same as without a server.
+//! respond, its row shows what another member reports about it. If the cluster has no majority, the
+//! first line reports that, and the exit code is the same as for an unreachable server.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -173,9 +173,9 @@ fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
     print_table("NAME, ZOOKEEPER, CONNECTIONS, WATCHES, NODES", rows);
 }
 
-/// A row for each member that has a port for Consul's clients or for DNS.
+/// Prints a row for each member that has a Consul or DNS port.
 fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
-    /// An application with this many sessions without a TTL is probably leaking them.
+    /// The number of TTL-less sessions that suggests an application is leaking them.
     const MANY_SESSIONS: u64 = 1_000;
     let with_port = || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
     if with_port().next().is_some() {
@@ -298,7 +298,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
     }
 }
 
-/// The response of `GET /v1/status` at an endpoint, with the endpoint itself.
+/// Builds an endpoint's JSON output: its `GET /v1/status` response plus its address.
 fn document(probe: &Probe) -> Result<Value, Failure> {
     let mut document = match &probe.response {
         Ok(response) => value_of::<StatusGetReply>(&[response.encode_to_vec()])?,

@@ -38,8 +38,8 @@ pub(crate) enum OutputFormat {
     Name,
 }
 
-// The flag of every command that prints a response. `lib.rs` adds it to those commands. A doc
-// comment here would replace the description of each command.
+// The `--output` flag, which `lib.rs` adds to every command that prints a response. This is not a
+// doc comment, because clap would use it as each command's description.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OutputArg {
     /// How to print the response: table, json, yaml, jsonl or name
@@ -184,7 +184,7 @@ fn show_value(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints a response that has no table or name form. Those two formats fall back to JSON.
+/// Prints a response that has no table or name form. `-o table` and `-o name` fall back to JSON.
 pub(crate) fn show_json(response: &Value) -> CommandResult {
     print(response);
     Ok(ExitCode::SUCCESS)
@@ -219,8 +219,8 @@ pub(crate) fn show_change(
     Ok(())
 }
 
-/// Shows the items of the response `A`, with a row for each. The headings are separated by commas.
-/// The first cell of a row is the name of the item.
+/// Prints a table with one row per item in the list response of type `A`. The headings are
+/// separated by commas. The first cell of a row is the item's name.
 pub(crate) fn list<A: Message + Name, T>(
     items: &[T],
     headings: &str,

@@ -1,5 +1,5 @@
-//! The keeper: a process between the supervisor and the command. It outlives the supervisor long
-//! enough to kill everything that the command has started.
+//! The keeper: a helper process between the supervisor (`tenure`) and the user's command. It
+//! outlives the supervisor long enough to kill everything that the command has started.
 //!
 //! The keeper's standard input is one end of a socket. Over it, the supervisor sends the command
 //! line and the command's own standard input, followed by one-byte orders. The keeper sends
@@ -43,17 +43,18 @@ use super::signals_to_catch;
 /// `tenure` or for the command must not match the keeper.
 pub(super) const NAME: &str = "keeper-of-";
 
-/// An order is one byte: the number of a signal to send to the command's process group. This flag
-/// sends the signal to every process that the command has started instead.
+/// A flag in the one-byte orders that the supervisor sends to its keeper process. An order is a
+/// signal number, by default for the command's process group. With this flag, every process that
+/// the command has started is signalled instead.
 pub(super) const ALL_DESCENDANTS: u8 = 0x80;
-/// The order flag that sends the signal only to processes outside the command's group, for when the
-/// group has already received it.
+/// A flag in a supervisor's order: signal only the processes outside the command's group, because
+/// the group has already been signalled.
 pub(super) const OUTSIDE_GROUP: u8 = 0x40;
 /// A flag in a supervisor's order: send the signal only to the command's own process.
 pub(super) const COMMAND_ONLY: u8 = 0x20;
 /// The order to kill every process that the command has started, repeatedly until none remains.
 pub(super) const KILL_ALL: u8 = ALL_DESCENDANTS | 9;
-/// The order for the keeper to exit and leave all other processes running.
+/// The supervisor's order for the keeper process to exit and leave the command's processes running.
 pub(super) const DETACH: u8 = 0;
 
 pub(super) fn order(signal: Signal) -> u8 {
@@ -63,7 +64,7 @@ pub(super) fn order(signal: Signal) -> u8 {
 /// How often to check the terminal while the command waits for it.
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An event that the keeper reports to the supervisor.
+/// An event that the keeper (the helper process that runs the command) reports to the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeeperEvent {
     /// The command has started, with this process id.
@@ -151,7 +152,8 @@ fn receive_command(mut socket: &UnixStream) -> io::Result<CommandSpec> {
     Ok(CommandSpec { words, has_terminal: has_terminal == [1], input: input.ok_or(ErrorKind::InvalidData)? })
 }
 
-/// Runs the keeper, if this process was started as one.
+/// Runs the keeper (the helper that spawns and reaps a supervised command), if this process was
+/// started as one.
 pub(crate) fn run_if_keeper() -> Option<ExitCode> {
     let name = std::env::args_os().next()?;
     if !name.as_bytes().starts_with(NAME.as_bytes()) {
@@ -164,8 +166,8 @@ pub(crate) fn run_if_keeper() -> Option<ExitCode> {
 }
 
 async fn run_keeper() -> io::Result<()> {
-    // Catch and ignore these signals. A service manager sends TERM to every process, and the keeper
-    // must exit last.
+    // Catch and ignore these signals. A service manager sends SIGTERM to every process, and this
+    // helper process must outlive the command.
     let _caught: Vec<_> = signals_to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
     let mut child_changed = signal(SignalKind::child())?;
     let _ = rustix::thread::set_name(c"keeper");
@@ -299,8 +301,8 @@ impl KeeperState {
         }
     }
 
-    /// Handles a stop of the command. If the command only needs the terminal, moves it into the
-    /// foreground and continues it.
+    /// Handles the command being stopped by a signal. If it only needs the terminal, moves it into
+    /// the foreground and resumes it.
     fn handle_stop(&mut self, signal: i32) {
         if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             self.waits_for_terminal = self.terminal.is_some();
@@ -312,14 +314,14 @@ impl KeeperState {
         }
     }
 
-    /// The group in the foreground, if the supervisor belongs to it.
+    /// The terminal's foreground process group, if the supervisor belongs to it.
     fn foreground_of_supervisor(&self) -> Option<Pid> {
         let group = tcgetpgrp(self.terminal.as_ref()?).ok()?;
-        // The parent of a keeper is its supervisor.
+        // This process's parent is the supervisor.
         contains_supervisor(getppid(), group).then_some(group)
     }
 
-    /// Gives the command the terminal and continues it, unless another job has the terminal.
+    /// Gives the command the terminal and resumes it, unless another job has the terminal.
     fn grant_terminal(&mut self) -> bool {
         let Some(previous_foreground) = self.foreground_of_supervisor() else { return false };
         if !self.set_foreground(self.command) {
@@ -347,8 +349,8 @@ impl KeeperState {
         given.is_ok()
     }
 
-    /// Sends the signal that an order specifies. Errors are ignored, because the target may just
-    /// have exited.
+    /// Sends the signal that a supervisor's one-byte order specifies. Errors are ignored, because
+    /// the target may just have exited.
     fn execute(&mut self, order: u8) {
         let Some(signal) = Signal::from_named_raw(i32::from(order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY)))
         else {
@@ -377,8 +379,8 @@ impl KeeperState {
     }
 }
 
-/// Whether a process group contains this supervisor or an outer one. A `lock` that runs a `once` is
-/// an outer supervisor.
+/// Whether a process group contains this supervisor or an enclosing one, such as a `tenure lock`
+/// that runs `tenure once`.
 pub(super) fn contains_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool {
     let is_keeper = |process: &Pid| {
         let line = fs::read(format!("/proc/{}/cmdline", process.as_raw_pid()));
@@ -394,7 +396,7 @@ pub(super) fn contains_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bo
     false
 }
 
-/// All descendants of `root`, without `except` and their descendants.
+/// All descendants of `root`, excluding the processes in `except` and their descendants.
 pub(super) fn descendants(root: Pid, except: &[Pid]) -> Vec<Pid> {
     let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {

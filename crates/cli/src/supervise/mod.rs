@@ -1,5 +1,6 @@
-//! Runs a command under a lease: it is stopped when the lease is lost or this program ends. `lock`,
-//! `elect`, `once`, `reserve`, `service run`, `config run` and `queue work` use it.
+//! Runs a command under a lease: the command is stopped when the lease is lost or this program
+//! exits. `lock`, `elect`, `once`, `reserve`, `service run`, `config run` and `queue work` use this
+//! module.
 //!
 //! The supervisor (this program) starts a keeper (this program again), and the keeper starts the
 //! command in its own process group. A watchdog thread in the supervisor checks the clock and the
@@ -66,20 +67,20 @@ pub(crate) use self::keeper::run_if_keeper;
 /// The longest time between two checks of the lease. Timers do not advance while the machine is
 /// suspended, so a kill may be this late after it resumes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a command that is asked to stop may take, unless its deadline comes first.
+/// How long a command may take to exit after it is asked to stop, unless its deadline comes first.
 const GRACE: Duration = Duration::from_secs(5);
 /// The bounds on how long before the deadline a command is warned that its lease cannot be renewed.
 /// Within these bounds, the lead time is a tenth of the lease.
 const WARNING_LEAD_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(10)];
-/// After a signal to stop: how long the processes that the command has started may outlive it.
+/// How long the command's child processes may outlive it after a termination signal.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(30);
-/// If the keeper takes longer than this to kill all processes, it is considered stuck and is killed
-/// too.
+/// How long the keeper (the helper process that runs the command) may take to kill all processes.
+/// After that it is considered stuck and is killed too.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for more output after the command has exited. If nothing arrives in this time,
 /// reading stops, because an escaped process is keeping the pipe open.
 const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
-/// After Ctrl-Z: how long programs have to restore the terminal.
+/// How long programs get to restore the terminal after Ctrl-Z.
 const TERMINAL_TIME: Duration = Duration::from_millis(100);
 /// A wait for the command's background processes is reported only after this time, so a `tee` that
 /// is about to exit causes no message.
@@ -97,9 +98,9 @@ background have ended too. A daemon with its own session and output keeps runnin
 
 // ---- The interface for commands ----
 
-/// A kind of grant that has a fencing token. Each kind has its own environment variables, so that a
-/// nested command cannot pair its token with the name of an outer grant: a newer token would let a
-/// stale lock holder pass a guard.
+/// A kind of grant (a lock, a job and so on) that has a fencing token. Each kind has its own
+/// environment variables, so that a nested command cannot pair its token with an outer grant's
+/// name. Otherwise the newer token would let a stale lock holder pass a fencing check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Grant {
     Lock,
@@ -161,8 +162,8 @@ pub(crate) enum Leftovers {
     /// running.
     Await,
     /// For work that is recorded as done. After a success, wait for the processes in this program's
-    /// session, and for all that write to tapped output, because a closed pipe would kill them.
-    /// Other processes keep running. After a failure, terminate all of them.
+    /// session, and for those writing to captured output, because a closed pipe would kill them.
+    /// Other processes keep running. After a failure, terminate all remaining processes.
     Finish,
     /// Leave all remaining processes running.
     Leave,
@@ -230,7 +231,8 @@ impl Command {
         // `/proc/self/exe` is the running version of the program, even after an upgrade has
         // replaced its file.
         let mut keeper = std::process::Command::new("/proc/self/exe");
-        // The keeper has its own group, so that a KILL for the supervisor's group spares it.
+        // Give the keeper (the helper process that runs the command) its own process group, so that
+        // it survives a SIGKILL to the supervisor's group.
         keeper.arg0(format!("{}{}", keeper::NAME, std::process::id())).process_group(0);
         keeper.envs(common.variables());
         Self {
@@ -472,9 +474,9 @@ pub(crate) fn signal_exit_code(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(exit::FAILURE)
 }
 
-/// Sends a signal to every running command. TSTP then stops this program too, as the shell expects.
-/// While it is stopped, nothing renews or checks the leases. So everything that the commands have
-/// started is stopped first, and killed if this program continues too late.
+/// Sends a signal to every running command. SIGTSTP then stops this program too, as the shell
+/// expects. While this program is stopped, nothing renews or checks the leases. So all of the
+/// commands' processes are stopped first, and killed if this program resumes too late.
 pub(crate) fn forward_signal(signal: Signal) {
     for socket in locked(&RUNNING).iter() {
         socket.signal(signal);
@@ -502,8 +504,8 @@ pub(crate) fn signal_reload(signal: Signal) {
     }
 }
 
-/// Whether a shell could continue this program after a stop. A shell with job control gives each
-/// job its own group. For other groups the system ignores Ctrl-Z.
+/// Whether a shell could resume this program after a stop. A shell with job control gives each job
+/// its own process group. For other groups, the kernel ignores Ctrl-Z.
 fn is_continued_by_a_shell() -> bool {
     let Some(own) = process_ids(getpid()) else { return false };
     let ancestors = std::iter::successors(parent_of(getpid()), |process| parent_of(*process));
@@ -521,12 +523,13 @@ fn prepare() -> Result<(), Failure> {
         let failure = Failure::new(exit::NOT_EXECUTABLE, format!("cannot supervise a command without /proc: {error}"));
         return Err(failure.hint("mount it: mount -t proc proc /proc"));
     }
-    // If a keeper is killed, this process inherits its children.
+    // Become a subreaper, so that this process inherits the children of a keeper (helper process)
+    // that is killed.
     rustix::process::set_child_subreaper(Some(getpid())).map_err(|error| cannot_start(error.into()))
 }
 
-/// The signals in [`CAUGHT`], without HUP if this program was started to ignore it. Under nohup(1),
-/// neither this program nor the command ends with the terminal.
+/// The signals in [`CAUGHT`], minus SIGHUP if it was ignored when this program started. Under
+/// nohup(1), both this program and the command must survive the terminal closing.
 pub(crate) fn signals_to_catch() -> impl Iterator<Item = Signal> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -536,15 +539,16 @@ pub(crate) fn signals_to_catch() -> impl Iterator<Item = Signal> {
 
 // ---- Between supervisor and keeper ----
 
-/// The supervisor's end of the socket to one keeper.
+/// The supervisor's end of the socket to a keeper, the helper process that runs one command.
 struct KeeperSocket {
     stream: UnixStream,
-    /// Orders that are queued until the keeper has received its command line; `None` after that.
+    /// Signal orders that are queued until the keeper process has received the command line; `None`
+    /// after that.
     early: Mutex<Option<Vec<u8>>>,
     is_cancelled: AtomicBool,
     /// The last signal that asked the command to end.
     end_signal: AtomicI32,
-    /// The process id of the keeper, once it has started.
+    /// The pid of the keeper (the command's parent process), once it has started.
     keeper: AtomicI32,
 }
 
@@ -571,7 +575,8 @@ impl KeeperSocket {
     fn order(&self, order: u8) {
         match &mut *locked(&self.early) {
             Some(early) => early.push(order),
-            // Ignore write errors: if the keeper has exited, so has the command.
+            // Ignore write errors: if the keeper process has exited, so has the command that it
+            // ran.
             None => drop((&self.stream).write_all(&[order])),
         }
     }
@@ -585,17 +590,17 @@ impl KeeperSocket {
         }
         self.order(order(signal));
         if is_terminating {
-            // A stopped process reacts only once it is continued.
+            // A stopped process only handles the signal after SIGCONT.
             self.order(order(Signal::CONT));
         }
     }
 
-    /// Whether a report of the keeper can be read without waiting.
+    /// Whether an event from the keeper process can be read without blocking.
     fn has_event(&self) -> bool {
         poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
-    /// The next report of the keeper; `None` if there is none within `limit`.
+    /// The next event from the keeper process, or `None` if none arrives within `limit`.
     fn receive(&self, limit: Duration) -> io::Result<Option<KeeperEvent>> {
         self.stream.set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
         let mut event = [0; KeeperEvent::BYTES];
@@ -635,12 +640,13 @@ struct Watchdog<'a> {
     wait_is_reported: bool,
     /// When the watchdog started to wait for the background work of a successful command.
     finishing: Option<BootTime>,
-    /// The keeper's file descriptors (1 or 2) whose output is tapped.
+    /// The output descriptors (1 or 2) that the supervisor captures through a pipe.
     tapped: Vec<usize>,
 }
 
 fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Result<CommandExit, Failure> {
-    // Check the lease before starting, because the process may have been paused since the grant.
+    // Check the lease before starting the command, because this process may have been paused since
+    // the lease was granted.
     let lease = match (command.lease_status)() {
         LeaseStatus::Lost(reason) | LeaseStatus::StopRequested(reason) => {
             socket.close();
@@ -670,7 +676,7 @@ fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Res
     // A signal may have ended the background work before the watchdog noticed that signal.
     watchdog.record_interrupted_work();
     socket.close();
-    // The keeper ends when the socket is closed.
+    // Closing the socket makes the keeper process exit.
     let of_keeper = watchdog.keeper.wait();
     pumps.into_iter().for_each(Pump::finish);
     watched?;
@@ -681,8 +687,8 @@ fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Res
 fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io::Result<(Child, Vec<Pump>)> {
     command.keeper.stdin(OwnedFd::from(theirs));
     let mut keeper = {
-        // Spawn while holding the lock, because `kill_orphans` kills all children that are not
-        // known keepers.
+        // Spawn while holding the mutex, because `kill_orphans` kills every child that is not yet
+        // registered as a keeper process.
         let _running = locked(&RUNNING);
         let keeper = command.keeper.spawn()?;
         socket.keeper.store(Pid::from_child(&keeper).as_raw_pid(), Ordering::Relaxed);
@@ -710,7 +716,7 @@ fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io
     }
 }
 
-/// Starts the threads that copy the command's tapped output, and its input if one was set.
+/// Starts the threads that copy the command's captured output, and feed its input if any was set.
 fn prepare_pipes(command: &mut Command, keeper: &mut Child) -> io::Result<(Vec<Pump>, Option<io::PipeReader>)> {
     let mut pumps = Vec::new();
     let [stdout, stderr] = command.taps.each_mut().map(Option::take);
@@ -732,8 +738,8 @@ impl Watchdog<'_> {
     fn watch(&mut self) -> Result<(), Failure> {
         loop {
             // Check the lease first in every iteration, so that the check is the first action after
-            // a freeze. But work that has finished meanwhile must be reported as done, not as
-            // stopped.
+            // this process was frozen. But work that finished during the freeze must be reported as
+            // done, not as stopped.
             let may_have_finished = self.command.leftovers == Leftovers::Finish && self.socket.has_event();
             let pause = if may_have_finished { Duration::ZERO } else { self.check() };
             if self.status.is_some() && self.is_done() {
@@ -775,8 +781,9 @@ impl Watchdog<'_> {
         let now = BootTime::now();
         if let StopState::Killed(at) = self.stop_state {
             if now.since(at) > KILL_TIMEOUT {
-                // The keeper itself is stopped, or a process cannot be killed. When the keeper
-                // ends, this process inherits its children.
+                // The kill is overdue: the keeper (the command's parent process) is stopped, or a
+                // process cannot be killed. Once the keeper dies, this process inherits its
+                // children.
                 let _ = self.keeper.kill();
             }
             return CHECK_INTERVAL;
@@ -887,9 +894,9 @@ impl Watchdog<'_> {
         self.group.is_some_and(|group| test_kill_process_group(group).is_ok())
     }
 
-    /// Whether any remaining process is still attached, and so is not a daemon: it is in our
-    /// session, as under timeout(1), or its standard output or error is tapped. End of file on the
-    /// pipe cannot detect the latter, because the keeper has the pipe open too.
+    /// Whether any remaining process is attached rather than a daemon: it is in our session, as
+    /// under timeout(1), or we capture its standard output or error. End of file on the pipe cannot
+    /// detect the latter, because the keeper process holds the pipe open too.
     fn has_attached_process(&self) -> bool {
         let target = |process: Pid, descriptor: usize| {
             fs::read_link(format!("/proc/{}/fd/{descriptor}", process.as_raw_pid())).ok()
@@ -937,12 +944,13 @@ impl Watchdog<'_> {
         true
     }
 
-    /// Kills the processes that this process has inherited after the keeper was killed.
+    /// Kills the orphans that this process inherited when the keeper (the command's parent process)
+    /// was killed.
     fn kill_orphans(&mut self) -> Result<(), Failure> {
         let signal = self.keeper.wait().ok().and_then(|status| status.signal()).unwrap_or(0);
         if CAUGHT.map(Signal::as_raw).contains(&signal) {
             // The keeper process installs handlers for these signals before it starts the command.
-            // If one killed it, the command has not run.
+            // So if one of them killed the keeper, the command has not run.
             return Err(Failure::new(signal_exit_code(signal), "a signal came before the command was started"));
         }
         if self.status.is_none() || self.finishing.is_some() {
@@ -982,14 +990,14 @@ fn cannot_run(words: &[OsString], error: i32) -> Failure {
     .hint_if(shell_hint(words))
 }
 
-/// The hint for a whole command line in a single argument, as `flock -c` takes it.
+/// The hint for a user who passed a whole command line as one argument, as with `flock -c`.
 pub(crate) fn shell_hint(words: &[OsString]) -> Option<String> {
     let [line] = words else { return None };
     let line = line.to_str().filter(|line| line.contains(' '))?;
     Some(format!("to run a whole line, use a shell: sh -c {}", quoted(line)))
 }
 
-/// A thread that copies the command's output to its destination and to a tap, without delay.
+/// A thread that copies the command's output, without delay, to its destination and to a callback.
 struct Pump {
     thread: thread::JoinHandle<()>,
     /// A pipe that is closed to notify the thread that the command has ended.
@@ -1010,7 +1018,8 @@ impl Pump {
                     Ok(0) => break,
                     Ok(length) => {
                         tap(&buffer[..length]);
-                        // Even without a reader, the tap still gets everything.
+                        // Even if nothing reads our output any more, the capture callback still
+                        // gets all of it.
                         let _ = to.write_all(&buffer[..length]).and_then(|()| to.flush());
                     }
                     Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -1031,7 +1040,8 @@ impl Pump {
         Ok(poll(&mut pipes[..1], Some(&silence))? > 0)
     }
 
-    /// Waits for the end of the output, unless an escaped process holds the pipe.
+    /// Waits for the end of the output, unless a process that outlived the command keeps the pipe
+    /// open.
     fn finish(self) {
         drop(self.running);
         let _ = self.thread.join();
@@ -1052,7 +1062,7 @@ mod tests {
     #[test]
     fn a_command_is_warned_before_its_deadline_and_killed_at_it() {
         const HOUR: Duration = Duration::from_secs(3_600);
-        // No keeper is connected to this socket, so the orders stay queued.
+        // No keeper process reads this socket, so the signal orders stay queued.
         let socket = KeeperSocket::open(UnixStream::pair().unwrap().0);
         let mut command = Command {
             words: Vec::new(),

@@ -1,5 +1,5 @@
-//! Signal handling for commands that run no other program. `supervise` handles signals for the
-//! rest.
+//! Signal handling for commands that do not run another program. Commands that run one use
+//! `supervise` instead.
 //!
 //! Most commands install no signal handlers, so the default action ends them. The first process of
 //! a container (PID 1) is an exception: it never receives a signal that it does not handle, so

@@ -22,7 +22,7 @@ use crate::common::{COMMAND_TIMEOUT, CommandOutput, LIMIT, Server, TENURE, http,
 const CHEAP_HASHES: &str = "--bcrypt-cost=4";
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// A user of the commands, with their own contexts.
+/// A person who runs `tenure` commands, with their own saved contexts.
 struct Person<'a> {
     server: &'a Server,
     home: tempfile::TempDir,
@@ -102,7 +102,7 @@ impl<'a> Person<'a> {
         self.ok(&["lock", "canary", "--", "true"]);
     }
 
-    /// A file with a password.
+    /// Writes a password to a file, and returns the path.
     fn file(&self, name: &str, text: &str) -> String {
         let path = self.home.path().join(name);
         fs::write(&path, text).unwrap();
@@ -332,7 +332,7 @@ fn contexts_supply_defaults_for_flags() {
     // for its child process.
     person.refused(&["--context", "nowhere", "get", "a"], 69, "127.0.0.1:9");
     assert_eq!(person.ok(&["get", "a"]).trim(), "1");
-    // A flag wins, and an empty flag restores the default.
+    // A flag overrides the environment and the context, and an empty value restores the default.
     let output = run(&["--context", "nowhere", "get", "a", "--endpoints", &server.address, "--namespace", ""]);
     assert_eq!((output.code, output.out.trim()), (0, "1"), "{}", output.err);
     assert_eq!(run(&["context", "use", "nowhere"]).code, 0);
@@ -535,7 +535,7 @@ async fn a_lock_is_kept_over_a_new_login() {
     let guard = session.lock("l").await.unwrap();
     let mut watch = client.watch("k").await.unwrap();
 
-    // The client reads the file only after the login has ended.
+    // The client rereads the password file only after its login has become invalid.
     fs::write(&file, "second").unwrap();
     admin.ok(&["user", "password", "worker", "--password-file", &file]);
     admin.outlast(ttl);
@@ -569,7 +569,7 @@ async fn a_new_password_does_not_end_a_long_wait() {
     }
     fs::write(&file, "second").unwrap();
     admin.ok(&["user", "password", "worker", "--password-file", &file]);
-    // The event shows that the client has noticed the end of its login.
+    // The watch event proves that the client has noticed that its login is invalid.
     client.put("watched", "v").await.unwrap();
     assert_eq!(timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(), Some("watched"));
     guard.release().await.unwrap();

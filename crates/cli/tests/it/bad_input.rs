@@ -359,14 +359,15 @@ fn pages_of_other_sites_are_refused() {
     }
     assert_eq!(server.get("/v1/kv/page").status, 404, "nothing was written");
     assert_eq!(put(&format!("http://{}", server.address)), 200, "its own pages may");
-    // Requests for images and frames have no origin.
+    // Browsers send no `Origin` header for images and frames, only `Sec-Fetch-Site`.
     for page in ["/v1/watch:poll?key=page&wait_ms=100", "/metrics", "/v1/kv/page"] {
         let response = http(&server.address, "GET", page, "sec-fetch-site: cross-site\r\n", b"").unwrap();
         assert_eq!(response.status, 403, "{page}");
     }
 }
 
-/// DNS rebinding: the browser believes that the member is the site of the page.
+/// DNS rebinding: a malicious page's domain resolves to the member, so the browser treats the
+/// member as same-origin.
 #[test]
 fn dns_rebinding_is_refused() {
     let server = Server::start(&["--allowed-hosts", "proxy.example.com,.corp.example"]);
@@ -528,7 +529,7 @@ fn directories_of_others_are_refused() {
     let newer = segments(&data).pop().unwrap();
     let whole = fs::read(&newer).unwrap();
     let mut bytes = whole.clone();
-    // The checksum includes the format.
+    // Change the format version, and adjust the header checksum that covers it.
     (bytes[8], bytes[16]) = (2, bytes[16] ^ 2 ^ 1);
     fs::write(&newer, bytes).unwrap();
     check_refused(&data, &[], &["another format", "log-", "format 2"]);
@@ -822,7 +823,7 @@ fn a_member_starts_reads_and_deletes_on_a_full_disk() {
 fn a_member_whose_directory_was_removed_stops() {
     let mut server = Server::start(&[]);
     assert_eq!(server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status, 200);
-    // This fails if the member creates a file at the same moment.
+    // The removal fails if the member creates a file at the same moment, so retry.
     wait_for("the removal", || fs::remove_dir_all(&server.data).is_ok());
     let put = || http(&server.address, "POST", "/v1/kv:put", "", br#"{"key":"k","value":"v"}"#);
     wait_for("writes to end", || put().is_err());

@@ -101,11 +101,11 @@ fn an_invalid_batch_runs_nothing() {
 fn the_changes_of_a_batch_share_a_sync() {
     let server = Server::start(&[]);
     let syncs = || metric(&server.address, "etcd_disk_wal_fsync_duration_seconds_count");
-    // A single caller runs the driver on its own thread, which could process each change in a
-    // separate iteration.
+    // Warm up with several batches: for a lone caller, the consensus driver runs on the caller's
+    // thread, and could process each change in a separate iteration.
     (0..20).for_each(|_| drop(batch(&server, json!([put("a")]))));
-    // A batch whose thread is descheduled halfway needs more syncs, so wait for a series of batches
-    // that need few.
+    // A batch whose thread is descheduled halfway needs extra fsyncs, so wait for several
+    // consecutive batches that need only a few.
     let needs_few = |_| {
         let before = syncs();
         assert_eq!(statuses(&batch(&server, vec![put("a"); 20].into())), [200; 20]);

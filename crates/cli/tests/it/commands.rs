@@ -102,7 +102,7 @@ fn every_call_of_the_api_can_be_made() {
     let list = ok(at, &["call"]);
     assert!(["queues:receive", "locks:get", "users:get", "status"].iter().all(|call| list.contains(call)), "{list}");
     let added = json(at, &["call", "queues:enqueue", r#"{"queue":"q","jobs":[{"payload":"x"}]}"#]);
-    // The response is JSON in any case, and `-` reads the request from standard input.
+    // `tenure call` always prints JSON, and `-` reads the request from standard input.
     let received = tenure_with_input(at, &["call", "queues:receive", "-"], r#"{"queues":["q"]}"#);
     let received: Value = serde_json::from_str(&received.out).unwrap_or_else(|_| panic!("{received:?}"));
     assert_eq!((&received["jobs"][0]["id"], &received["jobs"][0]["payload"]), (&added["jobs"][0]["id"], &"x".into()));
@@ -231,7 +231,7 @@ fn a_closed_pipe_ends_only_commands_that_just_print() {
     assert_eq!(unread(&["get", "nothing"]), Some(19), "an error keeps its exit code without a reader");
     let lock = ["lock", "l", "--", "sh", "-c", "exit 5"];
     assert_eq!(unread(&lock), Some(5));
-    // The job was done, so it must be acknowledged.
+    // The worker must acknowledge a completed job even if its output pipe is closed.
     tenure(&server.address, &["queue", "put", "q", "x"]);
     let mut worker = Command::new(TENURE);
     isolated(&mut worker)

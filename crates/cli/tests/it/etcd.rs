@@ -80,7 +80,7 @@ fn a_cluster_grows_like_an_etcd_cluster() {
     public_dashboards_and_alerts_have_their_metrics(&members);
 }
 
-/// etcd's check before a member is removed is on by default.
+/// As in etcd, the cluster health check before a member removal is on by default.
 #[test]
 fn a_frozen_member_is_not_healthy() {
     let named: Vec<(&str, String)> = ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();

@@ -223,7 +223,8 @@ fn h3_the_page_shows_the_responses_of_its_commands() {
     fs::write(directory.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
     let blocks = examples.iter().enumerate().map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
-    // The page reads streams for a second. A busy machine may need longer for their first events.
+    // The commands in docs/http.md read streams for one second. A busy machine may need longer to
+    // deliver the first events.
     let until_synced = r#"until_synced() {
         mkfifo stream
         curl -N "$@" >stream &
@@ -248,7 +249,7 @@ fn h3_the_page_shows_the_responses_of_its_commands() {
                 example.commands, example.response
             ));
         }
-        // If only variable values differ, the page keeps its text.
+        // Keep the documented response if it differs only in values that change with each run.
         let response = if is_same { example.response } else { &response };
         fresh.push_str(example.text);
         if !response.is_empty() {
@@ -262,7 +263,7 @@ fn h3_the_page_shows_the_responses_of_its_commands() {
     }
 }
 
-/// A block of commands with the text in front of it, and the response that the page shows.
+/// A block of commands from docs/http.md, with the preceding text and the documented response.
 struct Example<'p> {
     text: &'p str,
     commands: &'p str,
@@ -285,7 +286,7 @@ fn examples(page: &str) -> (Vec<Example<'_>>, &str) {
     (examples, rest)
 }
 
-/// Formats responses for the page: wrapped, and without the repeated headers.
+/// Formats responses for docs/http.md: wraps lines, and omits repeated headers.
 fn formatted(out: &str, with_header: bool) -> String {
     let values: Result<Vec<Json>, _> = serde_json::Deserializer::from_str(out).into_iter().collect();
     let Ok(mut values) = values else { return out.trim_end().to_owned() };
@@ -613,7 +614,7 @@ fn h4_conditions_of_http() {
     let (status, etag, response) = exchange(&server, "GET", "/v1/kv/a/b", "", "");
     assert_eq!((status, &etag, &response["record"]["value"]), (200, &first, &"1".into()));
     assert_eq!(exchange(&server, "HEAD", "/v1/kv/a/b", "", ""), (200, first.clone(), Value::Null));
-    // Proxies that compress make tags weak, and a cache may send several tags.
+    // Compressing proxies turn ETags into weak ones, and a cache may send several ETags.
     for known in [first.clone(), format!("W/{first}"), format!("\"1\", {first}"), "*".to_owned()] {
         let (status, etag, response) =
             exchange(&server, "GET", "/v1/kv/a/b", &format!("if-none-match: {known}\r\n"), "");
@@ -648,7 +649,7 @@ fn h4_conditions_of_http() {
     assert_eq!(exchange(&server, "DELETE", "/v1/kv/a/b", "if-match: *\r\n", "").0, 412);
 }
 
-/// The tag of a configuration is its version, and changes use it as the expected version.
+/// A configuration's ETag is its version, and writes use `If-Match` as the expected version.
 #[test]
 fn h4_conditions_of_configuration() {
     let server = Server::start(&[]);

@@ -21,7 +21,7 @@ use tracing::Instrument as _;
 #[derive(Default)]
 struct Orders {
     count: AtomicU64,
-    /// No order finishes while the test holds this for writing.
+    /// Blocks all order handlers while the test holds the write lock.
     gate: RwLock<()>,
 }
 
@@ -53,7 +53,7 @@ async fn serve(layer: IdempotencyLayer, orders: Arc<Orders>) -> String {
 
 /// How long the idempotency layer waits for a response to be stored before it sends it anyway.
 const STORE_WAIT: Duration = Duration::from_secs(5);
-/// Whether a response has taken [`STORE_WAIT`].
+/// Whether storing a response has ever taken as long as [`STORE_WAIT`].
 static HAS_STALLED: AtomicBool = AtomicBool::new(false);
 
 /// Sends a request. If [`HAS_STALLED`] is set, retries it while its idempotency key is in flight.
@@ -121,7 +121,7 @@ async fn a_service_runs_each_key_once() {
     let orders = Arc::new(Orders::default());
     let address = serve(layer, orders.clone()).await;
 
-    // Safe methods pass. A change needs a valid key.
+    // Safe HTTP methods need no idempotency key. Other methods need a valid one.
     assert_eq!(send_retrying(&address, "GET", "/orders", "", "").await.body, "all");
     let missing = send_retrying(&address, "POST", "/orders", "", "{}").await;
     assert_eq!((missing.status, &*kind(&missing)), (400, "key-missing"));
@@ -134,8 +134,8 @@ async fn a_service_runs_each_key_once() {
     let large = send_retrying(&address, "POST", "/orders", "idempotency-key: l\r\n", &long).await;
     assert_eq!((large.status, &*kind(&large)), (413, "request-too-large"));
 
-    // Of twenty requests at once, one runs. Retries get its response, with or without quotes around
-    // the key.
+    // Of twenty concurrent requests, only one runs. Retries get its response, with or without
+    // quotes around the key.
     let closed = orders.gate.write().await;
     let mut at_once = tokio::task::JoinSet::new();
     for _ in 0..20 {

@@ -122,8 +122,8 @@ mod arriving {
         assert!(response.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&response));
     }
 
-    /// Clients that only hold connections must not use up the file descriptors for others and for
-    /// the log.
+    /// Clients that only hold connections open must not use up the file descriptors that other
+    /// clients and the log need.
     #[test]
     fn connections_leave_descriptors_for_the_log_and_for_others() {
         let mut server = Server::start_with_files(128, &["--snapshot-log-bytes", "4MiB"]);
@@ -145,7 +145,7 @@ mod arriving {
         server.stop();
     }
 
-    /// A key of 2 MB takes a while to read, and is then refused.
+    /// A 2 MB key takes a while to parse, and is then refused.
     #[test]
     fn others_are_served_while_a_large_request_is_read() {
         let server = Server::start(&[]);
@@ -253,7 +253,7 @@ mod leaving {
         };
         let mut deaf: Vec<TcpStream> = (0..20).map(ask).collect();
         for stream in &mut deaf {
-            // The response has begun, and the rest of it is not read.
+            // The response has begun, and the client never reads the rest.
             stream.set_read_timeout(Some(LIMIT)).unwrap();
             stream.read_exact(&mut [0; 16]).unwrap();
         }
@@ -444,7 +444,7 @@ mod watchers {
         }
     }
 
-    /// Each change is converted to text for every stream, which is the slowest part.
+    /// Each change is serialised to JSON once per stream, which is the slowest step.
     #[tokio::test]
     async fn many_streams_of_json() {
         const STREAMS: usize = 50;
@@ -523,7 +523,7 @@ mod work {
     use crate::common::Server;
     use serde_json::{Value, json};
 
-    /// A small schema that needs 2^40 checks of one value.
+    /// A small JSON schema that needs 2^40 checks to validate one value.
     fn doubling() -> String {
         let next = |n: usize| json!({ "$ref": format!("#/$defs/a{}", n + 1) });
         let all = (0..40).map(|n| (format!("a{n}"), json!({ "allOf": [next(n), next(n)] })));

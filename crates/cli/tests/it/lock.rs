@@ -133,7 +133,7 @@ fn a_frozen_owners_guarded_write_is_refused() {
         (server.read("token.a").parse().unwrap(), server.read("token.b").parse().unwrap());
     assert!(token_b > token_a);
 
-    // The command may wake up before its supervisor, which is the dangerous order.
+    // Resume the command before its `tenure lock` supervisor, which is the dangerous order.
     fs::write(server.path("go"), "go").unwrap();
     kill_process_group(child, Signal::CONT).unwrap();
     assert_eq!(server.await_file("code.a"), "12");
@@ -234,7 +234,8 @@ fn the_environment_names_the_grant() {
     assert_eq!(value("TENURE_ENDPOINTS"), server.0.address);
     assert!(value("TENURE_TOKEN").parse::<u64>().unwrap() > 1 && value("TENURE_SESSION").parse::<u64>().unwrap() > 0);
     let deadline: u128 = value("TENURE_DEADLINE_MS").parse().unwrap();
-    // The deadline is 11 % short of the TTL, for the safety margin and clock drift.
+    // The client's deadline is 11 % shorter than the TTL, to allow for the safety margin and clock
+    // drift.
     assert!((began_ms + 3_000_000..now_ms() + 3_600_000).contains(&deadline), "{deadline} {began_ms}");
 }
 
@@ -253,11 +254,12 @@ fn signals_reach_the_whole_group() {
 #[test]
 fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends() {
     let mut server = Server::start();
-    // Both processes ignore the warning, and one is in the background, so the whole group must be
-    // killed.
+    // Both processes ignore the warning signal, and one is in the background, so the whole process
+    // group must be killed.
     let script = "trap 'date +%s%N > warned' TERM; sh -c 'trap \"\" TERM; echo $$ > pid.child; exec sleep 600' & \
                   echo $$ > pid; while :; do date +%s%N >> alive; sleep 0.05; done";
-    // A busy machine needs seconds both to start the command and to let it handle the warning.
+    // A busy machine needs seconds both to start the command and to let it handle the warning
+    // signal.
     let mut job = Process::start(server.lock(&["l", "--ttl", "8s", "--grace", "3s"], script).envs([DEFAULT_TIMEOUT]));
     let (parent, child) = (server.await_file("pid"), server.await_file("pid.child"));
     let killed_at = Instant::now();
@@ -370,11 +372,12 @@ fn the_demo_shows_the_damage_and_the_guard() {
 #[test]
 fn readers_and_permit_holders_run_concurrently_and_are_listed() {
     let server = Server::start();
-    // Inside a reader another reader runs, and a writer does not.
+    // While a shared lock is held, a nested shared acquire succeeds, and an exclusive one fails.
     let beside = r#""$TENURE" lock r -s -- true && ! "$TENURE" lock r -n -- true"#;
     let out = server.run(&["-s", "r"], beside);
     assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
-    // The two permits have different slots. A third permit is refused, and so is another total.
+    // The two permits have different slots. A third permit is refused, and so is a different `--of`
+    // total.
     let inner = r#"echo "in $TENURE_SLOTS"; "$TENURE" lock p -n --permits 1 --of 2 -- true; echo "third $?""#;
     let script = format!(
         r#"echo "out $TENURE_SLOTS"; "$TENURE" lock p --permits 1 --of 2 -- sh -c '{inner}'; "$TENURE" lock p -n --permits 1 --of 3 -- true; echo "other $?"; "$TENURE" lock p --show; "$TENURE" lock p --resize 3"#
@@ -432,7 +435,7 @@ fn an_operator_takes_a_lock_away_and_the_events_say_why() {
 #[test]
 fn a_command_is_killed_even_if_its_warning_cannot_be_printed() {
     let mut server = Server::start();
-    // The command and its child ignore the warning.
+    // The command and its child ignore the warning signal.
     let job = "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > grandchild; exec sleep 600' & exec sleep 600";
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);

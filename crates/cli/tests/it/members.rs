@@ -408,7 +408,7 @@ fn useless_addresses_are_not_published() {
         let (code, output) = crate::common::refused_start(&directory.path().join("x"), &flags);
         assert!(code == 64 && output.contains(reason), "{flags:?}: {output}");
     }
-    // A member that listens everywhere still publishes a real address.
+    // A member that listens on 0.0.0.0 still advertises a concrete address.
     let port = free_address().replace("127.0.0.1", "0.0.0.0");
     let everywhere = Server::start(&["--insecure", "--peer-listen", &port]);
     let list = json(&everywhere.address, &["member", "list"]).to_string();
@@ -423,7 +423,7 @@ fn endpoints_of_two_clusters_are_reported() {
     assert!(!ok(&one.address, &["status"]).contains("ANOTHER"));
 }
 
-/// The peer port is taken if two servers on one machine use the default `--peer-listen`.
+/// The peer port is already in use if two servers on one machine use the default `--peer-listen`.
 #[test]
 fn a_member_without_a_peer_port_cannot_add_members() {
     let port = free_address();

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 fn etcd(server: &Server, path: &str, body: &Value) -> Value {
     let response = server.post(&format!("/v3/{path}"), body.to_string());
     assert_eq!(response.status, 200, "{path}: {}", response.body);
-    // The response of a stream comes in a chunk.
+    // Streaming responses use chunked encoding, so cut the JSON out of the chunk.
     let json = response.body.find('{').unwrap()..=response.body.rfind('}').unwrap();
     serde_json::from_str(&response.body[json]).unwrap()
 }

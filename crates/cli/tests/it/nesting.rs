@@ -1,5 +1,5 @@
-//! Commands that run under other commands: each grant keeps its own variables, and a guard uses the
-//! right token.
+//! Nested commands, such as `tenure once` under `tenure lock`: each grant keeps its own environment
+//! variables, and a guard uses the right token.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -39,7 +39,7 @@ fn at_server(server: &Server, directory: &Path, words: &str) -> Command {
     command
 }
 
-/// The variables of grants in the output of `env`.
+/// Reads the environment variables that describe grants from the saved output of `env`.
 fn variables(file: &Path) -> BTreeMap<String, String> {
     let text = fs::read_to_string(file).unwrap();
     let is_of_grant = |name: &str| {
@@ -50,7 +50,7 @@ fn variables(file: &Path) -> BTreeMap<String, String> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// The inner commands use another cluster, so that the issuers differ too.
+/// The inner commands use another cluster, so that the token issuers differ too.
 #[test]
 fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
     let servers = [Server::start(&["--unsafe-no-fsync"]), Server::start(&["--unsafe-no-fsync"])];
@@ -134,7 +134,8 @@ fn a_guard_uses_the_issuer_that_belongs_to_its_token() {
         raise of-step --token 1 --issuer $TENURE_ONCE_ISSUER
         for file in of-lock of-step; do raise $file; raise $file --token $TENURE_ONCE_TOKEN; done"#;
     fs::write(server.directory.path().join("step"), step).unwrap();
-    // The writes make the second token higher than the first.
+    // These writes advance the revision, so that the inner command's token is higher than the outer
+    // one's.
     let script = format!(
         r#"export TENURE_ENDPOINTS={}; for n in $(seq $TENURE_TOKEN); do "$TENURE" put a $n; done
         "$TENURE" once monday sh step"#,

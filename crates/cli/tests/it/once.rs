@@ -253,8 +253,8 @@ fn work_whose_outcome_is_unknown_is_not_repeated() {
     let replayed = again("ship", &[]);
     assert_eq!((replayed.code, &*replayed.out), (3, "receipt 12"));
 
-    // After an attempt has died, the work is repeated only if both that run and the next have
-    // `--on-death retry`.
+    // After an attempt has died, the work is repeated only if both the dead attempt and the next
+    // run have `--on-death retry`.
     assert_eq!(once(&server, "report", &["--on-death", "retry"], "kill -9 $$").code, 137);
     assert_eq!(again("report", &[]).code, 16);
     assert_eq!(again("report", &["--on-death", "retry"]).out, "again\n");
@@ -434,7 +434,7 @@ async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_all
     assert!(sent.deadline().is_none(), "no other attempt follows automatically");
     sent.abandon().await.unwrap();
     assert_eq!(repeats.begin("sent").await.unwrap_err().code(), Some(Code::NeedsReconcile));
-    // Until another attempt replaces it, the old one can still report its result.
+    // An old attempt can still report its result until another attempt replaces it.
     sent.complete(&StoredResult::new("late")).await.unwrap();
     assert!(
         matches!(asks.begin("sent").await.unwrap(), BeginOutcome::Replay(replay) if &replay.result.body[..] == b"late")

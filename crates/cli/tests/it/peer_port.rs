@@ -1,4 +1,4 @@
-//! Attacks on the port for other members, in a cluster of three that use plain text on one machine.
+//! Attacks on the peer port, in a three-member cluster that uses plain text on one machine.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -17,7 +17,8 @@ const WELCOME: u8 = 2;
 const REFUSED: u8 = 3;
 const MESSAGE: u8 = 4;
 
-/// A member's time limits for the first byte of a connection, and for its whole handshake.
+/// A member's time limit for the first byte of a peer connection. `HANDSHAKE_MAX` limits the whole
+/// handshake.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 
@@ -119,7 +120,7 @@ fn no_message_ends_a_member() {
     let impostor = Hello { member: ids[1], name: "n1".to_owned(), storage, ..stranger };
     let lies = |to| {
         [
-            // A heartbeat whose commit is beyond the log, and impossibly high terms.
+            // A heartbeat whose commit index is beyond the log, and impossibly high terms.
             consensus(8, to, ids[1], term, 1 << 40),
             consensus(8, to, ids[1], u64::MAX, 0),
             consensus(8, to, ids[1], 1 << 60, 0),

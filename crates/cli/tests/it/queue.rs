@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tenure_client::{Client, ClientOptions, JobFailure, WorkStats, v1};
 use tokio::sync::{Notify, mpsc};
 
-/// The longest wait of a receive that the server accepts.
+/// The longest wait that the server accepts for a receive call.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
 #[test]
@@ -261,7 +261,7 @@ fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     let at = &server.address;
     ok(at, &["queue", "configure", "q", "--max-attempts", "1"]);
     ok(at, &["queue", "put", "q", "long"]);
-    // The command must get far enough to print its line.
+    // The timeout must leave the command enough time to print its line.
     let mut works = worker(at, &["--timeout", SHORT_TTL, "--", "sh", "-c", "echo still here >&2; exec sleep 600"]);
     wait_for("its end", || count(at, "dead") == 1);
     let dead = &json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"][0];
@@ -277,7 +277,8 @@ fn a_command_that_succeeded_is_acknowledged_even_late() {
     let server = Server::start(&[]);
     let at = &server.address;
     ok(at, &["queue", "put", "q", "one", "--max-attempts", "1"]);
-    // The worker is the command's grandparent, because a keeper process sits between them.
+    // The worker is the command's grandparent, because a helper process that supervises the command
+    // sits between them.
     let script = "read -r _ _ _ worker _ < /proc/$PPID/stat; kill -STOP $worker; echo $$";
     let works = worker(at, &["--visibility", SHORT_TTL, "--", "sh", "-c", script]);
     wait_for("the end of the command", || works.stdout().strip_suffix('\n').is_some_and(|pid| !is_alive(pid)));
@@ -306,8 +307,7 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     wait_for("the command again", || lines(&began) > runs);
     server.kill();
     std::fs::write(&go, "").unwrap();
-    // This outage is the injected fault: it is longer than the delivery and than the time limit of
-    // a call.
+    // This outage is the injected fault: it outlasts both the job's lease and the call timeout.
     std::thread::sleep(SHORT_LEASE + Duration::from_millis(500));
     second.await_stderr("no server takes requests");
     server.start_again(&[]);
@@ -463,7 +463,7 @@ async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
     let mut server = Server::start(&[]);
     let client = connect(&server);
     client.queue("q").enqueue("one").await.unwrap();
-    // A worker repeats its calls, so it does no harm if a healthy one times out.
+    // A worker retries its calls, so a spurious timeout does no harm.
     let options = ClientOptions::default().timeout(Duration::from_secs(1));
     let hasty = Client::with_options([&server.address], options).unwrap();
     let queue = hasty.queue("q");

@@ -134,18 +134,18 @@ fn page(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap()
 }
 
-/// A part of a page, from its heading to the next one.
+/// A section of a documentation page, from its heading to the next one.
 fn section<'p>(page: &'p str, heading: &str) -> &'p str {
     let (_, rest) = page.split_once(&format!("\n{heading}\n")).expect(heading);
     rest.split("\n##").next().unwrap()
 }
 
-/// The language and the text of each block.
+/// The language and the text of each code block.
 fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     page.split("\n```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap())
 }
 
-/// A block of commands, and the lines of its response.
+/// A block of commands, and its expected output lines.
 struct Step {
     commands: String,
     expected_output: Vec<String>,
@@ -171,7 +171,7 @@ fn steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// Whether a line matches the page.
+/// Whether an output line matches the line that the documentation shows.
 fn fits(expected: &str, line: &str) -> bool {
     let Some((before, behind)) = expected.split_once("...") else { return expected == line };
     line.strip_prefix(before).is_some_and(|rest| {
@@ -179,7 +179,8 @@ fn fits(expected: &str, line: &str) -> bool {
     })
 }
 
-/// Namespaces in which all ports are free. Every process in them ends when this is dropped.
+/// A sandbox of Linux namespaces in which all ports are free. Dropping it kills all of its
+/// processes.
 struct Computer {
     init: Child,
     home: tempfile::TempDir,
@@ -267,7 +268,7 @@ fn system_path() -> String {
     format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap())
 }
 
-/// An interactive shell. It ends with its [`Computer`] at the latest.
+/// An interactive shell. It is killed at the latest when its [`Computer`] is dropped.
 struct Terminal {
     keyboard: ChildStdin,
     output: Receiver<Vec<u8>>,
@@ -275,7 +276,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Pastes the blocks of a page, and compares the responses.
+    /// Pastes a page's command blocks into the shell, and compares their output with the page.
     fn follow(&mut self, steps: &[Step]) {
         for Step { commands, expected_output } in steps {
             let mut expected = expected_output.iter().peekable();

@@ -1,5 +1,5 @@
-//! The errors of the command line: they come soon, name processes instead of numbers, and have
-//! hints with commands that work.
+//! Command-line errors: they appear promptly, identify processes by name instead of by session id,
+//! and suggest commands that work.
 
 use std::process::{Child, Command, Stdio};
 
@@ -148,7 +148,7 @@ fn a_wait_names_the_holder() {
     assert!(stale.code == 12 && stale.err.contains("`sleep 600` (process "), "{}", stale.err);
 }
 
-/// The commands in a hint.
+/// Extracts the suggested commands from an error's hint.
 fn commands(hint: &str) -> Vec<Vec<String>> {
     let quoted = hint.split('`').skip(1).step_by(2).filter_map(|command| command.strip_prefix("tenure "));
     quoted.map(|command| command.split(' ').map(|word| word.trim_matches('\'').to_owned()).collect()).collect()

@@ -44,7 +44,7 @@ fn the_last_seat_goes_to_one_of_many() {
     assert_eq!((&seats["available"], &seats["confirmed"]), (&"0".into(), &"1".into()));
 }
 
-/// A hold without a command prints the command that confirms it.
+/// Without a child command, holding a reservation prints the command that confirms it.
 #[test]
 fn a_printed_confirmation_runs_unchanged() {
     let server = Server::start(&[]);
@@ -105,7 +105,7 @@ fn the_end_of_a_hold_serves_the_next_waiter() {
     let second = json(at, &["reserve", "p", "1", "--ttl", "1h", "--wait", "1h"]);
     let token = |hold: &Value| hold["token"].as_str().unwrap().parse::<u64>().unwrap();
     assert!(token(&second) > token(&first));
-    // A waiter leaves the list when its time is over.
+    // A waiter leaves the wait list when it times out.
     assert_eq!(tenure(at, &["reserve", "p", "1", "--wait", "300ms"]).code, 1);
     assert_eq!(about(at, "reservations:cancel", "p", &second).code, 0);
     wait_for("an empty list", || pool(at, "p")["waiters"].as_array().unwrap().is_empty());
@@ -163,7 +163,7 @@ fn a_command_does_not_outlive_a_hold_that_cannot_be_extended() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["reserve", "create", "p", "1"]);
     let started = server.directory.path().join("started");
-    // The command ignores the warning.
+    // The command ignores the warning signal.
     let script = "trap '' TERM; : > started; exec sleep 600";
     let mut run = tenure_at(&server.address);
     run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script]).current_dir(server.directory.path());

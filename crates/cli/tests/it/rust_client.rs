@@ -69,7 +69,8 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     let client = connect(&server);
     let [holder, other] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let held = holder.lock("held").await.unwrap();
-    // This wait stays open until the end, so later responses in its series cannot be forgotten.
+    // This wait stays open until the test ends, so the server cannot forget later responses in the
+    // same request id series.
     let waiter = other.clone();
     let waiting = tokio::spawn(async move { waiter.lock("held").wait(HOUR).await });
     until("it waits", async || client.lock_info("held").await.unwrap().waiter_count > 0).await;
@@ -78,7 +79,7 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     let registered = client.registry().register("web", "a", "10.0.0.1", 80).check(check).await.unwrap();
     for round in 0..60 {
         let (key, content) = ("flags".to_owned(), round.to_string());
-        // Requests at the same time share a write to the disk.
+        // Concurrent requests share a disk write.
         tokio::join!(
             async { other.lock("free").wait(LIMIT).await.unwrap().release().await.unwrap() },
             async { other.lock("led").value("x").wait(LIMIT).await.unwrap().release().await.unwrap() },
@@ -89,15 +90,16 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
             async { client.counter("rounds").add(1).await.unwrap() },
         );
     }
-    // There were 180 waits and 480 other requests. The server only keeps the long wait, the rest of
-    // its series, and responses that are not yet acknowledged.
+    // There were 180 waits and 480 other requests. The server only remembers the long wait, the
+    // rest of its request id series, and unacknowledged responses.
     few_are_kept(&server, 64 + 20).await;
     held.release().await.unwrap();
     within_limit(waiting).await.unwrap().unwrap().release().await.unwrap();
     registered.deregister().await.unwrap();
 }
 
-/// The header of a page has the current revision, but the next page must use the requested one.
+/// A page's header has the current revision, but the next page must be read at the requested
+/// revision.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_pages_of_a_historical_read_use_its_revision() {
     let server = Server::start(&[]);
@@ -182,8 +184,8 @@ async fn an_unclaimed_grant_is_released() {
     let is_reserved = async || client.read(pool.clone()).await.unwrap().pool.unwrap().held > 0;
     let is_running = async || records.get("key").await.is_ok_and(|record| record.state == "running");
     until("granted", async || is_held().await && is_led().await && is_reserved().await && is_running().await).await;
-    // The response to a later change arrives after the responses to the calls above, on the same
-    // stream.
+    // Use a later write as a barrier: its response arrives on the same stream, after the responses
+    // to the earlier calls.
     client.put("marker", "x").await.unwrap();
     drop((lock, campaign, hold, begin));
     until("the lock is free", async || !is_held().await).await;
@@ -288,7 +290,8 @@ async fn a_failed_release_continues_in_the_background() {
     session.check().unwrap();
 }
 
-/// Commands on a terminal fail fast if no server listens. A busy server is not a reason for that.
+/// Interactive commands fail fast if no server is listening, but must wait for a server that is
+/// merely slow.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_in_a_hurry_waits_for_a_slow_server() {
     let server = Server::start(&[]);

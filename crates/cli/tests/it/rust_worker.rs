@@ -83,7 +83,7 @@ async fn the_start_and_the_end_of_an_outage_are_logged_once() {
     work.run_until(outage).await.unwrap();
 }
 
-/// The handler cannot be dropped while it blocks, so it succeeds after its delivery is lost.
+/// A blocking handler cannot be cancelled, so it succeeds after its delivery has expired.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
     let mut server = Server::start(&[]);

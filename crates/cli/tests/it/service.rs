@@ -414,7 +414,8 @@ fn a_late_registration_is_removed_even_if_its_response_comes_after_the_end() {
     let (server, relay) = (Server::start(&[]), free_address());
     let mut run = run_job(&relay, "echo $$; exec sleep 600");
     wait_for("the command", || run.stdout().ends_with('\n'));
-    // The relay holds back all responses from the registration on, until this lock is released.
+    // The relay withholds the registration response and all later ones until this mutex is
+    // unlocked.
     let gate = Arc::new(std::sync::Mutex::new(()));
     let closed = gate.lock().unwrap();
     let (listener, address, shared) = (TcpListener::bind(&relay).unwrap(), server.address.clone(), gate.clone());
@@ -520,8 +521,8 @@ async fn until(cache: &mut tenure_client::ServiceCache, expected: &[(&str, u64)]
     assert!(waited.is_ok(), "{expected:?} did not come: {:?}", known(cache));
 }
 
-/// The client registers an instance again that was removed, or whose session has ended. Its cache
-/// keeps the last known instances while no server responds.
+/// The client re-registers an instance that was removed or whose session has ended. The client's
+/// cache keeps the last known instances while no server responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registration_is_restored_and_a_cache_survives_an_outage() {
     let mut server = Server::start(&[]);

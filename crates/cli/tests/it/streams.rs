@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 
 use crate::common::{HttpResponse, LIMIT, Server, TENURE, free_address, http, isolated, metric, wait_for};
 
-/// The connections to one member, which can be cut.
+/// A TCP proxy in front of one member, whose connections can be cut.
 struct CuttableProxy {
     address: String,
     is_cut: Arc<AtomicBool>,
@@ -48,7 +48,7 @@ impl CuttableProxy {
 
     fn cut(&self) {
         self.is_cut.store(true, Ordering::SeqCst);
-        // The listener checks `is_cut` at the next connection.
+        // Wake the listener, which checks `is_cut` only when it accepts a connection.
         let _ = TcpStream::connect(&self.address);
         self.sockets.lock().unwrap().drain(..).for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
     }
@@ -206,8 +206,8 @@ impl OpenCall {
         Self { request, thread }
     }
 
-    /// On a busy machine the members can lose their leader by themselves, and a poll or a receive
-    /// can time out. Then this makes the call again.
+    /// Restarts the call if it has ended early: on a busy machine, the members can lose their
+    /// leader spontaneously, and a poll or a receive can time out.
     fn keep_open(&mut self, group: &Group) {
         if self.thread.is_finished() {
             let ended = std::mem::replace(self, Self::start(group, self.request)).response();

@@ -25,7 +25,7 @@ fn log(data: &Path, args: &[&str]) -> crate::common::CommandOutput {
     tenure("127.0.0.1:1", &[&["log"], args, &["--data-dir", data.to_str().unwrap()]].concat())
 }
 
-/// The entry that a refusal to start names.
+/// Extracts the index of the failing log entry from a member's startup error.
 fn named(refusal: &str) -> String {
     let (_, rest) = refusal.rsplit_once("tenure log skip ").unwrap_or_else(|| panic!("{refusal}"));
     rest.split(' ').next().unwrap().to_owned()
@@ -46,7 +46,7 @@ fn an_entry_that_ends_the_member_is_left_out() {
     let index = named(&text);
     let refusal = text.lines().find(|line| line.contains("cannot be applied")).unwrap();
     assert!(code == 1 && refusal.contains("a test has poisoned entry"), "{text}");
-    // With the same release and the same memory, a retry fails again.
+    // With the same binary and the same amount of memory, retrying the entry fails again.
     let again = log(&server.data, &["retry"]);
     assert!(again.code == 0 && again.out.contains(&index), "{again:?}");
     server.begin_again(&[]);

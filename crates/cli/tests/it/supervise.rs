@@ -357,7 +357,7 @@ fn a_command_that_waits_in_the_background_writes_nothing_to_the_terminal() {
     assert!(behind.contains("was not free") && !shows_the_wait(behind), "{text}");
 }
 
-/// Runs its further arguments as the first process of a PID namespace.
+/// A command that runs its remaining arguments as the first process of a new PID namespace.
 fn container(run: &Run) -> Command {
     const ALONE: [&str; 6] = ["--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"];
     let tried = Command::new("unshare").args(ALONE).arg("true").output();
@@ -438,7 +438,7 @@ fn v4_a_command_that_cannot_start_releases_its_grant() {
     assert_eq!(json(at, &["lock", "--list"])["locks"], serde_json::json!([]));
     for (words, mut process) in COMMANDS.map(|words| (words, start(words, &["echo", "ran"]))) {
         assert_eq!((process.wait(), process.stdout().as_str()), (Some(0), "ran\n"), "{words:?}");
-        // A slow grant is reported as a wait.
+        // The only allowed output is the "waiting for" message of a slow grant.
         assert!(process.stderr().lines().all(|line| line.starts_with("waiting for ")), "{words:?}");
     }
     assert_eq!(json(at, &["reserve", "list"])["pools"][0]["available"], "999");
@@ -501,7 +501,8 @@ fn is_recorded(at: &str, words: &[&str]) -> bool {
     }
 }
 
-/// Starts each recording command with a script, and waits until it waits for background work.
+/// Starts each command in [`RECORDING`] with a script, and waits until the command is waiting for
+/// the script's background processes.
 fn start_background_work<'a>(server: &'a Server, script: &str) -> [(&'static [&'static str], Run<'a>, Process); 3] {
     ok(&server.address, &["queue", "put", "q", "x"]);
     let runs = RECORDING.map(|words| {
@@ -658,7 +659,8 @@ fn a_lock_that_is_taken_away_stops_its_command_within_a_second() {
 }
 
 const UNTIL_GO: &str = "echo x > up; until [ -e go ]; do sleep 0.05; done";
-/// A command prints this when its report has failed for the whole time limit of a request.
+/// The message that a command prints when it could not report its result within the request
+/// timeout.
 const REPORT_FAILED: &str = "no server accepts the report";
 
 /// The command has run, so it must not run again just because the report was delayed.
@@ -685,7 +687,7 @@ fn a_result_waits_for_the_server() {
     assert_eq!(json(&at, &["reserve", "list"])["pools"][0]["confirmed"], "7");
 }
 
-/// With `--on-death skip` no one repeats the work, so an outage must not stop it.
+/// With `--on-death skip` the work is never repeated, so an outage must not stop it.
 #[test]
 fn a_command_that_is_never_retried_outlives_an_outage() {
     let mut server = Server::start(&[]);

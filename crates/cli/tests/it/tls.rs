@@ -1,4 +1,4 @@
-//! TLS at the port for clients, with real certificates, `curl` and `openssl`.
+//! TLS on the client port, with real certificates, `curl` and `openssl`.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -279,7 +279,7 @@ fn a_client_without_a_certificate_may_only_check_health() {
     let server_cert = ["--cert", &file("localhost.crt"), "--key", &file("localhost.key")];
     let output = tenure(&there, &[&server_cert[..], &["--cacert", &file("ca.crt"), "put", "k", "v"]].concat());
     assert!(output.code != 0 && output.err.contains("certificate"), "{}", output.err);
-    // Neither certificate is accepted on the port for members.
+    // Neither certificate is accepted on the peer port.
     for subject in ["alice", "localhost"] {
         let (cert, key) = (file(&format!("{subject}.crt")), file(&format!("{subject}.key")));
         let (_, output) =
@@ -312,7 +312,7 @@ fn certificates_follow_their_files() {
     let there = format!("https://{}", server.address);
     let is_served = |n: usize| tenure(&there, &["--cacert", &text(&authorities[n].ca), "member", "list"]).code == 0;
     assert!(is_served(0) && !is_served(1));
-    // The key of another certificate is logged once, and has no effect.
+    // A private key that does not match the certificate is logged once, and ignored.
     publish("..x", &second.cert, &first.key);
     server.await_log("is not the key of the certificate");
     // The server picks up `tls-only` the next time it polls its certificate files.
@@ -453,7 +453,7 @@ fn a_new_member_asks_for_certificates_too() {
     assert!(output.contains(" --auto-tls --client-cert-auth ") && !output.contains("--insecure"), "{output}");
 }
 
-/// A token would still be valid after the certificate has expired or was revoked.
+/// A login token would still be valid after the client certificate has expired or was revoked.
 #[test]
 fn a_client_with_a_certificate_gets_no_token() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth", "--bcrypt-cost=4"]);
@@ -533,7 +533,7 @@ fn keys_in_every_usual_form_are_taken() {
         let output = tenure(NOWHERE, &["--cert", cert, "--key", key, "get", "k"]);
         assert!(output.code == 64 && output.err.contains(reason), "{}: {}", output.code, output.err);
     };
-    // This certificate begins with a serial number and has no version.
+    // This certificate has no version field, which makes it X.509 version 1.
     fs::write(file("old.crt"), "-----BEGIN CERTIFICATE-----\nMAUwAwIBBw==\n-----END CERTIFICATE-----\n").unwrap();
     both(&file("old.crt"), &file("pkcs8"), "X.509 version 1");
     fs::set_permissions(file("pkcs8"), fs::Permissions::from_mode(0o644)).unwrap();
@@ -696,7 +696,8 @@ fn three_members_move_to_tls_while_clients_write() {
 #[test]
 #[ignore = "needs curl, user namespaces"]
 fn other_machines_are_served_once_access_control_is_on() {
-    // In its own network, the server has an address beyond loopback even if the machine has none.
+    // In its own network namespace, the server has a non-loopback address even if the machine has
+    // none.
     let script = r#"PATH=$PATH:/usr/sbin:/sbin; ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$@""#;
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--net", "sh", "-c", script, "sh", TENURE]);

@@ -1,4 +1,5 @@
-//! `tenure tour` on the command line. `crates/tour` tests that each story shows its damage.
+//! `tenure tour` on the command line. `crates/tour` tests that each demo scenario shows the failure
+//! that it is about.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -10,7 +11,8 @@ use serde_json::Value;
 
 use crate::common::{Server, TENURE, http, tenure, tenure_with_input, wait_for};
 
-/// A cluster that the tour must not contact. It counts its connections.
+/// A fake production cluster that the tour must not contact. Returns its address and connection
+/// count.
 fn production() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, count) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
@@ -77,7 +79,8 @@ fn the_quiz_lets_people_predict_and_then_runs_the_experiment() {
     assert!(fits_a_terminal(&said.out), "{}", said.out);
 }
 
-/// Checks who may start a story below `root`, and runs one.
+/// Checks which requests may start a demo scenario under the URL path `root`, and runs one
+/// scenario.
 fn runs_stories_for_its_own_page(address: &str, root: &str) {
     let ask = |method, path, headers| http(address, method, &format!("{root}{path}"), headers, b"").unwrap();
     assert!(ask("GET", "", "").body.contains("./tour.js"));

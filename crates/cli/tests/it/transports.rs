@@ -87,7 +87,7 @@ impl Outcome {
         }
         let details = Details::decode(status.details()).unwrap().details;
         let error = details.first().map(|any| v1::Error::decode(&any.value[..]).unwrap());
-        // Without a native error, the response does not come from a service.
+        // A status without Tenure's error details comes from the gRPC layer, not from a service.
         error.map_or_else(|| Self { code: format!("gRPC {status}"), ..Self::default() }, Self::of)
     }
 

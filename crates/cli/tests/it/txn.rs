@@ -479,7 +479,7 @@ fn a_refused_copy_of_an_acquire_ends_nothing() {
         (Some("MISMATCH"), Some("not_applied")),
         "{refused}"
     );
-    // After another change, any effect of the refusal would be visible.
+    // Commit another write first, so that any side effect of the refused request becomes visible.
     ok(&server.address, &["put", "k", "v"]);
     let lock: Value = serde_json::from_str(&server.get("/v1/locks/mm%2Fa").body).unwrap();
     assert_eq!(acquire(first)["token"], granted["token"]);

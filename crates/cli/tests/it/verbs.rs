@@ -21,7 +21,7 @@ fn post(server: &Server, call: &str, request: &serde_json::Value) -> serde_json:
     serde_json::from_str(&response.body).unwrap()
 }
 
-/// The kinds come from the API: each has a call that lists it.
+/// The object kinds are derived from the API's list calls.
 #[test]
 fn everything_that_can_be_listed_has_list_get_and_delete() {
     let services = tenure_http::json::descriptors().services().filter(|it| it.package_name() == "tenure.v1");

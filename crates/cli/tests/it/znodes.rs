@@ -141,7 +141,7 @@ fn a_long_list_of_children_is_read_and_deleted_in_pieces() {
     assert_eq!(paths(&call(&server, "nodes", json!({}))), ["/big-2", "/big0", "/zookeeper"]);
     assert_eq!(call(&server, "nodes:get", json!({"path": "/"}))["node"]["children"], 3);
 
-    // One recursive call deletes fewer znodes if they are large.
+    // A recursive delete removes fewer znodes per call if they are large.
     client.create_all(&["/big0/1", "/big0/2", "/big0/3", "/big0/4", "/big0/5"], &vec![7; (1 << 20) - 100], OPEN, 0);
     assert_eq!(call(&server, "nodes:delete", json!({"path": "/big0", "recursive": true}))["deleted"], "4");
 }

@@ -21,10 +21,10 @@ const ENTRIES_MAX: usize = 1_024;
 #[derive(Default)]
 pub(super) struct CorsCache(Mutex<HashMap<(HeaderValue, String), HeaderMap>>);
 
-/// The part of the cache that belongs to one request.
+/// One request's handle to the CORS cache.
 pub(super) struct CorsEntry {
     cache: Arc<CorsCache>,
-    /// `None` if the request has no origin, or is a read.
+    /// The cache key: origin and path. `None` if the request has no origin, or is a read.
     key: Option<(HeaderValue, String)>,
     is_preflight: bool,
 }
@@ -43,7 +43,7 @@ impl CorsCache {
 }
 
 impl CorsEntry {
-    /// Remembers the headers of a response of the inner service.
+    /// Remembers the CORS headers from one of the inner service's responses.
     pub(super) fn learn(&self, response: &HeaderMap) {
         let Some(key) = &self.key else { return };
         let mut cache = self.cache.lock();
@@ -64,7 +64,7 @@ impl CorsEntry {
         cache.entry(key.clone()).or_default().extend(cors);
     }
 
-    /// Corrects the headers of a replay or a refusal.
+    /// Adjusts the CORS headers of a replay or a refusal to the request's origin.
     pub(super) fn apply(&self, response: &mut HeaderMap) {
         let Some(key @ (origin, _)) = &self.key else { return };
         if response.get(ACCESS_CONTROL_ALLOW_ORIGIN).is_some_and(|allowed| allowed != "*" && allowed != origin) {

@@ -31,9 +31,9 @@ use crate::http::{
 };
 use crate::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, StoredResult};
 
-/// How long a client waits until its response is stored.
+/// The longest time that an HTTP client is kept waiting while its response is stored.
 const STORE_WAIT: Duration = Duration::from_secs(5);
-/// How long a body is read after its client has disconnected.
+/// How long to keep reading a response body after its client has disconnected.
 const UNREAD_MAX: Duration = Duration::from_secs(3_600);
 const SUPERSEDED: &str = "another attempt took over while this one was running";
 
@@ -94,7 +94,7 @@ impl Drop for ResponseBody {
     }
 }
 
-/// Ends the attempt of one request.
+/// Records one request's response, and ends its idempotency attempt.
 pub(super) struct Recorder {
     pub(super) status_policy: StatusPolicy,
     pub(super) not_stored_headers: Vec<HeaderName>,
@@ -181,15 +181,15 @@ impl Recorder {
         stated: Option<Verdict>,
         status: StatusCode,
     ) -> Result<Vec<Frame<Bytes>>, BoxError> {
-        // A gRPC call has its status at the end.
+        // A gRPC call has its status in the trailers.
         if self.end_unless_stored(stated, call_status(&content.trailers).unwrap_or(status)).await {
             return Ok(content.last);
         }
         head.headers.extend(stored_trailers(&content.trailers));
         let StoredResult { body, not_retained, .. } = content.sink.finish();
         let is_superseded = self.end(AttemptEnd::Stored(StoredResult { body, not_retained, ..head })).await;
-        // If this attempt was replaced, break the body, so that the client retries and gets the
-        // stored response.
+        // If this attempt was replaced, fail the response body, so that the client retries and gets
+        // the stored response.
         if is_superseded { Err(SUPERSEDED.into()) } else { Ok(content.last) }
     }
 
@@ -198,8 +198,8 @@ impl Recorder {
         match stated.unwrap_or_else(|| verdict(self.status_policy, status, self.has_forgery_token)) {
             Verdict::Store => return false,
             Verdict::Ambiguous => self.unknown(&format!("the status is {status}")).await,
-            // If the service itself asked for a release, it may have done a part of the work.
-            // Otherwise the status means that nothing was done.
+            // If the service released the key with a header, it may have done part of the work. If
+            // only the status released it, assume that nothing was done.
             Verdict::Release => {
                 self.end(if stated.is_some() { AttemptEnd::Released } else { AttemptEnd::NothingRan }).await;
             }
@@ -215,8 +215,8 @@ impl Recorder {
     }
 
     /// Ends the attempt, and returns true if another attempt has replaced it. The call is retried
-    /// in the background until it succeeds. The HTTP client only waits briefly for that, and gets
-    /// no error, which would make it repeat the request.
+    /// in the background until it succeeds. The HTTP client waits only briefly for that, and never
+    /// gets an error, because an error would make it repeat the request.
     async fn end(&self, ending: AttemptEnd) -> bool {
         let attempt = self.attempt.clone();
         let storing = async move {
@@ -266,7 +266,7 @@ async fn relay(
     }
 }
 
-/// The frames of [`relay`].
+/// A response body made of the frames that [`relay`] forwards.
 struct RelayedBody {
     frames: mpsc::UnboundedReceiver<Message>,
     remaining: Option<u64>,

@@ -124,7 +124,7 @@ impl Watch {
     }
 }
 
-/// The event in a message. Some messages only contain a position.
+/// Extracts the event from a watch message. `None` if the message only carries a resume position.
 fn event_of(reply: v1::WatchReply) -> Option<WatchEvent> {
     let kind = match reply.r#type() {
         Type::Put => EventKind::Put,

@@ -53,7 +53,7 @@ struct Args {
     allow: Option<String>,
 }
 
-// One thread sends messages in the order in which it reads them.
+// A single-threaded runtime sends the messages in the order in which they were read.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     match run(Args::parse()).await {

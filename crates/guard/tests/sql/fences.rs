@@ -100,7 +100,8 @@ async fn the_highest_token_wins<DB: TestDialect>() {
 
 // ---- Frozen workers ----
 
-/// A worker with a token, which pauses at a given point.
+/// Runs a worker that writes with the fencing token `token`, and pauses at the point named by
+/// `pause`.
 pub(crate) async fn write<DB: TestDialect>(url: &str, token: &str, pause: &str) {
     let pool = pool::<DB>(url).await;
     if pause == "before" {
@@ -185,7 +186,8 @@ fn begin<DB: TestDialect>() -> &'static str {
     if DB::KIND == "sqlite" { "begin immediate" } else { "begin" }
 }
 
-/// The function or procedure, if the database has one.
+/// A statement that checks the fencing token, using the SQL function or procedure if the database
+/// has one.
 fn fence<DB: TestDialect>(token: u64) -> String {
     with(&fence_statements::<DB>().pop().unwrap(), "r", &format!("{token}, null, null"))
 }
@@ -201,7 +203,7 @@ async fn a_refusal_leaves_no_lock_and_no_write<DB: TestDialect>() {
     }
     let refused = stale.try_run(&fence::<DB>(33)).await.unwrap_err();
     assert!(refused.contains("is stale"), "{refused}");
-    // The rightful holder waits neither for the fence nor for the row.
+    // The current lock holder is blocked neither by the fence check nor by a row lock.
     right.run(begin::<DB>()).await;
     right.run(&fence::<DB>(34)).await;
     right.run("update report set writer = 34").await;
@@ -350,8 +352,8 @@ async fn the_highest_token_is_never_lowered_or_deleted<DB: TestDialect>() {
     line.run("update tenure_fence set issuer = 'new', token = 1, seq = null where resource = 'reports/nightly'").await;
 }
 
-/// A new holder calls the fence without a transaction, so the row is not locked between two
-/// statements.
+/// New lock holders run the fence check outside a transaction, so the token's row is unlocked
+/// between statements. The stored token must still never decrease.
 async fn fences_without_a_transaction_never_go_back<DB: TestDialect>() {
     let home = home::<DB>().await;
     for (number, fence_statement) in fence_statements::<DB>().into_iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Installing the packs, also while programs are running.
+//! Tests installing the packs (the guards' SQL scripts), including while programs are running.
 
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
@@ -23,7 +23,7 @@ tests! {
     the_installing_user_can_be_dropped: mysql;
 }
 
-/// A command-line program for a database.
+/// Builds a command that runs `program` against the database at `url`.
 fn on_database<DB: TestDialect>(program: &str, arguments: &[&str], url: &str) -> Command {
     let mut command = Command::new(program);
     command.args(arguments);
@@ -39,7 +39,7 @@ fn on_database<DB: TestDialect>(program: &str, arguments: &[&str], url: &str) ->
     command
 }
 
-/// The program that installs a pack from its standard input.
+/// Starts the database's command-line client, which reads the SQL to install from stdin.
 fn client<DB: TestDialect>(url: &str) -> Child {
     let mut client = match DB::KIND {
         "postgres" => on_database::<DB>("psql", &["-X", "-v", "ON_ERROR_STOP=1"], url),
@@ -88,14 +88,15 @@ async fn programs_keep_running_while_the_pack_is_upgraded<DB: TestDialect>() {
         for table in ["tenure_fence", "tenure_once", "tenure_outbox"] {
             line.run(&format!("alter table {table} add column later int")).await;
         }
-        // Programs with the previous version install their pack when they start.
+        // Simulate an older program, which installs its own version of the guard SQL at startup.
         install(&home.pool).await.unwrap();
         is_over.store(true, Ordering::Relaxed);
     };
     let (one, two, ()) = tokio::join!(program("one"), program("two"), upgrade);
     one.unwrap();
     two.unwrap();
-    // If a future version removes something, programs stop with an explanation.
+    // If a future version of the guard SQL removes a table, older programs fail with a helpful
+    // error.
     home.connect().await.run("alter table tenure_once rename to tenure_done").await;
     let error = Tx::begin(&home.pool).await.unwrap().once("job").await.unwrap_err();
     assert!(matches!(error, Error::Pack(..)) && error.to_string().contains("tenure guard sql"), "{error}");
@@ -205,8 +206,7 @@ async fn installing_again_repairs_the_functions<DB: TestDialect>() {
     }
 }
 
-/// Programs install their pack at every start, even under a role without permission to create
-/// anything.
+/// Programs install the guard SQL at every startup, even under a role that may not create anything.
 async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;
@@ -231,7 +231,8 @@ async fn a_role_with_a_schema_of_its_own_installs_no_second_pack<DB: TestDialect
     assert_eq!(line.query_column(charge).await, ["true"]);
     line.run(DB::PACK.sql()).await;
     assert_eq!(line.query_column(charge).await, ["false"]);
-    // A second pack is only installed if the search path has just this schema.
+    // A second copy of the guard tables is only installed if the search path contains just this
+    // schema.
     line.run(&format!("set search_path = own_{name}")).await;
     line.run(DB::PACK.sql()).await;
     assert_eq!(line.query_column(charge).await, ["true"]);

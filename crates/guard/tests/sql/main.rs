@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 const WORKER_ENTRY: &str = "fences::a_worker_that_is_frozen_before_its_transaction_is_refused::sqlite";
 
-/// The code of a [`worker::Worker`].
+/// The entry point of a [`worker::Worker`] process.
 async fn work(task: &[&str]) {
     match *task {
         ["writes", "postgres", url, token, pause] => fences::write::<sqlx::Postgres>(url, token, pause).await,

@@ -150,7 +150,7 @@ async fn one_message_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
     assert_eq!(mail(&tenure).await, ["after", "before"]);
     let reason = line.query_column("select refused from tenure_outbox").await;
     assert!(reason.len() == 1 && reason[0].contains("queue"), "{reason:?}");
-    // Correct the row by hand.
+    // Fix the rejected outbox row, as an operator would.
     line.run("update tenure_outbox set queue = 'mail', refused = null").await;
     assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
 }

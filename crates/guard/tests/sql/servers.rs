@@ -23,7 +23,7 @@ pub(crate) trait TestDialect: Dialect {
     async fn address() -> String;
 }
 
-/// A new database with the pack.
+/// A new database with the guard tables and functions installed.
 pub(crate) struct TestDatabase<DB: Dialect> {
     pub(crate) pool: Pool<DB>,
     pub(crate) url: String,
@@ -40,7 +40,8 @@ pub(crate) async fn home<DB: TestDialect>() -> TestDatabase<DB> {
 pub(crate) async fn pool<DB: Dialect>(url: &str) -> Pool<DB> {
     let mut options = PoolOptions::<DB>::new().max_connections(8).acquire_timeout(LIMIT);
     if url.starts_with("sqlite:") {
-        // Installing the pack resets the timeout, so it is set again before each use.
+        // Installing the guard SQL resets the busy timeout, so set it again before each use of a
+        // connection.
         options = options
             .after_connect(|connection, _| {
                 Box::pin(async { DB::execute(connection, SET_BUSY_TIMEOUT, &[]).await.map(drop) })
@@ -108,7 +109,7 @@ impl<DB: Dialect> SqlConnection<DB> {
     }
 }
 
-/// A statement from the comment at the top of a pack.
+/// The example statement called `name` from the header comment of a pack (the guards' SQL script).
 pub(crate) fn statement(pack: Pack, name: &str) -> String {
     let lines = pack.plain().lines().skip_while(|line| *line != format!("-- [{name}]")).skip(1);
     let lines: Vec<&str> = lines.take_while(|line| !line.starts_with("-- [")).map(|line| &line[2..]).collect();
@@ -195,7 +196,7 @@ pub(crate) struct Tenure {
 }
 
 impl Tenure {
-    /// The first jobs of a queue in this state.
+    /// The first 1,000 jobs in `queue` that have the state `state`.
     pub(crate) async fn jobs(&self, queue: &str, state: &str) -> Result<Vec<v1::Job>, Error> {
         let (queue, state, limit) = (queue.to_owned(), state.to_owned(), Some(1_000));
         Ok(self.client.read(v1::JobListRequest { queue, state, limit, ..Default::default() }).await?.jobs)
@@ -226,8 +227,8 @@ pub(crate) async fn tenure() -> Tenure {
     Tenure { endpoint, client, server }
 }
 
-/// The program from the variable `TENURE`, or the one of this workspace. `cargo test` in the root
-/// builds it, but `cargo test -p tenure-guard` does not.
+/// The path of the `tenure` binary: `$TENURE`, or this workspace's build. `cargo test` in the
+/// workspace root builds it, but `cargo test -p tenure-guard` does not.
 fn tenure_program() -> PathBuf {
     let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("tenure");
     let program = std::env::var_os("TENURE").map_or_else(built, PathBuf::from);
@@ -252,7 +253,8 @@ pub(crate) fn pgbouncer(url: &str) -> (Server, String) {
     (Server::start(start, "KILL", directory, port), format!("postgres://postgres@127.0.0.1:{port}/{database}"))
 }
 
-/// A server that ends together with this value or this process. Its directory is deleted too.
+/// A server process that is stopped, and its directory deleted, on drop or when the test process
+/// exits.
 pub(crate) struct Server {
     port: u16,
     directory: PathBuf,
@@ -261,7 +263,8 @@ pub(crate) struct Server {
 
 impl Server {
     fn start(server: Command, signal: &str, directory: PathBuf, port: u16) -> Self {
-        // The shell reads until this process ends, in whatever way, and closes the pipe.
+        // The shell blocks on its stdin pipe, which closes however this process exits. Then the
+        // shell stops the server.
         let script = "directory=$1 signal=$2; shift 2; \"$@\" >\"$directory/log\" 2>&1 </dev/null & \
                       read -r _; kill -$signal $!; wait; rm -rf \"$directory\"";
         let keeper = Command::new("sh")
@@ -282,7 +285,8 @@ impl Drop for Server {
     }
 }
 
-/// Database servers refuse to run as root, so they get their own user.
+/// Builds the command for a database server. Under root it runs as `user`, because database servers
+/// refuse to run as root.
 fn program(name: &str, user: &str) -> Command {
     let path = ["/usr/sbin", "/usr/bin", "/usr/local/bin"].map(PathBuf::from).into_iter().chain(postgres_directories());
     let found = path.map(|directory| directory.join(name)).find(|file| file.exists());

@@ -24,7 +24,7 @@ tests! {
     the_cost_of_a_fence: postgres mysql sqlite;
 }
 
-/// A table with one number in it.
+/// A test database with a `stock` table that holds a single number.
 async fn stock<DB: TestDialect>() -> TestDatabase<DB> {
     let home = home::<DB>().await;
     let mut line = home.connect().await;
@@ -43,8 +43,8 @@ async fn an_ignored_error_makes_the_commit_fail<DB: TestDialect>() {
     if DB::KIND == "postgres" {
         DB::execute(&mut tx, "select 1 / 0", &[]).await.unwrap_err();
     } else {
-        // A deadlock ends one of the two transactions. It is this one, because the other has
-        // changed more rows.
+        // Cause a deadlock. The database aborts `tx`, because the other transaction has changed
+        // more rows.
         let mut other = home.connect().await;
         DB::execute(&mut tx, "update stock set left_over = 4 where id = 7", &[]).await.unwrap();
         other.run("create table many (id int)").await;
@@ -154,7 +154,8 @@ async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: TestDialect>()
             }
         }
     }
-    // A `Tx` that has read before its fence sees the last holder's write without a retry.
+    // Even if a `Tx` has read before its fence check, it then sees the previous lock holder's write
+    // without a retry.
     let mut tx = Tx::begin(&home.pool).await.unwrap();
     let before = DB::fetch(&mut tx, LEFT, &[]).await.unwrap();
     last.run("update stock set left_over = left_over - 1 where id = 7").await;

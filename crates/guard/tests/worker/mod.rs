@@ -28,13 +28,13 @@ impl Worker {
         Self { process, lines }
     }
 
-    /// Waits for the next line from the worker that starts with this word.
+    /// Waits for the worker's next output line that starts with the given word.
     pub(crate) fn expect_line(&mut self, word: &str) -> String {
         let line = self.lines.by_ref().map(Result::unwrap).find(|line| line.starts_with(word));
         line.unwrap_or_else(|| panic!("the worker ended without `{word}`"))
     }
 
-    /// Continues a worker that waits in [`pause_at`].
+    /// Resumes a worker that is waiting in [`pause_at`].
     pub(crate) fn resume(&mut self) {
         self.process.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
     }

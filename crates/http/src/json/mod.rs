@@ -33,7 +33,7 @@ pub use write::write;
 use tenure_runtime::descriptors;
 pub use tenure_runtime::descriptors::{MessageLayout, descriptors};
 
-/// The message that is written as problem+json.
+/// The name of the protobuf error message, which is rendered as problem+json.
 pub const ERROR: &str = "tenure.v1.Error";
 
 /// Like [`write()`], but returns a value.
@@ -197,7 +197,7 @@ mod tests {
     }
 
     /// A random message. It avoids the cases where our JSON differs from proto3's: an `Error`, and
-    /// a string field set together with its bytes twin.
+    /// a field that is set both as a string and as bytes.
     fn any_message(kind: &MessageDescriptor, seed: &mut u64, depth: usize) -> DynamicMessage {
         let mut message = DynamicMessage::new(kind.clone());
         for field in kind.fields() {

@@ -19,8 +19,8 @@ pub fn read(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serd
     let mut text = serde_json::Deserializer::from_slice(text);
     text.deserialize_any(RootVisitor(&mut reader, layout))?;
     text.end()?;
-    // A waiting call keeps the message, and the memory budget only counts its length, not its
-    // capacity.
+    // Free the spare capacity: a waiting call keeps this buffer, and the memory budget is only
+    // charged for its length.
     reader.message.shrink_to_fit();
     Ok(reader.message)
 }

@@ -34,7 +34,8 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const GRPC_DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 
-/// Small buffers of a stream are joined up to this size, so that many events take one frame.
+/// Small buffers of a stream are coalesced up to this size, so that many events share one HTTP/2
+/// frame.
 const GATHER_BYTES: usize = 16 << 10;
 
 /// True for gRPC, but not for gRPC-Web and other types that begin the same way.
@@ -354,7 +355,7 @@ struct StreamPump {
     reader: OutgoingReader,
     /// The result of the service, once it has ended. Its queued messages are still sent.
     ended: Option<Result<(), Status>>,
-    /// Frames taken from the reader that wait for the client's flow control window.
+    /// Dequeued response data that is waiting for the client's flow control window to open.
     unsent: VecDeque<Bytes>,
     state: ResponseState,
     budget: Arc<ConnectionBudget>,
@@ -420,7 +421,7 @@ impl StreamPump {
         if !open || self.state.poll_closed(cx).is_ready() { Poll::Ready(None) } else { Poll::Pending }
     }
 
-    /// Takes as much from the queue as fits into one frame.
+    /// Dequeues as much response data as fits into one HTTP/2 frame.
     fn poll_dequeue(&mut self, cx: &Context<'_>) -> Poll<()> {
         let first = std::task::ready!(self.reader.poll_take(cx));
         let Some(second) = self.reader.try_take_below(GATHER_BYTES.saturating_sub(first.len())) else {

@@ -51,7 +51,8 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
     let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(app.config.header_timeout)
-        // Scripts for Consul, the only API with a dedicated port, match its capitalization.
+        // Use title-case header names on a dedicated port. Only the Consul API has such a port, and
+        // scripts written for Consul rely on that capitalization.
         .title_case_headers(app.is_dedicated)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);

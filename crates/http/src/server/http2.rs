@@ -52,12 +52,12 @@ const STRAY_FRAMES_MAX: usize = 16_384;
 /// may be hundreds of calls.
 const READ_BYTES_PER_POLL: u64 = 64 << 10;
 
-/// The maximum number of calls that complete in one iteration.
+/// The maximum number of calls completed per iteration of the connection loop.
 const ENDED_MAX: usize = 256;
 
 /// How many concurrent calls of a connection are not charged to the memory budget.
 const CALLS_UNCOUNTED: usize = 64;
-/// Further calls are charged in steps of this many calls.
+/// Calls beyond `CALLS_UNCOUNTED` are charged to the memory budget in batches of this size.
 const CALLS_STEP: usize = 64;
 /// The memory of a waiting call with a small message.
 const CALL_BYTES: usize = 4 << 10;
@@ -259,17 +259,18 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
 
 /// Charges the memory budget for request data that the streams of a connection have not consumed.
 struct RecvBacklogCharge {
-    /// Bytes read by the socket, now and at the last check.
+    /// The number of bytes read from the socket so far.
     read: Arc<Counter>,
     read_before: u64,
-    /// The number of iterations since the last check.
+    /// The number of connection loop iterations since the backlog was last measured.
     iterations: usize,
     permit: Option<MemoryPermit>,
 }
 
 impl RecvBacklogCharge {
-    /// Updates the charge. This has to query every stream, so it only runs occasionally: after a
-    /// lot of data was read, and then periodically until the backlog is consumed.
+    /// Updates the memory charged for unconsumed request data. This has to query every stream, so
+    /// it only runs after a lot of data was read, and then periodically until the backlog is
+    /// consumed.
     fn recount(&mut self, budget: &Arc<ConnectionBudget>) -> Result<(), BudgetExceeded> {
         self.iterations += 1;
         let is_due = match self.permit {

@@ -67,8 +67,8 @@ pub struct ServerState {
     port: Port,
     pub router: Router,
     pub calls: HashMap<&'static str, MethodMetrics>,
-    /// Created on first use, like the next two fields. A member that serves only gRPC does not need
-    /// the decoded descriptors, which take megabytes.
+    /// The JSON transcoder. Like `tower` and `openapi`, it is created on first use: a member that
+    /// serves only gRPC does not need the decoded descriptors, which take megabytes.
     transcoder: OnceLock<Transcoder>,
     tower: OnceLock<HashMap<&'static str, TowerCall>>,
     pub openapi: OnceLock<bytes::Bytes>,
@@ -77,8 +77,8 @@ pub struct ServerState {
     pub origin_check: OriginCheck,
     /// The server whose metrics this one exposes. `None` if it exposes its own.
     metrics_source: Option<Arc<ServerState>>,
-    /// Serves every request if `is_dedicated` is set, and otherwise only the requests that it
-    /// claims.
+    /// An additional API with its own HTTP routes. It serves every request if `is_dedicated` is
+    /// set, and otherwise only the requests that it claims.
     mounted: OnceLock<Arc<dyn HttpApi>>,
     is_dedicated: bool,
 }
@@ -112,7 +112,7 @@ impl HttpServer {
         Self { app: Arc::new(app) }
     }
 
-    /// Serves only the pages, for a separate monitoring port.
+    /// Serves only the plain pages, such as health and metrics, for a separate monitoring port.
     pub fn pages(&self) -> Self {
         Self { app: Arc::new(self.sibling(None)) }
     }
@@ -240,7 +240,7 @@ impl ServerState {
         self.transcoder.get_or_init(Transcoder::new)
     }
 
-    /// The services that are generated code, by name: reflection and health.
+    /// The generated gRPC services (reflection and health), by name.
     pub(crate) fn tower(&self) -> &HashMap<&'static str, TowerCall> {
         self.tower.get_or_init(|| {
             route::tower_services().unwrap_or_else(|error| {
@@ -260,7 +260,7 @@ impl ServerState {
         h2::Reason::ENHANCE_YOUR_CALM
     }
 
-    /// True if this port serves only pages.
+    /// True if this is a monitoring port, which serves only pages such as health and metrics.
     pub(crate) fn is_for_pages(&self) -> bool {
         self.metrics_source.is_some()
     }

@@ -80,7 +80,7 @@ pub(super) struct StallTimer {
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
     checks: u32,
-    /// The connection's count of read progress when the wait began.
+    /// The value of the connection's read progress counter when this stream began to wait.
     progress_count: u64,
 }
 

@@ -165,7 +165,7 @@ impl Socket {
         true
     }
 
-    /// Sends an acknowledgement that was delayed for long enough.
+    /// Sends a delayed PING acknowledgement once its timer has expired.
     fn poll_release(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.delayed.ack.is_empty() {
             return Ok(());
@@ -255,8 +255,8 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A TCP socket has nothing to flush, and the timer sends a delayed acknowledgement. TLS may
-        // have data that the kernel has not taken yet.
+        // Do not flush a delayed PING acknowledgement: its timer sends it. A TCP socket has nothing
+        // else to flush, but TLS may have data that the kernel has not accepted yet.
         let this = self.get_mut();
         let MaybeTlsStream::Tls(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let flushed = Pin::new(stream).poll_flush(cx);

@@ -63,8 +63,8 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<BatchCall<'_>>, Status> {
     Ok(calls)
 }
 
-/// Runs the calls, and returns the body of the response. Each call yields its own response, and
-/// whether it only reads. `cluster` is for errors.
+/// Runs a batch's calls, and returns the response body. Each future yields the call's response and
+/// whether the call is read-only. `cluster` is the cluster id to include in errors.
 pub(super) async fn run_all<F>(calls: Vec<F>, budget: &Arc<ConnectionBudget>, cluster: u64) -> Vec<u8>
 where
     F: Future<Output = Result<(Response<Body>, bool), Status>>,

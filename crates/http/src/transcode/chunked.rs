@@ -17,7 +17,8 @@ pub(super) fn response(rule: &HttpRule, chunked: Box<dyn ChunkedResponse>) -> Re
     let (rest, list) = chunked.without_list();
     let mut text = to_json(rule.output, &rest)?;
     let list = rule.method.output().get_field(list).ok_or_else(|| Status::internal("the response has no such list"))?;
-    // Remove the closing brace. The header is always present, so the list is never the first field.
+    // Remove the closing brace to append the list. The response always has a `header` field, so the
+    // list always follows a comma.
     text.pop();
     text.extend_from_slice(format!(",\"{}\":[", list.name()).as_bytes());
     let len = text.len() + chunked.json_len() + END.len();
@@ -28,7 +29,7 @@ pub(super) fn response(rule: &HttpRule, chunked: Box<dyn ChunkedResponse>) -> Re
     Ok(response)
 }
 
-/// The text after the list.
+/// The JSON text that closes the list and the response object.
 const END: &[u8] = b"]}";
 
 struct ChunkedJsonBody {

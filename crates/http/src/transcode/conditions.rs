@@ -16,22 +16,22 @@ use tenure_runtime::call::Status;
 use super::HttpRule;
 use crate::body::{Body, full};
 
-/// The condition of a change.
+/// The HTTP precondition of a write request.
 enum Precondition {
     Exists,
     Absent,
     OneOf(Vec<u64>),
 }
 
-/// The tags in a header.
+/// The ETags in an `If-Match` or `If-None-Match` header.
 enum EntityTags {
     /// The wildcard `*`.
     Any,
     List(Vec<u64>),
 }
 
-/// Turns the condition of a change into its `expect` or `expect_version`. The condition of a read
-/// is compared with its response later.
+/// Converts a write's HTTP precondition into the request's `expect` or `expect_version` field. A
+/// read's precondition is checked later, against the response.
 pub(super) fn expect(rule: &HttpRule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     if rule.is_read() && !headers.contains_key(header::IF_MATCH) {
         // For reads, `matches_if_none_match` checks `If-None-Match` against the response.
@@ -128,7 +128,7 @@ pub(super) fn etag(rule: &HttpRule, response: &[u8]) -> Option<u64> {
     tag.filter(|&number| number > 0)
 }
 
-/// The tag as the value of a header.
+/// Formats an ETag as a header value.
 pub(super) fn header_value(tag: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{tag}\"")).expect("digits and quotes are valid in a header")
 }

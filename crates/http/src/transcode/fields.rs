@@ -104,7 +104,7 @@ fn scalar(field: &FieldDescriptor, raw: &[u8]) -> Result<Value, String> {
             Value::String(text.to_owned())
         }
         Kind::Bool => match text {
-            // A name without a value sets the flag.
+            // A query parameter without a value sets a boolean field to true.
             "" | "true" => Value::Bool(true),
             "false" => Value::Bool(false),
             other => return Err(format!("`{other}` is neither true nor false")),

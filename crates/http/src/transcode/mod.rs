@@ -67,7 +67,7 @@ pub struct Transcoder {
     rules: Vec<HttpRule>,
     /// Rules without variables, by path.
     literal: HashMap<String, Vec<usize>>,
-    /// Rules with variables, in the order of the files.
+    /// Indexes of the rules whose paths have variables, in proto file order.
     variable: Vec<usize>,
 }
 

@@ -47,7 +47,8 @@ pub(super) fn problem_json(status: &Status) -> Value {
     problem(&error, http)
 }
 
-/// An error inside a response. It has the same form as the body of an error response.
+/// Converts an error that is embedded in a response to JSON, in the same form as an error response
+/// body.
 pub(crate) fn problem_of(error: &Error) -> Value {
     problem(error, http_status(&error.code, Code::Unknown))
 }

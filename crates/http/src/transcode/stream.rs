@@ -75,8 +75,9 @@ pub(super) async fn stream_response(
         shutdown: app.stop.signal(),
         end: CallEnd { app: app.clone(), path: rule.grpc_path.clone(), peer, code: Code::Cancelled, started_at },
     };
-    // The status line waits for the first message, so that a refused call gets the status of its
-    // error. Clients of event streams want to know soon that they are connected.
+    // Delay the HTTP status until the first message, so that a rejected call gets its error status.
+    // For event streams, wait only briefly, because their clients want to know that they are
+    // connected.
     let chunk = std::future::poll_fn(|cx| responses.poll_chunk(cx));
     let first = if events {
         let connected = || Ok(Some(Bytes::from_static(b": connected\n\n")));

@@ -138,7 +138,8 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Only one of the two lists will run, so both may put the same key.
+    /// Merges the write sets of a nested transaction's two branches. Only one branch will run, so
+    /// both may put the same key.
     fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Rejection> {
         for key in &then.puts {
             self.put(key)?;

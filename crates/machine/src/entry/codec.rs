@@ -19,7 +19,8 @@ use std::fmt;
 pub enum DecodeError {
     /// Written by a later release, in a format that this one does not know.
     UnknownFormat { subject: &'static str, format: u8 },
-    /// Written by a later release, with a number that this one does not know.
+    /// The data has a variant or call number that this release does not know, so a later release
+    /// wrote it.
     UnknownNumber { subject: &'static str, number: u64 },
     /// The bytes end inside `subject`.
     Truncated { subject: &'static str },
@@ -223,8 +224,8 @@ impl<'a> Reader<'a> {
         mut read: impl FnMut(&mut Self) -> DecodeResult<T>,
     ) -> DecodeResult<Vec<T>> {
         let len = self.varint(subject)?;
-        // Every item takes at least one byte, so a length beyond the rest is wrong. Memory grows
-        // with the items that were read, not with the length that was claimed.
+        // Every item takes at least one byte, so the length cannot exceed the remaining input.
+        // Memory is allocated as items are read, not up front for the claimed length.
         if len > self.rest.len() as u64 {
             return Err(DecodeError::Truncated { subject });
         }
@@ -246,11 +247,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The deepest nesting of transactions. The reader of the log refuses more, so proposers must too
-/// (`Machine::admit` does).
+/// The maximum nesting depth of transactions. The log decoder rejects deeper nesting, so proposers
+/// must reject it too (`Machine::admit` does).
 pub const MAX_DEPTH: usize = 128;
-/// The deepest nesting of lists and boxes in the reader. A nested transaction has two, and its
-/// contents a few more.
+/// The maximum nesting depth of lists and boxes when decoding. Each nested transaction adds two
+/// levels, and its contents a few more.
 const READ_DEPTH_MAX: usize = 2 * MAX_DEPTH + 16;
 
 /// A 128-bit hash for `Txn::digest`. It is stored, so it must never change.

@@ -27,9 +27,10 @@ coded_struct! {
         /// The behaviour version that the proposer followed. A member that does not support it
         /// stops.
         pub behaviour: u16,
-        /// Log time, set by the leader. Never lower than in an earlier entry.
+        /// The entry's log time (the replicated clock), set by the leader. It never decreases from
+        /// one entry to the next.
         pub stamp: LogTime,
-        /// The time of day by the leader's clock.
+        /// The leader's wall-clock time.
         pub wall: WallTime,
         /// How long the cluster has been without a leader since its first entry, estimated from the
         /// members' clocks. Log time plus this value is the age of the store.
@@ -85,11 +86,12 @@ coded_struct! {
     pub struct Txn as "a transaction" {
         /// The user, as the API has identified it. Empty without a login. See `rules/access`.
         pub principal: Box<str>,
-        /// The login to check again at apply. `None` if the credential cannot be revoked before
-        /// then, as with a certificate.
+        /// The caller's login, which is checked again when the entry is applied. `None` if the
+        /// credential cannot be revoked in the meantime, as with a certificate.
         pub proof: Option<LoginProof>,
         pub namespace: NamespaceId,
-        /// With an id, a retry by the same user gets the first reply; see `requests.rs`.
+        /// The request id, if any. A retry with the same id and user gets the original reply; see
+        /// `requests.rs`.
         pub request: Option<RequestId>,
         /// All of these locks must be held, or the transaction is refused with `Rejection::Fenced`.
         pub requires: Vec<RequireLock>,
@@ -104,10 +106,10 @@ coded_struct! {
     /// logout or password change yet, so the login is checked again when the log is applied.
     #[derive(Copy, Eq)]
     pub struct LoginProof as "a proof" {
-        /// The access revision when the login began. If the user's password has changed since, the
-        /// proof is invalid.
+        /// The access control revision at login time. The proof is invalid if the user's password
+        /// has changed since.
         pub since: u64,
-        /// For a token: the id of its login, which ends when the user logs out.
+        /// For token authentication: the login's id, which becomes invalid when the user logs out.
         pub login: Option<u64>,
     }
 }
@@ -197,7 +199,7 @@ coded_struct! {
     pub struct RequireLock as "a requirement" {
         pub name: Box<[u8]>,
         pub token: Revision,
-        /// The session of the hold. Zero is enough for an exclusive lock.
+        /// The lock holder's session. May be zero for an exclusive lock.
         pub session: SessionId,
     }
 }
@@ -234,11 +236,11 @@ coded_enum! {
     }
 }
 
-/// A lock under a token, as a condition.
+/// The condition that a lock is held with a given fencing token.
 pub type HeldLock = RequireLock;
 
 coded_struct! {
-    /// An idempotency record under an attempt.
+    /// Identifies one attempt of an idempotency record.
     pub struct HeldAttempt as "a held attempt" {
         pub name: RecordName,
         pub attempt: Revision,
@@ -373,7 +375,8 @@ coded_enum! {
         TreeConnect {
             session: SessionId,
             secret: [u8; 16],
-            /// The newest revision that the client knows. With 0 the session always moves.
+            /// The newest revision that the client has seen. If it is 0, the session always moves
+            /// to the new connection.
             seen: Revision,
         } = 20,
         Tree(Box<TreeWrite>) = 21,
@@ -399,11 +402,12 @@ coded_enum! {
             issuer: [u8; 16],
             behaviour: u16,
         } = 240,
-        /// All members support this behaviour version. Apply follows it from here on.
+        /// Raises the cluster's behaviour version once all members support the new one. Later
+        /// entries are applied under its rules.
         RaiseBehaviour {
             to: u16,
         } = 241,
-        /// Sets a limit of the state.
+        /// Sets a cluster-wide limit.
         SetLimit {
             limit: Limit,
             value: u64,
@@ -467,7 +471,7 @@ coded_enum! {
         /// Replaces the secret with which a member may join, if it has never started.
         MemberInvite {
             id: MemberId,
-            /// As in `MemberAdd`.
+            /// SHA-256 of the member's new join secret.
             join: [u8; 32],
         } = 230,
         /// Registers a member's storage id, addresses and release. Proposed at each start.
@@ -516,7 +520,7 @@ pub struct LoggedCall {
     pub server_input: ServerInput,
 }
 
-/// What the server adds to a call. No caller can set it.
+/// Input that the server adds to a call before proposing it. Callers cannot set it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerInput {
     Nothing,
@@ -659,15 +663,15 @@ coded_struct! {
 coded_struct! {
     pub struct Range as "a range" {
         pub span: Span,
-        /// 0 means no limit.
+        /// The maximum number of keys to return. 0 means no limit.
         pub limit: i64,
-        /// 0 or less means the newest revision.
+        /// The revision to read at. 0 or less means the newest revision.
         pub revision: i64,
         pub order: Order,
         pub sort_by: SortBy,
         pub keys_only: bool,
         pub count_only: bool,
-        // 0 means no bound.
+        // Filters on the keys' revisions. 0 means no bound.
         pub min_mod_revision: i64,
         pub max_mod_revision: i64,
         pub min_create_revision: i64,
@@ -745,7 +749,7 @@ coded_struct! {
         pub on_expire: OnExpire,
         pub name: Box<str>,
         pub metadata: Vec<(Box<str>, Box<str>)>,
-        /// For APIs whose sessions have a longer id or a password.
+        /// An extra identifier, for APIs whose sessions have a longer id or a password.
         pub alias: Option<[u8; 16]>,
         pub secret: Option<[u8; 16]>,
     }
@@ -784,9 +788,10 @@ pub enum Limit {
     LockWaiters = 2,
     /// Keys, locks, waits and other resources that one native session may own.
     SessionResources = 3,
-    /// Unacknowledged remembered requests of one session, and of one series.
+    /// The maximum number of unacknowledged requests stored for deduplication, per session or per
+    /// client-chosen id series.
     SessionRequests = 4,
-    /// All remembered one-shot requests and series together.
+    /// The maximum total number of one-shot request ids and id series stored for deduplication.
     OneShotRequests = 5,
     /// Changes kept in the ring buffer, for watchers of spaces that have no history.
     RingChanges = 6,
@@ -809,7 +814,7 @@ impl Limit {
         Self::TxnReplyBytes,
     ];
 
-    /// The value until the first `Op::SetLimit`.
+    /// The limit's default value, which applies until an `Op::SetLimit` changes it.
     pub const fn default_value(self) -> u64 {
         match self {
             Self::TxnOps => 128,

@@ -87,7 +87,8 @@ coded_struct! {
         pub lock_delay_ns: u64,
         /// Whether the session's locked keys are deleted when it ends. If false, they are released.
         pub deletes: bool,
-        /// Zero if the session has no TTL, and lives as long as its node and its checks.
+        /// The session's TTL. Zero means none: the session lives as long as its node and its
+        /// checks.
         pub ttl_ms: u64,
         /// The session ends when one of these checks of its node becomes critical or is removed.
         pub checks: Vec<Box<str>>,
@@ -123,7 +124,7 @@ coded_struct! {
     #[derive(Default)]
     pub struct CatalogNode as "a node" {
         pub spec: NodeSpec,
-        /// `None` for an external node.
+        /// The node's agent, or `None` for an external node.
         pub agent: Option<Agent>,
         /// Whether the session of the node's agent is live.
         pub is_attached: bool,
@@ -148,7 +149,7 @@ coded_struct! {
         pub id: Box<str>,
         pub name: Box<str>,
         pub tags: Vec<Box<str>>,
-        /// If empty, the service has the address of its node.
+        /// The service's address. If empty, the node's address is used.
         pub address: Box<str>,
         pub port: u16,
         pub meta: Vec<(Box<str>, Box<str>)>,
@@ -257,18 +258,18 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// A number that concerns a whole table, such as the revision of its last change.
+    /// A per-table value, such as the revision of the table's last change.
     pub struct TableIndex as "a marker" {
         pub value: u64,
     }
 }
 
 impl TableIndex {
-    /// The last change of a node, a check, or an instance of the registry.
+    /// The revision of the last change to a node, a check or a service instance.
     pub const CATALOG: &str = "catalog";
-    /// The last creation or end of a session.
+    /// The revision at which a session was last created or ended.
     pub const SESSIONS: &str = "sessions";
-    /// The newest deletion of a key whose tombstone is gone.
+    /// The highest deletion revision among the tombstones that have been removed.
     pub const REAPED_TOMBSTONES: &str = "forgotten";
     /// The newest Raft term that the Consul rules have seen. `TERM_BEGAN` is the log time at which
     /// they first saw it.
@@ -282,8 +283,8 @@ coded_struct! {
     /// Operations that are applied together, or not at all.
     pub struct ConsulWrite as "a write of Consul" {
         pub ops: Vec<ConsulOp>,
-        /// If set, the error reports every failed operation as a fact, named by its index. If not,
-        /// the error is the first failure.
+        /// Whether this is a Consul transaction. If so, an error lists every failed operation by
+        /// index. Otherwise it only reports the first failure.
         pub is_txn: bool,
     }
 }
@@ -364,7 +365,8 @@ impl KeyVerb {
 }
 
 coded_enum! {
-    /// What to do with a node, a service or a check. A revision is the expected one.
+    /// What to do with a node, a service or a check. A `Revision` argument is the expected
+    /// revision, for check-and-set.
     #[derive(Copy, Eq)]
     pub enum CatalogVerb as "a verb for the catalog" {
         Get = 1,
@@ -452,7 +454,7 @@ impl ConsulWrite {
 
 coded_enum! {
     pub enum ConsulReply as "a reply of Consul" {
-        /// The results of all operations, in order. An operation has any number of them.
+        /// The results of all operations, in order. Each operation yields zero or more rows.
         Done(Vec<Row>) = 1,
         /// A compare failed, or a lock was not free. Nothing was changed.
         PreconditionFailed = 2,

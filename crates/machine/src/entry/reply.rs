@@ -1,5 +1,5 @@
-//! The replies of the state machine. A rejection is also a reply: it is equal on every member, is
-//! remembered for retries, and carries the values that caused it.
+//! The state machine's replies. A rejection is also a reply: it is identical on every member, is
+//! stored for retries, and carries the values that caused it.
 
 use crate::entry::calls::CallReply;
 use crate::entry::codec::{DecodeError, Reader, Write as _};
@@ -21,7 +21,7 @@ coded_struct! {
     pub struct Reply as "a reply" {
         /// The revision of the commit, or the current one if nothing was committed.
         pub revision: Revision,
-        /// Whether this is the remembered reply to an earlier try.
+        /// Whether this reply was stored for an earlier attempt and is now being replayed.
         pub replayed: bool,
         pub result: Result<TxnReply, Rejection>,
     }
@@ -90,9 +90,9 @@ coded_enum! {
         Ticked(TickOutcome) = 50,
         /// The member after the operation.
         Member(Box<MemberRecord>) = 224,
-        /// A system operation was done.
+        /// A system operation succeeded.
         Done = 240,
-        /// The outcome of a remembered request whose body was too large to keep.
+        /// Replaces the result of a retried request if the original reply was too large to store.
         ResultNotRetained = 241,
     }
 }
@@ -143,7 +143,8 @@ coded_enum! {
 coded_struct! {
     #[derive(Default)]
     pub struct RangeReply as "a range" {
-        /// Whole records. If the caller asked for keys only, the API hides the values.
+        /// The matching records, with their values. For a keys-only read, the API layer strips the
+        /// values.
         pub records: Vec<Record>,
         /// How many keys the span has at that revision, without the limit.
         pub count: u64,
@@ -229,16 +230,17 @@ coded_enum! {
         SessionExists {
             session: SessionId,
         } = 8,
-        /// The native session has ended. The outcome of requests under it is no longer known.
+        /// The native session has ended, so the outcomes of the requests sent in it are no longer
+        /// known.
         SessionExpired {
             session: SessionId,
         } = 9,
-        /// A limit of the state was reached; `subject` names it.
+        /// A quota or limit was reached; `subject` names which.
         Quota {
             subject: &'static str,
             limit: u64,
         } = 10,
-        /// The table of remembered requests is full. Nothing was run.
+        /// The request deduplication table is full. Nothing was run.
         RateLimited {
             subject: &'static str,
             limit: u64,
@@ -259,7 +261,7 @@ coded_enum! {
         Cancelled {
             name: Box<[u8]>,
         } = 15,
-        /// The owner asks again for a lock that it holds or waits for.
+        /// The owner tried to acquire a lock that it already holds or is waiting for.
         Deadlock {
             name: Box<[u8]>,
             holder: Holder,
@@ -298,8 +300,8 @@ coded_enum! {
         NotYetSupported {
             behaviour: u16,
         } = 20,
-        /// An existing member already has the id, the name or the peer address. The id of a removed
-        /// member is never used again.
+        /// Another member already has this id, name or peer address. A removed member's id is never
+        /// reused.
         MemberExists {
             id: MemberId,
             name: Box<str>,
@@ -526,7 +528,7 @@ pub struct ApplyOutput {
     /// If set, only callers at this member and boot get replies. Replies for other callers are
     /// computed only if they must be remembered for retries.
     pub callers: Option<(MemberId, u64)>,
-    /// In (revision, index) order.
+    /// The key changes, in (revision, index) order.
     pub changes: Vec<Change>,
     /// The replies of this entry's transactions that do not wait, by ticket.
     pub replies: Vec<(Ticket, Reply)>,

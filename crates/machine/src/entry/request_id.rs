@@ -14,13 +14,14 @@ coded_enum! {
     /// again.
     #[derive(Copy, Eq, PartialOrd, Ord)]
     pub enum RequestId as "a request id" {
-        /// Remembered while the session lives. The client has received the replies below
-        /// `acked_below`, so they are forgotten.
+        /// A request id within a session, remembered while the session lives. The client has
+        /// received the replies below `acked_below`, so they are dropped.
         Session { session: SessionId, seq: u64, acked_below: u64 } = 1,
-        /// Remembered for ten minutes of log time.
+        /// A one-shot request id, remembered for ten minutes of log time.
         Uuid([u8; 16]) = 2,
-        /// A number in a series that a client has chosen at random. Remembered until it is below
-        /// `acked_below`, or until the series was not used for ten minutes of log time.
+        /// A sequence number within a series whose id the client chose at random. The request is
+        /// remembered until its number falls below `acked_below`, or the series has been idle for
+        /// ten minutes of log time.
         Series { series: u64, seq: u64, acked_below: u64 } = 3,
     }
 }

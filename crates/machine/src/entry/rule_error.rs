@@ -104,12 +104,13 @@ pub fn check_name(field: &str, name: &str) -> Result<(), RuleError> {
     ensure((1..=1_024).contains(&name.len()), field, "a name must have 1 to 1,024 bytes")
 }
 
-/// Bytes as text, for messages.
+/// Converts bytes to text, for error messages.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Bytes as the fields of a message: text if they are UTF-8, or else bytes.
+/// Splits bytes into a protobuf message's text and bytes fields: text if they are valid UTF-8,
+/// otherwise bytes.
 pub(crate) fn text_or_bytes(bytes: &[u8]) -> (String, Bytes) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (text.to_owned(), Bytes::new()),

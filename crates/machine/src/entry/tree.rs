@@ -46,14 +46,14 @@ coded_enum! {
 
 coded_struct! {
     pub struct Znode as "a node" {
-        /// The revisions at which the znode was created, its data last changed, and a child was
-        /// last created or deleted.
+        /// The revision at which the znode was created. `changed` is the revision of the last data
+        /// change, and `children_changed` that of the last child creation or deletion.
         pub created: Revision,
         pub changed: Revision,
         pub children_changed: Revision,
         pub created_at: WallTime,
         pub changed_at: WallTime,
-        /// The number of changes of the data and of the ACL. Both counters wrap around.
+        /// The number of data changes; `acl_version` counts ACL changes. Both wrap around.
         pub version: i32,
         pub acl_version: i32,
         /// The number of children that were ever created, which is also the suffix of the next
@@ -66,9 +66,9 @@ coded_struct! {
         /// When the znode will be deleted, unless it changes before then. Zero means never.
         pub until: LogTime,
         pub last_change: ZnodeChangeKind,
-        /// Empty if all clients may do everything.
+        /// The znode's ACL. Empty means that all clients may do everything.
         pub acl: Vec<AclEntry>,
-        /// Null data (`None`) is distinct from empty data.
+        /// The znode's data. Null (`None`) is distinct from empty.
         pub data: Option<Arc<[u8]>>,
     }
 }
@@ -151,8 +151,8 @@ impl TreeWrite {
         self.changes.iter().filter(grows).map(|change| (1_024 + change.path().len() + change.bytes()) as u64).sum()
     }
 
-    /// The approximate size of the write in the log, in bytes. The changes never count for more
-    /// than they took in the client's request, so a request within the size limit is not refused
+    /// The approximate size of the write in the log, in bytes. The changes never count as larger
+    /// than they were in the client's request, so a request within the size limit is not rejected
     /// later.
     pub fn weight(&self) -> usize {
         let identities: usize = self.identities.iter().map(|(scheme, id)| scheme.len() + id.len()).sum();
@@ -163,7 +163,7 @@ impl TreeWrite {
 coded_struct! {
     pub struct NewZnode as "a new node" {
         pub path: Box<str>,
-        /// Null data (`None`) is distinct from empty data.
+        /// The new znode's data. Null (`None`) is distinct from empty.
         pub data: Option<Arc<[u8]>>,
         pub acl: Vec<AclEntry>,
         pub lifetime: ZnodeLifetime,

@@ -29,11 +29,12 @@ const SMALL: usize = 8;
 /// Comparing this many bytes of a value costs as much as finding the next key.
 const VALUE_BYTES: u64 = 1_024;
 
-/// A reply's size counts once more for every this many levels of nesting.
+/// A nested reply's size is charged one extra time per this many nesting levels.
 const CHEAP_LEVELS: u64 = 8;
 
 impl Machine {
-    /// What the transaction would cost now, or why it may not run. Small ones cost nothing.
+    /// The transaction's estimated cost in the current state, or a rejection if it is over budget.
+    /// Small transactions cost zero.
     pub fn cost(&self, txn: &Txn) -> Result<Cost, Rejection> {
         if is_small(txn) {
             return Ok(Cost::default());
@@ -81,7 +82,8 @@ struct Budget<'a> {
 impl<'a> Budget<'a> {
     fn spend(&mut self, cost: Cost) -> Result<(), Rejection> {
         self.spent.keys = self.spent.keys.saturating_add(cost.keys);
-        // A reply is copied into the reply of each outer transaction.
+        // Nested replies cost more, because each is copied into the reply of every enclosing
+        // transaction.
         let bytes = cost.bytes.saturating_mul(1 + self.depth / CHEAP_LEVELS);
         self.spent.bytes = self.spent.bytes.saturating_add(bytes);
         let keys_max = self.machine.limit(Limit::TxnKeys);

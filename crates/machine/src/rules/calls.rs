@@ -308,7 +308,8 @@ mod tests {
         let cancel = v1::LockCancelWaitRequest { name: "l".into(), session: 7, acquire, ..Default::default() };
         let txn = Txn { request, ..Txn::of(call.into()) };
         assert_eq!(txn.disconnect_txn().map(|leave| leave.then), Some(vec![cancel.into()]));
-        // With its own request id, the caller may retry to get the reply.
+        // A caller that supplied a request id may retry to get the reply, so a disconnect cancels
+        // nothing.
         let own = Txn { request: uuid("00112233445566778899aabbccddeeff").ok(), ..txn };
         assert_eq!(own.disconnect_txn(), None);
     }

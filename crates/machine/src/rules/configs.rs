@@ -45,13 +45,13 @@ const LABELS_MAX: usize = 16;
 /// The limit in bytes for all labels of a roll-out or of an instance.
 const LABEL_BYTES_MAX: usize = 4 << 10;
 const INSTANCE_BYTES_MAX: usize = 1_024;
-/// The share that means all instances, in hundredths of a percent.
+/// The roll-out share that covers all instances: 100 percent, in hundredths of a percent.
 pub const ROLLOUT_ALL: u32 = 10_000;
 const VERSIONS_MAX: usize = 50;
 const VERSIONS_BYTES_MAX: u64 = 1 << 20;
 /// Separates the key from the number of a version.
 const SEPARATOR: u8 = 0;
-/// The accounted overhead of a key or a version, besides its texts and content.
+/// The accounted memory overhead of a key or a version, excluding its strings and content.
 const OVERHEAD_BYTES: u64 = 1_024;
 
 impl Config {
@@ -60,8 +60,8 @@ impl Config {
         Self { revision, skipped_up_to: gap, newest_schema: gap, ..Self::default() }
     }
 
-    /// Returns the configuration with its version and schema numbers advanced by `gap`: see
-    /// `restore.rs`.
+    /// Returns the configuration with its version and schema numbers advanced by `gap`, so that
+    /// numbers are not reused after a restore. See `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
         let (passed_over, newest_schema) = (self.newest.max(self.skipped_up_to) + gap, self.newest_schema + gap);
         Self { skipped_up_to: passed_over, newest_schema, ..self }
@@ -75,8 +75,8 @@ impl Config {
             pairs.find(|(own, _)| *own == name).map(|(_, value)| value)
         };
         let is_known = !instance.is_empty() || !labels.is_empty();
-        // Instances without an id cannot be distinguished, so they all get the last position, and
-        // only receive the candidate at a share of 100 percent.
+        // Instances without an id cannot be distinguished, so they all fall into the last roll-out
+        // bucket, and only get the candidate version at 100 percent.
         let position = |number| if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) };
         let staged = self.candidate.as_ref().filter(|ConfigCandidate { version, rollout }| {
             is_known
@@ -125,11 +125,11 @@ impl Config {
     }
 }
 
-/// The position of an instance among all, from 0 up to `ROLLOUT_ALL`. This function must never
-/// change, or instances would switch versions in the middle of a roll-out.
+/// Hashes an instance to a roll-out bucket in `0..ROLLOUT_ALL`. This function must never change, or
+/// instances would switch versions in the middle of a roll-out.
 fn bucket(key: &str, version: u64, instance: &str) -> u32 {
     let hash = codec::fold(codec::fold(version, key.as_bytes()), instance.as_bytes());
-    // Uses the upper half, because the lower bits of a product are weaker.
+    // Use the hash's upper 32 bits, because the low bits of a product are less well mixed.
     ((hash >> 32) % u64::from(ROLLOUT_ALL)) as u32
 }
 
@@ -332,8 +332,8 @@ impl Commit<'_> {
         Ok((object_key, config.ok_or_else(|| missing(key))?))
     }
 
-    /// Takes the candidate out of a copy of the configuration. Fails unless the candidate has this
-    /// number.
+    /// Returns a copy of the configuration without its roll-out candidate, and the candidate
+    /// itself. Fails unless the candidate's version is `number`.
     fn take_candidate(&self, key: &str, number: u64) -> Result<(ObjectKey, Config, ConfigVersion), RuleError> {
         let (object_key, mut config) = self.existing_config(key)?;
         match config.candidate.take_if(|candidate| candidate.version.number == number) {

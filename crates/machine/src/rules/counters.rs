@@ -113,7 +113,8 @@ impl Counter {
 }
 
 impl Sequence {
-    /// Returns the sequence advanced by `gap`: see `restore.rs`.
+    /// Returns the sequence advanced by `gap`, so that numbers are not reissued after a restore.
+    /// See `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
         Self { next: self.next.saturating_add(gap).min(SEQUENCE_MAX), ..self }
     }
@@ -147,7 +148,7 @@ fn check_expect(expect: Option<&v1::CounterExpect>) -> Result<(), RuleError> {
     ensure(is_absent, "expect.absent", "to expect that it exists, specify its value or its revision")
 }
 
-/// Returns the counter if it is as expected.
+/// Looks up a counter, and fails unless it matches the caller's expectation.
 fn expected(
     commit: &Commit<'_>,
     name: &str,

@@ -726,7 +726,7 @@ fn without_body(result: &v1::IdempotencyResult) -> v1::IdempotencyResult {
     v1::IdempotencyResult { status, not_retained, replaceable, ..Default::default() }
 }
 
-/// What remains of a result without its body.
+/// Encodes a result without its body.
 fn encoded_without_body(result: &v1::IdempotencyResult) -> Arc<[u8]> {
     without_body(result).encode_to_vec().into()
 }
@@ -751,8 +751,8 @@ impl IdempotencyRecord {
         Some(v1::Fingerprint::decode(stored).expect("it was encoded by `grant_attempt`"))
     }
 
-    /// The name of the state, even if an expired deadline has not been handled yet. `None`: the
-    /// record has expired.
+    /// The name of the record's state at `now`, taking into account a deadline that has passed but
+    /// is not yet handled. `None` if the record has expired.
     pub fn state_at(&self, now: LogTime) -> Option<&'static str> {
         let is_over = self.deadline().is_some_and(|deadline| deadline <= now);
         match &self.state {
@@ -803,8 +803,8 @@ impl IdempotencyRecord {
         self.key_retention_ms > self.retention_ms
     }
 
-    /// The record with the retentions that `begin` sets, if one of them is longer and the request
-    /// is known to be the same.
+    /// Returns the record with the retention periods from `begin`, if either is longer and `begin`
+    /// is known to repeat the same request.
     fn extended(&self, begin: &Begin) -> Option<Self> {
         let retention_ms = self.retention_ms.max(begin.retention_ms());
         let key_retention_ms = self.key_retention_ms.max(begin.key_retention_ms);
@@ -856,7 +856,7 @@ impl IdempotencyRecord {
                 let reason = format!("with a `{}` fingerprint, which cannot be compared with yours", stored.algorithm);
                 (&*stored.algorithm, reason)
             }
-            // The next attempt sets the fingerprint.
+            // The record has no fingerprint yet. The next attempt will set it.
             None if self.phase().is_some() => return None,
             None => ("", "without a fingerprint, so this may be a different request".to_owned()),
         };
@@ -865,8 +865,8 @@ impl IdempotencyRecord {
         Some(refusal.fact("algorithm", algorithm).into())
     }
 
-    /// While a different request is replacing a result: the original record and result, if `begin`
-    /// repeats the original request.
+    /// The original record and result, if `begin` repeats the original request while a different
+    /// request (a correction) is replacing its result.
     fn corrected(&self, begin: &Begin, now: LogTime) -> Option<(&Self, &DoneRecord)> {
         let RecordState::Open(open) = &self.state else { return None };
         let first = open.corrects.as_deref().filter(|first| first.state_at(now).is_some())?;
@@ -980,8 +980,8 @@ impl Commit<'_> {
         Ok(key)
     }
 
-    /// Extends the record of the caller's request, if the caller sets a longer retention. Returns
-    /// whether it did.
+    /// Extends an idempotency record's retention if `begin` asks for a longer one. Returns whether
+    /// it was extended.
     fn extend_retention(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
         let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
         let extended = record.extended(begin).or_else(|| {
@@ -998,8 +998,9 @@ impl Commit<'_> {
         true
     }
 
-    /// Extends a record's retention to what each waiter requested, and returns the record. The
-    /// waiters did this on arrival too, but that record may have been removed since.
+    /// Extends a record's retention to the longest that any waiter requested, and returns the
+    /// record. Each waiter already extended it on arrival, but the record may have been removed
+    /// since.
     fn extend_for_waiters(&mut self, key: &ObjectKey, waiters: &[(WaiterNumber, Begin)]) -> IdempotencyRecord {
         for (_, begin) in waiters {
             self.extend_retention(key, begin);
@@ -1103,7 +1104,8 @@ impl Commit<'_> {
         Ok(granted)
     }
 
-    /// The record and its open state, if this is the newest attempt and nothing has ended it.
+    /// The idempotency record and its open state. Fails unless the given attempt is the newest one
+    /// and has not ended.
     fn attempt_of(
         &self,
         key: &ObjectKey,
@@ -1442,7 +1444,8 @@ impl Machine {
         }
     }
 
-    /// The key by which other systems recognise the work. It is the same for all attempts.
+    /// The effect key: the idempotency key to pass to external systems. It is the same for all
+    /// attempts.
     fn effect_key(&self, key: &ObjectKey, first_attempt: Revision) -> String {
         let parts = [&self.issuer[..], &first_attempt.0.to_be_bytes(), key.as_bytes()];
         format!("{:x}", Sha256::digest(parts.concat()))

@@ -75,9 +75,9 @@ impl Commit<'_> {
         Ok(OpReply::Compacted)
     }
 
-    /// Makes the history of one namespace before a revision unreadable.
+    /// Compacts a single namespace: its history before the given revision becomes unreadable.
     pub(crate) fn cut_history(&mut self, namespace: NamespaceId, to: Revision) {
-        // A future revision cannot be cut.
+        // Never compact beyond the current revision.
         self.m.keys.cut(namespace, to.min(self.base));
     }
 }

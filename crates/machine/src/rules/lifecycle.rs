@@ -14,8 +14,8 @@ use crate::tables::schema::{
 };
 
 impl Commit<'_> {
-    /// Handles an object whose deadline, in log time, store age or time of day, has passed.
-    /// Afterwards the object must have a later deadline or none, or be removed.
+    /// Handles an object whose deadline has passed, whichever clock it uses (log time, store age or
+    /// wall clock). This must remove the object, or leave it with a later deadline or none.
     pub(crate) fn object_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
             CatalogCheck::KIND => self.check_due(key)?,

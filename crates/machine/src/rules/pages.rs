@@ -6,7 +6,7 @@ use prost::Message;
 
 use crate::entry::rule_error::{RuleError, ensure};
 
-/// Entries of a page, unless the caller sets a limit.
+/// The default page size, used if the caller sets no limit.
 const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: u32 = 1_000;
 /// A page ends when it reaches this many bytes.
@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// A page ends after examining this many items.
 const EXAMINED_MAX: usize = 5_000;
 
-/// The number of entries of a page, from the `limit` of a request.
+/// The page size for a request's `limit` field.
 pub fn page_limit(limit: Option<u32>) -> Result<usize, RuleError> {
     limit_of("limit", limit, PAGE_DEFAULT)
 }

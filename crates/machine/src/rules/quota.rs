@@ -47,7 +47,7 @@ enum Droppable {
 pub struct Usage {
     pub bytes: u64,
     pub sessions: u64,
-    /// Jobs that are not finished.
+    /// The number of unfinished jobs.
     pub jobs: u64,
 }
 
@@ -159,9 +159,9 @@ impl Commit<'_> {
         self.check_count("sessions", [before.sessions, now.sessions], quota.sessions)?;
         self.check_count("unfinished jobs", [before.jobs, now.jobs], quota.jobs)?;
         let is_remembered = self.txn.request.is_some_and(|request| !request.is_generated());
-        // Allow an extra eighth of the quota for callers that only replace data, whose request ids
-        // still take memory, and for waits: a worker may be waiting for the very jobs that fill the
-        // quota.
+        // Allow the quota to be exceeded by an eighth in two cases. Transactions that only replace
+        // data still need memory for their request ids. And a waiting worker may be about to
+        // consume the jobs that fill the quota.
         let has_slack = now.bytes <= before.bytes || self.has_become_wait();
         let slack = if has_slack { quota.bytes / 8 } else { 0 };
         let added = if is_remembered { REQUEST_BYTES } else { 0 };

@@ -54,7 +54,7 @@ const HOLD_MS_DEFAULT: u64 = 60_000;
 const KEPT_MS: u64 = 60_000;
 
 impl Pool {
-    /// Units that a caller can get now, unless others wait.
+    /// The number of units that can be reserved now, ignoring waiters.
     pub fn available(&self) -> u64 {
         let taken = self.held + self.confirmed;
         self.capacity.checked_sub(taken).expect("a pool never gives more than it has")
@@ -478,7 +478,8 @@ impl Commit<'_> {
             return Err(at.refuse(reason).fact("newest", hold.token));
         }
         let mut hold = hold.clone();
-        // If very many holds are due at once, some are only ended by a later entry.
+        // Check the deadline here too: if very many holds expire at once, some are only processed
+        // by a later log entry.
         if hold.state == HoldState::Held && hold.until <= self.m.stamp {
             hold.state = HoldState::Expired;
         }

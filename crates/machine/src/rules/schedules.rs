@@ -47,9 +47,10 @@ const GRACE_MAX_MS: u64 = 86_400_000;
 const GROWTH: u64 = 512;
 /// A tick that is late by no more than this is not shown as late.
 const LATE_MS: u64 = 1_000;
-/// A longer payload is left out of lists.
+/// The maximum size of a job payload that is included in listings.
 const LISTED_PAYLOAD_MAX: usize = 1_024;
-/// Headers of each job: the schedule, and the tick in milliseconds since 1970.
+/// The job header that names the schedule. `TICK_HEADER` holds the tick's Unix time in
+/// milliseconds.
 const SCHEDULE_HEADER: &str = "tenure-schedule";
 const TICK_HEADER: &str = "tenure-tick-ms";
 
@@ -240,7 +241,7 @@ fn plan_from_request(it: &v1::SchedulePutRequest) -> v1::Schedule {
     }
 }
 
-/// The job of a tick, or of a run outside the calendar.
+/// Builds the job to enqueue for a scheduled tick or a manual run.
 fn job_of(plan: &v1::Schedule, name: &str, tick: Option<u64>) -> v1::NewJob {
     let mut job = plan.job.clone().unwrap_or_default();
     if plan.no_overlap {
@@ -360,7 +361,7 @@ impl Machine {
         last.take_while(|(at, _)| *at > now).filter_map(|(_, key)| self.due_schedule(key)).take(max).collect()
     }
 
-    /// The first tick after this instant of the leader's clock.
+    /// The time of the earliest tick of any schedule after `now`, by the leader's clock.
     pub fn next_schedule(&self, now: u64) -> Option<u64> {
         let due = &self.objects.indexes.schedules.due;
         // Search from `now + 1` with the smallest object key, because there is no largest key to
@@ -369,7 +370,8 @@ impl Machine {
         due.range(first..).next().map(|(at, _)| *at)
     }
 
-    /// What the job of a run or a tick adds to the state, besides the operation itself.
+    /// The bytes that the job of a manual run or a tick adds to the state, excluding the operation
+    /// itself.
     pub(crate) fn scheduled_growth(&self, namespace: NamespaceId, op: &Op) -> u64 {
         let name = match op {
             Op::Tick(tick) if tick.run => &*tick.name,

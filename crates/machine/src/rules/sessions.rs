@@ -13,8 +13,8 @@ use crate::tables::schema::LOCKS;
 use crate::tables::sessions::{Session, SessionAttrs};
 use crate::types::*;
 
-/// The limits of the name and of all metadata: sessions are kept in memory, and every list returns
-/// these texts.
+/// The size limit for a session's name. Name and metadata are limited because sessions are kept in
+/// memory, and every listing returns both.
 const NAME_BYTES_MAX: usize = 1 << 10;
 const METADATA_BYTES_MAX: usize = 16 << 10;
 
@@ -153,7 +153,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// Writes a key again, without its owner.
+    /// Rewrites a key to detach it from its session.
     fn detach_key(&mut self, key: &[u8]) {
         let Some(record) = self.m.keys.get(key).cloned() else { return };
         let (_, tail, value) = record.parts();

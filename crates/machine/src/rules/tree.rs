@@ -22,7 +22,7 @@ use crate::tables::schema::{Object, ObjectKey, Stored as _};
 use crate::tables::sessions::Session;
 use crate::types::*;
 
-/// A container is deleted this long after its last child.
+/// A container znode is deleted this long after its last child was removed.
 const CONTAINER_MS: u64 = 60_000;
 /// The znodes that always exist, with the number of their children.
 pub(crate) const BUILTIN_ZNODES: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];

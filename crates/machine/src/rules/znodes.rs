@@ -25,8 +25,8 @@ use crate::tables::permissions::Verb;
 use crate::tables::schema::{AccessMode, Kind, ObjectKey, Tracked as _};
 use crate::types::*;
 
-/// One call deletes at most this many znodes, and stops at this many bytes in them and their
-/// parents, because watchers get a copy of both.
+/// The maximum number of znodes that one call deletes. `BATCH_BYTES` also limits the total size of
+/// these znodes and their parents, because watchers get a copy of both.
 const BATCH_ZNODES: usize = 1_000;
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -100,7 +100,8 @@ impl Rule for v1::ZnodeDeleteRequest {
         // Check the parent's ACL first, or the children would already be deleted when the last
         // batch fails.
         check_parent(self, commit, &top)?;
-        // In reverse order, children come before their parent. The next character after `/` is `0`.
+        // Iterate in reverse, so that children come before their parent. The range ends at `0`, the
+        // ASCII character after `/`.
         let below = key_of(commit, &prefix_of(&self.path))..key_of(commit, &format!("{}0", self.path));
         let below = commit.m.objects.table.range(below).rev().map(|(key, _)| key.clone());
         let batch: Vec<ObjectKey> = below.chain([top.clone()]).take(BATCH_ZNODES).collect();
@@ -135,7 +136,8 @@ fn check_parent<'c>(
     Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", &request.path))
 }
 
-/// Reads may leave out the first slash, because the path of a URL does.
+/// Makes a znode path absolute. Reads may omit the leading slash, because a path taken from a URL
+/// has none.
 fn absolute(path: &str) -> Result<String, RuleError> {
     let path = format!("/{}", path.strip_prefix('/').unwrap_or(path));
     ensure(check_path(&path).is_ok(), "path", NOT_A_PATH).map(|()| path)

@@ -136,7 +136,7 @@ impl AllKeys {
         self.empty.compacted()
     }
 
-    /// From this revision on, everything can be read in all namespaces.
+    /// The lowest revision that is readable in every namespace.
     pub(crate) fn compacted_anywhere(&self) -> Revision {
         self.newest_cut
     }
@@ -165,7 +165,7 @@ impl AllKeys {
         self.by_namespace.get(&namespace)?.cut_for(bytes)
     }
 
-    /// Whether compaction has more to free.
+    /// Whether any compacted versions have yet to be freed from memory.
     pub(crate) fn has_reclaimable(&self) -> bool {
         !self.reclaiming.is_empty()
     }

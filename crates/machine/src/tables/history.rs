@@ -13,7 +13,7 @@ use crate::tables::keys::ChangeSlice;
 use crate::types::*;
 use std::collections::VecDeque;
 
-/// The newest changes of the native space.
+/// A ring buffer of the most recent changes in the native API's key space.
 pub(crate) struct ChangeRing {
     changes: VecDeque<Change>,
     /// Watches can start at this revision or later.
@@ -178,17 +178,19 @@ impl CompactionMarks {
 /// it started.
 #[derive(Default)]
 pub(crate) struct RevisionTimes {
-    /// For each recorded time, the first revision that has it.
+    /// Pairs of a revision and a wall-clock time: the first revision committed at each recorded
+    /// time.
     times: VecDeque<(Revision, WallTime)>,
 }
 
-/// The resolution of the recorded times. No caller needs more, and with it the list covers at least
-/// the last two hours.
+/// The resolution of the recorded commit times. No caller needs finer times, and at this resolution
+/// the list covers at least the last two hours.
 const TIME_STEP_MS: u64 = 500;
 const TIMES_MAX: usize = 16_384;
 
 impl RevisionTimes {
-    /// Called after every entry that made revisions; `first` is the first of them.
+    /// Records the commit time. Called after every entry that created revisions; `first` is the
+    /// lowest of them.
     pub(crate) fn record(&mut self, first: Revision, wall: WallTime) {
         // The clock can go back when the leader changes.
         if self.times.back().is_some_and(|(_, at)| at.0.abs_diff(wall.0) < TIME_STEP_MS) {
@@ -225,9 +227,9 @@ pub(crate) struct Checksums {
 }
 
 const SUMS_KEPT: usize = 4_096;
-/// A comparison is due after this many entries, or after this much log time, if anything has
-/// changed. The first limit is well below `SUMS_KEPT`, so that members still know the index when
-/// the entry arrives.
+/// The number of log entries after which a checksum comparison is due, if anything has changed. It
+/// is well below `SUMS_KEPT`, so that members still have the checksum to compare when the proposal
+/// arrives.
 const COMPARE_EVERY_ENTRIES: u64 = 1_000;
 const COMPARE_EVERY_MS: u64 = 60_000;
 

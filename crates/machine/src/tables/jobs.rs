@@ -105,8 +105,8 @@ impl Heads {
 
 /// The rank of the lowest priority.
 const LAST_RANK: u8 = 15;
-/// Index tags for done jobs: `DONE_FREE` jobs can be trimmed, while deduplication still needs
-/// `DONE_KEPT` jobs.
+/// The index tag for done jobs that may be trimmed. Those still needed for deduplication are tagged
+/// `DONE_KEPT`.
 const DONE_FREE: u8 = DONE as u8;
 const DONE_KEPT: u8 = 8;
 
@@ -130,8 +130,8 @@ impl Group {
     }
 }
 
-/// Which index a job is in: the ready jobs, with its sequence number, or another index, with that
-/// index's tag.
+/// A job's place in its queue's indexes: among the ready jobs, with its sequence number, or among
+/// the other jobs, with the tag for its state.
 #[derive(PartialEq)]
 enum JobSlot {
     Ready(u64),
@@ -163,8 +163,8 @@ impl JobIndex {
         self.counts
     }
 
-    /// The job of any queue that has probably been ready longest, going by its id, and that job's
-    /// queue.
+    /// The job that has probably been ready longest across all queues, judging by its id, and that
+    /// job's queue.
     pub(crate) fn oldest_ready(&self) -> Option<(JobId, &ObjectKey)> {
         self.heads.iter().find_map(|(id, queue)| Some((*id, self.names.get(queue)?)))
     }
@@ -373,7 +373,7 @@ impl QueueJobs {
         [oldest(DONE_FREE, self.done_free), oldest(DONE_KEPT, kept)].into_iter().flatten()
     }
 
-    /// The job that has probably been ready longest, going by the id of each tenant's first job.
+    /// The job that has probably been ready longest, judging by the id of each tenant's first job.
     pub(crate) fn oldest_ready(&self) -> Option<JobId> {
         let oldest = |rank| [self.first_without_tenant(rank), self.heads.oldest(rank), self.capped.oldest(rank)];
         (0..=LAST_RANK).flat_map(oldest).flatten().min()

@@ -37,31 +37,31 @@ const CHANGES_SCANNED_MAX: usize = if cfg!(test) { 16 } else { 16_384 };
 /// work, because the slice skips compacted versions.
 const VERSIONS_EXAMINED_MAX: usize = if cfg!(test) { 16 } else { 65_536 };
 
-/// For cost estimates: counting this many keys of a span costs as much as examining one key.
+/// For cost estimates: counting this many keys of a key range costs as much as examining one key.
 const COUNTED_AT_ONCE: u64 = 4_096;
 
-/// Sorting this many bytes of values costs as much as examining one key.
+/// For cost estimates: sorting this many bytes of values costs as much as examining one key.
 const SORTED_BYTES: u64 = 64;
 
-/// A scratch buffer larger than this is freed after the record that needed it.
+/// The largest scratch buffer that is kept for reuse. A larger one is freed after use.
 const SCRATCH_KEPT_MAX: usize = 64 << 10;
 
-/// Bytes of a reply for each record, besides the record itself.
+/// The per-record overhead in a reply, in bytes.
 pub(crate) const RECORD_OVERHEAD: u64 = 32;
 
-/// An upper bound of the cost of a transaction.
+/// An upper bound on a transaction's cost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     /// The number of keys that the transaction reads.
     pub keys: u64,
-    /// Bytes of the reply.
+    /// The size of the transaction's reply, in bytes.
     pub bytes: u64,
 }
 
-/// Changes for a watch that starts in the past.
+/// One batch of past changes, for a watch that starts at an earlier revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChangeSlice {
-    /// Whole revisions, in order.
+    /// The changes in revision order. A revision is never split across slices.
     pub changes: Vec<Change>,
     /// The first revision that was not delivered. If it is above the store's current revision, the
     /// watch has caught up. It can advance even if the slice has no changes.
@@ -80,8 +80,8 @@ pub(crate) struct KeyStore {
     current: ChunkedList<Record>,
     past: ChunkedList<Record>,
     log: ChangeLog,
-    /// Compaction's progress within the compacted revision itself: the number of changes at the
-    /// start of the log whose superseded versions have been dropped.
+    /// How far the cleanup of the compacted revision has got: the number of changes at the start of
+    /// the change log whose superseded versions have been freed.
     swept: usize,
     compacted: Revision,
     pinned: Option<Pin>,
@@ -95,8 +95,8 @@ pub(crate) struct KeyStore {
     delete_hint: Option<DeleteHint>,
 }
 
-/// The list positions of the last deletion. The deletions of a revision usually follow one another,
-/// and then need no search.
+/// The list positions of the last deleted key. The deletions in one revision are usually of
+/// adjacent keys, so these positions save a search.
 #[derive(Clone, Copy)]
 struct DeleteHint {
     at: Revision,
@@ -119,7 +119,7 @@ impl KeyStore {
         Self { compacted, ..Self::default() }
     }
 
-    /// Whether there is neither a key nor any history.
+    /// Whether the store has no keys and no history.
     pub(crate) fn is_empty(&self) -> bool {
         self.current.len() + self.past.len() == 0 && self.log.len() == 0
     }
@@ -244,7 +244,7 @@ impl KeyStore {
     fn add_past_near(&mut self, record: Record, hint: Option<ItemPosition>) -> ItemPosition {
         self.past_bytes += held_bytes(&record);
         let comes_before = |r: &Record| (r.key(), r.order()) < (record.key(), record.order());
-        // The hint may be stale. It is right if the record belongs between its neighbours.
+        // The hint may be stale. Use it only if inserting the record there keeps the list sorted.
         let fits = |position: &ItemPosition| {
             self.past.before(*position).is_some_and(comes_before)
                 && (*position == self.past.end() || self.past.at(*position).is_some_and(|r| !comes_before(r)))
@@ -318,8 +318,8 @@ impl KeyStore {
         (records, resume)
     }
 
-    /// Resolves the revision of a request, and fails if it cannot be read. The compacted revision
-    /// itself is readable.
+    /// Resolves the revision that a read request names. Fails if that revision is in the future or
+    /// below the compacted revision.
     pub(crate) fn readable(&self, revision: i64, now: Revision) -> Result<Revision, Rejection> {
         match u64::try_from(revision).unwrap_or(0) {
             0 => Ok(now),
@@ -342,7 +342,8 @@ impl KeyStore {
         records
     }
 
-    /// Up to `max` records of a span at a revision, and the number of all records.
+    /// Returns up to `max` records of a key range at revision `at`, and the total number of keys in
+    /// the range.
     fn read(&self, span: &Span, at: Revision, max: usize) -> (Vec<Record>, u64) {
         if self.is_newest(at) {
             let (from, to) = self.bounds(&self.current, span);
@@ -397,7 +398,7 @@ impl KeyStore {
         self.current.at(position).filter(|r| r.key() == key)
     }
 
-    /// The position of a version, or where it would be inserted.
+    /// The position of a key version in `past`, or where the version would be inserted.
     fn past_position(&self, key: &[u8], order: (Revision, u32)) -> ItemPosition {
         self.past.seek(|r| r.key().cmp(key).then_with(|| r.order().cmp(&order)).is_lt())
     }
@@ -452,8 +453,8 @@ impl KeyStore {
         (count, largest.unwrap_or(0) as u64)
     }
 
-    /// An upper bound of the cost of a range read. If it examines more than `keys_max` keys, the
-    /// bytes are not counted.
+    /// An upper bound on the cost of a range read. If the read examines more than `keys_max` keys,
+    /// its reply size is not computed.
     pub(crate) fn range_cost(&self, range: &Range, now: Revision, keys_max: u64) -> Cost {
         // An unreadable revision costs nothing, because the read itself will be refused.
         let Ok(at) = self.readable(range.revision, now) else { return Cost::default() };
@@ -461,8 +462,9 @@ impl KeyStore {
         let (live, fetched, last) = (self.current.between(from, to) as u64, range.fetch_max(), range.last_max());
         let is_old = range.revision > 0;
         let examined = if is_old && range.span.end.is_some() {
-            // The read may have to pass every key that existed since the last compaction. The
-            // number of stored versions cannot be used here, because it differs between members.
+            // In the worst case the read scans every key that has existed since the last
+            // compaction. The estimate must be the same on all members, so it cannot use the number
+            // of stored versions.
             live + (self.log.len() - self.log.seek(|r| r.mod_revision() <= self.compacted)) as u64
         } else if range.count_only {
             0
@@ -490,7 +492,8 @@ impl KeyStore {
     }
 }
 
-/// The version of each key that was live at a revision, in key order.
+/// Iterates over the keys that existed at a revision, in key order, yielding their versions at that
+/// revision.
 struct VersionsAt<'a> {
     keys: &'a KeyStore,
     at: Revision,
@@ -526,8 +529,8 @@ impl<'a> Iterator for VersionsAt<'a> {
 }
 
 impl<'a> VersionsAt<'a> {
-    /// Returns the past version of a key that was live at the revision, and advances behind all
-    /// past versions of the key.
+    /// Returns the key's past version that was current at the iterator's revision, and skips the
+    /// key's remaining past versions.
     fn newest_of_run(&mut self, first: &'a Record) -> Option<&'a Record> {
         // Most keys have few past versions, and a short walk is faster than a search. But a busy
         // key can have very many.
@@ -552,8 +555,8 @@ impl<'a> VersionsAt<'a> {
 
 /// The filtering, sorting and limiting of a range, for callers that collect its records in slices.
 impl Range {
-    /// How many records must be read before filters, order and limit apply. One more than the limit
-    /// shows that there are more.
+    /// How many records to read before filtering, sorting and limiting. Reading one record beyond
+    /// the limit reveals whether the result is truncated.
     pub fn fetch_max(&self) -> usize {
         let in_key_order = self.order == Order::None || (self.order == Order::Ascending && self.sort_by == SortBy::Key);
         match usize::try_from(self.limit) {
@@ -568,7 +571,7 @@ impl Range {
         usize::try_from(self.limit).ok().filter(|&limit| limit > 0 && from_end)?.checked_add(1)
     }
 
-    /// Whether [`Range::finish`] does more than cut the list.
+    /// Whether [`Range::finish`] must sort or filter the records, and not only apply the limit.
     pub fn sorts_or_filters(&self) -> bool {
         has_filters(self) || self.order == Order::Descending || self.sort_by != SortBy::Key
     }
@@ -603,8 +606,8 @@ fn filter(records: &mut Vec<Record>, range: &Range) {
     }
 }
 
-/// Sorts records that are in key order. The sort is stable, so equal ones stay in key order in both
-/// directions.
+/// Sorts a range's records, which must be in key order. The sort is stable, so ties stay in key
+/// order, whether ascending or descending.
 fn sort(records: &mut [Record], range: &Range) {
     let number = |r: &Record| {
         let meta = r.meta();
@@ -636,14 +639,14 @@ impl KeyStore {
         self.compacted
     }
 
-    /// Bytes of all past versions that this member has dropped so far. A reader that still has such
-    /// a record keeps it in memory.
+    /// The total size of the past versions that compaction has dropped on this member. A dropped
+    /// record stays in memory while a reader still references it.
     pub(crate) fn dropped_bytes(&self) -> u64 {
         self.dropped_bytes
     }
 
-    /// Where to compact to free about `bytes` of the history, assuming that it is spread evenly
-    /// over the changes. `None` if there is nothing to compact.
+    /// The revision to compact to in order to free about `bytes` of history, assuming that all
+    /// changes have the same size. `None` if there is nothing to compact.
     pub(crate) fn cut_for(&self, bytes: u64) -> Option<Revision> {
         let first = self.log.seek(|r| r.mod_revision() <= self.compacted);
         let (left, history) = (self.log.len() - first, self.memory().history);
@@ -652,7 +655,7 @@ impl KeyStore {
         self.log.get(first + last).map(Record::mod_revision)
     }
 
-    /// Whether compaction has more to free.
+    /// Whether any compacted history has not been freed yet.
     pub(crate) fn has_reclaimable(&self) -> bool {
         self.log.first().is_some_and(|r| r.mod_revision() < self.compacted)
             || self.log.get(self.swept).is_some_and(|r| r.mod_revision() <= self.compacted)
@@ -729,8 +732,8 @@ impl KeyStore {
         Ok(ChangeSlice { changes: slice.changes, next: stopped.unwrap_or(now.next().max(from)) })
     }
 
-    /// Finds the versions of one key without the log. Returns the revision before which it stopped
-    /// early.
+    /// Adds one key's changes to the slice, without scanning the change log. If the slice fills up,
+    /// returns the first revision that was left out.
     fn changes_of_key(&self, key: &[u8], from: Revision, slice: &mut SliceBuilder) -> Option<Revision> {
         let first = self.past_position(key, (from, 0));
         let end = self.past.seek(|r| r.key() <= key);
@@ -783,7 +786,8 @@ impl SliceBuilder {
         self.changes.push(change);
     }
 
-    /// Whether the slice ends before this record. A revision is never split.
+    /// Whether the slice is full and must end before this record. A slice never ends within a
+    /// revision.
     fn is_full_before(&self, record: &Record) -> bool {
         self.bytes >= self.max_bytes
             && self.changes.last().is_some_and(|c| c.record.mod_revision() != record.mod_revision())
@@ -792,7 +796,8 @@ impl SliceBuilder {
 
 /// Methods that write and load snapshots.
 impl KeyStore {
-    /// Keeps the versions that a snapshot of `at`, the newest revision, needs until `unpin`.
+    /// Keeps the key versions that a snapshot needs, until `unpin` is called. `at` must be the
+    /// newest revision.
     pub(crate) fn pin(&mut self, at: Revision) {
         assert!(self.pinned.is_none(), "one snapshot at a time");
         self.pinned = Some(Pin { at, compacted: self.compacted });
@@ -895,8 +900,8 @@ impl SnapshotCursor {
 }
 
 impl Pin {
-    /// Whether a version is part of the snapshot, given the revision of the next version of its
-    /// key.
+    /// Whether a key version belongs in the snapshot. `superseded` is the revision of the same
+    /// key's next version, if any.
     fn holds(&self, record: &Record, superseded: Option<Revision>) -> bool {
         let revision = record.mod_revision();
         let readable = !record.is_tombstone() && superseded.is_none_or(|next| next > self.compacted);
@@ -949,7 +954,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// The contents of a version.
+    /// The contents of one version of a key in the model.
     type Version = (Vec<u8>, Meta, Vec<u8>, Vec<u8>);
 
     fn parts_of(r: &Record) -> Version {
@@ -1177,7 +1182,7 @@ mod tests {
             Self { keys: KeyStore::default(), model: Model { now: 1, ..Model::default() }, snapshot: None }
         }
 
-        /// A revision between the compacted one and the newest.
+        /// Picks a revision between the compacted revision and the newest.
         fn pick(&self, of: u8) -> u64 {
             let low = self.model.compacted.max(1);
             low + (self.model.now - low) * u64::from(of) / 255
@@ -1301,7 +1306,8 @@ mod tests {
         assert_eq!(got, model.range(range), "{range:?}");
     }
 
-    /// Slices of any size add up to all changes, and no slice ends within a revision.
+    /// Checks that watch catch-up returns all changes, whatever the slice size, and that no slice
+    /// ends within a revision.
     fn check_changes(keys: &KeyStore, model: &Model, span: &Span, from: u64, max: usize) {
         let (mut all, mut next) = (Vec::new(), Revision(from));
         while next.0 <= model.now {
@@ -1346,8 +1352,8 @@ mod tests {
         out
     }
 
-    /// The bytes load into a store that gives the same replies as the model did when the snapshot
-    /// began, and writes the same bytes again.
+    /// Checks that a snapshot loads into a store that replies like the model did when the snapshot
+    /// began, and that this store writes an identical snapshot.
     fn check_snapshot(bytes: &[u8], model: &Model) {
         let mut keys = KeyStore::load(decode(bytes).into_iter(), Revision(model.compacted)).unwrap();
         check_memory(&keys);
@@ -1375,7 +1381,8 @@ mod tests {
             let Harness { mut keys, mut model, .. } = pair;
             keys.unpin();
             while keys.maintain(2) {}
-            // After all maintenance, memory is the same as in a member that loads the snapshot.
+            // After maintenance has finished, the store uses as much memory as one loaded from its
+            // snapshot.
             let records = decode(&whole_snapshot(&mut keys, model.now));
             let loaded = KeyStore::load(records.into_iter(), Revision(model.compacted)).unwrap();
             assert_eq!(loaded.memory(), keys.memory());

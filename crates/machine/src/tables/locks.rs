@@ -57,11 +57,11 @@ pub struct LockInfo {
     pub holder: Option<Holder>,
     /// The newest fencing token of the lock, which belongs to its newest holder.
     pub newest: Revision,
-    /// The oldest thousand holds, oldest first. Includes ended holds that are still in their lock
-    /// delay.
+    /// The lock's holds, oldest first and at most a thousand. Includes ended holds that are still
+    /// in their lock delay.
     pub holds: Vec<HoldInfo>,
     pub hold_count: u64,
-    /// Zero for a lock without permits.
+    /// The semaphore's total number of permits. Zero if the lock is not a semaphore.
     pub permits: u32,
     pub permits_free: u32,
     /// The waiters in the order in which they will be served, up to the limit that the caller
@@ -81,7 +81,7 @@ pub struct HoldInfo {
     pub depth: u32,
     pub delay_ms: u64,
     pub min_hold_ms: u64,
-    /// Set if the hold has ended, but its lock delay blocks the lock until this time.
+    /// The end of the lock delay, if the hold has ended but still blocks the lock.
     pub delay_until: Option<LogTime>,
     pub priority: i64,
     pub published: Option<PublishedValue>,
@@ -91,16 +91,16 @@ pub struct HoldInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaiterInfo {
     pub session: SessionId,
-    /// Empty if the session is the owner.
+    /// The waiter's owner id. Empty if its session acts as the owner.
     pub owner: Box<[u8]>,
     pub since: LogTime,
-    /// `None` if the wait has no time limit.
+    /// When the wait times out. `None` if it has no time limit.
     pub deadline: Option<LogTime>,
     pub mode: HoldMode,
     pub priority: i64,
 }
 
-/// The key of a lock, which is also that of the queue of its waiters.
+/// The table key of a lock. The lock's wait queue has the same key.
 pub(crate) fn lock_key(namespace: NamespaceId, name: &[u8]) -> ObjectKey {
     ObjectKey::new(LOCKS, namespace, name)
 }
@@ -146,7 +146,7 @@ impl OwnerKey {
     }
 }
 
-/// A digest of an owner's id, or of its session if it has no owner id.
+/// A hash that identifies a lock owner: of its owner id, or of its session if it has no owner id.
 pub(crate) fn owner_digest(namespace: NamespaceId, owner: &[u8], session: SessionId) -> u64 {
     if owner.is_empty() { codec::mix(1, session.0) } else { codec::fold(u64::from(namespace.0), owner) }
 }
@@ -172,30 +172,30 @@ pub(crate) struct WideLock {
     pub(crate) shape: LockShape,
     pub(crate) holds: Map<HoldKey, LockHold>,
     // The fields below are derived from `holds`, so that changing one of thousands of holds needs
-    // no scan.
-    /// The free slots below the highest one in use.
+    // no scan. `free` has the unused permit slots below the highest slot in use.
     free: Set<u32>,
-    /// The lowest permit slot from which all slots are free.
+    /// The start of the unused permit slots: this slot and all higher ones are free.
     fresh: u32,
     /// The number of permit slots in use.
     taken: u64,
     pub(crate) live: Set<HoldKey>,
-    /// The holds, by the digests of their owners.
+    /// An index of the holds by owner hash.
     owners: Set<(u64, HoldKey)>,
     sessions: Set<(SessionId, HoldKey)>,
-    /// The ended holds, by the time when their lock delay changes or ends.
+    /// An index of the ended holds by the next deadline of their lock delay.
     ends: Set<(LogTime, HoldKey)>,
 }
 
 coded_struct! {
     #[derive(Copy, Default)]
     pub(crate) struct LockShape as "a lock" {
-        /// Zero for a lock without permits.
+        /// The semaphore's total number of permits. Zero if the lock is not a semaphore.
         pub(crate) permits: u32,
     }
 }
 
-/// The token, the session, and a number that distinguishes the grants of one commit to one session.
+/// Identifies one hold of a lock: its fencing token, its session, and a number that distinguishes
+/// several grants to that session in one commit.
 pub(crate) type HoldKey = (Revision, SessionId, u32);
 const FIRST_HOLD: HoldKey = (Revision(0), SessionId(0), 0);
 const LAST_HOLD: HoldKey = (Revision(u64::MAX), SessionId(u64::MAX), u32::MAX);
@@ -213,10 +213,10 @@ coded_struct! {
         /// How long the lock stays unavailable after it was granted, even if it is released
         /// earlier.
         pub(crate) min_hold_ms: u64,
-        /// Set if the hold has ended, and only blocks other owners for the rest of its delay.
+        /// The lock delay in progress, if the hold has ended and now only blocks other owners.
         pub(crate) delay: Option<HoldDelay>,
-        /// The rank that the holder had as a waiter. The holder should yield to a waiter with a
-        /// lower rank.
+        /// The holder's priority, as its rank in the wait queue (lower is served first). The holder
+        /// should yield to a waiter with a lower rank.
         pub(crate) rank: i64,
         pub(crate) published: Option<PublishedValue>,
     }
@@ -250,13 +250,13 @@ impl LockHold {
         OwnerKey::new(&self.holder.owner, self.holder.session)
     }
 
-    /// The end of `min_hold_ms`. Until then no one else gets the lock.
+    /// When the minimum hold time (`min_hold_ms`) ends. Until then no one else gets the lock.
     pub(crate) fn min_hold_until(&self) -> LogTime {
         self.holder.since.plus(self.min_hold_ms)
     }
 
-    /// When the hold's delay changes next: first its owner becomes able to reacquire it, then the
-    /// delay ends.
+    /// The next deadline of an ended hold's lock delay: first the time from which the owner may
+    /// reacquire the lock, then the end of the delay.
     fn due_at(&self) -> Option<LogTime> {
         let delay = self.delay?;
         Some(if delay.may_reacquire { delay.until } else { delay.until.min(self.min_hold_until()) })
@@ -320,9 +320,9 @@ impl PlainLock {
 }
 
 impl WideLock {
-    /// The record for watchers of the native space after a change. An exclusive holder is encoded
-    /// like the holder of a plain lock. Otherwise the record contains the number of permits, the
-    /// number of holds including delays, and the newest holder.
+    /// Encodes the lock as the record that its watchers receive after a change. An exclusive holder
+    /// is encoded as in `Lock::Plain`. For other modes, the record contains the number of permits,
+    /// the number of holds (including ended holds in their lock delay), and the newest holder.
     pub(crate) fn record(&self, key: &ObjectKey, at: Revision, index: u32) -> Record {
         let mut meta = Meta { mod_revision: at, index, create_revision: at, version: 1, ..Meta::default() };
         let mut value = Vec::new();
@@ -375,12 +375,12 @@ impl WideLock {
         self.found(all.map(|(_, at)| *at))
     }
 
-    /// The holds whose delay changes or ends at or before `now`.
+    /// The ended holds whose lock delay has a deadline at or before `now`.
     pub(crate) fn due(&self, now: LogTime) -> impl Iterator<Item = (HoldKey, &LockHold)> {
         self.found(self.ends.range(..=(now, LAST_HOLD)).map(|(_, at)| *at))
     }
 
-    /// The delay that ends last.
+    /// The lock delay that ends last, among the lock's ended holds.
     pub(crate) fn longest_delay(&self) -> Option<HoldDelay> {
         self.found(self.ends.iter().rev().map(|(_, at)| *at)).next().and_then(|(_, hold)| hold.delay)
     }
@@ -563,13 +563,12 @@ pub(crate) struct Locks {
 /// Indexes that are derived from the lock table.
 #[derive(Default)]
 struct LockIndex {
-    /// The number of holds that a session has of a lock.
+    /// The number of holds per session and lock.
     by_holder: CountBy<(SessionId, ObjectKey)>,
     counts: CountBy<SessionId>,
-    /// The number of holds that an owner has of a lock, by a digest of the owner. A digest is
-    /// enough to rule out a deadlock.
+    /// The number of holds per owner hash and lock. A hash is enough to rule out a deadlock.
     owners: CountBy<(u64, ObjectKey)>,
-    /// The times at which lock delays change or end.
+    /// The locks that are in a lock delay, by the delay's next deadline.
     deadlines: Set<(LogTime, ObjectKey, HoldKey)>,
     /// How many holds have a priority below the normal one.
     low_priority: u64,
@@ -711,8 +710,8 @@ impl Locks {
         self.index.low_priority > 0
     }
 
-    /// Whether an owner may hold a lock. `false` is certain; `true` may be another owner with the
-    /// same digest.
+    /// Whether an owner might hold any lock. Owners are indexed by hash, so false positives are
+    /// possible, but false negatives are not.
     pub(crate) fn may_hold(&self, key: &ObjectKey, owner: &[u8], session: SessionId) -> bool {
         self.locks_of_owner(key, owner, session).next().is_some()
     }
@@ -734,13 +733,13 @@ impl Locks {
         self.index.deadlines.first().map(|(time, ..)| *time)
     }
 
-    /// A lock whose delay changes or ends at or before `now`.
+    /// A lock whose lock delay has a deadline at or before `now`.
     pub(crate) fn first_due(&self, now: LogTime) -> Option<ObjectKey> {
         self.index.deadlines.first().filter(|(time, ..)| *time <= now).map(|(_, key, _)| key.clone())
     }
 
-    /// The held locks of a namespace whose names begin with `prefix`, from a name on, in the order
-    /// of names.
+    /// Lists a namespace's held locks whose names begin with `prefix`, in name order, starting at
+    /// the given name.
     pub(crate) fn list<'a>(
         &'a self,
         namespace: NamespaceId,

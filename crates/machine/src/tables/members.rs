@@ -41,13 +41,13 @@ pub const MEMBERS_MAX: u64 = 32;
 const TEXT_BYTES_MAX: usize = 512;
 /// The limit of client URLs per member.
 const CLIENTS_MAX: usize = 8;
-/// The size of a record in the table, without its texts.
+/// The accounted size of a member record, excluding its strings.
 const MEMBER_BYTES: usize = 320;
-/// The format versions of a stored record and of the section of a snapshot.
+/// The format versions of a stored member record and of the snapshot's member section.
 const RECORD_FORMAT: u8 = 1;
 const SECTION_FORMAT: u8 = 1;
 
-/// All records, those of removed members included.
+/// The member table, including the records of removed members.
 #[derive(Default)]
 pub(crate) struct Members {
     records: BTreeMap<MemberId, MemberRecord>,
@@ -69,8 +69,8 @@ impl Members {
         self.records.get(&id)
     }
 
-    /// A counter that increases when the member table changes, unless only a member's `seen` index
-    /// rises.
+    /// A counter that increases whenever the member table changes, except for updates of a member's
+    /// `seen` log index.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
@@ -175,7 +175,7 @@ impl Members {
         Ok(MemberRecord { role: MemberRole::Voter, ..record.clone() })
     }
 
-    /// Keeps the record as a tombstone, without its URLs.
+    /// Turns a member's record into a tombstone, dropping its URLs.
     fn removed(&self, id: MemberId) -> Result<MemberRecord, Rejection> {
         let record = self.live(id)?;
         self.check_not_last(record, "removed")?;
@@ -318,7 +318,7 @@ impl Members {
     }
 }
 
-/// The name of a member in messages.
+/// A member's name and id, formatted for error messages.
 fn label(record: &MemberRecord) -> String {
     format!("`{}` ({:016x})", record.name, record.id.0)
 }

@@ -9,17 +9,17 @@
 use crate::entry::record::Record;
 use crate::types::Revision;
 
-/// Added to the bytes of a record: the two counters of its `Arc` (16 bytes), the rounding of the
-/// allocator for small sizes (8), and what 40,000 small keys were measured to take beyond that
-/// (24). The rounding of larger records is proportional: mimalloc's size classes differ by 12 to
-/// 25%, so half of that is lost on average. `record_bytes` adds a sixteenth for it.
+/// The fixed memory overhead per record: the two counters of its `Arc` (16 bytes), allocator
+/// rounding for small sizes (8), and a remainder measured with 40,000 small keys (24). For larger
+/// records, rounding is proportional: mimalloc's size classes differ by 12 to 25%, so half of that
+/// is lost on average. `record_bytes` adds a sixteenth for this.
 pub(crate) const RECORD: u64 = 16 + 8 + 24;
 
-/// The slot of a record in the current or the past keys: a pointer and a length (16 bytes), in
-/// chunks that are about 70 % full when keys come in random order.
+/// The accounted size of a record's slot in the `current` or `past` list: a pointer and a length
+/// (16 bytes), in chunks that are about 70% full when keys arrive in random order.
 pub(crate) const SLOT: u64 = 24;
 
-/// The slot of a record in the log of changes, whose chunks are full.
+/// The accounted size of a record's slot in the change log, whose chunks are always full.
 pub(crate) const LOG_SLOT: u64 = 16;
 
 /// The accounted memory of a record, without its slots in the key lists and the change log.

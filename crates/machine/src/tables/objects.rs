@@ -30,7 +30,7 @@ impl Object {
     }
 }
 
-/// The record of an object for watchers.
+/// Encodes the object as the record that its watchers receive.
 pub(crate) fn record(key: &ObjectKey, object: Option<&Object>, at: Revision, index: u32) -> Record {
     let meta = Meta { tombstone: object.is_none(), mod_revision: at, index, ..Meta::default() };
     let mut value = Vec::new();
@@ -148,8 +148,8 @@ impl Objects {
         self.session_counts.get(&session)
     }
 
-    /// The log time of the earliest object deadline, assuming that the cluster has a leader until
-    /// then.
+    /// The log time of the earliest object deadline. Assumes no outage until then, because log time
+    /// stops while there is no leader.
     pub(crate) fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
         let ripe = self.ages.first().map(|(age, _)| LogTime(age.0.saturating_sub(leaderless_ms)));
         self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(ripe).min()
@@ -167,7 +167,8 @@ impl Objects {
         first(&self.deadlines, now).or_else(|| first(&self.ages, age)).or_else(|| first(&self.times, wall))
     }
 
-    /// Objects of one kind whose names begin with `prefix`, from a name on, in the order of names.
+    /// Lists the objects of one kind whose names begin with `prefix`, in name order, starting at
+    /// the given name.
     pub(crate) fn list<'a, 'p, T: Stored + 'a>(
         &'a self,
         namespace: NamespaceId,
@@ -189,8 +190,8 @@ impl Objects {
         ours.filter_map(|(key, object)| Some((key, T::shared(object)?)))
     }
 
-    /// The first object with this `DropRank` in the namespace that can be dropped, at least in
-    /// part, to free memory.
+    /// The namespace's first object of this `DropRank` (eviction class) that can be evicted, at
+    /// least in part, to free memory.
     pub(crate) fn first_droppable(&self, namespace: NamespaceId, rank: DropRank, now: LogTime) -> Option<&ObjectKey> {
         let first = (namespace, rank, LogTime(0));
         let from = (first, ObjectKey::first());

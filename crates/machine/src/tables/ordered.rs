@@ -10,8 +10,8 @@
 
 use crate::tables::steps;
 
-/// The largest number of items in a chunk. A move of 16-byte slots is then at most 2 KiB, and a
-/// million keys have about ten thousand chunks.
+/// The maximum number of items in a chunk. With 16-byte items, an insertion moves at most 2 KiB,
+/// and a million keys need about ten thousand chunks.
 const CHUNK: usize = 128;
 
 pub(crate) struct ChunkedList<T> {
@@ -20,8 +20,8 @@ pub(crate) struct ChunkedList<T> {
     len: usize,
 }
 
-/// The position of an item. The end is slot 0 of the chunk after the last one. Any change of the
-/// list invalidates all positions.
+/// The position of an item: a chunk and a slot in it. The end of the list is slot 0 of the chunk
+/// after the last. Any change to the list invalidates all positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ItemPosition {
     chunk: usize,
@@ -77,7 +77,7 @@ impl<T> ChunkedList<T> {
         }
     }
 
-    /// The number of items from `from` up to `to`, without `to`.
+    /// The number of items in `from..to`.
     pub(crate) fn between(&self, from: ItemPosition, to: ItemPosition) -> usize {
         self.parts(from, to).inspect(|_| steps::count(1)).map(<[T]>::len).sum()
     }
@@ -86,7 +86,7 @@ impl<T> ChunkedList<T> {
         self.parts(from, to).flatten().inspect(|_| steps::count(1))
     }
 
-    /// The items from `from` up to `to`, without `to`, as slices of the chunks.
+    /// The items in `from..to`, as one slice per chunk.
     pub(crate) fn slices(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
         self.parts(from, to).inspect(|slice| steps::count(slice.len()))
     }
@@ -157,8 +157,8 @@ impl<T> ChunkedList<T> {
         (item, if at_end { ItemPosition { chunk: chunk + 1, slot: 0 } } else { ItemPosition { chunk, slot } })
     }
 
-    /// Drops an empty chunk, or joins a sparse one with a neighbour, so that deletions free memory.
-    /// Returns the new position of `position`.
+    /// Removes an empty chunk, or merges a sparse one with a neighbour, so that deletions free
+    /// memory. Returns `position`, adjusted to the new layout.
     fn rebalance(&mut self, position: ItemPosition) -> ItemPosition {
         let len = |list: &Self, chunk: usize| list.chunks.get(chunk).map_or(CHUNK, Vec::len);
         let here = len(self, position.chunk);
@@ -215,8 +215,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-        /// Any mix of additions and removals, in rising, falling and random order, gives a sorted
-        /// set.
+        /// The list behaves like a sorted set under any mix of insertions and removals, in
+        /// ascending, descending or random order.
         #[test]
         fn is_a_sorted_set(steps in prop::collection::vec((any::<bool>(), 0u16..2000, 1u16..400), 1..60)) {
             let (mut list, mut model) = (ChunkedList::default(), BTreeSet::new());

@@ -68,7 +68,8 @@ pub struct UserAuth {
 }
 
 impl UserAuth {
-    /// Whether a login is still valid for this user. `ended` has the logins that were ended.
+    /// Whether a login is still valid for this user. `ended` holds the ids of the logins that have
+    /// logged out.
     pub fn accepts(&self, proof: &LoginProof, ended: &BTreeSet<u64>) -> bool {
         self.since <= proof.since && proof.login.is_none_or(|login| !ended.contains(&login))
     }
@@ -155,7 +156,8 @@ impl PermissionSet {
                 // Clients write a key of one zero byte to mean "from the first key on".
                 let start: Box<[u8]> = if *permission.key == [0] { [].into() } else { permission.key.clone() };
                 let end = match &*permission.range_end {
-                    // One name. The next possible name is the same with a zero byte added.
+                    // The permission covers a single name, so its range ends at that name plus a
+                    // zero byte.
                     [] => Some([&permission.key[..], &[0]].concat().into()),
                     [0] => None,
                     end => Some(end.into()),
@@ -167,8 +169,7 @@ impl PermissionSet {
         Self { is_root, ranges }
     }
 
-    /// Whether all names from `start` up to `end` are covered. `end` is not included; `None` means
-    /// no end.
+    /// Whether the permissions cover all names in `start..end`. An `end` of `None` means unbounded.
     pub(crate) fn covers(&self, of: (NamespaceId, Kind, Verb), start: &[u8], end: Option<&[u8]>) -> bool {
         if self.is_root {
             return true;
@@ -189,7 +190,7 @@ impl PermissionSet {
         !self.is_root && self.ranges.is_empty()
     }
 
-    /// The start of the first permitted range after `name`, which is itself not permitted.
+    /// The start of the first permitted range after `name`. `name` itself must not be permitted.
     pub(crate) fn next_range(&self, of: (NamespaceId, Kind, Verb), name: &[u8]) -> Option<&[u8]> {
         let ranges = self.ranges.get(&of)?;
         let (start, _) = ranges.get(ranges.partition_point(|(from, _)| **from <= *name))?;

@@ -37,8 +37,7 @@ use crate::types::*;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-/// The key and value of the error detail which marks that the request may or may not have been
-/// applied.
+/// The key and value of the error detail that marks a request's outcome as unknown.
 const REPLY_FACT: &str = "reply";
 const FORGOTTEN: &str = "forgotten";
 
@@ -47,28 +46,29 @@ const FORGOTTEN: &str = "forgotten";
 pub(crate) const KEPT_MS: u64 = 10 * 60 * 1000;
 /// For an encoded reply larger than this, only the outcome is kept.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
-/// A reply smaller than this is never reduced to its outcome.
+/// Stored replies smaller than this keep their body even when memory is short.
 const BODY_BYTES_MIN: usize = 512;
-/// How many expired replies are dropped per log entry, plus two for each of the entry's
-/// transactions, so that no single entry does all the work. The same limit applies to request
-/// series, each counted with its requests.
+/// The maximum number of expired replies dropped per log entry, so that no single entry does all
+/// the cleanup. Each transaction in the entry raises the limit by two. Expired request series have
+/// the same limit, and their requests count towards it.
 const DROPPED_PER_ENTRY: usize = 256;
 
 /// A one-shot request id, with the user who sent it.
 pub(crate) type OneShotId = (Box<str>, [u8; 16]);
 /// A session and a request number within it.
 pub(crate) type SessionRequestId = (SessionId, u64);
-/// The id of a series, with the user who started it.
+/// The id of a request series (requests numbered without a session), with the user who started it.
 pub(crate) type SeriesId = (u64, Box<str>);
 
 coded_struct! {
     /// A sequence of requests that a client numbers itself, without a session.
     pub(crate) struct Series as "a series of requests" {
-        /// Identifies the series in the table of its requests.
+        /// The series' internal number, under which its requests are stored.
         number: u64,
         /// The namespace of the series' first request.
         namespace: NamespaceId,
-        /// The client has received the replies to requests below this number.
+        /// The acknowledgement watermark: the client has received the replies to all requests below
+        /// this number.
         acked: u64,
         /// When a request of the series last arrived or got its reply, accurate to a second.
         used: LogTime,
@@ -125,7 +125,7 @@ impl RequestKey {
 pub(crate) enum Lookup {
     /// The request is unknown, so it may run.
     New,
-    /// The request has already run, with this reply.
+    /// The request has already run, and this is its stored reply.
     Replied(Reply),
     /// The request is still waiting, under this waiter number.
     Waiting(WaiterNumber),
@@ -241,8 +241,9 @@ impl Requests {
         first.filter(|(of, ..)| *of == namespace)
     }
 
-    /// Reduces the oldest reply of the namespace that has a body to its outcome, so that a retry
-    /// still does not run. Returns the bytes that this frees, or `None` if no reply has a body.
+    /// Drops the body of the namespace's oldest stored reply that still has one. The outcome is
+    /// kept, so a retry still does not run again. Returns the bytes freed, or `None` if no reply
+    /// has a body.
     pub(crate) fn drop_body(&mut self, namespace: NamespaceId) -> Option<u64> {
         let entry = self.first_body(namespace).cloned()?;
         let known = match &entry.2 {
@@ -306,9 +307,9 @@ impl Requests {
         true
     }
 
-    /// The oldest one-shot reply. Stale entries of `drop_order` are skipped without counting
-    /// towards the limit per entry: a table loaded from a snapshot has none, and must drop the same
-    /// replies at the same log entry.
+    /// The oldest stored reply to a one-shot request. Skipping stale entries of `drop_order` does
+    /// not count towards the cleanup limit per log entry: a member that loaded a snapshot has no
+    /// stale entries, yet must drop the same replies at the same log entry.
     fn oldest(&mut self) -> Option<(&OneShotId, LogTime)> {
         while let Some((order, id)) = self.drop_order.front() {
             match self.one_shot.get(id).and_then(RememberedRequest::replied_at) {
@@ -320,8 +321,8 @@ impl Requests {
     }
 
     /// Looks up a request before it runs, and forgets the replies that the client has acknowledged.
-    /// The session of a numbered request must be alive. `max_open` is the limit for each session
-    /// and each series, `max_kept` that for one-shot requests and series in all.
+    /// The session of a numbered request must be alive. `max_open` limits the stored requests per
+    /// session or series. `max_kept` limits the total number of one-shot requests and series.
     pub(crate) fn lookup(
         &mut self,
         principal: &str,
@@ -414,7 +415,8 @@ impl Requests {
         }
     }
 
-    /// Counts a one-shot request or a series of a user. Callers without a login are not counted.
+    /// Counts a one-shot request or a request series towards its user's limit. Callers without a
+    /// login are not counted.
     fn count_of_user(&mut self, principal: &str, is_new: bool) {
         match is_new {
             _ if principal.is_empty() => {}
@@ -436,7 +438,7 @@ impl Requests {
         }
     }
 
-    /// Creates the series of a request that is to be remembered, if this is its first one.
+    /// Creates the request's series, if this is the first request to be remembered in it.
     pub(crate) fn ensure_series(&mut self, principal: &str, request: &RequestId, namespace: NamespaceId, now: LogTime) {
         let RequestId::Series { series, acked_below, .. } = *request else { return };
         let id: SeriesId = (series, principal.into());
@@ -522,9 +524,9 @@ impl Requests {
         );
     }
 
-    /// Remembers the reply that a waiter got, unless the client has acknowledged it or the session
-    /// is gone. If the client only has to log in again, the request is forgotten, so that it can
-    /// wait again under the same id.
+    /// Stores the reply to a request that had to wait, unless the client has acknowledged it or the
+    /// session has ended. If the reply only asks the client to log in again, the request is
+    /// forgotten instead, so that it can be retried under the same id.
     pub(crate) fn remember_waiter_reply(
         &mut self,
         principal: &str,
@@ -567,8 +569,8 @@ pub fn forgotten_with_session(session: SessionId) -> Rejection {
 }
 
 impl Rejection {
-    /// Whether the request may have been applied before its reply was forgotten. After any other
-    /// rejection it was not applied.
+    /// Whether this rejection leaves the outcome unknown: the request may have been applied, but
+    /// its reply is no longer stored. Any other rejection means that the request was not applied.
     pub fn is_outcome_unknown(&self) -> bool {
         let Self::Refused(refusal) = self.cause() else { return false };
         refusal.facts.iter().any(|(name, value)| (&**name, &**value) == (REPLY_FACT, FORGOTTEN))
@@ -594,7 +596,7 @@ impl RememberedRequest {
         (REMEMBERED_BYTES + reply + if self.body().is_some() { BODY_INDEX_BYTES } else { 0 }) as u64
     }
 
-    /// The reply's position in the order of replies, if its body can be dropped.
+    /// The stored reply's sequence number, if the reply has a body that can be dropped.
     fn body(&self) -> Option<u64> {
         match &self.state {
             RequestState::Replied { order, reply, .. } if reply.len() > BODY_BYTES_MIN && has_body(reply) => {
@@ -608,7 +610,7 @@ impl RememberedRequest {
         self.replied_at().is_some_and(|(at, _)| at.plus(KEPT_MS) <= now)
     }
 
-    /// When the request got its reply, and that reply's position in the order of replies.
+    /// When the request got its reply, and the reply's sequence number.
     fn replied_at(&self) -> Option<(LogTime, u64)> {
         match self.state {
             RequestState::Replied { at, order, .. } => Some((at, order)),
@@ -635,8 +637,9 @@ impl RememberedRequest {
     }
 }
 
-/// The bytes of a reply that are kept: all, or only the outcome. `None` if the reply is too
-/// large and only repeats the state: a retry can run again and returns the same.
+/// Encodes a reply for storage: in full, or only its outcome if it is too large. Returns `None` for
+/// a large reply that only reads back existing state, because a retry can safely run again and get
+/// the same result.
 fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     let mut bytes = Vec::new();
     // If the records alone are too large, the reply need not be encoded.
@@ -656,7 +659,8 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     Some(bytes.into())
 }
 
-/// Encodes a reply without its body. A rejection only loses the value of a conflicting key.
+/// Encodes a reply without its body. A rejection is kept whole, except for the value of a
+/// conflicting key.
 fn outcome(reply: &Reply) -> Box<[u8]> {
     let result = match &reply.result {
         Ok(whole) => Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] }),

@@ -29,7 +29,8 @@ use crate::entry::tree::{AclEntry, Znode};
 use crate::types::*;
 pub use v1::hold::State as HoldState;
 
-/// The key letters of sessions and locks, which are not stored as objects.
+/// The letters that identify sessions and locks in keys. These two kinds are not stored in the
+/// object table.
 pub const SESSIONS: u8 = b's';
 pub const LOCKS: u8 = b'l';
 
@@ -49,7 +50,8 @@ enum WatchMode {
 /// Declares the kinds: the letter in keys, the number in encodings, and whether it is watched.
 macro_rules! kinds {
     ($($kind:ident = $letter:literal, $number:literal, $watch_mode:ident;)*) => {
-        /// One object. It takes the memory of its own kind only, and clones share it.
+        /// An object of any kind. Each variant is an `Arc`, so an object takes only the memory of
+        /// its own kind, and clones share it.
         #[derive(Clone, Debug, PartialEq)]
         pub enum Object { $($kind(Arc<$kind>),)* }
 
@@ -145,8 +147,8 @@ pub(crate) fn is_watched(kind: u8) -> bool {
     watch_mode(kind) != WatchMode::No
 }
 
-/// Whether an object kind changes too often for the common ring buffer of changes. Watches on all
-/// kinds omit it too.
+/// Whether an object kind changes too often for the shared ring buffer of recent changes. A watch
+/// that covers all kinds omits such kinds.
 pub fn is_busy(kind: u8) -> bool {
     matches!(watch_mode(kind), WatchMode::Busy | WatchMode::Signal)
 }
@@ -171,7 +173,7 @@ pub trait Stored: Sized {
     /// The letter of the kind in keys. Never changes.
     const KIND: u8;
 
-    /// The object, if it is of this kind.
+    /// Downcasts `object` to this type. `None` if it is of another kind.
     fn shared(object: &Object) -> Option<&Arc<Self>>;
 
     fn of(object: &Object) -> Option<&Self> {
@@ -210,8 +212,8 @@ pub(crate) trait Tracked {
         None
     }
 
-    /// Since when the object, or a part of it, is no longer needed. Such data is dropped when
-    /// memory is short, lower ranks first.
+    /// The eviction rank of the object, and the time from which all or part of it is no longer
+    /// needed. Such data is dropped when memory is short, lower ranks first.
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
         None
     }
@@ -227,7 +229,7 @@ pub(crate) trait Tracked {
 pub(crate) enum DropRank {
     /// A record of past activity, such as a finished job.
     Record,
-    /// A reply that a client may still retry for.
+    /// A stored reply that a client's retry may still need.
     Reply,
 }
 
@@ -266,7 +268,7 @@ impl ObjectKey {
         Self::of::<T>(NamespaceId::SYSTEM, name.as_bytes())
     }
 
-    /// The key of another kind with the same namespace and name.
+    /// The key with the same namespace and name, but for another object kind.
     pub(crate) fn sibling<T: Stored>(&self) -> Self {
         Self::of::<T>(self.namespace(), self.name())
     }
@@ -340,7 +342,8 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// `next` is the first number that was not issued yet. A missing sequence begins at 1.
+    /// A named sequence of numbers. `next` is the first number not yet issued. A sequence that does
+    /// not exist starts at 1.
     #[derive(Copy, Eq)]
     pub struct Sequence as "a sequence" { pub next: u64, pub changed: Revision, }
 }
@@ -358,7 +361,7 @@ coded_struct! {
         /// The number of the pool's units that are reserved by unconfirmed holds.
         pub held: u64,
         pub confirmed: u64,
-        /// The number of the newest hold.
+        /// The id of the pool's newest hold.
         pub granted: u64,
         /// The revision that created the pool.
         pub created: Revision,
@@ -371,12 +374,12 @@ coded_struct! {
     pub struct Hold as "a hold" {
         pub token: Revision,
         pub quantity: u64,
-        /// Zero if the hold does not depend on a session.
+        /// The session that the hold ends with. Zero if there is none.
         pub session: SessionId,
         pub owner: Box<str>,
         pub since: LogTime,
         pub state: HoldState,
-        /// When the hold expires, or when the record of its end is removed.
+        /// When the hold expires or, if it has already ended, when its record is removed.
         pub until: LogTime,
     }
 }
@@ -424,7 +427,7 @@ impl Tracked for Hold {
 // ---- Configuration ----
 
 coded_struct! {
-    /// One version of a key, as it was published.
+    /// One published version of a configuration key.
     #[derive(Default)]
     pub struct ConfigVersion as "a version of a configuration" {
         pub number: u64,
@@ -448,7 +451,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The schema for the contents of a key.
+    /// The schema that a configuration key's contents must match.
     pub struct ConfigSchema as "a schema" {
         pub number: u64,
         pub revision: Revision,
@@ -476,7 +479,7 @@ coded_struct! {
         /// New version numbers must also be above this number, because the numbers up to it may
         /// have been used before a restore from backup.
         pub skipped_up_to: u64,
-        /// `None` if the key is deleted.
+        /// The key's current version. `None` if the key is deleted.
         pub current: Option<ConfigVersion>,
         pub candidate: Option<ConfigCandidate>,
         /// The number of the newest schema.
@@ -512,7 +515,8 @@ impl Tracked for ConfigVersion {
 
 /// Bodies up to this size are always stored.
 pub(crate) const SMALL_BODY_BYTES: usize = 1 << 10;
-/// The accounted sizes of an open record, a finished one and a checkpoint, without their contents.
+/// The accounted sizes of an unfinished idempotency record, a finished one and a checkpoint,
+/// excluding their contents.
 const OPEN_BYTES: usize = 128;
 const DONE_BYTES: usize = 48;
 const CHECKPOINT_SLOT: usize = 72;
@@ -521,7 +525,7 @@ coded_struct! {
     /// The record of one idempotency key in a scope. The first attempt creates it. It is removed
     /// when its retention is over.
     pub struct IdempotencyRecord as "an idempotency record" {
-        /// The newest attempt.
+        /// The token of the newest attempt.
         pub attempt: Revision,
         /// The number of the newest attempt, counting from 1.
         pub number: u32,
@@ -529,8 +533,8 @@ coded_struct! {
         pub first: LogTime,
         pub first_attempt: Revision,
         pub retention_ms: u64,
-        /// If this is longer than `retention_ms`, the record remains for that time without its
-        /// result.
+        /// How long the idempotency key is remembered. If this exceeds `retention_ms`, the record
+        /// outlives its result.
         pub(crate) key_retention_ms: u64,
         /// A human-readable description.
         pub(crate) note: Box<str>,
@@ -562,15 +566,15 @@ coded_struct! {
         pub(crate) until: LogTime,
         /// The policy that applies if this attempt's lease expires without a result.
         pub(crate) on_death: OnDeath,
-        /// The worker reported that the outcome is unknown. From then on, only a result is accepted
-        /// from this attempt.
+        /// Whether the worker abandoned this attempt by reporting an unknown outcome. The attempt
+        /// can then only report a result.
         pub(crate) given_up: bool,
-        /// Oldest first, one for each name.
+        /// The saved checkpoints, oldest first, with at most one per name.
         pub(crate) checkpoints: Vec<Checkpoint>,
-        /// The name of the caller that may not have received the grant of this attempt yet. Empty
-        /// if the grant has arrived, or if the caller has a request id.
+        /// The `waiter` name of the caller that was granted this attempt but may not have received
+        /// the reply yet. Empty if the reply has arrived, or if the caller has a request id.
         pub(crate) waiter: Box<str>,
-        /// The state before this attempt. `None`: there was no record.
+        /// The record's state before this attempt. `None` if there was no record.
         pub(crate) before: Option<PreviousAttempt>,
         /// The finished record of a different request, which this attempt corrects.
         pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
@@ -587,7 +591,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The state to restore if the newest attempt did nothing.
+    /// The state to restore if the newest attempt reports that no work was done.
     #[derive(Copy, Eq)]
     pub(crate) struct PreviousAttempt as "an earlier state of a record" {
         pub(crate) attempt: Revision,
@@ -710,8 +714,8 @@ coded_struct! {
         /// If more than this percentage of instances fails together, lookups keep returning them.
         /// Zero disables the guard.
         pub guard_percent: u32,
-        /// Set while the mass-failure guard is active: the earliest failure time for which lookups
-        /// still return instances, and when the guard became active.
+        /// Set while the mass-failure guard keeps failed instances in lookups: the earliest failure
+        /// time that it covers, and when it became active.
         pub guarded: Option<(LogTime, LogTime)>,
         /// When a service without instances is forgotten.
         pub remove_at: Option<LogTime>,
@@ -827,16 +831,17 @@ coded_struct! {
         pub paused: bool,
         /// The revision at which the schedule was last written, paused or resumed.
         pub changed: Revision,
-        /// The last tick that was done or skipped, or the instant from which the calendar counts.
+        /// The last tick that ran or was skipped, or else the instant from which ticks are counted.
         pub last: u64,
-        /// The next tick. `None`: the leader has to compute it, counting from now.
+        /// The time of the next tick. `None` if the leader must still compute it, counting from
+        /// now.
         pub next: Option<u64>,
         /// How many jobs the schedule has enqueued.
         pub enqueued: u64,
         /// The id of the newest job that the schedule has enqueued.
         pub job_id: Box<str>,
-        /// The latest tick whose job the queue refused. Cleared when the queue accepts a tick's
-        /// job.
+        /// The latest tick that failed because the queue refused its job. Cleared when a later tick
+        /// succeeds.
         pub tick_failure: Option<TickFailure>,
     }
 }
@@ -864,7 +869,7 @@ impl Tracked for Schedule {
     }
 }
 
-/// An upper bound of the size of a plan, including its job in a queue.
+/// An upper bound on the size of a schedule's definition, including the job that it enqueues.
 pub(crate) fn plan_bytes(plan: &v1::Schedule) -> u64 {
     let job = plan.job.as_ref().map_or(0, job_growth);
     job + (plan.queue.len() + plan.calendar.len() + plan.time_zone.len()) as u64
@@ -882,20 +887,21 @@ coded_struct! {
     }
 }
 
-/// The size of a queue's indexes once it has a job: each B-tree starts with a node for eleven
-/// entries.
+/// The base size of a non-empty queue's indexes. Each B-tree allocates a node for eleven entries at
+/// its first insertion.
 const QUEUE_INDEX_BYTES: u64 = 1_500;
 
 coded_struct! {
     /// A job queue, stored under its name. Its jobs are separate objects.
     pub struct Queue as "a queue" {
-        /// The number by which jobs refer to the queue. It is not reused while such jobs exist.
+        /// The queue's internal id, by which its jobs refer to it. The id is not reused while any
+        /// of those jobs exist.
         pub number: u64,
         pub settings: v1::QueueSettings,
         pub breaker_stats: BreakerStats,
         /// While the queue's circuit breaker is open: when it closes again.
         pub tripped: Option<LogTime>,
-        /// How many deliveries in a row have passed over a job of a lower priority.
+        /// How many consecutive deliveries have bypassed a waiting lower-priority job.
         pub lower_priority_skips: u32,
     }
 }
@@ -928,7 +934,8 @@ coded_enum! {
 }
 
 coded_struct! {
-    /// A job with the same key, compared byte by byte, is a duplicate within the scope.
+    /// A job's deduplication key and scope. Within the scope, another job with a byte-identical key
+    /// is a duplicate.
     pub struct Dedup as "a deduplication" {
         pub key: Arc<str>,
         pub scope: DedupScope,
@@ -939,9 +946,9 @@ coded_struct! {
     /// The optional settings of a job. A zero or empty value selects the queue's setting.
     #[derive(Default)]
     pub struct JobOptions as "terms of a job" {
-        /// Tenants are served round robin.
+        /// The job's tenant. A queue serves its tenants round robin.
         pub tenant: Option<Arc<str>>,
-        /// Jobs of a group run in the order in which they were enqueued.
+        /// The job's FIFO group. Jobs in one group run in the order in which they were enqueued.
         pub group: Option<Arc<str>>,
         pub dedup: Option<Dedup>,
         pub max_attempts: u32,
@@ -1057,7 +1064,7 @@ impl JobState {
 }
 
 coded_enum! {
-    /// How a delivery ended, if the job did not end with it.
+    /// How a delivery ended, for deliveries that did not finish the job.
     #[derive(Copy, Eq)]
     pub enum DeliveryOutcome as "an end of a delivery" {
         /// The visibility timeout ended.
@@ -1113,7 +1120,7 @@ coded_struct! {
     pub struct Job as "a job" {
         /// The number of the job's queue.
         pub queue: u64,
-        /// Empty once the job is done or cancelled.
+        /// The job's payload, which is cleared once the job is done or cancelled.
         pub payload: Arc<[u8]>,
         /// 7 minus the job's priority: lower ranks are delivered first.
         pub rank: u8,
@@ -1128,9 +1135,10 @@ coded_struct! {
         pub release_count: u8,
         pub state: JobState,
         pub options: Option<Arc<JobOptions>>,
-        /// Past deliveries, the newest last. The number is limited.
+        /// A limited number of the job's past deliveries, oldest first.
         pub past: Option<Arc<Vec<PastDelivery>>>,
-        /// The job's position in its group, if a redrive has made that differ from its id.
+        /// The job's position in its FIFO group, if it was redriven (re-enqueued from the dead
+        /// letters). Otherwise its id is its position.
         pub order: Option<Box<JobId>>,
     }
 }
@@ -1178,7 +1186,7 @@ impl Job {
         (ttl_ms > 0 && waits).then(|| self.enqueued_age.plus(ttl_ms))
     }
 
-    /// The job's position in its group: its id, unless it was redriven.
+    /// The job's position in its FIFO group: its id, unless it was redriven from the dead letters.
     pub(crate) fn position_in_group(&self, id: JobId) -> JobId {
         self.order.as_deref().copied().unwrap_or(id)
     }
@@ -1256,8 +1264,8 @@ impl Tracked for Job {
         Some((DropRank::Record, self.window_end().map_or(end.at, |window| window.max(end.at))))
     }
 
-    /// Hashes only the numbers that later decisions depend on. The other fields are copied from the
-    /// log entry.
+    /// Hashes only the numeric fields that later state transitions depend on. The other fields are
+    /// copied from the log entry, so they cannot diverge between members.
     fn digest(&self) -> Option<u64> {
         let state = match &self.state {
             JobState::Scheduled(DueTime::After(Age(at)) | DueTime::At(WallTime(at))) | JobState::Backoff(Age(at)) => {
@@ -1275,7 +1283,7 @@ impl Tracked for Job {
     }
 }
 
-/// An upper bound of the bytes that a new job adds to the state.
+/// An upper bound on the bytes that a new job adds to the state.
 pub(crate) fn job_growth(new: &v1::NewJob) -> u64 {
     (1024 + prost::Message::encoded_len(new) + new.dedup_key.len() + INDEX_ENTRY_BYTES * new.headers.len()) as u64
 }
@@ -1313,7 +1321,7 @@ coded_struct! {
         /// The token of the grant, or the newest revision if there was no grant.
         pub token: Revision,
         pub session: SessionId,
-        /// Empty if the session is the owner.
+        /// The owner id of the holder or waiter. Empty if its session acts as the owner.
         pub owner: Box<[u8]>,
         /// How long the lock was held or waited for.
         pub after_ms: u64,
@@ -1321,7 +1329,7 @@ coded_struct! {
         pub detail: Box<str>,
         /// The time of day, for display. `at` is log time, which excludes time without a leader.
         pub(crate) wall: WallTime,
-        /// `None` if nothing is known about the session.
+        /// The host, command and user of the session. `None` if they are unknown.
         pub(crate) actor: Option<Box<Actor>>,
     }
 }
@@ -1340,9 +1348,9 @@ coded_struct! {
 const LOCK_EVENTS_MAX: usize = 128;
 /// The time for which an event is kept.
 pub(crate) const LOCK_EVENTS_KEPT_MS: u64 = 7 * 24 * 3_600_000;
-/// The accounted size of an event without its texts.
+/// The accounted size of a lock event, excluding its strings.
 const EVENT_BYTES: usize = 96;
-/// The accounted size of an event's actor without its texts.
+/// The accounted size of a lock event's `Actor`, excluding its strings.
 const ACTOR_BYTES: usize = 96;
 
 coded_struct! {
@@ -1350,13 +1358,14 @@ coded_struct! {
     pub struct LockEvents as "lock events" {
         /// When to check whether the events have expired.
         pub(crate) check_at: LogTime,
-        /// Oldest first.
+        /// The lock's events, oldest first.
         pub(crate) events: VecDeque<LockEvent>,
     }
 }
 
 impl LockEvent {
-    /// An event of a holder or a waiter. The commit that stores it adds `wall` and `actor`.
+    /// Creates an event for a lock holder or waiter. `wall` and `actor` are filled in when the
+    /// event is stored.
     pub(crate) fn of(kind: LockEventKind, holder: &Holder, at: LogTime) -> Self {
         let (owner, after_ms) = (holder.owner.clone(), at.0.saturating_sub(holder.since.0));
         let (token, session) = (holder.token, holder.session);
@@ -1437,8 +1446,8 @@ impl Tracked for Znode {
         self.session()
     }
 
-    /// Hashes only the numbers that later decisions depend on. The other fields are copied from the
-    /// log entry.
+    /// Hashes only the numeric fields that later state transitions depend on. The other fields are
+    /// copied from the log entry, so they cannot diverge between members.
     fn digest(&self) -> Option<u64> {
         let data = self.data.as_ref().map_or(0, |data| 1 + data.len() as u64);
         let counts = [self.version, self.acl_version, self.creations].map(|count| count as u32 as u64);
@@ -1450,7 +1459,7 @@ impl Tracked for Znode {
 
 // ---- Consul's keys, sessions and catalog ----
 
-/// The memory of an object that consists of small texts.
+/// The accounted memory of an object that consists of short strings.
 fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
     (size_of::<T>() + 2 * encoded(object).len()) as u64
 }
@@ -1556,9 +1565,10 @@ coded_struct! {
     #[derive(Default)]
     pub struct Access as "access" {
         pub mode: AccessMode,
-        /// Rises with each change of users, roles or mode.
+        /// The access control revision, which increases with each change of users, roles or mode.
         pub revision: u64,
-        /// Signs tokens, so that all members can verify them. Empty until the first login.
+        /// The key that signs login tokens, so that any member can verify them. Empty until the
+        /// first login.
         pub token_key: Box<[u8]>,
         /// The number of the newest namespace. Numbers are never used again.
         pub next_namespace: u32,
@@ -1571,7 +1581,7 @@ coded_struct! {
         pub password: Box<str>,
         /// The user logs in with a certificate.
         pub no_password: bool,
-        /// In the order of names. The role `root` need not exist as an object.
+        /// The user's roles, sorted by name. The role `root` need not exist as an object.
         pub roles: Vec<Box<str>>,
         /// The user's login tokens from before this access control revision are invalid.
         pub since: u64,
@@ -1579,7 +1589,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The logins that a user has ended, and when the token of each would have expired.
+    /// A user's logged-out logins, each with the time at which its token would have expired.
     #[derive(Default)]
     pub struct Logouts as "logouts" {
         pub(crate) ended: Vec<(u64, LogTime)>,
@@ -1640,7 +1650,8 @@ impl Kind {
         self >= Self::Members
     }
 
-    /// The permission kind for a key letter of the native space; see `kinds!` above.
+    /// The permission kind for the letter that identifies an object kind in keys; see `kinds!`
+    /// above.
     pub fn of_letter(letter: u8) -> Option<Self> {
         Some(match letter {
             b'l' | b'v' => Self::Locks,
@@ -1686,8 +1697,9 @@ coded_struct! {
 }
 
 impl Access {
-    /// Returns a copy whose revision is advanced by `gap`. The old cluster may have signed tokens
-    /// after the backup, and they must not appear newer than a password that is set from now on.
+    /// Returns a copy whose access control revision is advanced by `gap`, for a restore. Login
+    /// tokens that the old cluster signed after the backup must not appear newer than a password
+    /// set after the restore.
     pub(crate) fn after_gap(&self, gap: u64) -> Self {
         Self { revision: self.revision.saturating_add(gap), ..self.clone() }
     }

@@ -48,7 +48,8 @@ pub struct SessionInfo {
     pub keys: u64,
     /// The number of held locks.
     pub locks: u64,
-    /// The number of objects that the session holds, plus the number of its waits.
+    /// The number of other objects (neither keys nor locks) that the session holds, plus its
+    /// pending waits.
     pub others: u64,
 }
 
@@ -57,7 +58,7 @@ pub struct SessionInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionResource {
     pub kind: ResourceKind,
-    /// The key against which permissions are checked.
+    /// The resource's key, used for permission checks.
     pub key: Key,
     pub name: Vec<u8>,
     /// The token under which the resource is held; 0 for a wait.
@@ -162,8 +163,8 @@ impl Session {
 }
 
 impl SessionCreate {
-    /// An upper bound of the bytes that the session adds to the state, including its change for
-    /// watchers.
+    /// An upper bound on the bytes that the session adds to the state, including the change record
+    /// for watchers.
     pub(crate) fn growth(&self) -> u64 {
         let metadata: usize = self.metadata.iter().map(|(k, v)| 2 * (k.len() + v.len()) + 96).sum();
         (2 * SESSION_BYTES + 384 + 2 * self.name.len() + metadata) as u64
@@ -232,7 +233,7 @@ impl Sessions {
         old
     }
 
-    /// Returns true if the key was not attached before.
+    /// Attaches a key to a session. Returns `true` if it was not attached before.
     pub(crate) fn attach(&mut self, id: SessionId, key: &[u8]) -> bool {
         let new = self.attached.insert((id, Key::from_bytes(key)));
         if new {
@@ -242,7 +243,7 @@ impl Sessions {
         new
     }
 
-    /// Returns true if the key was attached.
+    /// Detaches a key from a session. Returns `true` if it was attached.
     pub(crate) fn detach(&mut self, id: SessionId, key: &[u8]) -> bool {
         let was_attached = self.attached.remove(&(id, Key::from_bytes(key)));
         if was_attached {
@@ -287,7 +288,8 @@ impl Sessions {
     }
 }
 
-/// A session's first connection has the session's token, and starts at write number 0.
+/// The initial state of a ZooKeeper session's connection: identified by the session's token, with
+/// write sequence number 0.
 fn first_connection(attrs: &SessionAttrs) -> (Revision, u64) {
     (Revision(attrs.token), 0)
 }

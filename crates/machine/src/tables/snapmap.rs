@@ -8,7 +8,7 @@ use std::ops::{Bound, RangeBounds};
 
 use crate::tables::steps::{self, Map};
 
-/// How many entries a snapshot takes from the map at a time, until its slice has enough bytes.
+/// How many entries a snapshot reads from the map per batch, while it fills a slice.
 const ENTRIES_AT_ONCE: usize = 32;
 
 #[derive(Clone, Debug)]
@@ -21,8 +21,8 @@ pub(crate) struct SnapMap<K, V> {
 struct Snapshot<K, V> {
     /// The last key that was written.
     written: Option<K>,
-    /// The old values of entries that changed before they were written. `None`: the entry did not
-    /// exist.
+    /// The original values of entries that changed before the running snapshot wrote them. `None`
+    /// means that the entry did not exist.
     old_values: Map<K, Option<V>>,
 }
 

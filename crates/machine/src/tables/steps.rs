@@ -32,8 +32,8 @@ pub(crate) fn count(_steps: usize) {
 pub(crate) type Map<K, V> = StepCounter<BTreeMap<K, V>>;
 pub(crate) type Set<T> = StepCounter<BTreeSet<T>>;
 
-/// A collection whose scans are counted as steps. Its methods shadow the collection's methods of
-/// the same name.
+/// A collection wrapper that counts the entries visited, so that tests can detect scans. Its
+/// methods shadow the collection's methods of the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StepCounter<C>(C);
 
@@ -129,7 +129,7 @@ impl<'a, T> IntoIterator for &'a Set<T> {
     }
 }
 
-/// An iterator that counts a step for each item.
+/// An iterator that increments the test-only step counter for each item.
 #[derive(Clone)]
 pub(crate) struct CountingIter<I>(I);
 

@@ -33,13 +33,14 @@ coded_struct! {
     pub(crate) struct Waiter as "a waiter" {
         /// The queues in which the waiter waits. Usually there is one.
         pub(crate) on: Vec<ObjectKey>,
-        /// Lower ranks are served first, and equal ones in the order of arrival.
+        /// The waiter's priority. Lower ranks are served first, and equal ranks in order of
+        /// arrival.
         pub(crate) rank: i64,
-        /// Zero if the wait does not depend on a session.
+        /// The session that the wait ends with. Zero if there is none.
         pub(crate) session: SessionId,
         pub(crate) owner: Box<[u8]>,
         pub(crate) since: LogTime,
-        /// `None` if the wait has no time limit.
+        /// When the wait times out. `None` if it has no time limit.
         pub(crate) deadline: Option<LogTime>,
         /// Every caller that sent this request, the newest last. All of them get the reply.
         pub(crate) callers: Vec<Ticket>,
@@ -65,20 +66,22 @@ coded_enum! {
 }
 
 coded_enum! {
-    /// Which wait ends if a new one would close a cycle.
+    /// Which wait is aborted if a new wait would cause a deadlock.
     #[derive(Copy, Eq)]
     pub enum OnDeadlock as "a policy of deadlocks" {
-        /// The new wait ends.
+        /// The new wait is aborted.
         Newcomer = 1,
-        /// The wait with the lowest priority in the cycle ends; among equal priorities, the newest.
+        /// The lowest-priority wait in the cycle is aborted; on a tie, the newest.
         LowestPriority = 2,
-        /// The wait ends whose owner has held or waited for the shortest time.
+        /// The wait of the youngest owner is aborted: the owner that has held or waited for the
+        /// shortest time.
         Youngest = 3,
     }
 }
 
 coded_struct! {
-    /// The options of an acquire, as waiters store them. The names of the locks are the queues.
+    /// The options of a lock request, as stored in its waiter. The lock names are not included,
+    /// because they are the keys of the waiter's queues.
     pub(crate) struct AcquireOptions as "an acquire" {
         /// The mode for each lock, in the order of the locks' names.
         pub(crate) modes: Vec<HoldMode>,
@@ -110,12 +113,12 @@ impl Acquire {
         OwnerKey::new(&self.owner, self.session)
     }
 
-    /// All locks of a call are in one namespace.
+    /// The namespace of the requested locks, which is the same for all of them.
     pub(crate) fn namespace(&self) -> NamespaceId {
         self.items[0].0.namespace()
     }
 
-    /// Whether `Lock::Plain` can store the hold, as for most locks.
+    /// Whether the resulting hold fits the compact `Lock::Plain` representation, as most do.
     pub(crate) fn is_plain(&self, mode: HoldMode) -> bool {
         let options = &self.options;
         let has_delay = options.delay_ms != 0 || options.min_hold_ms != 0;
@@ -195,7 +198,7 @@ impl Waiter {
         }
     }
 
-    /// All queues of a waiter are in one namespace.
+    /// The namespace of the waiter's queues, which is the same for all of them.
     fn namespace(&self) -> NamespaceId {
         self.on.first().map_or(NamespaceId::DEFAULT, ObjectKey::namespace)
     }
@@ -220,8 +223,8 @@ impl Waiter {
 
 /// The overhead of a waiter and its slots in the table and the indexes, without names.
 const WAITER_BYTES: usize = 640;
-/// How many callers of one request can wait together. A client that reconnects again and again
-/// leaves one caller each time.
+/// How many callers may wait on the same request. Each reconnect of a client leaves one stale
+/// caller behind.
 const CALLERS_MAX: usize = 8;
 /// The format version of a stored waiter.
 const WAITER_FORMAT: u8 = 1;
@@ -249,8 +252,8 @@ fn without_ack(request: RequestId) -> RequestId {
     }
 }
 
-/// The group of waiters whose owner also waits in another queue. Deadlock detection examines each
-/// of them.
+/// The deadlock-detection group for waiters whose owner also waits in another queue. These waiters
+/// must be examined individually.
 const BUSY: u32 = u32::MAX;
 
 /// The deadlock-detection group of a waiter whose owner has no other wait.
@@ -298,7 +301,7 @@ pub(crate) struct Waits {
     by_session: Set<(SessionId, WaiterNumber)>,
     /// Waits by owner. The owner's digest comes first, so that a lookup needs no copy of the name.
     by_owner: Set<(u64, OwnerKey, WaiterNumber)>,
-    /// Waits by the digest of their user. Callers without a user are left out.
+    /// An index of the waits by user hash. Callers without a user are left out.
     by_user: Set<(u64, WaiterNumber)>,
     queues: Map<ObjectKey, WaitQueue>,
     /// For each job queue, the number of receivers that wait for specific FIFO groups.
@@ -422,8 +425,8 @@ impl Waits {
         self.waits_of(owner).take(2).any(|other| other != number)
     }
 
-    /// Moves an owner's only wait to another deadlock-detection group, because the owner is about
-    /// to start a second wait (`busy`), or has just ended its second wait.
+    /// Moves an owner's only wait to another deadlock-detection group. Called before the owner
+    /// starts a second wait (`busy`), and after that second wait ends.
     fn regroup_last_wait(&mut self, owner: &OwnerKey, busy: bool) {
         let numbers: [Option<WaiterNumber>; 2] = {
             let mut all = self.waits_of(owner);
@@ -456,8 +459,8 @@ impl Waits {
         Some(self.table.get(&firsts.map(|(_, number)| number).min()?)?.since)
     }
 
-    /// The keys of one kind that have waiters and a name that begins with `prefix`, from a name on,
-    /// in name order.
+    /// Lists the keys of one kind that have waiters and whose names begin with `prefix`, in name
+    /// order, starting at the given name.
     pub(crate) fn waited_for<'a>(
         &'a self,
         namespace: NamespaceId,
@@ -511,9 +514,9 @@ impl Waits {
         self.queues.get(key).and_then(|q| q.order.last()).is_some_and(|(last, _)| *last > rank)
     }
 
-    /// A sample of the waiters for a lock between two positions, in order. The sample is enough to
-    /// find out whether any waiter in that range waits for `target`: among thousands of waiters
-    /// whose owners wait for nothing else, one is representative.
+    /// For deadlock detection: a sample of a lock's waiters between two queue positions, in order.
+    /// The sample is enough to decide whether any waiter in that range waits for `target`, because
+    /// waiters whose owners wait for nothing else are interchangeable.
     pub(crate) fn ahead(
         &self,
         key: &ObjectKey,
@@ -525,7 +528,8 @@ impl Waits {
         let Some(queue) = self.queues.get(key).filter(|_| from < to) else { return Vec::new() };
         let mut positions: Vec<WaiterPosition> = Vec::new();
         for (group, all) in queue.groups.iter() {
-            // Take two waiters from each group, because one may belong to the target itself.
+            // Sample two waiters from each group, because one of them may belong to the `target`
+            // owner.
             positions.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
         }
         let own = queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
@@ -536,8 +540,8 @@ impl Waits {
         positions.into_iter().filter_map(|(_, number)| Some((number, self.table.get(&number)?))).collect()
     }
 
-    /// Whether an owner may be waiting for something. `false` is certain; `true` may be another
-    /// owner with the same digest.
+    /// Whether an owner might be waiting for anything. Owners are indexed by hash, so false
+    /// positives are possible, but false negatives are not.
     pub(crate) fn may_wait(&self, owner: &[u8], session: SessionId) -> bool {
         let digest = owner_digest(NamespaceId::DEFAULT, owner, session);
         let first = self.by_owner.range((digest, OwnerKey::Named(Box::default()), 0)..).next();
@@ -566,8 +570,8 @@ impl Waits {
         queue.sessions.range((session, 0)..=(session, WaiterNumber::MAX)).map(|(_, number)| *number).collect()
     }
 
-    /// The waits of a request in one queue. Finds them even if the client has acknowledged the
-    /// request, so that it is no longer remembered.
+    /// The waits of one request in one queue. This works even if the client has acknowledged the
+    /// request, which removes it from the request table.
     pub(crate) fn of_request_in(&self, key: &ObjectKey, request: &RequestId) -> Vec<WaiterNumber> {
         let Some(queue) = self.queues.get(key) else { return Vec::new() };
         let request = without_ack(*request);

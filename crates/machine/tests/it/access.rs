@@ -41,8 +41,8 @@ impl Log {
         self.call("root", add).unwrap();
     }
 
-    /// Acquires a lock under the namespace's session, which is 7 in `default`. Returns no reply if
-    /// the acquire has to wait.
+    /// Acquires a lock under the namespace's test session, whose id is 7 plus the namespace id.
+    /// Returns no reply if the acquire has to wait.
     fn lock(&mut self, user: &str, namespace: NamespaceId, name: &str, owner: &str) -> Vec<(Ticket, Reply)> {
         let ask = v1::LockAcquireRequest {
             name: name.into(),
@@ -203,7 +203,8 @@ fn a_stored_reply_needs_no_free_memory() {
     assert!(!log.machine.adds_no_state(&Txn::of(Op::Put(put("a")))));
 }
 
-/// A put on another user's lease would let that user delete the key, and the other way round.
+/// Attaching a key to a lease needs write permission on all of the lease's keys. Otherwise two
+/// users of one lease could delete each other's keys by revoking it.
 #[test]
 fn using_a_lease_needs_write_permission_on_all_its_keys() {
     let mut log = Log::with_users();
@@ -247,7 +248,8 @@ fn using_a_lease_needs_write_permission_on_all_its_keys() {
     log.call("ann", end(8)).unwrap();
 }
 
-/// The member that received the request may not know yet of a logout or a new password.
+/// Logins are checked again when the log is applied, because the member that received the request
+/// may not have seen a logout or password change yet.
 #[test]
 fn an_ended_login_is_refused_when_the_log_is_applied() {
     let mut log = Log::with_users();
@@ -329,8 +331,8 @@ fn a_wait_ends_when_its_permission_is_revoked() {
     assert!(replies.into_iter().any(|(_, reply)| is_denied(reply.result)));
 }
 
-/// While a caller waits for two locks, later callers do not get the free one. When that wait ends,
-/// they get the free lock.
+/// A caller that waits for two locks, one of them free, blocks later callers from the free lock.
+/// When its permission is revoked, they get that lock.
 #[test]
 fn a_revoked_wait_unblocks_later_waiters() {
     let mut log = Log::with_users();
@@ -413,7 +415,8 @@ fn a_generated_request_id_is_not_remembered() {
     }
 }
 
-/// Every reader of a lock or hold sees its token. The token alone must not be enough to release it.
+/// Anyone who can read a lock or hold sees its token, so the token alone must not be enough to
+/// release the lock or hold.
 #[test]
 fn a_token_cannot_release_another_users_hold() {
     let mut log = Log::with_users();
@@ -696,8 +699,8 @@ fn publishing_at_the_quota_evicts_old_versions() {
     assert!(!kept(1) && kept(19) && kept(20));
 }
 
-/// Each enqueue was admitted while the quota had capacity for one more job, but they are applied
-/// together.
+/// The quota holds for jobs that are applied in one log entry, although each was admitted
+/// separately while one more job still fit.
 #[test]
 fn jobs_in_one_entry_respect_the_namespace_quota() {
     let mut log = Log::with_users();
@@ -784,8 +787,8 @@ fn the_value_in_a_conflict_is_protected_and_not_remembered() {
     assert!(log.machine.usage(namespace).bytes < before + 1_000);
 }
 
-/// Remembered replies stay within the quota of their namespace, and nothing runs twice because of
-/// that.
+/// Replies stored for retries stay within their namespace's quota, and evicting them never makes a
+/// request run twice.
 #[test]
 fn remembered_replies_stay_within_the_namespace_quota() {
     let mut log = Log::with_users();
@@ -809,7 +812,8 @@ fn remembered_replies_stay_within_the_namespace_quota() {
     log.apply("root", Txn { request: id(taken + 1), ..Txn::of(Op::Put(put("mine"))) }).unwrap();
 }
 
-/// Old versions of a namespace take no more than its quota, and other namespaces keep theirs.
+/// A namespace's history is compacted to fit its quota, without affecting the history of other
+/// namespaces.
 #[test]
 fn a_busy_namespace_loses_only_its_own_history() {
     let mut log = Log::with_users();
@@ -905,8 +909,8 @@ fn a_request_over_quota_can_be_retried() {
     assert_eq!(log.machine.open_jobs(NamespaceId::DEFAULT), 1);
 }
 
-/// Records of released locks and deleted keys cannot be deleted, so they do not prevent the
-/// deletion of a namespace.
+/// A namespace can be deleted although it still has history of released locks and deleted keys,
+/// because users cannot remove that history.
 #[test]
 fn history_does_not_prevent_deleting_a_namespace() {
     let mut log = Log::with_users();
@@ -929,8 +933,8 @@ fn history_does_not_prevent_deleting_a_namespace() {
     log.call("root", delete()).unwrap();
 }
 
-/// Lists contain exactly what the caller may see. Thousands of objects that it may not see do not
-/// cost extra pages.
+/// Lists contain exactly the objects that the caller may read. Thousands of hidden objects do not
+/// cause extra pages.
 #[test]
 fn lists_contain_only_readable_objects() {
     let mut log = Log::with_users();
@@ -970,7 +974,8 @@ fn lists_contain_only_readable_objects() {
     }
 }
 
-/// The cursor of the next page contains a name, which must not be one that the caller may not read.
+/// The next-page cursor contains an object name, and must not leak a name that the caller may not
+/// read.
 #[test]
 fn the_page_cursor_reveals_no_hidden_name() {
     let mut log = Log::with_users();

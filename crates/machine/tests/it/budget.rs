@@ -74,7 +74,7 @@ impl Log {
     }
 }
 
-/// The name of the command-line flag in the facts of a budget error.
+/// The command-line flag that a "too large" error names in its details.
 fn flag(reply: Result<impl std::fmt::Debug, Rejection>) -> String {
     match reply.unwrap_err() {
         Rejection::Refused(refusal) => {
@@ -124,8 +124,8 @@ fn ranges_over_own_puts_count() {
     log.apply(&txn(ops)).result.unwrap();
 }
 
-/// If no caller waits for the reply on this member, it skips the reads, and still reaches the same
-/// state.
+/// A member on which no caller waits for the reply skips the transaction's reads, and still reaches
+/// the same state.
 #[test]
 fn no_reply_is_built_without_a_waiting_caller() {
     let (mut replying, mut silent) = (Log::filled(100, 10), Log::filled(100, 10));
@@ -279,8 +279,8 @@ fn grown(op: Op, widths: &[usize]) -> Txn {
     txn(ops)
 }
 
-/// With 50,000 keys in the state, no request takes long: neither its check, nor running it if it
-/// was admitted.
+/// With 50,000 keys in the state, every request is quick to check for admission and, if admitted,
+/// quick to run.
 #[test]
 fn no_request_takes_long() {
     const LONG: Duration = Duration::from_millis(if cfg!(debug_assertions) { 3_000 } else { 300 });

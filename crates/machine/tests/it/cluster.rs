@@ -113,8 +113,8 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
     check(&log, &[1, 2, 4], [Voter, Voter, Learner, Removed, Removed]);
 }
 
-/// The behaviour version is not raised while a member with an older release is in the member table.
-/// That member stops if the version is raised after its removal.
+/// The cluster's behaviour version is not raised while a member runs an older release. If that
+/// member is removed and the version is then raised, the member stops.
 #[test]
 fn an_older_release_is_waited_for() {
     let ops = || {
@@ -172,9 +172,9 @@ fn comparisons_are_due_from_time_to_time() {
     assert!(matches!(fault, Fault::ChecksumDiffers { index, .. } if index.0 == at.0 + 1), "{fault}");
 }
 
-/// One backup is restored twice, at revisions of two different times. No token of one cluster is a
-/// token of the other, or of the old cluster, which continued after the backup. That includes the
-/// tokens of etcd leases, which are log indexes.
+/// One backup is restored twice, at different times and therefore different revisions. Neither
+/// cluster issues a token that was issued by the other, or by the original cluster after the
+/// backup. This includes etcd lease tokens, which are log indexes.
 #[test]
 fn one_backup_restored_twice_gives_no_token_twice() {
     let mut old = Log::new();

@@ -272,7 +272,7 @@ fn txns() -> Vec<(&'static str, Txn)> {
     ]
 }
 
-/// A machine with something in every section of its snapshot.
+/// A state machine with data in every snapshot section.
 fn everything() -> Machine {
     let mut machine = Machine::new();
     let mut steps: Vec<Txn> = vec![

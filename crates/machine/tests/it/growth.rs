@@ -14,8 +14,8 @@ use tenure_machine::*;
 /// The two load sizes. A session owns at most 10,000 resources.
 const SMALL: u64 = 300;
 const LARGE: u64 = 10 * SMALL;
-/// How much more than proportional the CPU time of the large load may be, because maps are deeper
-/// and caches relatively smaller.
+/// The factor by which the large load's CPU time may exceed linear growth, to allow for deeper
+/// B-trees and more cache misses.
 const ALLOWANCE: u64 = 4;
 const SESSION: SessionId = SessionId(7);
 
@@ -106,7 +106,7 @@ fn cancel(name: &str, acquire: RequestId) -> Op {
     v1::LockCancelWaitRequest { name, session, acquire, ..Default::default() }.into()
 }
 
-/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+/// Whether to check CPU time limits. Only `cargo xtask proof latency` does, on an idle machine.
 #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
 pub(crate) fn checks_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
@@ -126,7 +126,8 @@ fn check(label: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnO
     check_except(label, factor, |_| 0, load);
 }
 
-/// Like [`check`], for a load in which `known(size)` of the steps may grow faster.
+/// Like [`check`], but exempts `known(size)` table steps, which are known to grow faster than
+/// allowed.
 #[cfg_attr(not(debug_assertions), allow(unused_variables))]
 fn check_except(
     label: &str,

@@ -37,8 +37,8 @@ impl Log {
     }
 }
 
-/// Above the hard limit nothing may grow. Whatever frees memory is admitted, and apply itself never
-/// refuses.
+/// Above the hard memory limit, only operations that free memory are admitted. The limit is checked
+/// before proposing, never when an entry is applied.
 #[test]
 fn a_full_member_admits_operations_that_free_memory() {
     let mut log = Log::new();
@@ -348,7 +348,8 @@ fn admitted_transactions_fit_in_memory() {
     }
 }
 
-/// Watchers do not see the end of a lease, so the pages that a watch starts with have no leases.
+/// Watchers are not notified when an etcd lease ends, so a watch's initial state must not include
+/// leases.
 #[test]
 fn leases_are_in_no_page_of_the_native_space() {
     let mut log = Log::new();
@@ -388,8 +389,8 @@ fn call_reply(result: &Result<TxnReply, Rejection>) -> CallReply {
     CallReply::clone(&reply)
 }
 
-/// More deliveries expire at once than one entry handles. The unhandled deliveries still count as
-/// expired.
+/// More job deliveries expire at once than one log entry can process. The unprocessed deliveries
+/// still count as expired.
 #[test]
 fn an_expired_delivery_is_stale_before_it_is_handled() {
     const LONG_MS: u64 = 12 * 3_600_000;

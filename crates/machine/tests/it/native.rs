@@ -44,12 +44,12 @@ impl<'a> ScriptLine<'a> {
         self.option(name).map_or(0, |n| n.parse().unwrap())
     }
 
-    /// A number, or `None` if the option is missing.
+    /// The value of a numeric option, or `None` if the option is missing.
     pub(crate) fn optional<N: std::str::FromStr<Err: std::fmt::Debug>>(&self, name: &str) -> Option<N> {
         self.option(name).map(|n| n.parse().unwrap())
     }
 
-    /// A time, or `None` if the option is missing.
+    /// A duration option in milliseconds, or `None` if the option is missing.
     pub(crate) fn optional_ms(&self, name: &str) -> Option<u64> {
         self.option(name).map(crate::script::millis)
     }

@@ -8,7 +8,7 @@
 //! - `wall 1h` sets the leader's clock, and `term 2` the term.
 //! - `as bob` sets the user, and `in 3` the namespace.
 //! - `restore 500 clone=9` turns the state into the first one of another cluster.
-//! - `know 2` acts like a later release.
+//! - `know 2` sets the supported behaviour version.
 //! - `reload` loads a snapshot between two entries, and checks that the states agree.
 //!
 //! Options follow an operation: `id=u1` (one-shot), `id=7/1` (session/number; `id=7/1<3` also
@@ -62,7 +62,7 @@ pub(crate) struct Script {
     index: u64,
     term: u64,
     clock: u64,
-    /// The leader's clock, and how long the cluster was without a leader.
+    /// The leader's wall clock (`wall`), and the total time without a leader (`away`).
     wall: u64,
     away: u64,
     principal: String,

@@ -19,19 +19,20 @@ use crate::script::meta;
 
 /// How many objects of each kind the state has by default.
 const OBJECTS: u64 = 15_000;
-/// The limit for the holders and the waiters of one lock, and for the instances of one service.
+/// The maximum number of holders or waiters per lock, and of instances per service.
 const CROWD_MAX: u64 = 10_000;
 
-/// The step bound for a call about one object.
+/// How many table entries a call about one object may visit.
 const FEW: usize = 60;
-/// The step bound for a page of 100 objects.
+/// How many table entries a call may visit to list a page of 100 objects.
 const PAGE: usize = 500;
-/// The step bound for a call that moves or returns up to 1,000 objects.
+/// How many table entries a call may visit if it moves or returns up to 1,000 objects.
 const BATCH: usize = 4_000;
-/// The step bound for a list with a filter, which ends after examining 5,000 objects.
+/// How many table entries a filtered list call may visit. Such a call stops after examining 5,000
+/// objects.
 const EXAMINED: usize = 5_000 + FEW;
-/// The step bound for a redrive, which examines 10,000 dead jobs, and for all instances of a
-/// service.
+/// How many table entries a call may visit to redrive 10,000 dead jobs, or to handle all instances
+/// of a service.
 const CROWD: usize = 10_000 + FEW;
 
 /// A user who may do everything in the default namespace, and has created all objects there.
@@ -84,7 +85,7 @@ struct World {
     machine: Machine,
     /// The user who submits changes.
     user: &'static str,
-    /// The token of the connection of `OF_TREE`, and the number of its next write.
+    /// The ZooKeeper session's connection token, and the sequence number of its next write.
     connection: (Revision, u64),
     /// The method paths of the calls that have been measured, to detect calls without a test case.
     covered: BTreeSet<&'static str>,
@@ -122,7 +123,7 @@ impl World {
         w
     }
 
-    /// Adds one object of every kind, and one item to each object that contains many.
+    /// Adds one object of every kind, and one item to each container object.
     fn add_objects(&mut self, i: u64) {
         let (name, id) = (&*nth(i), session_of(i));
         self.run(session(id));
@@ -176,7 +177,7 @@ impl World {
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
     }
 
-    /// Runs an operation without counting its table steps.
+    /// Runs an operation without limiting the number of table entries that it visits.
     #[track_caller]
     fn run(&mut self, op: impl Into<Op>) -> Option<OpReply> {
         self.apply(Txn::of(op.into())).transpose().unwrap()
@@ -206,7 +207,7 @@ impl World {
         self.machine.revision().0
     }
 
-    /// Runs `work`, and checks that it takes at most `bound` table steps.
+    /// Runs `work`, and checks that it visits at most `bound` table entries.
     #[track_caller]
     fn count<T>(&mut self, bound: usize, label: &str, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = steps_taken();
@@ -218,15 +219,15 @@ impl World {
         result
     }
 
-    /// Checks the step count of a read that uses the state machine directly, not through an API
-    /// call.
+    /// Checks how many table entries a read visits, for reads that use the state machine directly
+    /// instead of an API call.
     #[track_caller]
     fn query<T>(&mut self, bound: usize, label: &str, read: impl FnOnce(&Machine) -> T) {
         self.count(bound, label, |w| read(&w.machine));
     }
 
-    /// Checks the step count of a change, including the admission checks before it is proposed. The
-    /// change must succeed, because a refusal would be trivially cheap.
+    /// Checks how many table entries a change visits, including in the admission checks before it
+    /// is proposed. The change must succeed, because a refusal would be trivially cheap.
     #[track_caller]
     fn change(&mut self, bound: usize, label: &str, op: Op) -> Option<OpReply> {
         let txn = Txn { principal: self.user.into(), request: Some(self.request()), ..Txn::of(op) };
@@ -244,8 +245,7 @@ impl World {
         result.ok()
     }
 
-    /// Checks the step count of an API call that changes the state, and marks its method as
-    /// covered.
+    /// Checks how many table entries a mutating API call visits, and marks its method as tested.
     #[track_caller]
     fn call<M: Method + CallMessage>(&mut self, bound: usize, message: M) -> Option<Arc<CallReply>> {
         self.covered.insert(M::PATH);
@@ -253,8 +253,8 @@ impl World {
         Some(reply)
     }
 
-    /// Counts a read call three times: for a caller with all permissions, for a caller with almost
-    /// none, and in another namespace. Only the first must succeed.
+    /// Checks how many table entries a read call visits in three cases: with all permissions, with
+    /// almost none, and in another namespace. Only the first has to succeed.
     #[track_caller]
     fn read<M: Method + prost::Message + Debug>(&mut self, bound: usize, message: M) {
         self.covered.insert(M::PATH);
@@ -356,7 +356,8 @@ fn keys_and_sessions(w: &mut World) {
         let range = |span: &Span| Range { revision, limit: 100, ..Range::of(span.clone()) };
         w.query(FEW, "get", |m| m.range(&range(&one)).unwrap());
         w.query(FEW, "an empty range", |m| m.range(&range(&none)).unwrap());
-        // As in etcd, the reply has the number of all keys. That takes a step per 128 keys.
+        // As in etcd, the reply includes the total key count. Counting costs one table step per 128
+        // keys.
         w.query(BATCH, "a page of keys", |m| m.range(&range(&all)).unwrap());
     }
     w.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));
@@ -401,7 +402,7 @@ fn counters_and_pools(w: &mut World) {
     w.call(FEW, m!(ReservationExtendRequest, pool: "stock", id: id, token: token, hold_ms: HOUR_MS));
     w.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
     w.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
-    // The reserve on the first pool waits. The reserve on the second pool is granted at once.
+    // The reservation on the first pool has to wait; the one on the second pool is granted at once.
     for pool in [name, "stock"] {
         let request = meta(w.request());
         w.call(FEW, reserve(pool));
@@ -499,7 +500,7 @@ fn locks(w: &mut World) {
     w.call(FEW, acquire("new", "me", OWN));
     let token = w.token();
     w.call(FEW, m!(LockPublishRequest, name: "new", session: OWN, token: token, value: "v"));
-    // The owner holds a lock, so this searches for a deadlock.
+    // The owner already holds a lock, so this call runs deadlock detection.
     let request = meta(w.request());
     w.call(FEW, acquire("wanted", "me", OWN));
     w.call(FEW, m!(LockCancelWaitRequest, name: "wanted", session: OWN, acquire: request));

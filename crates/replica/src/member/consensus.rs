@@ -226,8 +226,9 @@ impl Consensus {
         }
     }
 
-    /// Handles an acknowledgement up to `index` that must not count towards a quorum. The next
-    /// append starts after `index`, so that the member still receives the entry that registers it.
+    /// Handles an acknowledgement up to `index` from a peer whose data directory is not registered
+    /// yet. It does not count towards a quorum, but replication continues after `index`, so that
+    /// the peer receives its own registration entry.
     pub(super) fn advance_probe(&mut self, from: MemberId, index: u64) {
         if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0)
             && progress.state == ProgressState::Probe
@@ -256,8 +257,8 @@ fn fault(error: raft::Error) -> Fault {
 /// neither would win.
 fn jitter(seed: u64, own: u64, voters: &[u64], term: u64, ticks: u64) -> usize {
     // Exclude the first ticks of the jitter range. A member that has just lost its leader
-    // connection is treated as having waited a full timeout, but should campaign only after its
-    // early-election delay.
+    // connection is treated as having waited a full timeout, so with a tiny jitter it would
+    // campaign before its staggered delay is over.
     let early = 2.min(ticks - 1);
     let (range, count) = (ticks - early, voters.len().max(1) as u64);
     let rank = voters.iter().filter(|id| **id < own).count() as u64;

@@ -34,7 +34,7 @@ pub(super) struct DataDirectory {
     pub(super) recovered: RecoveredLog,
     pub(super) machine: Machine,
     pub(super) snapshots: Snapshots,
-    /// The snapshot that other members may fetch.
+    /// The newest snapshot, which other members may fetch.
     pub(super) newest: Option<SnapshotOffer>,
     pub(super) alarms: Vec<Alarm>,
 }
@@ -151,8 +151,8 @@ fn finish_fetched_rename<D: Disk>(
     Ok(Some(index))
 }
 
-/// If a snapshot is damaged and the log does not reach back to the beginning, the error names the
-/// snapshot.
+/// If a damaged snapshot is the root cause of a log error, because the log alone cannot rebuild the
+/// state, returns an error that names the snapshot.
 fn blame_snapshot(alarms: &[Alarm], error: OpenError) -> OpenError {
     match (alarms.first(), error) {
         (
@@ -166,8 +166,8 @@ fn blame_snapshot(alarms: &[Alarm], error: OpenError) -> OpenError {
     }
 }
 
-/// A damaged snapshot is skipped in favour of an older one. A file that cannot be read, or has
-/// another format, is an error.
+/// Classifies a snapshot load error. Corruption only raises an alarm, so that an older snapshot is
+/// tried. An I/O error or an unsupported format is fatal.
 fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
     let file = name.to_owned();
     match error {

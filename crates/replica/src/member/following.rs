@@ -14,11 +14,12 @@ use tenure_machine::MemberId;
 /// The delay between candidates when a leader's connection closes, so that they do not split the
 /// vote.
 const STEP_MS: u64 = 25;
-/// After a failed early election, a member campaigns again after this time plus its own delay, up
-/// to `VOTES_MAX` times in total.
+/// The delay before a member retries a failed early election (one started because the leader
+/// disconnected). Each member adds its own stagger, and makes at most `VOTES_MAX` attempts.
 const VOTE_AGAIN_MS: u64 = 100;
 const VOTES_MAX: u32 = 4;
-/// After this many election timeouts without a leader, an unknown member may be the leader.
+/// After this many election timeouts without a leader, this member assumes that the leader may be a
+/// peer that it does not know yet.
 const LEADER_LOST_TIMEOUTS: u64 = 2;
 
 #[derive(Default)]
@@ -62,8 +63,8 @@ impl LeaderTracker {
         true
     }
 
-    /// Whether there has been no leader for `timeout`. Requests wait during a shorter outage, and
-    /// are refused immediately afterwards.
+    /// Whether there has been no leader for `timeout`. Until then requests wait for a leader;
+    /// afterwards they are refused immediately.
     pub(super) fn is_leaderless(&self, now: u64, timeout: u64) -> bool {
         self.leaderless_since.is_some_and(|since| now >= since + timeout)
     }
@@ -79,8 +80,8 @@ impl LeaderTracker {
         now >= self.last_message_at.saturating_add(LEADER_LOST_TIMEOUTS * timeout)
     }
 
-    /// Records how much of the log is known to be on the leader's disk. The entries that a leader
-    /// sends may not be synced yet, but those up to its commit index are.
+    /// Records how much of the log is known to be on the leader's disk. A leader may send entries
+    /// before syncing them, but has synced everything up to its commit index.
     pub(super) fn record_leader_end(&mut self, leader: MemberId, commit: u64) {
         let known = if self.leader_end.0 == leader { self.leader_end.1 } else { 0 };
         self.leader_end = (leader, commit.max(known));
@@ -101,7 +102,8 @@ impl LeaderTracker {
 #[derive(Default)]
 pub(super) struct EarlyVote {
     pub(super) at: Option<u64>,
-    /// This member's delay before it campaigns, and the number of attempts remaining.
+    /// The delay before this member campaigns, which staggers the candidates. `tries` counts the
+    /// remaining attempts.
     step: u64,
     tries: u32,
 }

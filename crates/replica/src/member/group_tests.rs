@@ -22,8 +22,8 @@ struct Node {
     fault: Option<String>,
 }
 
-/// Members that exchange messages in one thread. All are connected, unless one end is cut off or
-/// down.
+/// A test cluster whose members exchange messages on one thread. Every pair is connected unless one
+/// of the two is partitioned or down.
 struct Group {
     nodes: Vec<Node>,
     cut: BTreeSet<u64>,
@@ -428,7 +428,8 @@ fn a_reelected_leader_does_not_mistake_new_proposals_for_old_ones() {
     assert_eq!(group.completions.get(&waits), None, "it waits in the state");
 }
 
-/// The leader has lost its majority, and sends heartbeats until it notices that.
+/// A follower replies in time even if its leader has lost the majority but is still sending
+/// heartbeats.
 #[test]
 fn a_follower_of_a_leader_without_a_majority_replies_in_time() {
     let mut group = Group::new(5);
@@ -773,8 +774,8 @@ fn a_crash_at_every_step_of_taking_a_snapshot_leaves_a_member_that_starts() {
     }
 }
 
-/// A crash happened after the log was reset but before the snapshot file was renamed. The directory
-/// also has an unused snapshot from another leader.
+/// After a crash between the log reset and the rename of the fetched snapshot, recovery picks the
+/// right file, although the directory also has an unused snapshot from another leader.
 #[test]
 fn the_snapshot_that_the_log_continues_from_is_found_among_others() {
     let (mut group, late) = one_far_behind();
@@ -803,8 +804,8 @@ fn a_directory_that_is_not_the_registered_one_is_refused() {
         group.done(leader, put(&format!("k{i}"), b"v"));
     }
     group.pass(500);
-    // Restore an old copy of the directory. It has the current start number, but lacks entries that
-    // were acknowledged since.
+    // Restore an old copy of the data directory. It was taken since the member's last start, but
+    // lacks entries that the member acknowledged later.
     group.crash(victim);
     let newest = std::mem::replace(&mut group.nodes[at].disk, old_copy);
     group.start(victim);
@@ -859,8 +860,8 @@ fn the_oldest_release_decides_the_behaviour_version() {
     group.until("three are registered", |g| g.is_registered(3));
     group.pass(3_000);
     assert_eq!(group.member(leader).machine().behaviour(), 0);
-    // A request that the older release could not read is not even proposed: that member would stop
-    // at the entry.
+    // A request that the older release cannot decode is never proposed, because the entry would
+    // stop the member that runs that release.
     let add = v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() };
     let native = Txn::of(add.into());
     assert_eq!(group.member(leader).submit(native), Err(AdmissionError::NotYet { behaviour: 1 }));
@@ -908,7 +909,8 @@ fn a_member_needed_for_its_own_registration_is_counted() {
 
 #[test]
 fn a_leader_that_was_added_meanwhile_is_accepted() {
-    // Without TLS, the new leader is only accepted if a known member has listed it.
+    // Without TLS, a member accepts the unknown new leader only if a peer that it knows lists the
+    // leader as a member.
     [true, false].into_iter().for_each(added_meanwhile);
 }
 
@@ -928,7 +930,8 @@ fn added_meanwhile(peers_authenticated: bool) {
     assert!(group.member(late).machine().member(MemberId(4)).is_some());
 }
 
-/// A silent member is like a stopped process: the operating system keeps its connections open.
+/// A peer that sends nothing counts as disconnected, even if its connections stay open, as those of
+/// a stopped process do.
 #[test]
 fn a_member_that_is_silent_is_not_connected() {
     let mut group = Group::new(3);
@@ -948,7 +951,8 @@ fn a_member_that_is_silent_is_not_connected() {
     assert!(is_connected(&mut group));
 }
 
-/// An old copy of a member's directory is started elsewhere. The copy is refused, and stops.
+/// An old copy of a member's data directory is started elsewhere. The copy is refused and stops,
+/// and no alarm is raised while the real member is connected.
 #[test]
 fn a_refused_copy_is_no_alarm_while_the_member_is_connected() {
     let mut group = Group::new(3);

@@ -79,7 +79,8 @@ use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Messa
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{Batch, LogTime, Machine, MemberId, Op, Position, Txn, WallTime};
 
-/// A term up to this far ahead of the member's own is always accepted, regardless of its clock.
+/// A peer's term is always plausible if it is at most this far ahead of our own. Larger jumps are
+/// checked against the wall clock.
 const TERMS_AT_ONCE: u64 = 1 << 10;
 /// A date in 2004, in Unix milliseconds. Used as the current time if a member's clock is not set.
 const CLOCK_MIN_MS: u64 = 1 << 40;
@@ -166,8 +167,8 @@ impl<'a> MessageChecker<'a> {
         term <= self.raft.term().saturating_add(TERMS_AT_ONCE) || term <= self.latest_ms
     }
 
-    /// Whether a log time is plausible. Log time cannot exceed the time since 1970; allowing twice
-    /// that lets it keep advancing.
+    /// Whether a log time is plausible. Real log time cannot exceed the milliseconds since 1970.
+    /// The limit is twice that, so that log time can keep advancing.
     fn is_possible_time(&self, ms: u64) -> bool {
         ms <= 2 * self.latest_ms
     }
@@ -292,7 +293,7 @@ pub(super) struct DecodedEntry {
     batch: Batch,
 }
 
-/// Decoded entries of a leader, kept until they are applied.
+/// A cache of the entries received from the leader, kept in decoded form until they are applied.
 #[derive(Default)]
 pub(super) struct DecodedEntries(VecDeque<DecodedEntry>);
 
@@ -335,7 +336,7 @@ impl DecodedEntries {
     /// Keeps the decoded entries, after the library has accepted the message.
     pub(super) fn keep(&mut self, entries: Vec<DecodedEntry>, raft: &Consensus) {
         let Some(first) = entries.first() else { return };
-        // New entries of a leader replace earlier ones at the same positions.
+        // A leader's new entries replace cached entries with the same indexes.
         while self.0.pop_back_if(|read| read.at.0 >= first.at.0).is_some() {}
         let log = &raft.raft().raft_log;
         let mut bytes: usize = self.0.iter().map(|read| read.bytes).sum();
@@ -347,7 +348,7 @@ impl DecodedEntries {
         }
     }
 
-    /// Takes the batch of an entry that is applied now, if it was decoded when it arrived.
+    /// Removes and returns the cached batch of the entry that is being applied, if there is one.
     pub(super) fn take(&mut self, at: Position) -> Option<Batch> {
         while self.0.pop_front_if(|read| read.at.0 < at.index.0).is_some() {}
         self.0.pop_front_if(|read| read.at == (at.index.0, at.term.0)).map(|read| read.batch)
@@ -376,8 +377,8 @@ fn is_valid_configuration(conf: &ConfState) -> bool {
 }
 
 /// Whether a transaction has an operation that only a leader may propose, or that registers a
-/// member other than the sender. If a peer could forward such an operation, it could stop all
-/// members.
+/// member other than the sender. Such transactions must not be forwarded, or a faulty peer could
+/// stop all members.
 pub(super) fn is_leader_only(from: MemberId, txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match op {
         Op::Genesis { .. }

@@ -78,21 +78,21 @@ impl<D: Disk> Member<D> {
     /// incarnation of the peer is marked as connected.
     pub fn handle_hello(&mut self, hello: &Hello, wall_ms: u64) -> Result<(), PeerRefusal> {
         if (hello.member, hello.boot) == (self.config.member, self.config.boot) {
-            // This process dialled itself, at an address that another member had before. The
-            // dialling side detects that from the `Hello` it receives.
+            // This process has dialled itself, at an address that used to belong to another member.
+            // The dialling side detects this from the `Hello` that it receives.
             return Ok(());
         }
         if let Err(refusal) = self.check_hello(hello).and_then(|()| self.compare_skipped_entries(hello)) {
-            // While the member itself is connected, a refused copy of its directory raises no
-            // alarm.
+            // Refusing a copy of a peer's data directory raises no alarm while the real peer is
+            // connected.
             if !self.links.connected.contains_key(&hello.member) {
                 let is_known = self.is_known(hello.member);
                 self.links.record_problem(hello.member, format!("refused here: {}", refusal.reason), is_known);
             }
             return Err(refusal);
         }
-        // Only a known member may evict an entry from the address cache, and only that of an
-        // unknown peer.
+        // If the address cache is full, a known member may evict an unknown peer's entry. Unknown
+        // peers evict nothing.
         let may_replace = self.links.is_full() && self.is_known(hello.member);
         let unknown_peer = self.links.reported_addresses.keys().copied().find(|id| may_replace && !self.is_known(*id));
         self.links.remember_addresses(hello, unknown_peer);
@@ -113,8 +113,8 @@ impl<D: Disk> Member<D> {
             let index = Index(self.raft.matched(peer).min(self.raft.committed()));
             let has_advanced = self.machine.member(peer).is_some_and(|r| r.is_live() && r.seen < index);
             self.raft.unreachable(peer);
-            // Record the peer's log position, so that any later leader detects if it reconnects
-            // with a shorter log.
+            // Record the peer's log position, so that any later leader can detect the peer
+            // reconnecting with a shorter log.
             if has_advanced && !self.stopping {
                 self.propose_soon(Op::MemberSeen { id: peer, index });
             }
@@ -236,9 +236,9 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// The registered state of a member's data directory. This includes log entries that are not
-    /// yet known to be committed: they may have been applied before a restart, and the member
-    /// itself proposed them.
+    /// What the log records about a member's data directory. Entries that are not yet known to be
+    /// committed count too: they may have been applied before a restart, and that member proposed
+    /// them itself.
     fn known_directory(&self, id: MemberId) -> RegisteredDirectory {
         let record = self.machine.member(id);
         let mut known = RegisteredDirectory {
@@ -251,8 +251,8 @@ impl<D: Disk> Member<D> {
         }
         for op in self.unapplied_batches().flatten().flat_map(|batch| batch.txns).flat_map(|txn| txn.then) {
             match op {
-                // Ignore a registration whose data directory differs from the first, because it
-                // will be refused when it is applied.
+                // Ignore a registration of a different data directory than the member's first,
+                // because the state machine will reject that registration.
                 Op::MemberRegister { id: of, storage, boots, .. }
                     if of == id && known.storage.is_none_or(|first| first == storage) =>
                 {
@@ -266,9 +266,9 @@ impl<D: Disk> Member<D> {
         known
     }
 
-    /// Refuses a peer that skips different log entries, because its state would differ. A joining
-    /// member has applied nothing yet, so it adopts the skipped entries of the members in its join
-    /// token.
+    /// Refuses a peer whose list of operator-skipped log entries differs from ours, because the two
+    /// states would diverge. A joining member has applied nothing yet, so it adopts the list from
+    /// the members in its join token.
     fn compare_skipped_entries(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
         let missing: Vec<_> = hello
             .skipped_entries

@@ -42,21 +42,23 @@ const NEAR_MS: u64 = 3_600_000;
 
 pub(super) struct LeaderState {
     pub(super) term: u64,
-    /// The log time and the member's clock when this member became leader.
+    /// The log time at which this member became leader. `since` is the same moment on its own
+    /// clock.
     base: LogTime,
     since: u64,
-    /// The total time without a leader, and `Clock::missed`, when this member became leader.
+    /// The total time without a leader when this member became leader. The next field is
+    /// `Clock::missed` at that moment.
     away_ms: u64,
     missed: u64,
     /// The newest timestamp that this leader has proposed.
     stamped: LogTime,
     /// Whether an entry of this term has been applied, which means that the state is current.
     pub(super) serving: bool,
-    /// Whether this leader has proposed the cluster's genesis entry.
+    /// Whether this leader has proposed the genesis entry, which sets the cluster's identity.
     pub(super) genesis: bool,
-    /// Data directories whose registration is in the log but not applied yet. They are treated as
-    /// registered, or else a member whose vote is needed for its own registration could not
-    /// connect.
+    /// Data directories whose registration is in the log but not applied yet. They already count as
+    /// registered; otherwise a member could not connect to cast the vote that commits its own
+    /// registration.
     registered: BTreeMap<MemberId, [u8; 16]>,
 }
 
@@ -103,7 +105,7 @@ impl LeaderState {
         self.since.saturating_add(stamp.0.saturating_sub(self.base.0))
     }
 
-    /// Records the data directories that an entry of the log registers.
+    /// Records the data directory registrations in a log entry.
     pub(super) fn record_registrations(&mut self, batch: &Batch) {
         for op in batch.txns.iter().flat_map(|t| &t.then) {
             if let Op::MemberRegister { id, storage, .. } = op {
@@ -156,8 +158,8 @@ impl<D: Disk> Member<D> {
         if self.disk_full() {
             self.requests.refuse_growth(&mut self.outbox);
         }
-        // Record how much log the previous leader had; all of it will be committed. If it
-        // reconnects with less, its directory was rolled back.
+        // Record how far the previous leader's log reached; all those entries will be committed. If
+        // that member reconnects with a shorter log, its data directory was rolled back.
         let (old, index) = self.leader_tracker.leader_end;
         let last = self.raft.store().last_index();
         if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {
@@ -273,8 +275,8 @@ impl<D: Disk> Member<D> {
         let lead = self.lead.as_ref().filter(|l| l.serving)?;
         let is_idle = self.requests.proposed.is_empty();
         let stamp = lead.next_stamp_at(&self.clock, &self.machine, is_idle);
-        // Ignore wall-clock deadlines while an entry is in flight, because it may already cover
-        // them.
+        // Ignore wall-clock deadlines while an entry is in flight, because its timestamp may
+        // already be past them.
         let wall_deadline = self.machine.next_wall_deadline().filter(|_| is_idle);
         let wall_deadline = wall_deadline.map(|at| self.clock.elapsed + at.0.saturating_sub(self.clock.wall.0));
         Some(wall_deadline.map_or(stamp, |at| at.min(stamp)))
@@ -316,8 +318,8 @@ impl<D: Disk> Member<D> {
         if self.timers.is_due(Timer::CompareStates, now)
             && let Some(op) = self.machine.checksum_due()
         {
-            // The state machine reports a checksum as due until one is applied, so the timer
-            // prevents duplicates meanwhile.
+            // The state machine keeps reporting a checksum comparison as due until one is applied,
+            // so use a timer to avoid proposing duplicates.
             self.timers.reset(Timer::CompareStates, now);
             due.push(op);
         }

@@ -57,7 +57,8 @@ pub(super) struct Links {
     /// The names and addresses that peers report for themselves. The membership table may lack a
     /// peer, or have an outdated address for it.
     pub(super) reported_addresses: BTreeMap<MemberId, (String, Vec<String>)>,
-    /// Changes whenever the list of members to connect to may have changed, or their addresses.
+    /// A counter that changes whenever the peers to connect to, or their addresses, may have
+    /// changed.
     pub(super) version: u64,
 }
 
@@ -88,7 +89,7 @@ impl Links {
         self.connected.insert(hello.member, link);
     }
 
-    /// The latest time by which a majority of voters had sent a message. A joint configuration
+    /// The latest time since which a majority of voters has sent a message. A joint configuration
     /// needs both of its majorities.
     pub(super) fn quorum_contact_at(&self, conf: &ConfState, own: MemberId, now: u64) -> Option<u64> {
         let last_message = |id: &u64| {
@@ -111,8 +112,8 @@ impl Links {
         self.reported_addresses.len() >= REPORTS_MAX
     }
 
-    /// Caches the addresses that a peer reports for itself, to dial it there. If the cache is full,
-    /// `unknown_peer` is evicted.
+    /// Caches the addresses that a peer reports for itself, for dialling that peer later. If the
+    /// cache is full, `unknown_peer` is evicted.
     pub(super) fn remember_addresses(&mut self, hello: &Hello, unknown_peer: Option<MemberId>) {
         let reported = (hello.name.clone(), hello.addresses.iter().take(ADDRESSES_MAX).cloned().collect::<Vec<_>>());
         let known = self.reported_addresses.get(&hello.member);

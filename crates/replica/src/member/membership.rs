@@ -102,8 +102,8 @@ impl<D: Disk> Member<D> {
         urls.map(|url| url.as_str().into()).collect()
     }
 
-    /// Registers this start of the member with the cluster, and retries until the membership table
-    /// records it.
+    /// Registers this process start and its data directory with the cluster, retrying until the
+    /// membership table records them.
     pub(super) fn register(&mut self) {
         let now = self.clock.elapsed;
         let can_propose = match &self.lead {
@@ -224,8 +224,8 @@ impl<D: Disk> Member<D> {
     fn next_change(&mut self) -> Option<ConfChangeV2> {
         let conf = self.raft.conf().clone();
         if !conf.voters_outgoing.is_empty() {
-            // The previous leader failed during a joint configuration. An empty change completes
-            // the transition.
+            // The previous leader failed while the cluster was in a joint configuration. Propose an
+            // empty change to leave it.
             return Some(ConfChangeV2::default());
         }
         let mut changes = Vec::new();
@@ -268,7 +268,7 @@ impl<D: Disk> Member<D> {
             self.propose_soon(Op::MemberRemove { id: old });
         }
         if changes.is_empty() && is_leaving {
-            // Another member must lead before this one is removed.
+            // Transfer leadership first, because a leader must not remove itself.
             let _ = self.transfer_leadership(None);
         }
         (!changes.is_empty()).then(|| ConfChangeV2 { changes, ..ConfChangeV2::default() })

@@ -103,14 +103,15 @@ mod timers;
 /// Ticket numbers of reads and renewals start at this value, so that the ticket numbers of
 /// transactions have no gaps.
 const READ_NUMBERS: u64 = 1 << 63;
-/// A special token that makes a renewal only query the session's remaining time, without renewing
-/// it. The reply has the remaining time instead of the time to live. A leader of an older release
-/// replies that the session does not exist.
+/// A special session token that turns a renewal into a query of the session's remaining time. The
+/// session is not renewed, and the reply carries the remaining time instead of the TTL. A leader of
+/// an older release replies that the session does not exist.
 pub const TTL_QUERY: SessionToken = SessionToken::MAX;
-/// The most session expiries and checkpoints that one poll proposes. The limit bounds the delay for
-/// requests queued behind them.
+/// The maximum number of session expiries and TTL checkpoints proposed per poll. This bounds the
+/// delay for requests queued behind them.
 const DUE_MAX: usize = 64;
-/// After this long without a write, a sync marker is appended to the log.
+/// After this long without a write, a sync marker is appended: a log record that proves that the
+/// last batch was synced.
 const QUIET_MS: u64 = 200;
 /// How many old versions one poll removes from memory.
 const MAINTAIN_BUDGET: usize = 1_000;
@@ -133,8 +134,8 @@ pub struct Member<D: Disk> {
     identity: Identity,
     /// Entries that are skipped at the request of an operator.
     skipped_entries: SkippedEntries,
-    /// The last log index at startup. Entries up to it may have been applied, or tried, before the
-    /// restart.
+    /// The last log index at startup. The previous process may have applied the entries up to here,
+    /// or crashed while applying one.
     log_end_at_start: u64,
     log: Log,
     /// When the log was last written.
@@ -234,8 +235,8 @@ impl<D: Disk> Member<D> {
 
     // Requests from callers.
 
-    /// Accepts a transaction for the next poll. The reply carries the returned ticket; for a wait
-    /// it may come much later.
+    /// Accepts a transaction for the next poll, and returns a ticket that identifies its reply. A
+    /// blocking operation may get its reply much later.
     pub fn submit(&mut self, txn: Txn) -> Result<Ticket, AdmissionError> {
         let size = weight(&txn);
         match self.check_request(&txn, size) {
@@ -322,8 +323,8 @@ impl<D: Disk> Member<D> {
         !self.faulty && self.raft.is_alone() && self.is_leader()
     }
 
-    /// Keeps a session alive. `token` names its incarnation; 0 means any. The reply arrives when
-    /// the session is known to be alive after this call.
+    /// Renews a session. `token` selects the session's incarnation; 0 matches any. The reply
+    /// arrives once the leader has confirmed the renewal.
     pub fn renew(&mut self, session: SessionId, token: SessionToken) -> Ticket {
         let number = self.reads.next_number();
         let ticket = self.outbox.ticket(number);
@@ -381,13 +382,13 @@ impl<D: Disk> Member<D> {
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
             PeerMessage::CannotFetch { .. } => self.raft.report_snapshot(from, raft::SnapshotStatus::Failure),
             PeerMessage::Stats { stats: facts } => link.stats = Some(facts),
-            // Errors are ignored: the sender notices a failed transfer because the leader does not
-            // change.
+            // Errors are ignored: the sender detects a failed leadership transfer by seeing that
+            // the leader has not changed.
             PeerMessage::TransferLeadership { term, to } if term == self.raft.term() => {
                 drop(self.transfer_leadership(Some(to)))
             }
-            // The message is for an earlier incarnation or term of this member, or comes from a
-            // former leader.
+            // Ignore a message that is addressed to an earlier run or term of this member, or that
+            // comes from a former leader.
             PeerMessage::TransferLeadership { .. }
             | PeerMessage::ForwardRefusal { .. }
             | PeerMessage::GetReadIndex { .. }
@@ -461,7 +462,7 @@ impl<D: Disk> Member<D> {
         self.lead.is_some() && self.check_available().is_ok()
     }
 
-    /// Handles a peer's request for a piece of a snapshot. Only members may read the state.
+    /// Handles a peer's request for a snapshot chunk. Only cluster members may read the state.
     fn send_piece(&mut self, from: MemberId, index: u64, offset: u64, len: u64) {
         if !self.raft.is_configured(from) || len == 0 {
             return;
@@ -697,9 +698,9 @@ impl<D: Disk> Member<D> {
             }
             MessageType::MsgAppend => {
                 self.leader_tracker.record_leader_end(from, message.commit);
-                // If the disk is full, drop the append; the leader will retransmit it. A failed
-                // write would stop this member, which can otherwise still vote, read and forward
-                // requests.
+                // If the disk is full, drop the append; the leader will retransmit it. Attempting
+                // the write could stop this member, whereas without it the member can still vote,
+                // read and forward requests.
                 let bytes = message.entries.iter().map(log_bytes).sum();
                 if bytes > 0 && !self.has_space_for(bytes) {
                     return;
@@ -884,7 +885,8 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// Writes a record that confirms the last sync, if there is none yet.
+    /// Appends a sync marker, a log record that proves that the last batch was synced, unless one
+    /// exists already.
     fn mark_synced(&mut self) -> Result<(), Fault> {
         if self.log.needs_sync_marker() {
             self.log.append_sync_marker();
@@ -1025,8 +1027,7 @@ impl<D: Disk> Member<D> {
             self.outbox.complete_renewal(ticket, session, reply);
         }
         for (ticket, reply) in applied.replies.drain(..) {
-            // No caller waits here for tickets of another member, or of an earlier incarnation of
-            // this one.
+            // Skip replies for callers on other members, or from before this member restarted.
             if !self.outbox.is_own(ticket) {
                 continue;
             }
@@ -1140,8 +1141,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Fails requests that have waited longer than an election timeout without a quorum to decide
-    /// them.
+    /// Fails requests that have waited for a quorum for longer than an election timeout.
     fn fail_overdue(&mut self) {
         if self.raft.is_alone() {
             return;
@@ -1174,8 +1174,8 @@ impl<D: Disk> Member<D> {
         }
         self.remove_old(out);
         let space = (self.space.free(), self.config.disk_reserve_bytes);
-        // Queue the fetch's pending jobs first, because the file of an abandoned fetch must be
-        // removed before the file of a new fetch is renamed.
+        // Queue the snapshot download's pending jobs first, because an abandoned download's file
+        // must be removed before a new download's file is renamed.
         out.jobs.append(&mut self.fetch.writes);
         self.fetch.advance(now, space, &mut self.outbox, &mut out.jobs);
         self.sender.send(now, &mut out.jobs);
@@ -1199,7 +1199,7 @@ impl<D: Disk> Member<D> {
         self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), is_due, self.config.snapshot_log_bytes, free);
     }
 
-    /// Removes snapshots and log that are no longer needed.
+    /// Removes the snapshots and log segments that are no longer needed.
     fn remove_old(&mut self, out: &mut Effects) {
         let now = self.clock.elapsed;
         let Some(older) = self.snapshots.remove_old(|index| self.sender.is_fetched(index, now), &mut out.jobs) else {
@@ -1257,7 +1257,7 @@ impl<D: Disk> Member<D> {
         self.space.is_full(self.requests.queue_bytes, self.log.spare_capacity())
     }
 
-    /// Whether this many bytes fit on the disk, even if they use up the reserve.
+    /// Whether this many bytes fit on the disk, counting the free-space reserve as available.
     fn has_space_for(&self, bytes: u64) -> bool {
         self.space.has_space_for(bytes, self.log.spare_capacity())
     }

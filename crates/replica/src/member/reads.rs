@@ -37,8 +37,8 @@ pub(super) struct ReadRound {
     /// Reads from local callers, and read index requests from other members.
     pub(super) reads: Vec<Ticket>,
     pub(super) renewals: Vec<(SessionId, SessionToken, Ticket)>,
-    /// When the round's first call arrived, and when its read index was last requested from the
-    /// leader.
+    /// When the round's first call arrived. `requested_at` is when the read index was last
+    /// requested from the leader.
     since: u64,
     requested_at: u64,
 }
@@ -77,7 +77,7 @@ struct SentRenewal {
 }
 
 pub(super) struct Reads {
-    /// How many reads may wait.
+    /// The maximum number of queued reads.
     max: usize,
     next_number: u64,
     pending: ReadRound,
@@ -86,8 +86,8 @@ pub(super) struct Reads {
     /// Confirmed heartbeat rounds, each waiting until its read index is applied.
     confirmed: Vec<(u64, ReadRound)>,
     sent_renewals: BTreeMap<u64, SentRenewal>,
-    /// Set when the leader refused a read or renewal. The next poll retries with whichever member
-    /// leads then.
+    /// Whether sending is paused because the leader refused a read or renewal. The next poll
+    /// retries with the then-current leader.
     pub(super) is_paused: bool,
 }
 
@@ -113,9 +113,8 @@ impl Reads {
 
     // Queueing new reads and renewals.
 
-    /// Queues a read, and returns false if the queue is full. Requests from other members have
-    /// twice the limit, because a refused follower concludes that this leader has lost its
-    /// majority.
+    /// Queues a read, and returns `false` if the queue is full. The limit is doubled for followers'
+    /// requests, because a follower takes a refusal to mean that this leader has lost its majority.
     pub(super) fn read(&mut self, now: u64, ticket: Ticket, is_own: bool) -> bool {
         let max = if is_own { self.max } else { 2 * self.max };
         let has_capacity = self.pending.reads.len() < max;
@@ -226,7 +225,8 @@ impl Reads {
 
     // Handling a change or loss of the leader.
 
-    /// Repeats every call that was sent to the previous leader, or to this member while it led.
+    /// After a leader change, retries every pending read and renewal, including any that this
+    /// member accepted as leader.
     pub(super) fn retry_all(&mut self, leads: bool, outbox: &mut Outbox) {
         let mut again = std::mem::take(&mut self.pending);
         let rounds = std::mem::take(&mut self.rounds).into_values();

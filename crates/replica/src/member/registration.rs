@@ -24,11 +24,12 @@ use tenure_machine::{MemberId, Rejection, TxnReply};
 const BOOT_BITS: u32 = 16;
 /// Refusals from peers are forgotten after this long.
 const REFUSED_MS: u64 = 10_000;
-/// How long peers may try a new address in the membership table before it is considered wrong.
+/// How long peers get to reach this member at its new address in the membership table, before the
+/// address is considered wrong.
 const TRIAL_MS: u64 = 3_000;
 
-/// Whether two start numbers have the same count but different random bits, which indicates a
-/// copied directory.
+/// Whether two start numbers (a restart count plus random bits) have the same count but different
+/// random bits. That indicates a copied data directory.
 pub(super) fn is_conflicting_start(boots: u64, other: u64) -> bool {
     boots >> BOOT_BITS == other >> BOOT_BITS && boots != other
 }
@@ -36,13 +37,14 @@ pub(super) fn is_conflicting_start(boots: u64, other: u64) -> bool {
 pub(super) struct Registration {
     /// The start number of this process, which increases with each start of the data directory.
     pub(super) boots: u64,
-    /// Whether an earlier start was refused, so that this start reuses its number.
+    /// Whether the cluster refused this data directory at an earlier start, whose start number is
+    /// therefore reused.
     was_refused: bool,
     /// Why this directory can no longer be a member.
     pub(super) expelled: Option<String>,
     /// The peers that recently refused this directory, with the time and reason.
     pub(super) refusals: BTreeMap<MemberId, (u64, String)>,
-    /// The ticket number of the pending request that registers this start.
+    /// The ticket number of the pending request that registers this process start with the cluster.
     pub(super) registering: Option<u64>,
     /// This member's address in the membership table, and when it first appeared there.
     listed: (Box<str>, u64),
@@ -81,15 +83,15 @@ impl Registration {
 
     // This member's row in the membership table.
 
-    /// Handles the result of an applied request, if that request registers this start.
+    /// Handles the result of an applied request, if it is this member's own registration.
     pub(super) fn applied(&mut self, number: u64, result: &Result<TxnReply, Rejection>, disk: &mut dyn Disk) {
         if self.registering != Some(number) {
             return;
         }
         self.registering = None;
         if result.is_ok() && self.was_refused {
-            // The directory was accepted after an earlier refusal. This start keeps the old number,
-            // and the next start gets a new one.
+            // The data directory was accepted after an earlier refusal. This process keeps the
+            // refused start number; the next restart gets a new one.
             let _ = disk.remove(identity::REFUSED_START_FILE);
         }
         // A removed member stops only when the configuration no longer contains it: until then its

@@ -92,7 +92,8 @@ pub(super) struct Requests {
     next_number: u64,
     pub(super) queue: VecDeque<QueuedTxn>,
     pub(super) queue_bytes: usize,
-    /// When the queue was first held back, because it contains only lock acquires that will wait.
+    /// Since when the queue has been delayed for batching, because it contains only acquires of
+    /// locks that are already held.
     held_back_since: Option<u64>,
     pub(super) sent: BTreeMap<u64, ForwardedTxn>,
     pub(super) sent_bytes: usize,
@@ -121,7 +122,8 @@ impl Requests {
         }
     }
 
-    /// When to check the queue of held-back lock acquires again, even if no request arrives.
+    /// When the batching delay of the queued lock acquires must be checked again, even if no
+    /// request arrives.
     pub(super) fn held_back_until(&self) -> Option<u64> {
         self.held_back_since.map(|since| since + HOLD_BACK_MS)
     }
@@ -141,8 +143,8 @@ impl Requests {
         number
     }
 
-    /// Queues a transaction for a local caller, which gets the reply. `may_skip` means that a
-    /// snapshot may replace the entry.
+    /// Queues a transaction for a local caller. `may_skip` means that this member might receive a
+    /// snapshot instead of the transaction's entry, and must then recover the reply from the state.
     pub(super) fn push_caller(&mut self, txn: Txn, size: usize, now: u64, may_skip: bool) -> u64 {
         let remembered = may_skip.then(|| ReplyLookup::of(&txn)).flatten();
         let number = self.push(txn, size, now, Requester::Caller);
@@ -203,7 +205,7 @@ impl Requests {
         Some((origin, batch[0].arrived, batch.into_iter().map(|q| q.txn).collect()))
     }
 
-    /// Records a proposed entry, ordered by log index. Undecided entries from this member's earlier
+    /// Inserts a proposed entry in log index order. Unresolved proposals from this member's earlier
     /// terms as leader may have higher indexes.
     pub(super) fn record_proposed(&mut self, (index, term): (u64, u64), arrived: u64, batch: Batch) {
         let position = self.proposed.partition_point(|p| p.index <= index);
@@ -286,8 +288,8 @@ impl Requests {
 
     // Applying entries.
 
-    /// Takes the batch of an entry that this member proposed. Callers of other entries that were
-    /// proposed for this position are refused.
+    /// Takes the batch of an entry that this member proposed. Any other proposal for the same log
+    /// index has lost, so its callers are refused.
     pub(super) fn take_proposed(&mut self, at: Position, outbox: &mut Outbox) -> Option<Batch> {
         let mut found = None;
         while let Some(p) = self.proposed.pop_front_if(|p| p.index <= at.index.0) {
@@ -334,8 +336,8 @@ impl Requests {
     }
 
     /// Refuses queued requests that need disk space, when a member with a full disk becomes leader.
-    /// As a follower it accepted them without checking its disk. Their callers retry, and then get
-    /// the leader's reply.
+    /// It accepted them as a follower, without checking its disk. Their callers get `NoQuorum` and
+    /// retry.
     pub(super) fn refuse_growth(&mut self, outbox: &mut Outbox) {
         for q in self.take_queued(|q| q.requester == Requester::Caller && !allowed_on_full_disk(&q.txn)) {
             self.refuse(q.number, AdmissionError::NoQuorum, outbox);
@@ -352,8 +354,8 @@ impl Requests {
         removed
     }
 
-    /// Fails requests that have waited too long, as decided by `late`. Its arguments are a
-    /// request's arrival time, and whether the request is at a leader that can still commit it.
+    /// Fails the requests that `late` reports as overdue. `late` gets a request's arrival time, and
+    /// whether a leader that can still commit the request has it.
     pub(super) fn fail_overdue(
         &mut self,
         late: impl Fn(u64, bool) -> bool,
@@ -486,7 +488,7 @@ fn only_enqueues_waiter(txn: &Txn, machine: &Machine) -> bool {
     }
 }
 
-/// Roughly how many bytes of an entry a transaction takes.
+/// The approximate size of a transaction within a log entry, in bytes.
 pub(super) fn weight(txn: &Txn) -> usize {
     let compares: usize = txn.compares.iter().map(|c| 64 + c.span.start.as_bytes().len()).sum();
     64 + txn.principal.len() + compares + ops_weight(&txn.then) + ops_weight(&txn.otherwise)
@@ -550,8 +552,8 @@ mod tests {
         assert_eq!([plain, permits, again].map(is_found), [true, false, false]);
     }
 
-    /// A leader ignores a ticket number that is lower than the last one, so its caller would wait
-    /// in vain.
+    /// A refused request is forwarded to the next leader before newer requests. A leader ignores
+    /// out-of-order ticket numbers, so otherwise its caller would get no reply from that leader.
     #[test]
     fn a_refused_request_goes_to_the_next_leader_before_newer_ones() {
         let (mut requests, mut outbox) = (Requests::new(MemberId(1), 1), Outbox::new(MemberId(1), 1));

@@ -4,7 +4,7 @@
 //!
 //! 1. The leader's snapshot message has only the index and the file length, and is held back from
 //!    the Raft library.
-//! 2. The file is fetched in pieces. After a broken connection, the fetch resumes where it stopped.
+//! 2. The file is fetched in chunks. After a broken connection, the fetch resumes where it stopped.
 //! 3. A job checks every byte, and loads the state.
 //! 4. The library receives the message. One synced write moves the log to that index.
 //! 5. The file gets its final name.
@@ -23,11 +23,11 @@ use crate::snapshot::{INCOMING, LoadedSnapshot, SnapshotMeta, fetched_file};
 use raft::eraftpb::Message;
 use tenure_machine::MemberId;
 
-/// A missing piece is requested again after this time.
+/// A missing snapshot chunk is requested again after this time.
 const PIECE_MS: u64 = 1_000;
-/// How many pieces may wait to be written. The sender may be faster than the disk.
+/// How many snapshot chunks may be queued for writing. The sender may be faster than the disk.
 const WRITES_MAX: usize = 16;
-/// After this time without a piece, the fetch is given up and its file removed.
+/// If no chunk arrives for this long, the snapshot fetch is abandoned and its file removed.
 const GIVE_UP_MS: u64 = 60_000;
 
 /// The snapshot that is being fetched.
@@ -37,13 +37,14 @@ pub(super) struct IncomingSnapshot {
     message: Message,
     index: u64,
     bytes: u64,
-    /// How much of the file has arrived, and how much was requested.
+    /// How many bytes of the snapshot file have arrived. `requested` is how many have been
+    /// requested.
     received: u64,
     requested: u64,
-    /// The number of pieces that are being written to disk.
+    /// The number of chunks that are being written to disk.
     jobs: usize,
     requested_at: u64,
-    /// When the last piece arrived, or the fetch began.
+    /// When the last chunk arrived, or the fetch began.
     last_piece_at: u64,
     /// Identifies this fetch, to distinguish its jobs from those of an earlier one.
     number: u64,
@@ -61,8 +62,8 @@ impl IncomingSnapshot {
         matches!(self.state, FetchState::Fetching)
     }
 
-    /// Whether this fetch is making progress. If so, offers of newer snapshots are ignored, because
-    /// replication can continue from this one too.
+    /// Whether this snapshot fetch is making progress. While it is, offers of newer snapshots are
+    /// ignored, because replication can resume from the older snapshot too.
     fn is_progressing(&self, now: u64) -> bool {
         !self.is_fetching() || (self.received > 0 && now < self.requested_at + 3 * PIECE_MS)
     }
@@ -72,7 +73,7 @@ impl IncomingSnapshot {
 pub(super) struct SnapshotFetch {
     pub(super) incoming: Option<IncomingSnapshot>,
     number: u64,
-    /// Write jobs for the pieces that arrived since the last poll.
+    /// Write jobs for the snapshot chunks that arrived since the last poll.
     pub(super) writes: Vec<Job>,
 }
 
@@ -116,8 +117,8 @@ impl SnapshotFetch {
         });
     }
 
-    /// Requests missing pieces, and loads a complete file. The free disk space must hold the rest
-    /// of the file and the reserve.
+    /// Requests missing snapshot chunks, and loads the file once it is complete. Needs enough free
+    /// disk space for the rest of the file plus the reserve.
     pub(super) fn advance(&mut self, now: u64, (free, reserve): (u64, u64), outbox: &mut Outbox, jobs: &mut Vec<Job>) {
         let Some(i) = self.incoming.as_mut().filter(|i| i.is_fetching()) else { return };
         if i.jobs == 0 && now >= i.last_piece_at + GIVE_UP_MS {

@@ -25,13 +25,13 @@ use tenure_machine::Machine;
 const JOBS_MAX: usize = 4;
 const BLOCKS_PER_POLL: usize = 2;
 const KEPT: usize = 2;
-/// How much must be free beyond the size of the state before a snapshot begins.
+/// The free disk space that a new snapshot needs in addition to the size of the state.
 const SPARE_BYTES: u64 = 4 << 20;
 
 pub(super) struct Snapshots {
     /// The index and size of each snapshot file, oldest first.
     pub(super) files: Vec<(u64, u64)>,
-    /// Files that could not be loaded.
+    /// Snapshot files that could not be loaded.
     damaged: Vec<String>,
     pub(super) writing: Option<SnapshotWrite>,
     /// Whether a snapshot was requested, regardless of the log's size.
@@ -56,13 +56,13 @@ impl Snapshots {
         Self { files, damaged, writing: None, wanted: false, number: 0, log_bytes }
     }
 
-    /// Index and bytes of the newest snapshot; zeros if there is none.
+    /// The log index and file size of the newest snapshot; zeros if there is none.
     pub(super) fn newest(&self) -> (u64, u64) {
         self.files.last().copied().unwrap_or_default()
     }
 
-    /// Begins a snapshot if one is due: because one is wanted, because `is_due` is set, or because
-    /// the log is longer than `log_bytes_max`.
+    /// Starts a snapshot if one was requested, if `is_due` is set, or if the log has grown by
+    /// `log_bytes_max` since the last snapshot.
     pub(super) fn start_if_due(
         &mut self,
         machine: &mut Machine,
@@ -130,7 +130,7 @@ impl Snapshots {
         }
     }
 
-    /// Handles the result of a job that wrote one piece of the snapshot.
+    /// Handles the result of a job that wrote one snapshot chunk.
     pub(super) fn written(&mut self, number: u64, done: bool, machine: &mut Machine) {
         let Some(writing) = self.writing.as_mut().filter(|w| w.number == number) else { return };
         assert!(writing.jobs > 0, "a piece of snapshot {number} was written that was not requested");
@@ -140,7 +140,7 @@ impl Snapshots {
         }
     }
 
-    /// Handles the result of the job that wrote the last piece and renamed the file. Returns the
+    /// Handles the result of the job that wrote the last chunk and renamed the file. Returns the
     /// snapshot that other members may fetch from now on.
     pub(super) fn finished(
         &mut self,

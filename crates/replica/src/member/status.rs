@@ -42,9 +42,9 @@ impl<D: Disk> Member<D> {
         (self.raft.leader(), self.raft.term())
     }
 
-    /// Bounds the age of a stale read: when this member last had contact with a leader or, as
-    /// leader, with a majority. `None` if that has not happened since it was opened. A
-    /// single-member cluster is always in contact, and returns the maximum.
+    /// When this member last had contact with a leader or, as leader, with a majority. This bounds
+    /// the staleness of local reads. `None` if there was no contact since startup. A single-member
+    /// cluster is always in contact, and returns the maximum time.
     pub fn contact_at(&self) -> Option<Millis> {
         if self.raft.is_alone() {
             Some(Millis(u64::MAX))

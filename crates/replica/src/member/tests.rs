@@ -25,7 +25,7 @@ pub(super) fn config(boot: u64) -> Config {
     Config { disk_reserve_bytes: 0, ..Config::alone(MemberId(1), "n0", boot, random) }
 }
 
-/// Small files, so that tests fill several of them quickly.
+/// A configuration with small log files, so that tests fill several of them quickly.
 pub(super) fn small(boot: u64) -> Config {
     Config { first_segment_bytes: 64 << 10, segment_bytes: 64 << 10, snapshot_log_bytes: 64 << 10, ..config(boot) }
 }
@@ -237,7 +237,7 @@ fn reads_and_renewals_do_not_wait_for_the_changes_that_come_with_them() {
 
 // Damage and torn writes.
 
-/// A log whose last batch has several records, and the file and offsets of that batch.
+/// Creates a log whose last batch has several records. Also returns that batch's file and offsets.
 fn log_with_a_last_batch() -> (MemoryDisk, String, usize, usize) {
     let mut rig = Rig::new(small(1));
     for i in 0..5 {
@@ -768,8 +768,8 @@ fn a_wait_expires_through_a_timestamp_entry() {
     }
     rig.ok(acquire(5, Wait::None));
     let waiting = rig.member.submit(acquire(6, Wait::Ms(7_000))).unwrap();
-    // No other request arrived during the hold-back delay. The wait's timeout starts at its log
-    // entry.
+    // No other request arrived while the acquire was delayed for batching. The wait's timeout
+    // starts when its log entry is written.
     assert_eq!(rig.pass(HOLD_BACK_MS), []);
     let index = rig.member.status().applied;
     assert_eq!(rig.pass(6_999), []);
@@ -932,8 +932,8 @@ fn a_member_can_move_to_the_thread_that_owns_it() {
     sendable(&Rig::new(config(1)).member);
 }
 
-/// Each change of the holder of a contended lock costs one sync: an acquire that only joins the
-/// queue does not delay the next release by a sync of its own.
+/// Each handoff of a contended lock costs one disk sync: an acquire that only joins the wait queue
+/// shares the sync of the next release.
 #[test]
 fn an_acquire_that_must_wait_shares_the_next_sync() {
     let mut rig = Rig::new(config(1));

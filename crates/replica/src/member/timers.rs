@@ -3,7 +3,8 @@
 /// The timer of one periodic task. `interval_ms` is the minimum time between two runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timer {
-    /// Registers this start of the member with the cluster, until the membership table records it.
+    /// Retries registering this process start with the cluster, until the membership table records
+    /// it.
     Register,
     /// Adapts the Raft configuration to the membership table.
     Reconcile,

@@ -41,7 +41,7 @@ const TTL: Duration = Duration::from_secs(300);
 const LOGIN: &str = "tenure_login";
 /// The minimum time between two checks of the key files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// The clock of the signer may be ahead by this many seconds.
+/// The tolerated clock skew of a token's issuer: it may be ahead by this many seconds.
 const LEEWAY: f64 = 5.0;
 /// The size limit of the cache of verified tokens, which avoids a signature check for each call.
 const CHECKED_MAX: usize = 10_000;
@@ -97,7 +97,7 @@ enum JwtKey {
     Pair {
         verification: &'static dyn sig::VerificationAlgorithm,
         public: Vec<u8>,
-        /// `None` if only the public key is configured.
+        /// Signs new tokens with the private key. `None` if only the public key is configured.
         signer: Option<Box<dyn Signer>>,
     },
     Secret(hmac::Key),
@@ -281,8 +281,8 @@ impl Jwt {
         if claims.get("nbf").is_some_and(|from| from.as_f64().is_none_or(|from| now() + LEEWAY < from)) {
             return None;
         }
-        // Each token from another system is a separate login. Its id is derived from the signed
-        // part, because one signature may have several encodings.
+        // Each externally issued token counts as a separate login. The login id is derived from the
+        // signed content, not the signature, because one signature may have several encodings.
         let login = claims.get(LOGIN).and_then(Value::as_u64).unwrap_or_else(|| {
             let digest = Sha256::digest(payload);
             digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
@@ -331,7 +331,7 @@ fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
     let bytes = read(path)?;
     let found = <(SectionKind, Vec<u8>)>::pem_slice_iter(&bytes).flatten().find_map(|(section, der)| match section {
         SectionKind::PublicKey => Some(der),
-        // Like etcd, accept the key of a certificate, too.
+        // Like etcd, also accept a certificate and use its public key.
         SectionKind::Certificate => {
             let der = CertificateDer::from(der);
             let certificate = webpki::EndEntityCert::try_from(&der).ok()?;
@@ -376,7 +376,8 @@ mod tests {
     const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/keys");
 
     fn jwt(options: &str) -> Result<Jwt, String> {
-        // The keys in a checkout are world-readable, so load private copies of them.
+        // The test keys in the repository are world-readable, so load copies with restricted
+        // permissions.
         let copies = tempfile::tempdir().unwrap();
         for key in std::fs::read_dir(KEYS).unwrap().map(Result::unwrap) {
             let copy = copies.path().join(key.file_name());

@@ -54,8 +54,8 @@ pub struct Logins {
 /// The file in the data directory that holds the admin token. Anyone who can read it has full
 /// access, so a lost password does not lock the operator out.
 const ADMIN_FILE: &str = "admin.token";
-/// How long a call waits to learn whether access control is still off. Stale reads must work
-/// without a majority, so the call continues after this time.
+/// How long a call waits for this member to catch up and confirm that access control is still off.
+/// The call proceeds after this time, because stale reads must work without a majority.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Logins {
@@ -175,8 +175,8 @@ impl Context {
         self.audited.clone_from(&call.audit_entry);
         self.peer = call.peer;
         // The caller may have logged in at a member that has already enabled access control. If
-        // this member treated the caller as anonymous, it would refuse the caller as soon as it
-        // caught up.
+        // this lagging member treated the caller as anonymous, the caller would be refused once the
+        // member caught up.
         if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
         }
@@ -327,8 +327,8 @@ impl Context {
         self.settings.logins.passwords.hash(password, seed).await
     }
 
-    /// Issues a token for a user whose password was verified. The token continues `login`, or
-    /// starts a new login.
+    /// Issues a token for a user whose password was verified. The token belongs to the existing
+    /// `login` if one is given, and otherwise to a new login.
     pub async fn issue_token(
         &self,
         name: &str,
@@ -347,8 +347,8 @@ impl Context {
             getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
             let member = self.clone().into_member();
             member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(AuthError::Failed)?;
-            // Wait for a linearizable read, because the driver publishes the new token key no later
-            // than it completes that read.
+            // Wait for a linearizable read: by the time it completes, the new token signing key is
+            // visible here.
             self.catch_up().await?;
         }
         let access = self.access.borrow().clone();

@@ -35,8 +35,8 @@ use crate::lock;
 /// The maximum number of queued password checks: about ten seconds of work.
 const WAITING_MAX: usize = 200;
 const VERIFIED_MAX: usize = 10_000;
-/// The nice value of the password thread, which gets a quarter of a CPU that it shares with a busy
-/// thread. With the lowest priority, no login would work while the machine is busy.
+/// The nice value of the password thread, which gives it a quarter of a CPU when it competes with a
+/// busy thread. At the lowest priority, logins would starve on a busy machine.
 const NICE: i32 = 5;
 /// After this many failed attempts in total, all failure counts are halved.
 const DECAY_AFTER_FAILURES: u32 = 4_096;
@@ -136,8 +136,8 @@ impl Passwords {
         Ok(since)
     }
 
-    /// The hash of a password, as etcd stores it. The same `seed` gives the same hash, so that a
-    /// retry is the same request.
+    /// Hashes a password in etcd's format. The same `seed` gives the same hash, so that a retried
+    /// request is identical to the original.
     pub async fn hash(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
         let cost = self.cost;
         let hashed = self.run(LoginAttempt::default(), move || bcrypt::hash_with_salt(&password, cost, seed)).await?;
@@ -168,8 +168,8 @@ impl Passwords {
 fn start(waiting: Arc<Mutex<PasswordQueue>>) -> mpsc::Sender<()> {
     let (sender, wakes) = mpsc::channel();
     let run = move || {
-        // On Linux, each thread has its own priority. If setting it fails, logins are faster at the
-        // expense of other requests.
+        // On Linux, each thread has its own priority. A failure to lower it is ignored: logins then
+        // just take more CPU from other requests.
         let _ = rustix::process::setpriority_process(None, NICE);
         for () in wakes {
             let next = lock(&waiting).queue.next();
@@ -204,7 +204,7 @@ impl std::fmt::Debug for PasswordQueue {
 impl PasswordQueue {
     /// Adds work to the queue. If the queue is full, drops the work that would run last.
     fn add(&mut self, attempt: LoginAttempt<'_>, work: HashJob) {
-        // Rank failure counts by powers of two. With exact counts, each wrong password would put
+        // Bucket failure counts by powers of two. With exact counts, each wrong password would put
         // new callers behind all waiting callers.
         let rank = |of: u64| self.failures.get(&of).map_or(0, |count| 1 + count.ilog2());
         let [network, name] = self.failure_keys(attempt).map(rank);

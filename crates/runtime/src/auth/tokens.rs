@@ -28,9 +28,9 @@ use crate::peers::PeerTls;
 
 /// The maximum time to live of a login token.
 const TTL_MAX: Duration = Duration::from_secs(86_400);
-/// The maximum number of tokens whose last use is tracked. Above it, the entries of tokens that are
-/// still new or have expired are dropped first. Then all entries are dropped, and their users must
-/// log in again.
+/// The maximum number of tokens whose last use is tracked. When it is exceeded, the records of
+/// expired tokens and of recently issued tokens (which need none) are dropped first. If that is not
+/// enough, all records are dropped, and their users must log in again.
 const USES_MAX: usize = 100_000;
 
 /// When a token was last used, with its issue time and time to live.
@@ -42,8 +42,9 @@ struct TokenUse {
 }
 
 impl TokenUse {
-    /// True if the token is valid only because of this recorded use. A new token is valid without
-    /// one, so a caller that requests very many tokens does not evict the entries of other tokens.
+    /// Whether this last-use record is needed to keep its token valid. A recently issued token
+    /// needs none, so a caller that requests very many tokens cannot evict the records of other
+    /// tokens.
     fn is_needed(&self) -> bool {
         self.at.elapsed() < self.ttl && !is_new(self.issued_at, self.ttl)
     }
@@ -109,8 +110,8 @@ impl Tokens {
         requested_ms.map_or(self.ttl, |ms| Duration::from_millis(ms).min(TTL_MAX))
     }
 
-    /// How long an ended login must be remembered: as long as one of its tokens could be used, and
-    /// a day more, in which a member that was cut off may have accepted one.
+    /// How long a logout must be remembered: the longest lifetime of the login's tokens, plus a
+    /// day, during which a partitioned member may still have accepted them.
     pub(crate) fn revocation_retention_ms(&self, login: Login) -> u64 {
         let longest = self.ttl.max(TTL_MAX).as_millis() as u64;
         login.remaining_ms.max(longest).saturating_add(TTL_MAX.as_millis() as u64)

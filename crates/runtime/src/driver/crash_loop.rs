@@ -28,13 +28,14 @@ use crate::driver::disk_fs::{DirectoryError, FsDisk};
 use crate::metrics::{DurationHistogram, HistogramSnapshot};
 
 const FILE: &str = "applying";
-/// The file is overwritten in place, so that this works even on a full disk.
+/// The crash record's fixed file size. The file is overwritten in place, which works even on a full
+/// disk.
 const FILE_BYTES: usize = 512;
-/// The index that is recorded while the log is replayed without recording each entry.
+/// The placeholder index that means "replaying the log, at an unknown entry".
 const UNKNOWN_ENTRY: u64 = u64::MAX;
 /// How many starts may crash at the same entry before the next start is refused.
 const CRASHES_MAX: u64 = 2;
-/// All other work waits while an entry is applied, so a slower entry is logged.
+/// An entry that takes longer than this to apply is logged, because it blocks all other work.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
 const BOUNDS: &[f64] = &[0.0001, 0.001, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
@@ -103,7 +104,8 @@ pub struct CrashLoopError {
 /// Times each applied entry, and records the entry at which the process crashes.
 #[derive(Debug)]
 pub struct CrashLoopGuard {
-    /// A plain file, because a clone of the disk would keep the directory locked.
+    /// The crash record file. It is a plain `File`, because a clone of `FsDisk` would keep the data
+    /// directory locked.
     file: OnceLock<Arc<File>>,
     /// The entry at which the previous process crashed; index 0 if there is none.
     before: CrashRecord,
@@ -152,7 +154,8 @@ impl CrashLoopGuard {
         Ok(guard)
     }
 
-    /// Starts to write the file. Call this once the directory is known to belong to a member.
+    /// Starts writing crash records. Call this only after verifying that the directory is a
+    /// member's data directory.
     pub fn enable_recording(&self, disk: &FsDisk) {
         // Ignore errors: without a crash record, the next start just applies the entry again.
         if let Ok(file) = disk.open_server_file(FILE) {
@@ -160,7 +163,7 @@ impl CrashLoopGuard {
         }
     }
 
-    /// How long each entry blocked all other work.
+    /// A histogram of the time taken to apply each log entry.
     pub fn times(&self) -> HistogramSnapshot {
         self.times.snapshot()
     }
@@ -184,8 +187,8 @@ impl ApplyObserver for CrashLoopGuard {
     fn on_start(&self, index: u64, again: bool, data: &[u8]) {
         CURRENT.set(Some(CurrentEntry { index, started: Instant::now(), file: self.file.get().cloned() }));
         if again && self.before.index == 0 {
-            // Recording each entry would double the startup time, so record only that a replay is
-            // running.
+            // Recording each entry would double the startup time, so record only that a log replay
+            // is running.
             if !self.has_record.load(Ordering::Relaxed) {
                 self.write_record(&CrashRecord { index: UNKNOWN_ENTRY, crashes: 0, panic_message: None });
             }
@@ -265,7 +268,7 @@ pub struct StoppedLog {
 }
 
 impl StoppedLog {
-    /// Fails while a member uses the directory.
+    /// Opens the log in a data directory. Fails if a running member is using the directory.
     pub fn open(directory: &Path) -> Result<Self, LogError> {
         // `FsDisk::open` would create the directory.
         if !directory.is_dir() {
@@ -283,7 +286,7 @@ impl StoppedLog {
         read(&self.disk).filter(|crash_record| crash_record.index > 0 && crash_record.index != UNKNOWN_ENTRY)
     }
 
-    /// Returns the reason if an entry cannot be skipped.
+    /// Returns why a log entry cannot be skipped, or `None` if it can.
     pub fn skip_blocker(entry: &LogEntry) -> Option<&'static str> {
         tenure_replica::unskippable_reason(entry)
     }

@@ -28,7 +28,7 @@ use tenure_replica::Disk;
 use crate::lock;
 use crate::metrics::DurationHistogram;
 
-/// The same buckets as in etcd: from one millisecond, doubling.
+/// The histogram buckets for sync durations, as in etcd: they start at one millisecond and double.
 const SYNC_BOUNDS: &[f64] =
     &[0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 
@@ -111,8 +111,8 @@ impl FsDisk {
                 reserve: Mutex::new(0),
             }),
         };
-        // A new member would start empty here, and the etcd server's clients would see their data
-        // as deleted.
+        // Refuse an etcd data directory: a new member would start empty in it, so etcd's clients
+        // would see their data as deleted.
         if path.join("member/snap").is_dir() && disk.list().map_err(access)?.is_empty() {
             return Err(DirectoryError::OfEtcd(path.to_owned()));
         }
@@ -171,13 +171,13 @@ impl FsDisk {
         Self { uses_reserve: false, ..self }
     }
 
-    /// How long syncs took.
+    /// A histogram of sync durations.
     pub fn syncs(&self) -> Arc<DurationHistogram> {
         self.shared.syncs.clone()
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<File>>> {
-        // The map is consistent even after a panic.
+        // Ignoring lock poisoning is safe: the map stays consistent after a panic.
         lock(&self.shared.files)
     }
 
@@ -247,8 +247,8 @@ impl FsDisk {
         released
     }
 
-    /// Does work that needs disk space. If the disk is full, releases reserved space and starts the
-    /// work again from the beginning.
+    /// Runs an operation that needs disk space. If the disk is full, releases reserved space and
+    /// retries the whole operation.
     fn with_reserve<T>(&self, bytes: u64, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         loop {
             match work() {
@@ -314,8 +314,8 @@ impl Disk for FsDisk {
         self.check_directory()?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         let file = self.with_reserve(0, || self.open_file(name, flags))?;
-        // Write the zeros instead of allocating blocks: those would cost a journal commit at their
-        // first sync.
+        // Write zeros instead of preallocating: preallocated blocks would cost a file system
+        // journal commit at their first sync.
         for at in (0..zeros).step_by(STEP_BYTES) {
             let len = (zeros - at).min(STEP_BYTES as u64) as usize;
             self.write_in_steps(&file, at, &[0; STEP_BYTES][..len])?;

@@ -52,7 +52,8 @@ use crate::watch::range_index::WatcherId;
 const QUEUE_MAX: usize = 16_384;
 /// How long a stopping leader waits for the leadership transfer.
 const LEADERSHIP_TRANSFER_MS: u64 = 1_500;
-/// The thread wakes up at least this often, for progress reports and to notice closed streams.
+/// The driver's maximum sleep time, so that it sends progress notifications and notices closed
+/// streams.
 const IDLE_MS: u64 = 500;
 
 pub enum DriverEvent {
@@ -61,7 +62,7 @@ pub enum DriverEvent {
         principal: Principal,
         caller: ReplyTo,
     },
-    /// Requests of a stream that arrived together.
+    /// A batch of requests that arrived together on one stream.
     Requests {
         response_queue: Arc<ResponseQueue>,
         principal: Principal,
@@ -111,7 +112,7 @@ impl DriverEvent {
     }
 }
 
-/// The recipient of a ticket's completion.
+/// What is waiting for a ticket (the id of a pending operation in the replica) to complete.
 enum TicketWaiter {
     Write(ReplyTo),
     Renew {
@@ -149,7 +150,8 @@ struct RenewBatch {
     caller: ReplyTo,
 }
 
-/// Tickets are numbered consecutively, so a multiplication spreads them well enough.
+/// A hasher for tickets (ids of pending operations). They are consecutive numbers, so one
+/// multiplication distributes them well enough.
 #[derive(Default)]
 struct TicketHasher(u64);
 
@@ -176,7 +178,7 @@ type TicketMap<T> = HashMap<u64, T, BuildHasherDefault<TicketHasher>>;
 pub enum DriverExit {
     /// The driver was asked to stop.
     Stopped,
-    /// The driver cannot continue. The text describes what failed, and where.
+    /// The driver hit a fatal error. The message describes what failed, and where.
     Fault(String),
 }
 
@@ -280,7 +282,7 @@ impl Driver {
         }
     }
 
-    /// Stops the driver, and waits for its threads to end: then the data directory is free.
+    /// Stops the driver and joins its threads, which releases the data directory.
     pub async fn stop(&self) -> DriverExit {
         self.handle.stopping.store(true, Ordering::Release);
         let _ = self.handle.send_waiting(DriverEvent::Stop).await;
@@ -309,7 +311,8 @@ async fn deliver_responses(mut responses: tokio::sync::mpsc::UnboundedReceiver<R
     }
 }
 
-/// True if both are the same alarm. Details such as the free space change all the time.
+/// True if both are the same alarm, ignoring details that change constantly, such as the free
+/// space.
 fn is_same(one: &Alarm, other: &Alarm) -> bool {
     match (one, other) {
         (Alarm::DiskFull { .. }, Alarm::DiskFull { .. }) => true,
@@ -341,8 +344,8 @@ pub struct DriverLoop {
     batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
     responses: ResponseBatch,
     effects: Effects,
-    /// Signals that this member is ready to serve reads. `None` while the first read is in
-    /// progress, and after it has succeeded.
+    /// Signals that this member is ready to serve reads. `None` while the readiness check (a
+    /// linearizable read) is in progress, and after it has succeeded.
     ready: Option<oneshot::Sender<()>>,
     stats_due_at: u64,
     /// Alarms that were already logged.
@@ -480,8 +483,9 @@ impl DriverLoop {
     fn publish(&mut self, effects: &mut Effects) {
         let mut replaced = None;
         if std::mem::take(&mut effects.restored) {
-            // A snapshot has replaced the state. Find the last revision before the gap: this
-            // iteration may have applied changes before the snapshot.
+            // A snapshot has replaced the state, leaving a gap in the change history. Find the last
+            // revision before that gap; this iteration may have applied changes before it installed
+            // the snapshot.
             let last = effects.changes.last().map_or(self.published, |change| change.record.mod_revision());
             replaced = Some(self.published.max(last));
         }
@@ -560,8 +564,8 @@ impl DriverLoop {
         }
     }
 
-    /// The server is ready after its first linearizable read: then an entry of the current term is
-    /// applied.
+    /// Checks readiness with a linearizable read. Its success proves that an entry of the current
+    /// term has been applied.
     fn check_readiness(&mut self) {
         let Some(reply) = self.ready.take() else { return };
         match self.member.read() {
@@ -855,7 +859,7 @@ impl DriverLoop {
         }
     }
 
-    /// Adds the remaining times of sessions, which are not in the log.
+    /// Fills in each session's remaining TTL in the results, because that time is not in the log.
     fn fill_in_times(&self, results: &mut [OpReply]) {
         for result in results {
             match result {
@@ -906,7 +910,7 @@ impl DriverLoop {
         }
     }
 
-    /// Stops in an orderly way. Callers whose proposals are still open get an unknown outcome.
+    /// Shuts down gracefully. Pending proposals fail with an unknown outcome.
     fn stop(mut self) -> DriverExit {
         let mut effects = std::mem::take(&mut self.effects);
         let transport = &self.transport;
@@ -981,7 +985,8 @@ impl std::fmt::Display for DriverExit {
 mod tests {
     use super::*;
 
-    /// The read that proves readiness is refused without a leader. Then the driver must try again.
+    /// The readiness check is a read, which is refused while there is no leader. The driver must
+    /// then retry it.
     #[test]
     fn a_member_becomes_ready_after_a_refused_read() {
         let directory = tempfile::tempdir().unwrap();

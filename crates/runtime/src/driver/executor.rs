@@ -26,7 +26,8 @@ use crate::lock;
 
 /// The maximum number of events handled in one iteration.
 const EVENTS_PER_ITERATION: usize = 4_096;
-/// After this many consecutive iterations with a single request, iterations may run inline.
+/// After this many consecutive single-request iterations, iterations may run inline (on the
+/// caller's thread).
 const INLINE_AFTER: u32 = 8;
 /// How many iterations may run inline before the loop's own thread runs one again. A thread that
 /// runs an iteration reads no other requests, so only the loop's own thread can detect that several
@@ -84,14 +85,15 @@ struct ExecutorShared<C: EventLoop> {
     closed: AtomicBool,
     /// The loop's state; `None` before the first iteration and after the last.
     state: Mutex<Option<LoopState<C>>>,
-    /// How many more iterations may run inline.
+    /// How many more iterations may run inline (on a caller's thread).
     inline_left: AtomicU32,
-    /// The loop's own thread must run an iteration, even without events.
+    /// Set to make the event loop's own thread run an iteration, even without events.
     must_iterate: AtomicBool,
     thread: OnceLock<Thread>,
     /// The task that has queued a request, and may queue more before it starts an iteration.
     gatherer: Mutex<Option<tokio::task::Id>>,
-    /// The number of additional requests that one task has queued since the last iteration.
+    /// The number of requests since the last iteration that a task queued after its first one. Such
+    /// a batch counts as one request.
     batched: AtomicUsize,
 }
 
@@ -151,7 +153,7 @@ impl<C: EventLoop> LoopSender<C> {
         Ok(())
     }
 
-    /// Queues an event regardless of the queue's limit, for senders that limit themselves.
+    /// Queues an event even if the queue is full. For senders that have their own flow control.
     pub fn send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.shared.waiting.fetch_add(1, Ordering::AcqRel);
         self.sender.send(event).map_err(|_| EnqueueError::Disconnected)?;
@@ -194,7 +196,7 @@ impl<C: EventLoop> LoopSender<C> {
         })
     }
 
-    /// True if the queue is so full that senders who can wait should wait.
+    /// True if the queue is over half full, so low-priority senders should wait.
     pub(crate) fn is_half_full(&self) -> bool {
         self.shared.waiting.load(Ordering::Relaxed) > self.max / 2 && !self.shared.closed.load(Ordering::Relaxed)
     }
@@ -224,7 +226,7 @@ impl<C: EventLoop> LoopSender<C> {
     }
 }
 
-/// Lets the other futures of this task run first.
+/// Yields once, so that the other futures of this task run first.
 fn pause() -> impl Future<Output = ()> {
     let mut has_paused = false;
     std::future::poll_fn(move |cx| {
@@ -357,7 +359,8 @@ impl<C: EventLoop> LoopState<C> {
         if result.requests > 1 || ended - started > SLOW_ITERATION {
             self.singles = 0;
         }
-        // Another thread may have used the last inline iteration since this caller checked.
+        // Another thread may have used up the allowance of inline iterations since this caller
+        // checked it.
         let left = shared.inline_left.load(Ordering::Relaxed).saturating_sub(1);
         shared.inline_left.store(if self.singles == 0 || !result.allows_inline { 0 } else { left }, Ordering::Relaxed);
         match result.next {

@@ -20,7 +20,7 @@ const KEYS_PER_ITERATION: u64 = 20_000;
 const KEYS_PER_MICROSECOND: u64 = 10;
 /// The maximum number of queued expensive writes.
 const WRITES_MAX: usize = 256;
-/// A write that has not completed after this time no longer delays other writes.
+/// An expensive write that is still in flight after this time no longer delays other writes.
 const IN_FLIGHT_TIMEOUT_MS: u64 = 1_000;
 
 /// The queue of expensive reads, each of type `R`.
@@ -47,7 +47,8 @@ impl<R> ExpensiveReads<R> {
         None
     }
 
-    /// Charges the elapsed time of a read whose number of keys was not known in advance.
+    /// Charges a read's elapsed time to this iteration's key budget, for reads whose key count was
+    /// not known in advance.
     pub(crate) fn charge_time(&mut self, time: Duration) {
         self.scanned += time.as_micros() as u64 * KEYS_PER_MICROSECOND;
     }
@@ -80,7 +81,7 @@ impl<R> ExpensiveReads<R> {
 /// The queue of expensive writes, each of type `W`, and the key counts of the writes in flight.
 pub(crate) struct ExpensiveWrites<W> {
     waiting: FairQueue<Box<str>, (W, u64)>,
-    /// The number of keys of each write in flight, by ticket.
+    /// The number of keys that each in-flight write scans, by ticket (proposal id).
     in_flight: HashMap<u64, u64>,
     in_flight_keys: u64,
     started_at: u64,

@@ -93,8 +93,8 @@ pub enum Read {
     Get(Key),
     Range(Box<Range>),
     Txn(Txn),
-    /// A protocol-specific read, only for callers with a response queue. The same object is
-    /// returned as the reply.
+    /// A protocol-specific read, only for callers with a response queue. The reply returns the same
+    /// `CustomRead` object after it has run.
     Custom(Box<dyn CustomRead>),
 }
 
@@ -161,7 +161,7 @@ pub type ReadReply<T> = Result<(Result<T, Rejection>, Revision), RequestError>;
 
 pub type RenewReply = Result<RenewedSession, Rejection>;
 
-/// A renewed session, with the information that its owner needs.
+/// A successful session renewal, with the locks that the session is asked to release.
 #[derive(Clone)]
 pub struct RenewedSession {
     pub renewal: Renewal,
@@ -169,7 +169,8 @@ pub struct RenewedSession {
     pub yields: Vec<Box<[u8]>>,
 }
 
-/// A session id and its incarnation; incarnation 0 means the current one.
+/// A session id and its incarnation, which distinguishes sessions that reuse the id. 0 means the
+/// current incarnation.
 pub type SessionRef = (SessionId, SessionToken);
 
 /// Sessions of one namespace to renew.
@@ -178,7 +179,7 @@ pub struct Renewals {
     pub sessions: Vec<SessionRef>,
 }
 
-/// The leases of etcd's clients are in the default namespace.
+/// Renews sessions in the default namespace, which holds all etcd leases.
 impl From<Vec<SessionRef>> for Renewals {
     fn from(sessions: Vec<SessionRef>) -> Self {
         Self { namespace: NamespaceId::DEFAULT, sessions }
@@ -204,7 +205,7 @@ pub trait CustomRead: std::any::Any + Send + Sync {
     fn run(&mut self, view: &View<'_>, watcher: ZnodeWatcher<'_>);
 }
 
-/// A long read at one revision, delivered in pieces.
+/// A request for a long read: a key range at one revision, delivered in chunks.
 pub struct SliceRequest {
     pub span: Span,
     /// The revision to read at; 0 means the newest.
@@ -212,7 +213,7 @@ pub struct SliceRequest {
     pub pieces: tokio::sync::mpsc::Sender<Result<Slice, Rejection>>,
 }
 
-/// One piece of a long read.
+/// One chunk of a long (streamed) range read.
 pub struct Slice {
     pub records: Vec<Record>,
     /// The newest revision when the read began.
@@ -220,18 +221,18 @@ pub struct Slice {
     pub is_last: bool,
 }
 
-/// Receives the pieces of a long read.
+/// Receives the chunks of a long (streamed) range read.
 pub struct Slices {
     receiver: tokio::sync::mpsc::Receiver<Result<Slice, Rejection>>,
     events: LoopSender<DriverLoop>,
 }
 
 impl Slices {
-    /// Returns the next piece. `None` before the last piece means that the server is stopping.
+    /// Returns the next chunk. `None` before the last chunk means that the server is stopping.
     pub async fn next(&mut self) -> Option<Result<Slice, Rejection>> {
         let piece = self.receiver.recv().await;
-        // The driver may be asleep because the channel was full. If the driver's queue is full, the
-        // driver is awake anyway.
+        // Wake the driver, which may be asleep because the chunk channel was full. If its event
+        // queue is full, the driver is awake anyway.
         let _ = self.events.try_send(DriverEvent::Wake);
         piece
     }
@@ -339,8 +340,8 @@ impl Handle {
         }
     }
 
-    /// Sends an event for a stream, which cannot be refused and retried. Waits while the queue is
-    /// more than half full, to leave capacity for other callers.
+    /// Sends an event on behalf of a stream, which cannot retry after a refusal. Waits while the
+    /// driver's queue is more than half full, to leave capacity for other callers.
     async fn send_low_priority(&self, event: DriverEvent) -> Result<(), RequestError> {
         while self.events.is_half_full() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -500,7 +501,7 @@ impl Handle {
         receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
-    /// Starts a long read, and returns the receiver of its pieces.
+    /// Starts a long (streamed) range read, and returns the receiver for its chunks.
     pub fn slices(&self, span: Span, revision: i64, serializable: bool) -> Result<Slices, RequestError> {
         let (pieces, receiver) = tokio::sync::mpsc::channel(4);
         let request = SliceRequest { span, revision, pieces };
@@ -508,16 +509,16 @@ impl Handle {
         Ok(Slices { receiver, events: self.events.clone() })
     }
 
-    /// Starts a leadership transfer, and returns the chosen member. Poll `status` for the end of
-    /// the transfer.
+    /// Starts a leadership transfer, and returns the target member. Poll `status` to see when the
+    /// transfer has finished.
     pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, RequestError> {
         let (reply, receiver) = oneshot::channel();
         self.send(DriverEvent::TransferLeadership { to, reply })?;
         receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
-    /// Requests a snapshot, and returns the lowest index that it can have. Poll `status` for its
-    /// completion.
+    /// Requests a snapshot, and returns a lower bound for its log index. Poll `status` to see when
+    /// it is complete.
     pub(crate) async fn request_snapshot(&self) -> Result<u64, RequestError> {
         let (reply, receiver) = oneshot::channel();
         self.send(DriverEvent::WantSnapshot { reply })?;

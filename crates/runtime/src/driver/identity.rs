@@ -7,19 +7,20 @@ use tenure_replica::Millis;
 
 use crate::clock::now;
 
-/// When the member last had contact with the cluster. Zero if it never had.
+/// When the member last had contact with the cluster; zero means never.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LastContact(u64);
 
 impl LastContact {
-    /// The maximum age of the data in a stale read. It is computed when the reply is made, because
-    /// the driver may have been delayed.
+    /// An upper bound on the age of the data in a stale read. Call this when building the reply,
+    /// because the driver may have been delayed.
     pub fn age_ms(self) -> u64 {
         if self.0 == 0 { u64::MAX } else { now().0.saturating_sub(self.0) }
     }
 }
 
-/// The fields of every header except the revision. The driver writes them, and all calls read them.
+/// The response header fields, except the revision. The driver writes them, and all calls read
+/// them.
 #[derive(Debug, Default)]
 pub struct Identity {
     cluster: AtomicU64,
@@ -60,7 +61,7 @@ impl Identity {
         self.is_short_of_memory.load(Ordering::Relaxed)
     }
 
-    /// How many bytes of past versions the state has dropped so far.
+    /// The total bytes of old key versions that compaction has dropped.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! The driver: the event loop that owns the member, with its threads and its disk, and the way of
-//! requests into it and of responses out of it.
+//! The driver: the event loop that owns the member, together with its threads, its disk, and its
+//! request and response queues.
 //!
 //! An API sends requests through a `handle::Handle`, and receives replies and watch events in a
 //! `response_queue::ResponseQueue`.

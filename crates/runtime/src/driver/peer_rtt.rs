@@ -27,7 +27,7 @@ pub struct PeerRtt(Mutex<BTreeMap<MemberId, PeerHeartbeats>>);
 
 #[derive(Debug)]
 struct PeerHeartbeats {
-    /// Heartbeats without a reply yet, and when the first of them was sent.
+    /// The number of unanswered heartbeats, and when the first of them was sent.
     in_flight: u32,
     since: Instant,
     is_measured: bool,

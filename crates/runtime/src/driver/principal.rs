@@ -22,7 +22,8 @@ pub enum Principal {
 #[derive(Debug)]
 pub struct AuthenticatedUser {
     pub name: Box<str>,
-    /// Ties the identity to a password or login. `None` for a certificate, which expires by itself.
+    /// Ties the identity to the password or login that authenticated it. `None` for a client
+    /// certificate, which has its own expiry.
     pub proof: Option<LoginProof>,
     /// The login that the user's token belongs to.
     pub login: Option<Login>,

@@ -2,7 +2,7 @@
 //!
 //! A read that scans few keys is served at once. A read of many keys is queued
 //! (`expensive_requests.rs`). A range with very many records, and a long read that is sent in
-//! pieces, are read in slices between driver iterations, all at one revision.
+//! chunks, are read in slices between driver iterations, all at one revision.
 
 use std::collections::VecDeque;
 
@@ -22,11 +22,11 @@ use crate::driver::response_queue::{ReplyTo, ResponseBatch};
 use crate::limits::offload::drop_in_background;
 use crate::watch::dispatcher::Dispatcher;
 
-/// Records gathered in one slice of a long read.
+/// The number of records read in one slice (incremental step) of a long read.
 const SLICE_RECORDS: usize = 1_000;
-/// The maximum number of long ranges that are gathered at the same time.
+/// The maximum number of large range reads in progress concurrently.
 const LONG_RANGES_MAX: usize = 8;
-/// How often a range may start over because its revision was compacted while it was gathered.
+/// How many times a large range read may restart because its revision was compacted mid-read.
 const RESTARTS_MAX: u32 = 3;
 
 /// A request that reads the state.
@@ -48,13 +48,13 @@ impl ReadTask {
         match self {
             Self::Read(_, caller) => responses.reply(caller, Err(failure.clone())),
             Self::Query(query) | Self::ExpensiveQuery(query) => query(Err(failure.clone())),
-            // The channel closes without a last piece, so the reader knows that the server is
-            // stopping.
+            // The channel closes without a final chunk, which signals to the reader that the server
+            // is stopping.
             Self::Slices(_) => {}
         }
     }
 
-    /// How many keys the read scans; 0 if it is served in slices.
+    /// How many keys the read scans; 0 if it is served incrementally, between driver iterations.
     fn keys(&self, machine: &Machine) -> u64 {
         match self {
             Self::Read(Read::Txn(txn), _) => machine.cost(txn).map_or(0, |cost| cost.keys),
@@ -64,17 +64,17 @@ impl ReadTask {
     }
 }
 
-/// A long read in progress.
+/// A streamed range read in progress, which is sent to its reader in chunks.
 struct LongRead {
     request: SliceRequest,
     at: Revision,
     current: Revision,
     after: Option<Key>,
-    /// A finished piece that did not fit into the reader's channel yet.
+    /// A finished chunk that is waiting for capacity in the reader's channel.
     waiting: Option<Result<Slice, Rejection>>,
 }
 
-/// A range over many records. It is gathered in slices and returned in one reply.
+/// A range read over many records, collected incrementally and returned in one reply.
 struct LongRange {
     range: Box<Range>,
     caller: ReplyTo,
@@ -99,7 +99,7 @@ pub(crate) struct ReadScheduler {
     expensive: ExpensiveReads<(ReadTask, Principal)>,
     long_reads: VecDeque<LongRead>,
     long_ranges: VecDeque<LongRange>,
-    /// Long ranges that wait because too many are being gathered.
+    /// Large range reads that are queued because too many are already in progress.
     next_ranges: VecDeque<LongRange>,
 }
 
@@ -125,8 +125,8 @@ impl ReadScheduler {
         is_busy |= self.long_read_slice(state.member.machine());
         self.expensive.next_iteration();
         while let Some((task, principal)) = self.expensive.next() {
-            // A caller that gave up has often retried its request. Serving both copies might keep
-            // the queue from ever draining.
+            // A caller that abandoned its request has often retried it. Serving both copies might
+            // keep the queue from ever draining.
             if !task.is_abandoned() {
                 self.serve_now(task, &principal, state);
             }
@@ -142,8 +142,8 @@ impl ReadScheduler {
         }
     }
 
-    /// Serves a read from the current state, which has everything that was committed when its
-    /// barrier began.
+    /// Serves a read from the current state, which includes everything that was committed when the
+    /// read barrier began.
     fn serve_now(&mut self, task: ReadTask, principal: &Principal, state: &mut ReadContext<'_>) {
         let (member, identity) = (state.member, state.identity);
         let machine = member.machine();
@@ -184,7 +184,8 @@ impl ReadScheduler {
         }
     }
 
-    /// Starts a range that may return very many records: it is gathered in slices at one revision.
+    /// Starts a range read that may return very many records. They are collected incrementally, at
+    /// one revision.
     fn start_long_range(&mut self, range: Box<Range>, caller: ReplyTo, state: &mut ReadContext<'_>) {
         let machine = state.member.machine();
         let current = machine.revision();
@@ -281,9 +282,10 @@ impl ReadScheduler {
         }
     }
 
-    /// Sends a piece of one long read. Returns true if there may be more to send at once.
+    /// Sends the next chunk of one long read. Returns true if more may be ready to send
+    /// immediately.
     fn long_read_slice(&mut self, machine: &Machine) -> bool {
-        // Skip readers whose channel is full: each wakes the driver when it has taken a piece.
+        // Skip readers whose channel is full: each wakes the driver after it has received a chunk.
         for _ in 0..self.long_reads.len() {
             if let Some(long) = self.long_reads.pop_front()
                 && self.send_piece(long, machine)
@@ -294,7 +296,7 @@ impl ReadScheduler {
         false
     }
 
-    /// Sends a reader its next piece. Returns false if the reader's channel is full.
+    /// Sends a reader its next chunk. Returns false if the reader's channel is full.
     fn send_piece(&mut self, mut long: LongRead, machine: &Machine) -> bool {
         let lowest = machine.compacted_for_key(&long.request.span.start);
         let piece = match long.waiting.take() {
@@ -359,7 +361,7 @@ mod tests {
         Key::new(Space::Keys, NamespaceId::DEFAULT, name)
     }
 
-    /// Readers that take nothing neither keep the driver awake nor delay other readers.
+    /// Stalled readers neither keep the driver awake nor delay other readers.
     #[test]
     fn long_reads_with_a_full_channel_are_skipped() {
         let (mut reads, machine) = (ReadScheduler::default(), Machine::new());

@@ -26,8 +26,8 @@ use crate::lock;
 use crate::watch::dispatcher::{HistorySlice, WatchError};
 use crate::watch::znode_watches::ZnodeEvent;
 
-/// How many bytes of changes may be queued without a charge to the memory budget. The stream's
-/// permit covers them.
+/// How many bytes of changes may be queued without a charge to the memory budget. The
+/// `StreamPermit` has already reserved them.
 const UNCHARGED_BYTES: usize = 16 << 10;
 /// The maximum bytes of changes in one response queue.
 const BYTES_MAX: usize = 1 << 20;
@@ -69,7 +69,7 @@ pub enum StreamItem {
     Znodes(Vec<Arc<ZnodeEvent>>),
     /// The reply to a request for earlier changes.
     History(Result<HistorySlice, WatchError>),
-    /// The watch has fallen behind: it gets this revision and all later ones from history.
+    /// The watch has fallen behind, and must read this revision and all later ones from history.
     Behind(Revision),
     /// The watch has received all changes up to this revision.
     Progress(Revision),
@@ -78,7 +78,7 @@ pub enum StreamItem {
 /// The queue of replies and watch events for one stream.
 #[derive(Default)]
 pub struct ResponseQueue {
-    /// Unique within the process, and never 0.
+    /// The queue's id: unique within the process, and never 0.
     pub id: u64,
     state: Mutex<QueueState>,
     wake: Notify,
@@ -132,13 +132,13 @@ pub fn change_bytes(change: &Change) -> usize {
     CHANGE_BYTES + change.record.as_bytes().len() + change.before.as_ref().map_or(0, |before| before.as_bytes().len())
 }
 
-/// True if both are the same change. Comparing addresses is enough, because both records are in
-/// memory.
+/// True if both are the same change. Comparing record addresses is enough: two live records cannot
+/// share an address.
 pub fn is_same(one: &Change, other: &Change) -> bool {
     std::ptr::eq(one.record.as_bytes(), other.record.as_bytes())
 }
 
-/// The memory that an item takes because of its changes.
+/// The memory used by the changes in an item.
 fn item_bytes(item: &StreamItem) -> usize {
     match item {
         StreamItem::Change(change, others) => change_bytes(change) + others.len() * size_of::<Tag>(),
@@ -179,7 +179,8 @@ impl ResponseBatch {
         state.pending.push((tag, item));
     }
 
-    /// Adds a change, or returns false if it does not fit. Then the watch has to fall behind.
+    /// Queues a change for a watch. Returns false if the queue is full; the watch must then catch
+    /// up from history.
     pub(crate) fn add_change(&mut self, queue: &Arc<ResponseQueue>, tag: Tag, change: &Change) -> bool {
         let mut state = queue.lock();
         // A queue may have thousands of watches on one key, which share the change.
@@ -265,7 +266,7 @@ impl ResponseBatch {
         self.replies.is_empty() && self.queues.is_empty()
     }
 
-    /// True if only one task has to be woken.
+    /// True if delivering this batch wakes only one task.
     pub(crate) fn is_single(&self) -> bool {
         self.replies.len() + self.queues.len() == 1
     }

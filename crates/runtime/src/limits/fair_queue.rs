@@ -10,13 +10,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
-/// The sort key of a request: its start tag, its rank among equal tags, and its order of arrival.
+/// A request's sort key: its start tag (virtual start time), its rank among equal tags, and its
+/// arrival order.
 type QueuePosition = (u64, u32, u64);
 
 pub(crate) struct FairQueue<K, T> {
     waiting: BTreeMap<QueuePosition, (K, T)>,
     arrivals: u64,
-    /// The start tag of the last request that was served.
+    /// The start tag (virtual start time) of the last request served.
     virtual_time: u64,
     /// The virtual start time of each caller's next request. Entries before `virtual_time` may be
     /// removed.
@@ -42,7 +43,8 @@ impl<K: Clone + Eq + Hash, T> FairQueue<K, T> {
             return None;
         }
         let ((start_tag, ..), (caller, request)) = self.waiting.pop_last()?;
-        // The removed request was also its caller's last, so the caller can reuse its start tag.
+        // The removed request was its caller's last, so that caller's next request can reuse the
+        // virtual start time.
         self.next_start_tags.insert(caller, start_tag);
         Some(request)
     }

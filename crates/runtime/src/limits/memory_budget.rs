@@ -60,7 +60,7 @@ pub struct MemoryPermit {
     bytes: usize,
 }
 
-/// No more memory can be reserved for this connection now.
+/// The error when a connection cannot reserve any more memory at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the server already holds {by_connection} bytes for this connection and has no memory for more: read the responses, or request less at a time"
@@ -177,12 +177,12 @@ impl MemoryPermit {
 }
 
 tokio::task_local! {
-    /// The reservation for the message of the current call.
+    /// The memory permit for the current call's request message.
     static CALL_PERMIT: Arc<MemoryPermit>;
 }
 
-/// Runs a call with the memory permit for its message. Code that passes the message on must get the
-/// permit with [`call_permit`] and keep both together, because the call may be cancelled earlier.
+/// Runs a call with the memory permit for its request message. Code that hands the message off must
+/// keep the permit ([`call_permit`]) with it, because the message may outlive a cancelled call.
 pub fn with_call_permit<F: Future>(permit: MemoryPermit, call: F) -> impl Future<Output = F::Output> {
     CALL_PERMIT.scope(Arc::new(permit), call)
 }

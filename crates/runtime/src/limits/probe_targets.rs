@@ -104,7 +104,8 @@ impl ProbePolicy {
         Ok(SocketAddr::new(found, port))
     }
 
-    /// The addresses of a host that may be probed for the caller that has registered it.
+    /// Resolves a host to the addresses that may be probed on behalf of the caller that registered
+    /// it.
     pub(crate) async fn find_for(
         &self,
         host: &str,
@@ -177,7 +178,8 @@ fn is_never_probed(target: IpAddr) -> bool {
         }
 }
 
-/// True for addresses of this machine: only a local address is its own source address.
+/// True if the address belongs to this machine: it is loopback, or the kernel would use it as the
+/// source address when connecting to it.
 fn is_local(address: IpAddr) -> bool {
     address.is_loopback() || source_for(address).is_ok_and(|own| own == address)
 }
@@ -186,7 +188,7 @@ async fn lookup_host(name: String) -> io::Result<Vec<IpAddr>> {
     let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
     let lookup = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), 0).to_socket_addrs().map(|all| all.map(|one| one.ip().to_canonical()).collect());
-        // Hold the permit until the lookup ends, even if the caller has given up.
+        // Hold the permit until the lookup ends, even if the caller has stopped waiting.
         drop(permit);
         found
     });

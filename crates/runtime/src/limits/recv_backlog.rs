@@ -36,7 +36,7 @@ impl RecvBacklog {
         RecvBacklogGuard { budget: budget.clone(), number }
     }
 
-    /// The number of streams.
+    /// The number of tracked streams on this connection.
     pub fn streams(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }

@@ -25,15 +25,15 @@ const BUFFERED_UNCHARGED: usize = 128 << 10;
 /// The measured memory overhead in `h2` of a stream with a pending response.
 const STREAM_BYTES: usize = 2 << 10;
 
-/// The maximum number of wakers of streams that wait for capacity: several times the number of
-/// streams.
+/// The maximum number of stored wakers for streams that wait for send capacity. It is several times
+/// the number of streams, to allow for duplicates.
 const WAITING_MAX: usize = 1 << 16;
 
 /// The memory limit for the record lists of all large responses on one connection.
 const LARGE_RESPONSES_BYTES: usize = 32 << 20;
 /// The number of bytes that one semaphore permit represents.
 const PERMIT_UNIT: usize = 4 << 10;
-/// If the memory budget has no capacity for a large response, it is retried after this time.
+/// The delay before retrying a large response for which the memory budget had no capacity.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A large response that gets no permit within this time is refused.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +49,7 @@ pub struct SendBacklog {
     was_drained: AtomicBool,
     /// Whether anything was sent since the last check.
     made_progress: AtomicBool,
-    /// Whether the socket takes no data at the moment.
+    /// Whether the socket is currently not accepting writes.
     is_blocked: AtomicBool,
     /// Counts the response chunks for which callers have granted flow control capacity.
     chunks_accepted: AtomicU64,
@@ -230,7 +230,7 @@ pub enum ResponsePermitError {
     Memory(#[from] BudgetExceeded),
 }
 
-/// Allows a list of records to stay in memory until its caller has read it.
+/// Permits a large response's record list to stay in memory until the client has read the response.
 #[derive(Debug)]
 pub struct ResponsePermit {
     pub memory: MemoryPermit,

@@ -130,7 +130,7 @@ impl ConnectionSlots {
         self.open.values().filter(is_idle).for_each(|slot| slot.task.abort());
     }
 
-    /// Closes every connection that would be refused now.
+    /// Closes every open connection that the current TLS configuration would reject.
     pub(super) fn close_rejected(&self, tls: &ListenerTls) {
         let must_close =
             |slot: &&ConnectionSlot| slot.usage.identity.get().is_some_and(|identity| tls.must_close(identity));

@@ -85,7 +85,8 @@ impl Port {
 pub struct AcceptedConnection {
     pub stream: MaybeTlsStream,
     pub peer: ClientInfo,
-    /// The protocol counts its calls here. A connection without an open call may be closed.
+    /// The connection's call counts, which the protocol updates. A connection without an open call
+    /// may be closed.
     pub usage: Arc<ConnectionUsage>,
     /// The deadline for the connection's first request.
     pub deadline: Instant,
@@ -139,8 +140,8 @@ pub async fn serve<P: Protocol>(
                 Ok(accepted) => waiting = Some(accepted),
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    // Out of file descriptors or memory. Open connections continue, and free
-                    // resources when they close.
+                    // `accept` ran out of file descriptors or memory. Open connections continue,
+                    // and free resources when they close.
                     failures += 1;
                     if failures.is_power_of_two() {
                         tracing::warn!(%error, "accepting a connection failed ({failures} times so far)");
@@ -197,7 +198,8 @@ async fn drain(connections: &mut JoinSet<()>) {
     while connections.join_next().await.is_some() {}
 }
 
-/// True for errors of a single connection, which died in the backlog before it was accepted.
+/// True for an `accept` error that affects only one connection, which died while in the kernel's
+/// backlog.
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused | Interrupted)
@@ -223,7 +225,8 @@ async fn connection<P: Protocol>(
             match tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await {
                 Ok(Ok((opened, identity))) => {
                     (peer.certified, peer.rejection) = (identity.owner(), tls.check_client(&identity));
-                    // The identity is only set here, so this cannot fail.
+                    // This is the only place that sets the connection's identity, so `set` cannot
+                    // fail.
                     let _ = usage.identity.set(identity);
                     opened
                 }

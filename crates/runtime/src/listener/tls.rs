@@ -41,7 +41,7 @@ use crate::config::{TlsSettings, TlsVersion};
 use crate::lock;
 use crate::peers::CERT_LIFETIME;
 
-/// How often the files are checked.
+/// How often the TLS files are checked for changes.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The first byte of a TLS connection.
 const TLS_FIRST: u8 = 0x16;
@@ -100,9 +100,9 @@ impl fmt::Debug for ListenerTls {
 }
 
 struct TlsState {
-    /// The content of the files at the last check, even if it cannot be used.
+    /// The contents of the TLS files at the last check, even if they were invalid.
     inputs: TlsInputs,
-    /// `None` until a joining member has received the cluster secret.
+    /// The TLS configuration in use. `None` until a joining member has received the cluster secret.
     active: Option<ActiveTls>,
     accepts_plain_text: bool,
 }
@@ -110,7 +110,7 @@ struct TlsState {
 #[derive(Clone)]
 struct ActiveTls {
     config: Arc<ServerConfig>,
-    /// `None` if callers are not asked for a certificate.
+    /// Verifies client certificates. `None` if clients are not asked for one.
     verifier: Option<Arc<ClientVerifier>>,
     /// When this configuration and its self-issued certificate were created, as the time since
     /// 1970.
@@ -239,7 +239,7 @@ impl ListenerTls {
         Ok(Arc::new(tls))
     }
 
-    /// Checks the files regularly, until the task is aborted.
+    /// Periodically reloads changed TLS files, until the task is aborted.
     pub(super) async fn reload_periodically(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
@@ -277,7 +277,7 @@ impl ListenerTls {
                     tracing::info!("the certificates of the client port have changed and are in use");
                 }
             }
-            // Unusable files are tried again after their next change.
+            // Invalid TLS files are retried only after they change again.
             Some(Err(reason)) if has_changed => {
                 tracing::error!(
                     reason,

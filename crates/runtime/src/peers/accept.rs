@@ -22,16 +22,16 @@ use super::{
     invite, join, lock,
 };
 
-/// The pause after an error of the listener, such as too many open files.
+/// The pause after an `accept` error, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The same problem from the same address is logged once in this time.
+/// The same problem from the same address is logged at most once per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 256;
 const LOGGED_MAX_EACH: usize = 16;
 /// How long a refused connection stays open, so that the other side can read the reason.
 const LINGER: Duration = Duration::from_millis(200);
-/// How long a new connection that has sent nothing is safe from eviction. The next constant applies
-/// to connections that have sent data.
+/// How long a new connection that has sent nothing is safe from eviction. `HANDSHAKE_GRACE` applies
+/// once it has sent data.
 const SILENT_GRACE: Duration = Duration::from_millis(100);
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(300);
 /// The bytes charged for each event in the driver's queue, besides its frames.
@@ -135,7 +135,7 @@ fn log(shared: &PeersShared, from: IpAddr, reason: String) {
     logged.insert(key, Instant::now());
 }
 
-/// A connection whose hello was accepted.
+/// An inbound peer connection whose handshake (hello) was accepted.
 struct InboundConnection {
     stream: BoxStream,
     state: InboundState,
@@ -212,7 +212,7 @@ async fn greet(
     correct_addresses(&mut hello, from);
     let (member, boot) = (hello.member, hello.boot);
     let (guard, own) = shared.greet(hello, lane).await?;
-    // Replacing the sender closes an older connection for the same lane.
+    // Replacing the sender closes the peer's older connection on the same lane (message or bulk).
     let (close_sender, ended) = oneshot::channel();
     lock(&shared.accepted).insert((member, lane), close_sender);
     stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(classify_io_error)?;
@@ -221,7 +221,7 @@ async fn greet(
         link.messages.is_up.notify_waiters();
         link.bulk.is_up.notify_waiters();
     }
-    // Only connections on the message lane count as evidence that the peer's process is alive.
+    // Only message connections, not bulk ones, count as evidence that the peer's process is alive.
     let guard = (lane == Lane::Messages).then_some(guard);
     Ok(InboundState { buffer, lane, member, boot, _guard: guard, ended })
 }

@@ -23,18 +23,18 @@ use super::{
 /// Frame bodies of at least this length are written directly; shorter ones are buffered first.
 const DIRECT_WRITE_LEN: usize = 16 << 10;
 const GATHER_LEN: usize = 256 << 10;
-/// A connection that lasted this long was a success, so the backoff starts again from its minimum.
+/// A connection that lasts this long counts as stable, and resets the reconnect backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The TCP user timeout of the bulk lane. It is long, because a large transfer may have to wait for
-/// its reader.
+/// The TCP user timeout for bulk (snapshot) connections. It is long, because a large transfer may
+/// have to wait for its reader.
 const BULK_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
-/// The head start of an address before the next one is tried.
+/// How long a connection attempt runs before the peer's next address is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// The outbound connection to one peer on one lane.
+/// The outbound connection to one peer on one lane (message or bulk traffic).
 pub(super) struct Link {
     shared: Arc<PeersShared>,
     lane: Lane,
@@ -42,9 +42,11 @@ pub(super) struct Link {
     name: String,
     pub(super) state: Mutex<LinkState>,
     pub(super) queue: FrameQueue,
-    /// The peer has just refused TLS because it uses plain text, and plain text is allowed.
+    /// Set if the peer has just refused TLS and plain text is allowed, so the next connection uses
+    /// plain text.
     is_without_tls: AtomicBool,
-    /// Notified when the peer has just dialled this member, so it can be dialled too.
+    /// Notified when the peer dials this member, which shows that the peer is up and worth
+    /// redialling now.
     pub(super) is_up: Notify,
 }
 
@@ -124,8 +126,8 @@ pub(super) async fn run(link: Arc<Link>) {
     }
 }
 
-/// Between half and all of the backoff, so that two members that lost each other do not dial at the
-/// same moment.
+/// A random delay between 50% and 100% of the backoff, so that two disconnected members do not
+/// redial simultaneously.
 fn jittered(backoff: Duration) -> Duration {
     let mut random = [0; 1];
     // If no random numbers are available, use the full backoff.
@@ -152,7 +154,7 @@ async fn connection(link: &Link) -> DisconnectReason {
         Ok(found) => found,
         Err(end) => return end,
     };
-    // Only connections on the message lane count as evidence that the peer's process is alive.
+    // Only message connections, not bulk ones, count as evidence that the peer's process is alive.
     let _guard = (link.lane == Lane::Messages).then_some(guard);
     {
         let mut state = lock(&link.state);
@@ -212,8 +214,8 @@ async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, S
     }
 }
 
-/// Returns the first address that accepts a connection. Each gets a little head start, so that the
-/// better one wins if both accept.
+/// Connects to the first address that accepts. Attempts are staggered, so that the preferred
+/// address wins if several are reachable.
 async fn connect(addresses: &[String]) -> Result<(String, TcpStream), DisconnectReason> {
     let mut attempts = JoinSet::new();
     for (index, address) in (0_u32..).zip(addresses.iter().cloned()) {
@@ -250,7 +252,7 @@ fn describe_error(error: &std::io::Error) -> String {
     match error.kind() {
         ConnectionRefused => "connection refused: no server listens there".to_owned(),
         HostUnreachable | NetworkUnreachable => "no route to that host".to_owned(),
-        // An error of the resolver has no error number.
+        // DNS resolver errors have no OS error code.
         _ if error.raw_os_error().is_none() => "no such name".to_owned(),
         _ => error.to_string(),
     }

@@ -20,8 +20,8 @@ pub(super) const BODY_MAX: usize = 66 << 20;
 /// The size limit of frames from a peer whose hello has not been accepted yet.
 pub(super) const HELLO_MAX: usize = 16 << 10;
 
-/// The first byte of a preamble. A TLS connection begins with `TLS_FIRST`, so the two are easy to
-/// distinguish.
+/// The first byte of the preamble, and so of a plain-text peer connection. It differs from
+/// `TLS_FIRST`, so one byte distinguishes plain text from TLS.
 pub(super) const PLAIN_FIRST: u8 = b'T';
 pub(super) const TLS_FIRST: u8 = 0x16;
 pub(super) const PREAMBLE_LEN: usize = 8;
@@ -30,7 +30,7 @@ pub(super) const TRANSPORT_VERSION: u16 = 1;
 
 /// The kinds of frames. These numbers are part of the wire format and never change.
 pub(super) mod kind {
-    /// The dialler's hello.
+    /// The dialling member's handshake message.
     pub(crate) const HELLO: u8 = 1;
     /// The hello of the accepting side, which also confirms that the dialler is accepted.
     pub(crate) const WELCOME: u8 = 2;
@@ -38,8 +38,8 @@ pub(super) mod kind {
     pub(crate) const REFUSED: u8 = 3;
     /// A message from one replica to another.
     pub(crate) const MESSAGE: u8 = 4;
-    /// Sent instead of a hello, over TLS and without a certificate: the member and the secret of a
-    /// join token.
+    /// A join request, with the member id and the secret from a join token. Sent instead of a
+    /// hello, over TLS and without a client certificate.
     pub(crate) const JOIN: u8 = 5;
     /// The response to `JOIN`: the cluster secrets, as text.
     pub(crate) const JOINED: u8 = 6;
@@ -90,7 +90,7 @@ fn lane_number(lane: Lane) -> u8 {
 
 pub(super) fn header(kind: u8, body: &[u8]) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
-    // Queues accept no body above `BODY_MAX`.
+    // The length fits, because the send queues reject bodies larger than `BODY_MAX`.
     header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
     header[4..8].copy_from_slice(&checksum(kind, body).to_le_bytes());
     header[8] = kind;
@@ -138,8 +138,8 @@ pub(super) fn take(buffer: &mut BytesMut, max: usize) -> Result<Option<(u8, Byte
     }
     let total = HEADER_LEN + len;
     if buffer.len() < total {
-        // The buffer grows step by step: a peer that only announces a long frame gets no memory for
-        // it.
+        // Grow the buffer only as data arrives, so that a peer cannot force an allocation just by
+        // announcing a long frame.
         let missing = total - buffer.len();
         buffer.reserve(missing.min(buffer.len().max(READ_LEN)));
         return Ok(None);

@@ -63,7 +63,8 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
         name: record.name.to_string(),
         peer: record.peer.to_string(),
         cluster: member.machine().cluster(),
-        // The token needs no secret, because the member's record has no digest to compare with.
+        // The token's secret can be all zeros: a member added through the etcd API has no stored
+        // digest to verify it against.
         secret: [0; 16],
         others: others.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect(),
         tls: false,
@@ -143,8 +144,8 @@ pub async fn request_token(config: &Config) -> Result<String, StartError> {
     }
 }
 
-/// Requests the token from one member. `tls` includes the server name that all member certificates
-/// share, or `None` if they name their hosts.
+/// Requests a join token from one member. `tls` holds the client configuration and the server name
+/// to expect; the name is `None` if each certificate names its own host.
 async fn request_token_from(
     tls: Option<&(Arc<ClientConfig>, Option<&str>)>,
     address: &str,

@@ -16,9 +16,9 @@ use tenure_certs::authority::AuthorityKey;
 use tenure_machine::{MemberId, MemberRecord};
 use tenure_replica::Join;
 
-/// Names the format and its version.
+/// The prefix of every join token, which identifies the format and its version.
 const PREFIX: &str = "tenure1-";
-/// The maximum length of a token. Longer text was pasted by mistake.
+/// The maximum length of a join token. Anything longer must have been pasted by mistake.
 const TEXT_MAX: usize = 64 << 10;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -28,7 +28,7 @@ pub struct JoinToken {
     pub name: String,
     /// The peer address at which the other members expect the new member.
     pub peer: String,
-    /// The id of the cluster; zero before it has one.
+    /// The cluster id; zero if none has been assigned yet.
     pub cluster: u64,
     pub secret: [u8; 16],
     /// The existing members: id, name, address.

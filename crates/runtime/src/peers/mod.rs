@@ -65,8 +65,8 @@ pub enum PeerEvent {
     /// The other side of a connection has sent its hello. The reply is this member's own hello, or
     /// why it refuses the other member.
     Greeting { hello: Hello, lane: Lane, reply: oneshot::Sender<Result<Hello, PeerRefusal>> },
-    /// A message connection has ended; `left` more are open with the same process of the peer, in
-    /// either direction.
+    /// A message connection has closed. `left` is the number of connections still open to or from
+    /// the same peer process.
     Closed { member: MemberId, boot: u64, left: usize },
     /// A peer has refused this member's hello.
     Refused { by: MemberId, refusal: PeerRefusal },
@@ -96,7 +96,7 @@ pub struct Peers {
 pub struct LinkStats {
     pub member: MemberId,
     pub name: String,
-    /// The address of the connection, or all addresses that are tried.
+    /// The connected address or, while disconnected, all the addresses being tried.
     pub address: String,
     /// This member can send messages to the peer.
     pub is_connected: bool,
@@ -243,7 +243,7 @@ impl Peers {
     }
 }
 
-/// The two lanes to one peer, and the tasks that serve them.
+/// The two connections to one peer (for messages and for bulk transfers), and their tasks.
 struct PeerLink {
     name: String,
     messages: Arc<Link>,
@@ -315,20 +315,21 @@ impl PeerLink {
 /// Sizes and timeouts of peer connections. Only tests change them.
 #[derive(Clone, Debug)]
 pub struct PeerLimits {
-    /// The maximum number of unidentified connections. Members have reserved slots: one for each
-    /// lane.
+    /// The maximum number of connections that have not yet identified themselves. Members have
+    /// their own reserved slots, for one message and one bulk connection each.
     unidentified_max: usize,
     queue_bytes: usize,
-    /// The maximum bytes of one connection that the driver has not processed yet.
+    /// The flow control window of a message connection: the maximum bytes received but not yet
+    /// processed by the driver.
     messages_window: usize,
     bulk_window: usize,
     /// How long a new connection may be silent.
     silence: Duration,
     handshake: Duration,
     bulk_idle: Duration,
-    /// The kernel drops a message connection after this time without an acknowledgement. With a
-    /// longer time, its retransmissions after a network failure are so infrequent that reconnecting
-    /// is slow.
+    /// The TCP user timeout: the kernel drops a message connection after this long without an ACK.
+    /// A longer timeout would slow recovery from a network failure, because retransmissions back
+    /// off.
     unacknowledged: Duration,
     /// How long a stop waits for queued messages to be sent.
     flush_timeout: Duration,
@@ -359,10 +360,11 @@ struct PeersShared {
     links: Mutex<BTreeMap<MemberId, PeerLink>>,
     /// The connection count of each peer process, by member and boot id.
     processes: Mutex<BTreeMap<(MemberId, u64), PeerProcess>>,
-    /// For each peer and lane, the sender that closes the last accepted connection: by sending a
-    /// reason, or by being dropped when a newer connection replaces it.
+    /// For each peer and lane (message or bulk), a sender that closes the newest inbound
+    /// connection. It either sends a reason, or is dropped when a newer connection replaces the old
+    /// one.
     accepted: Mutex<BTreeMap<(MemberId, Lane), oneshot::Sender<String>>>,
-    /// Problems of accepted connections that were logged, and when.
+    /// The errors on inbound connections that have been logged, and when.
     logged: Mutex<BTreeMap<(IpAddr, String), Instant>>,
     is_stopping: watch::Sender<bool>,
     accepting: Mutex<Option<JoinHandle<()>>>,
@@ -393,8 +395,8 @@ impl PeersShared {
         receiver.await.map_err(|_| DisconnectReason::Stopping)
     }
 
-    /// Asks the driver to check a hello. The connection is counted from before that request until
-    /// the returned guard is dropped.
+    /// Asks the driver to validate a peer's hello. The connection counts as open from before the
+    /// request until the returned guard is dropped.
     async fn greet(self: &Arc<Self>, hello: Hello, lane: Lane) -> Result<(ConnectionGuard, Hello), DisconnectReason> {
         let mut guard = ConnectionGuard::new(self.clone(), hello.member, hello.boot);
         guard.state = GuardState::Greeted;

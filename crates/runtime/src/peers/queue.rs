@@ -1,4 +1,4 @@
-//! The frames that wait to be sent to one peer on one lane.
+//! The outbound frame queue for one peer and one lane (message or bulk traffic).
 //!
 //! A push never waits, and wakes the writer only if it may be asleep. Frames are sent in order. One
 //! limit applies to waiting frames and frames that are being written together; a new frame that
@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 
 use crate::lock;
 
-/// The queue's capacity divided by this number is reserved for frames of at most `SMALL_LEN`:
-/// heartbeats and votes.
+/// One part in this many of the queue's capacity is reserved for small frames (at most
+/// `SMALL_LEN`), such as heartbeats and votes.
 const SMALL_RESERVE_DIVISOR: usize = 8;
 const SMALL_LEN: usize = 512;
 /// The memory overhead of a queued frame, besides its bytes.
@@ -73,7 +73,7 @@ impl FrameQueue {
         true
     }
 
-    /// Returns when there is a frame.
+    /// Waits until a frame is queued.
     pub(super) async fn ready(&self) {
         while lock(&self.inner).frames.is_empty() {
             self.wake.notified().await;

@@ -13,7 +13,7 @@ use super::*;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Limits without timeouts that a busy machine could exceed.
+/// Peer limits with timeouts long enough never to fire on a busy machine.
 fn generous_limits() -> PeerLimits {
     PeerLimits { silence: HOUR, handshake: HOUR, unacknowledged: HOUR, flush_timeout: HOUR, ..PeerLimits::default() }
 }
@@ -251,7 +251,7 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
 #[tokio::test]
 async fn data_from_unidentified_connections_is_not_delivered() {
     let short = Duration::from_millis(50);
-    // A silent connection, and a greeting that is never completed.
+    // Test two timeouts: a connection that sends nothing, and a handshake that is never completed.
     for (limits, bytes) in [
         (PeerLimits { silence: short, ..generous_limits() }, ""),
         (PeerLimits { handshake: short, ..generous_limits() }, "T"),
@@ -533,7 +533,7 @@ async fn a_process_exit_is_reported_at_once_and_its_restart_is_noticed() {
         a.connected(2).await;
         b.node.connected(1).await;
         if boot > 1 {
-            // The address is dialled again, although nothing announced the restart.
+            // The restarted peer is redialled, although nothing announced its restart.
             println!("back after {:?}", begun.elapsed());
         }
         until(|| a.send(&b.node, Lane::Messages, b"hello") && b.node.driver.count(Lane::Messages) > 0, "a message")
@@ -625,7 +625,7 @@ mod tls {
             Self { issuer: rcgen::Issuer::new(params, key), pem }
         }
 
-        /// Files for a member whose certificate names `host`.
+        /// Creates the TLS files for a member whose certificate names `host`.
         fn files(&self, directory: &Path, host: &str) -> TlsFiles {
             let key = rcgen::KeyPair::generate().unwrap();
             let params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
@@ -743,7 +743,7 @@ mod secret {
     use crate::peers::join_token::{self, JoinToken};
     use tenure_certs::authority::{self, Authority, Secrets};
 
-    /// The directory must outlive the node, which reloads the file.
+    /// Starts a test member. Its directory must outlive it, because it reloads the secret file.
     async fn node(id: u64, secrets: &Secrets, life: Duration) -> (TestMember, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("secret");
@@ -964,7 +964,7 @@ mod secret {
             let refusal = join(&a, &secrets, member, secret).await.unwrap_err();
             assert!(refusal.contains(reason), "{member}: {refusal}");
         }
-        // Without a certificate, nothing but joining is possible.
+        // A connection without a client certificate can only request to join.
         let stream = TcpStream::connect(a.address).await.unwrap();
         let name = authority::MEMBER_NAME.try_into().unwrap();
         let config = crate::peers::tls::join_config(&[Authority::of(secrets.first()).unwrap().key]).unwrap();

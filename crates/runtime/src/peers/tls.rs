@@ -61,7 +61,8 @@ enum CertSource {
 #[derive(Debug)]
 pub struct PeerTls {
     source: CertSource,
-    /// Members without TLS are accepted while the first file exists and the second does not.
+    /// The two marker files for a migration to TLS. Plain-text peers are accepted while the first
+    /// exists and the second does not.
     migration: Option<(PathBuf, PathBuf)>,
     current: Mutex<LoadedCerts>,
 }
@@ -96,7 +97,7 @@ pub(super) enum PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// Fails if the other side cannot be `member`, which it claims to be.
+    /// Fails if this certificate identity does not match the `member` that the peer claims to be.
     pub(super) fn check(self, member: MemberId) -> Result<(), &'static str> {
         match self {
             Self::Unchecked => Ok(()),
@@ -149,8 +150,8 @@ impl PeerTls {
         if !has_changed && !is_old {
             return current.configs.clone();
         }
-        // Record the timestamps even if the new files are unusable: they are tried again after
-        // their next change.
+        // Record the file timestamps even if the new files are invalid, so that they are retried
+        // only after they change again.
         current.stamps = stamps;
         let mut failure = None;
         if has_changed {

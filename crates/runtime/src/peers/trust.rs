@@ -106,8 +106,8 @@ impl TrustSource {
         is_migrating: bool,
     ) -> Result<PeerSecurity, StartError> {
         if is_migrating && !is_alone {
-            // Write the migration file before the secret: after a crash in between, the next start
-            // would otherwise assume that the cluster has always used TLS.
+            // Write the migration file before the secret. In the other order, a crash between the
+            // two writes would make the next start assume that the cluster has always used TLS.
             let written = std::fs::write(config.data_dir.join(MIGRATION_FILE), "");
             written.map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
@@ -128,8 +128,9 @@ impl TrustSource {
             store(config, &secrets).map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
         tls(config, member).map(PeerSecurity::Tls).map_err(|reason| {
-            // Only advise a single member to delete a readable file. A member of a larger cluster
-            // would fall back to plain text, and an unreadable file may hold an intact secret.
+            // Suggest deleting the secret file only if this is the only member and the file is
+            // readable. A member of a larger cluster would fall back to plain text, and an
+            // unreadable file may hold an intact secret.
             let can_make_one = is_alone && std::fs::read(path(config)).is_ok();
             StartError::Secret(if can_make_one { reason + NEW_SECRET_HINT } else { reason })
         })
@@ -178,8 +179,8 @@ fn cannot_store(config: &Config, error: &io::Error) -> String {
     format!("cannot store the cluster secret in {}: {error}", path(config).display())
 }
 
-/// Replaces the file as a whole. If it has the right content, nothing is written, because the disk
-/// may be full.
+/// Replaces the secret file as a whole. Skips the write if the content is unchanged, because the
+/// disk may be full.
 fn store(config: &Config, secrets: &Secrets) -> io::Result<()> {
     let text = secrets.to_text();
     if std::fs::read_to_string(path(config)).is_ok_and(|there| there == text) {

@@ -40,7 +40,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of instances that one query reads.
 const PAGE: usize = 1_000;
 
-/// Runs this member's share of the checks until the server stops.
+/// Runs the health checks assigned to this member until the server stops.
 pub async fn run(context: Context) {
     tokio::join!(run_instance_checks(&context), run_consul_checks(&context));
 }
@@ -54,16 +54,16 @@ pub fn is_multi_host(machine: &Machine) -> bool {
 
 // ---- The scheduler ----
 
-/// The rules in which the sources of checks differ.
+/// A health check to schedule. Implemented for native registry instances and for Consul checks.
 pub trait Check: Send + Sync + 'static {
-    /// A check whose key changes is restarted.
+    /// Identifies a check. If the key changes, the check is restarted.
     type Key: Eq + Hash;
-    /// Each pause is shortened by a random amount, up to this fraction of the interval.
+    /// The maximum random reduction of the delay between probes, as a fraction of the interval.
     const JITTER: f64;
 
     fn key(&self) -> Self::Key;
 
-    /// The result that the cluster has stored.
+    /// The check's current result in the replicated state.
     fn stored(&self) -> CheckResult;
 
     fn probe(&self) -> Option<Arc<Probe>>;
@@ -80,10 +80,10 @@ pub trait Check: Send + Sync + 'static {
     fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult>;
 }
 
-/// Reports the new result of a check. If that fails, the next probe reports it again.
+/// A callback that reports a check's new result. A failed report is retried after the next probe.
 pub type Reporter<C> = Box<dyn Fn(&C, CheckResult) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Runs the checks of one source.
+/// Runs the health checks from one source: the native registry or Consul.
 pub struct Scheduler<C: Check> {
     prober: Arc<Prober<C>>,
     /// Sends the stored result to the task of each check. Dropping the sender cancels the task.
@@ -102,7 +102,7 @@ impl<C: Check> Scheduler<C> {
         Self { prober: Arc::new(Prober { policy, permits: Semaphore::new(PROBES_MAX), report }), tasks: HashMap::new() }
     }
 
-    /// Runs these checks from now on, and no others.
+    /// Replaces the set of running health checks with the given one.
     pub fn update(&mut self, checks: Vec<C>) {
         let mut before = std::mem::take(&mut self.tasks);
         for check in checks {
@@ -170,7 +170,7 @@ fn random_part(whole: Duration) -> Duration {
     whole / 65_536 * (getrandom::u32().unwrap_or(0) % 65_536)
 }
 
-/// Proposes the result of a check. The next probe repeats a write that fails.
+/// Proposes a health check's result. A failed proposal is retried after the next probe.
 fn propose(context: &Context, txn: Txn) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move { drop(context.write(txn).await) })
@@ -224,8 +224,8 @@ impl Check for InstanceCheck {
             Err(_) if streak < probe.failures.1 => return None,
             Err(reason) => (Health::Critical, reason),
         };
-        // A critical instance keeps its first reason, unless that reason is only that it was never
-        // probed.
+        // A critical instance keeps its original failure reason, unless it was critical only
+        // because it had never been probed.
         let is_new = is_critical && &*stored.output == tenure_machine::NOT_CHECKED;
         (status != stored.status || is_new).then(|| CheckResult { status, output: reason.into() })
     }

@@ -28,7 +28,7 @@ use crate::call::{FRAME_HEAD, frame_message};
 
 /// The maximum number of bytes read from an HTTP response to find its status.
 const HEAD_BYTES_MAX: usize = 4 << 10;
-/// Size limits for a gRPC response: for its headers or trailers, and for its message.
+/// The size limit for a gRPC response's headers or trailers.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 

@@ -18,8 +18,8 @@ use crate::Context;
 use crate::driver::handle::{Handle, RequestError};
 use crate::driver::identity::LastContact;
 
-/// How many checks in a row must find no leader before streams end. Opening them again costs more
-/// than waiting for an election.
+/// How many consecutive checks must find no leader before streams are closed. Reopening streams
+/// costs more than waiting for an election.
 const MISSED_CHECKS_MAX: u32 = 3;
 
 /// Whether this member can serve streams.

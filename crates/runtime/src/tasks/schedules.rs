@@ -26,7 +26,7 @@ use crate::driver::handle::{RequestError, View};
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// How often to check for schedules whose last tick is ahead of the clock.
 const CHECK_AHEAD_EVERY: Duration = Duration::from_secs(1);
-/// The shortest pause between two checks, however many ticks there are.
+/// The minimum delay between two scans for due schedules, however frequent their ticks are.
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
 /// The number of schedules whose ticks are proposed together.
 const PAGE: usize = 256;
@@ -58,8 +58,8 @@ struct Scheduler {
 }
 
 impl Scheduler {
-    /// Proposes everything that is due, and returns the time until the next tick. If a query is
-    /// refused, it is repeated.
+    /// Proposes all due schedule ticks, and returns the time until the next one. Refused queries
+    /// are retried.
     async fn propose_due(&mut self) -> Duration {
         let mut last: Option<DueSchedule> = None;
         loop {
@@ -160,7 +160,8 @@ impl Scheduler {
     }
 }
 
-/// The tick to propose for a schedule that is due, or why its calendar cannot be read here.
+/// The tick to propose for a due schedule, or an error if this member cannot evaluate the
+/// schedule's calendar.
 fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
     let Schedule { plan, changed, last, next, .. } = &due.schedule;
     let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;

@@ -39,7 +39,7 @@ use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, SMALL};
 use crate::watch::range_index::{SpanIndex, WatcherId};
 use crate::watch::znode_watches::{ZnodeWatcher, ZnodeWatches};
 
-/// How much history a caller gets at a time.
+/// The byte limit for one batch of history sent to a watcher that is catching up.
 const SLICE_BYTES: usize = 256 << 10;
 /// The time that one driver iteration spends reading history.
 const SLICE_TIME: Duration = Duration::from_micros(500);
@@ -75,7 +75,8 @@ pub struct HistorySlice {
     pub next: Revision,
     /// The newest revision.
     pub now: Revision,
-    /// Set if the watch is now live: all later changes arrive without further requests.
+    /// The watcher's id if it has caught up, so that all later changes arrive without further
+    /// requests.
     pub live: Option<WatcherId>,
     pub memory: Option<MemoryPermit>,
 }
@@ -232,7 +233,7 @@ impl Dispatcher {
         }
     }
 
-    /// Ends the watches of callers who have lost the permission.
+    /// Ends the watches whose callers have lost read permission.
     pub(crate) fn recheck_access(&mut self, machine: &Machine, responses: &mut ResponseBatch) {
         for at in 0..self.live.len() as WatcherId {
             let Some(live) = &self.live[at as usize] else { continue };
@@ -294,7 +295,8 @@ impl Dispatcher {
         let name = || NameSet::One(event.path.as_bytes());
         for (id, is_persistent) in watchers {
             let Some((queue, principal)) = self.znode_queues.get(&id) else { continue };
-            // An event takes less memory than the one-shot watch that it replaces.
+            // A one-shot watch's event is not charged, because it takes less memory than the watch
+            // that it removes.
             let bytes = if is_persistent { size_of::<usize>() + event.path.len() } else { 0 };
             let may_read =
                 machine.may_read(principal.as_principal_ref(), NamespaceId::DEFAULT, Kind::Znodes, name()).is_ok();
@@ -366,9 +368,9 @@ impl Dispatcher {
 }
 
 impl LiveWatch {
-    /// True if the watch should receive a change of `key`. A watch on all kinds of objects gets
-    /// only objects that its caller may see, and none of the frequently changing kinds. History
-    /// omits those too.
+    /// True if the watch should receive a change to `key`. A watch on all native object kinds skips
+    /// objects that its caller may not read, and frequently changing kinds such as counters.
+    /// History reads apply the same filter.
     fn wants(&self, key: &[u8], machine: &Machine) -> bool {
         let is_native = key.first() == Some(&(Space::Native as u8));
         !is_native
@@ -414,7 +416,7 @@ mod tests {
         index: u64,
     }
 
-    /// Watches everything, like the task of a stream.
+    /// A test client that watches all keys, as a stream's task would.
     struct TestWatcher {
         receiver: ResponseReceiver,
         budget: Arc<ConnectionBudget>,

@@ -112,7 +112,7 @@ impl RangeTree {
         &mut self.nodes[at as usize]
     }
 
-    /// The group of exactly this range. Creates it if necessary.
+    /// Returns the watcher group for exactly this range, creating it if necessary.
     fn group(&mut self, start: &[u8], end: &[u8]) -> &mut Vec<WatcherId> {
         let at = match self.seek(start, end) {
             Some(at) => at,

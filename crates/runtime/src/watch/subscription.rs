@@ -91,7 +91,7 @@ pub struct Subscription {
     handle: Handle,
     span: Span,
     receiver: ResponseReceiver,
-    /// The lowest revision that was not received.
+    /// The next revision that the subscriber has yet to receive.
     next: Revision,
     is_live: bool,
     /// A history request has been sent, and its reply is pending.

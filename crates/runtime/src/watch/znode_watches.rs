@@ -29,7 +29,7 @@ pub const RECURSIVE: WatchKinds = 8;
 const ENTRY_BYTES: usize = 16;
 /// The memory charged for a list, excluding its path and its entries.
 const LIST_BYTES: usize = 96;
-/// The number of entries that one slice of a sweep scans.
+/// The number of watch entries that a sweep (the cleanup after removed watchers) scans in one step.
 const SWEEP_ENTRIES: usize = 20_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub struct ZnodeEvent {
     pub acl: Vec<AclEntry>,
 }
 
-/// The ids of watchers, each with whether its watch stays after the event.
+/// Watcher ids, each with a flag that is true if the watch is persistent.
 type Watchers = Vec<(u64, bool)>;
 
-/// The id of a watcher, and the kinds of its watches in the lowest byte.
+/// A watcher id, packed with the watch kinds in the lowest byte.
 #[derive(Clone, Copy)]
 struct WatchEntry(u64);
 
@@ -77,7 +77,7 @@ pub(crate) struct ZnodeWatches {
     costs: Costs,
     /// Set by the first recursive watch. Until then, a change need not check the znode's ancestors.
     has_recursive: bool,
-    /// The path at which a running sweep continues.
+    /// The path at which the running cleanup sweep resumes.
     sweep_from: Option<Box<str>>,
 }
 
@@ -134,8 +134,8 @@ impl ZnodeWatches {
         *wasted += bytes;
     }
 
-    /// The event of a change, if it has watchers. Ends the one-shot watches. The list may include
-    /// watchers that have left.
+    /// Returns a change's znode event and its watchers, if there are any, and removes their
+    /// one-shot watches. The list may include watchers that have been removed.
     pub(crate) fn fire(&mut self, change: &Change) -> Option<(Arc<ZnodeEvent>, Watchers)> {
         if kind_of(change.record.key()) != Some(Znode::KIND) {
             return None;
@@ -173,8 +173,8 @@ impl ZnodeWatches {
         found
     }
 
-    /// Removes entries of watchers that have left, for a short time. Returns true if there is more
-    /// to do.
+    /// Runs one short step of the sweep that frees the entries of removed watchers. Returns true if
+    /// more work remains.
     pub(crate) fn sweep(&mut self) -> bool {
         let is_due = self.costs.wasted > self.costs.used.bytes / 3;
         let Some(mut from) = self.sweep_from.take().or_else(|| is_due.then(Box::default)) else { return false };
@@ -211,7 +211,8 @@ impl ZnodeWatches {
         });
     }
 
-    /// Changes the list of a path, if there is one, and moves its cost to its new first watcher.
+    /// Edits a path's watch list, if it exists, and charges the list's overhead to whichever
+    /// watcher is now first.
     fn edit<T>(&mut self, path: &str, edit: impl FnOnce(&mut Vec<WatchEntry>, &mut Costs) -> T) -> Option<T> {
         let list = self.lists.get_mut(path)?;
         let first = |list: &[WatchEntry]| list.first().map(|entry| entry.watcher());

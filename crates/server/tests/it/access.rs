@@ -73,7 +73,8 @@ pub(crate) async fn with_users_and(change: impl FnOnce(&mut Config)) -> (Fixture
 const OPEN: [&str; 3] =
     ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Auth/AuthStatus", "/tenure.v1.Access/Status"];
 
-/// Calls that a user without permissions may make: on its own objects, and to list what it may see.
+/// Calls that a user without permissions may make: they affect only the user's own objects, or list
+/// only what the user may see.
 const OPEN_TO_ALL_USERS: [&str; 22] = [
     "/etcdserverpb.Cluster/MemberList",
     "/tenure.v1.Access/Login",
@@ -158,7 +159,7 @@ async fn no_call_is_open_by_mistake() {
             }
             tried += usize::from(!is_wrong);
         }
-        // Some of these calls turn access control off.
+        // Some of the calls under test disable access control, so enable it again.
         if path.contains("Enable") || path.contains("Disable") {
             let mut all = Caller::new(fixture.channel().await);
             let _ = all.call(v1::AccessEnableRequest::default()).await;
@@ -202,8 +203,8 @@ async fn key_permissions_apply_in_every_api() {
     fixture.server.stop().await;
 }
 
-/// The error of a failed check quotes the content, so only callers that may change the content may
-/// see it.
+/// A schema validation error quotes the content, so only callers with write permission may see the
+/// message.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_check_does_not_leak_the_content() {
     let (fixture, root, bob, _) = with_users().await;
@@ -265,7 +266,7 @@ async fn open_watches_end_when_the_permission_is_revoked() {
         let get = v1::ServiceGetRequest { service: text(service), all: true, wait_ms: 20_000, ..Default::default() };
         tokio::spawn(async move { poller.call_as(&token, get).await })
     };
-    // The stream with the refused watch is open, too.
+    // The stream whose watch was refused stays open, so it is counted too.
     assert_eq!(fixture.metric("tenure_watch_streams").await, 2.0);
     // Start a canary poll first: if the poll under test merely timed out, the canary would have
     // ended too.

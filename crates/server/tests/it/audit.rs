@@ -176,7 +176,7 @@ async fn refusals_cannot_fill_the_log() {
     assert!(logged.iter().any(|line| line["user"] == "bob" && line["names"]["key"][0] == "app/a"));
 }
 
-/// `/dev/full` is a disk that is always full.
+/// Uses `/dev/full` as the audit log, to simulate a full disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_stops_no_call() {
     let fixture = Fixture::start_with(|config| config.audit_log = Some(PathBuf::from("/dev/full"))).await;

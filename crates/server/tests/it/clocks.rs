@@ -1,4 +1,5 @@
-//! Times of day from callers, with a clock that is wrong for a while, and during outages.
+//! Tests caller-supplied wall-clock times when the server's clock is temporarily wrong, and across
+//! outages.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -51,14 +52,15 @@ async fn an_outage_delays_nothing_and_lets_nothing_live_longer() {
     fixture.server.stop().await;
 }
 
-/// How far the server's clock is ahead in the test below, and since when.
+/// How far the server's clock is ahead of real time. `AHEAD_SINCE` records when that began.
 static AHEAD_MS: AtomicI64 = AtomicI64::new(0);
 static AHEAD_SINCE: AtomicU64 = AtomicU64::new(0);
 
 #[tokio::test]
 async fn a_clock_that_is_wrong_for_a_moment_changes_nothing() {
-    // The server accepts a clock that is steady for ten seconds. This clock jumps further every
-    // five seconds, so it stays unaccepted until the test has seen ticks, however long that takes.
+    // The server trusts a changed wall clock once it has been steady for ten seconds. This clock
+    // jumps again every five seconds, so it stays untrusted until the test has seen schedule ticks,
+    // however long that takes.
     let wrong: fn() -> u64 = || {
         let now = unix_ms();
         let jumps = 1 + now.saturating_sub(AHEAD_SINCE.load(Ordering::SeqCst)) / 5_000;

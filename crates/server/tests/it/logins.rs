@@ -85,7 +85,7 @@ async fn renewals(all: &mut Caller, token: &str, renew: &v1::SessionRenewRequest
     [took[count / 2], took[count * 99 / 100], took[count - 1]]
 }
 
-/// bcrypt with its usual cost keeps a core busy for tens of milliseconds.
+/// At its usual cost factor, bcrypt keeps a core busy for tens of milliseconds per login.
 #[tokio::test(flavor = "multi_thread")]
 async fn five_hundred_logins_delay_no_renewal() {
     let fixture = Fixture::start().await;
@@ -100,7 +100,7 @@ async fn five_hundred_logins_delay_no_renewal() {
     let at = v1::SessionRef { id: session.id, token: Some(session.token) };
     let renew = v1::SessionRenewRequest { sessions: vec![at], ..Default::default() };
 
-    // The machine may be busy, so compare with the times without logins.
+    // The machine may be busy, so compare against baseline latencies measured without logins.
     let alone = renewals(&mut all, &root, &renew).await;
     let channel = fixture.channel().await;
     let mut logins: tokio::task::JoinSet<_> = (0..500)

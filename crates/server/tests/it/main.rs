@@ -49,7 +49,8 @@ impl Fixture {
         fixture
     }
 
-    /// Waits until the member is ready. A new one must choose its behaviour version first.
+    /// Waits until the member is ready, which for a new cluster includes choosing its behaviour
+    /// version (the version of the state machine's rules).
     async fn ready(&self) {
         until("a ready member", async || self.page("/readyz").await.starts_with("HTTP/1.1 200")).await;
     }

@@ -14,7 +14,8 @@ use crate::{Fixture, HOUR_MS, TIMEOUT, until};
 
 /// The native error inside a status.
 pub(crate) fn error(status: &tonic::Status) -> v1::Error {
-    // In google.rpc.Status, field 3 has the details. Each is an Any, whose value is field 2.
+    // Field 3 of google.rpc.Status holds the details. Each detail is an Any, whose value is field
+    // 2.
     #[derive(Clone, PartialEq, prost::Message)]
     struct Any {
         #[prost(string, tag = "1")]
@@ -384,7 +385,7 @@ async fn waits_use_no_pipeline_slot() {
     fixture.server.stop().await;
 }
 
-/// The metrics of the primitives after some calls.
+/// Makes some calls to the native primitives, and checks that the metrics reflect them.
 #[tokio::test]
 async fn metrics_cover_the_primitives() {
     let fixture = Fixture::start().await;
@@ -423,7 +424,7 @@ async fn metrics_cover_the_primitives() {
     let nack = v1::NackRequest { id: job.id, token: job.token, delay_ms: Some(0), ..Default::default() };
     queues.call(nack.clone()).await.unwrap();
     queues.call(nack).await.unwrap_err();
-    // Receive the other job, and the job that was returned to the queue.
+    // Receive the two remaining jobs, including the one that was returned to the queue.
     for _ in 0..2 {
         queues.call(receive()).await.unwrap();
     }

@@ -1,5 +1,5 @@
-//! Schedules with the real clock: ticks come once and not during a pause. After an outage, the
-//! settings of the schedule decide about missed ticks.
+//! Tests schedules against the real clock: each tick fires once, and none fires while paused. After
+//! an outage, the schedule's settings decide whether missed ticks run.
 
 use tenure_wire::tenure::v1;
 use tonic::Code;

@@ -52,7 +52,8 @@ fn assert_all(found: &[KeyValue], keys: usize, len: usize) {
     }
 }
 
-/// Sends small puts from another client until `over`, and returns the longest duration.
+/// Sends small puts from another client until `over` signals the end, and returns the highest
+/// latency.
 async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
     let (mut kv, over) = (Caller::new(fixture.channel().await), over.clone());
     // Use a separate task, or the measurement would include the time of the test's own checks.
@@ -252,7 +253,8 @@ async fn a_client_that_reads_nothing_is_disconnected() {
         stream.read_u8().await.unwrap();
         streams.push(stream);
     }
-    // The slow client began first, so a limit on the whole response would end it first.
+    // The slow client started before the stalled one, so a timeout on the whole response would
+    // wrongly disconnect it first.
     let (mut stalled, mut slow) = (streams.pop().unwrap(), streams.pop().unwrap());
     let (mut read, mut buffer, mut is_alone) = (0, vec![0; 256 << 10], false);
     while read < 53_000_000 {

@@ -44,7 +44,7 @@ impl Stream {
         self.try_next().await.unwrap().expect("an open stream")
     }
 
-    /// The next response that is not a bookmark.
+    /// The next watch response that is not a bookmark (progress notification).
     async fn change(&mut self) -> v1::WatchReply {
         loop {
             let reply = self.next().await;
@@ -97,7 +97,7 @@ async fn put(kv: &mut Kv, key: &str, value: &str) -> u64 {
     kv.call(request).await.unwrap().into_inner().header.unwrap().revision
 }
 
-/// Several keys in one commit.
+/// Writes several keys in one commit.
 async fn put_all(kv: &mut Kv, keys: &[&str], value: &str) -> u64 {
     let put = |key: &&str| v1::TxnOp {
         op: Some(v1::txn_op::Op::Put(v1::PutRequest {
@@ -376,7 +376,8 @@ async fn bookmarks_report_progress() {
     assert_eq!((quick.next().await.revision, slow.next().await.revision), (1, 1));
     let revision = put(&mut kv, "b", "elsewhere").await;
     while quick.next().await.revision < revision {}
-    // All watches get a bookmark before a compaction returns, even idle ones.
+    // All watches, even idle ones, get a bookmark (progress notification) before a compaction
+    // returns.
     compact(&fixture, revision).await;
     let bookmark = slow.next().await;
     assert_eq!((bookmark.r#type(), bookmark.revision), (Type::Bookmark, revision));

@@ -4,8 +4,8 @@
 //! It was written from the rules (the project's semantics, etcd's documents), not from the
 //! machine's code. It has no indexes. It undoes a refused transaction by restoring a copy.
 //!
-//! It leaves out budgets of transactions, the texts of refusals, and the native primitives, which
-//! have their own checks in `crate::oracle`.
+//! It omits transaction budgets, rejection messages, and the native primitives, which have their
+//! own checks in `crate::oracle`.
 
 mod members;
 
@@ -16,7 +16,7 @@ use tenure_machine::*;
 /// How long deduplication remembers a standalone request id, or an unused series of numbered
 /// requests.
 const RETENTION_MS: u64 = 600_000;
-/// The granularity with which the last use of a request series is recorded.
+/// The granularity of the last-use timestamp for a request series (a client's numbered requests).
 const USE_MS: u64 = 1_000;
 
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ struct PendingCommit {
     created: BTreeSet<SessionId>,
     ended: Vec<SessionId>,
     ended_waits: Vec<(Waiter, Result<OpReply, Rejection>)>,
-    /// Whether the transaction made its caller a waiter, so that the reply comes later.
+    /// Whether the transaction blocked, for example on a lock, so that its reply is deferred.
     waits: bool,
 }
 
@@ -188,7 +188,8 @@ impl Model {
         while let Some((used, id)) = self.series.iter().map(|(id, used)| (*used, *id)).min()
             && used.plus(RETENTION_MS + USE_MS) <= self.stamp
         {
-            // A request series must not expire while one of its requests is still waiting.
+            // A request series (a client's numbered requests) must not expire while one of its
+            // requests is still blocked.
             let waits = |r: &RememberedRequest| matches!(r.state, RequestState::Waiting(_));
             if self.requests.iter().any(|((scope, _), r)| *scope == Scope::Series(id) && waits(r)) {
                 self.use_scope(Scope::Series(id));
@@ -265,8 +266,8 @@ impl Model {
         };
         let before = incarnation(self);
         let reply = self.run(txn, ticket, key, expected);
-        // Do not remember the request if it ended its own session, because a session's requests end
-        // with it.
+        // Do not store the reply if the request ended its own session, because a session's
+        // deduplication records end with it.
         if let Some(key) = key.filter(|_| incarnation(self) == before) {
             let state = match &reply {
                 Some(reply) => RequestState::Completed(self.stamp, reply.clone()),
@@ -768,7 +769,7 @@ impl Model {
     }
 }
 
-/// Returns an `Invalid` rejection. Its text is never compared with the real machine's.
+/// Returns an `Invalid` rejection. Its message is never compared with the real state machine's.
 fn invalid<T>(reason: &str) -> Result<T, Rejection> {
     Err(Rejection::Invalid { reason: reason.into() })
 }

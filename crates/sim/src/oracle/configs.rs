@@ -34,7 +34,7 @@ const KEYS: [&str; 4] = ["conf0", "conf1", "roll0", "roll1"];
 pub const ROLLED_OUT: [&str; 2] = ["roll0", "roll1"];
 pub const EVEN: &str = "even";
 pub const ODD: &str = "odd";
-/// The zones of readers. Some candidates are only for one of them.
+/// The zone labels of configuration readers. Some rollout candidates target only one zone.
 pub const ZONES: [&str; 2] = ["a", "b"];
 const INSTANCES: u32 = 6;
 
@@ -91,7 +91,8 @@ struct Versions {
     /// By version number: its revision, the call that created it, and the version that the call
     /// rolled back to, or zero.
     reported: BTreeMap<u64, (u64, u64, u64)>,
-    /// By version number: the content found in the members' state, and the version that it copies.
+    /// By version number: the content found in the members' state, and the version that it was
+    /// copied from by a rollback.
     held: BTreeMap<u64, (Arc<[u8]>, u64)>,
     requested: BTreeSet<Vec<u8>>,
     unknown: u64,

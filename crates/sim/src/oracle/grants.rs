@@ -85,8 +85,8 @@ impl GrantOracle {
         }
         let of_token = self.grants.entry(resource.clone()).or_default().entry(token).or_default();
         let is_same = |known: &&Grant| known.session == grant.session && known.owner == grant.owner;
-        // A repeated grant to the same owner is allowed: an exclusive holder that reacquires the
-        // lock may have asked for a weaker mode.
+        // Reporting the same grant to the same owner again is allowed, even in another mode: an
+        // exclusive holder that reacquires the lock may have asked for a weaker one.
         if of_token.iter().any(|known| is_same(&known) && known.slots == grant.slots) {
             return Ok(());
         }

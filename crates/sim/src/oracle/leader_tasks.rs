@@ -25,7 +25,7 @@ pub const SCHEDULE: &str = "cron";
 struct ScheduleHistory {
     /// The revision at which each tick fired.
     fired: BTreeMap<u64, u64>,
-    /// The job of each tick.
+    /// The job that each schedule tick created.
     jobs: BTreeMap<u64, JobId>,
     /// All jobs, with the newest token under which each was delivered.
     delivered: BTreeMap<JobId, u64>,

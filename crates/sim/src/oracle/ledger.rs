@@ -76,8 +76,8 @@ impl Ledger {
         }
     }
 
-    /// Records the key changes that a member emitted, in order. They must equal the changes already
-    /// known for the same revisions.
+    /// Records the key changes that a member emitted, in order. They must match any changes already
+    /// recorded for the same revisions.
     pub fn observe(&mut self, changes: &[Change]) -> Result<(), String> {
         for commit in changes.chunk_by(|a, b| a.record.mod_revision() == b.record.mod_revision()) {
             let revision = commit[0].record.mod_revision().0;
@@ -118,7 +118,8 @@ impl Ledger {
             && !self.commits.range(made + 1..revision + 1).any(|(_, c)| c.iter().any(|r| r.key() == record.key()))
     }
 
-    /// Checks the only member after a recovery: its changes above `compacted`, and its revision.
+    /// Checks a single-member cluster after recovery: its changes above revision `compacted`, and
+    /// its current revision.
     pub fn recovered(&self, history: &[Change], compacted: u64, revision: u64) -> Result<(), String> {
         let seen = self.newest.max(self.acknowledged);
         if revision < seen {
@@ -250,8 +251,8 @@ impl Ledger {
         }
     }
 
-    /// Decides an unknown outcome after the only member has recovered: a call that is not in the
-    /// state now must never take effect. Calls that only delete are exempt, because deletions do
+    /// Resolves an unknown outcome after a single-member cluster has recovered: a call that is not
+    /// in the state now must never take effect. Delete-only calls are exempt, because deletions do
     /// not identify their call.
     pub fn seal(&mut self, call: u64) {
         if let Some(write) = self.writes.get_mut(&call).filter(|write| !write.puts.is_empty()) {

@@ -50,8 +50,8 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
 /// How many other calls may use the key while one call is still in progress.
 const WINDOW: usize = 128;
 
-/// A state of the search. The operations linearized so far are all known ones before `base`, the
-/// later ones in `mask`, and the unknown ones in `applied_unknown`.
+/// A state in the linearizability search. The operations linearized so far are: those with a known
+/// outcome before `base` or in `mask`, and those with an unknown outcome in `applied_unknown`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     base: usize,

@@ -27,7 +27,7 @@ const NS: NamespaceId = NamespaceId::DEFAULT;
 /// The locks and the service that this oracle inspects.
 pub const LOCKS: [&[u8]; 5] = [b"lock0", b"lock1", b"rw", PERMITS_LOCK, ELECTION.as_bytes()];
 pub const PERMITS_LOCK: &[u8] = b"permits";
-/// A lock whose holder publishes a value, and may choose who gets it next.
+/// The lock used for leader election: its holder publishes a value, and may choose a successor.
 pub const ELECTION: &str = "e";
 pub const SERVICE: &str = "svc";
 pub const PERMITS: u32 = 3;
@@ -84,8 +84,9 @@ impl LockStateOracle {
         }
     }
 
-    /// The number of permits at revision `at`, given the current number. Valid while permits
-    /// granted since then are still held, because the lock has then existed throughout.
+    /// A semaphore's permit count at revision `at`, given its current count. Only valid while
+    /// permits granted since `at` are still held, which proves that the lock has existed
+    /// throughout.
     fn permits_at(&self, at: u64, now: u32) -> u32 {
         self.sizes.range(at + 1..).next().map_or(now, |(_, (from, _))| *from)
     }
@@ -105,8 +106,8 @@ impl LockStateOracle {
         self.check_sizes(before, &granted, info.permits).map_err(|reason| format!("{reason}: {info:?}"))
     }
 
-    /// Checks the permits that were granted after a revision. `granted` has tokens and counts of
-    /// all holders.
+    /// Checks the semaphore permits granted after a revision. `granted` lists each holder's token
+    /// and permit count.
     fn check_sizes(&self, before: u64, granted: &[(u64, usize)], now: u32) -> Result<(), String> {
         for (token, _) in granted.iter().filter(|(token, _)| *token > before) {
             let given: usize = granted.iter().filter(|(earlier, _)| earlier <= token).map(|(_, count)| count).sum();
@@ -251,7 +252,8 @@ fn check_lock(info: &LockInfo) -> Result<(), String> {
     if could { Err(format!("{first:?} waits for something that is free")) } else { Ok(()) }
 }
 
-/// Checks that the holds of a pool add up, and that no caller waits for units that are free.
+/// Checks that a pool's holds (reservations) add up, and that no caller waits for units that are
+/// free.
 fn check_pool(machine: &Machine, name: &str, pool: &Pool) -> Result<(), String> {
     let mut held: Vec<v1::Hold> = machine.pool_holds(NS, name, 0).collect();
     held.retain(|hold| hold.state() == HoldState::Held);

@@ -33,7 +33,7 @@ use super::retention::{RetentionOracle, retention_ms};
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
-/// A counter to which clients only add one.
+/// The observed history of a counter that clients only increment by one.
 #[derive(Default)]
 struct CounterHistory {
     /// The counter's value after each acknowledged addition, by revision.
@@ -63,7 +63,7 @@ struct IdempotencyHistory {
     result: Option<(v1::IdempotencyResult, u64, u64)>,
     /// Whether a new attempt may only start after the previous one was explicitly ended.
     no_retry: bool,
-    /// Attempts that a client has asked to end without a result.
+    /// The attempts that a client has asked to abandon without a result.
     freed: BTreeSet<u64>,
     /// Attempts whose completion was refused as fenced, with their results.
     refused: Vec<(u64, v1::IdempotencyResult)>,
@@ -74,7 +74,7 @@ struct IdempotencyHistory {
 struct PoolHistory {
     /// By hold id: its token, the call that received it, and its quantity.
     granted: BTreeMap<u64, (u64, u64, u64)>,
-    /// The final state of each hold that has ended.
+    /// The final state of each pool hold (reservation) that has ended.
     final_states: BTreeMap<u64, HoldState>,
     returned: u64,
     unknown_confirmed: u64,
@@ -93,7 +93,7 @@ pub struct PrimitiveOracle {
     /// Successors named by resigning leaders: the resigned token, the revision, and the successor's
     /// session.
     successors: Vec<(u64, u64, SessionId)>,
-    /// How often each leader token was resigned. A repeated resignation names no successor.
+    /// The number of resignations for each leader token. A repeated resignation names no successor.
     resigned: BTreeMap<u64, u32>,
     pools: BTreeMap<String, PoolHistory>,
     counters: BTreeMap<String, CounterHistory>,
@@ -296,7 +296,8 @@ impl PrimitiveOracle {
         };
         match (call, reply) {
             (Call::LockAcquire(request), CallReply::LockAcquire(it)) => {
-                // Only a reentrant owner gets a grant again in another call.
+                // Only a reentrant lock's owner may receive the same grant in several calls, so
+                // otherwise treat each call as a separate owner.
                 let owner = if request.reentrant { request.owner_id.clone() } else { format!("call {number}") };
                 let mode = mode(request.mode, request.permits, request.of);
                 let grant = Grant { owner, mode, slots: it.slots.clone(), ..self.exclusive_grant(number, it.session) };
@@ -450,7 +451,8 @@ impl PrimitiveOracle {
 
     // ---- Idempotency ----
 
-    /// The history of the key generation that an attempt belongs to.
+    /// The history of the idempotency key's generation that an attempt belongs to. A new generation
+    /// starts when the key's record expires.
     fn once(&mut self, key: &str, attempt: u64) -> &mut IdempotencyHistory {
         let (generation, no_retry) = (self.retention.generation(key, attempt), self.no_retry.contains(key));
         self.once
@@ -482,8 +484,8 @@ impl PrimitiveOracle {
         }
     }
 
-    /// Checks an `IdempotencyOnce` reply, as a single attempt whose result is the first caller's
-    /// note.
+    /// Checks an `IdempotencyOnce` reply by treating it as a single attempt, whose result is the
+    /// note that the first caller attached.
     fn effect(&mut self, call: u64, key: &str, reply: &v1::IdempotencyOnceReply, at: u64) -> Result<(), String> {
         let Some(record) = &reply.record else { return Err("a response without a record".into()) };
         if !reply.already_done {
@@ -522,7 +524,8 @@ impl PoolHistory {
         }
     }
 
-    /// Records the state of a hold that a reply reported, and checks that it never changes.
+    /// Records the reported state of a pool hold (reservation), and checks that it never changes
+    /// afterwards.
     fn record_state(&mut self, id: u64, token: u64, state: HoldState) -> Result<(), String> {
         let Some(granted) = self.granted.get(&id) else { return Ok(()) };
         let known = self.final_states.insert(id, state);
@@ -549,7 +552,8 @@ fn job_id(id: &str) -> JobId {
     JobId::parse(id).expect("the id of a job")
 }
 
-/// A completion may only be refused if another attempt or result has replaced it.
+/// Checks that an idempotent attempt's completion was refused only if another attempt or result had
+/// superseded it.
 fn check_refused(key: &str, once: &IdempotencyHistory, is_over: impl Fn(u64) -> bool) -> Result<(), String> {
     for (attempt, result) in &once.refused {
         let later = once.granted.range(attempt + 1..).next().is_some();

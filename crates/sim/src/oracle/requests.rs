@@ -49,8 +49,8 @@ fn without_ack(id: RequestId) -> RequestId {
     }
 }
 
-/// Whether a reply hides the request's own outcome, for example because the request table is full
-/// or the request's session has ended.
+/// Whether a reply leaves the original request's outcome unknown, for example because the
+/// deduplication table is full or the session has ended.
 fn hides_outcome(result: &Result<TxnReply, Rejection>) -> bool {
     match result {
         Err(Rejection::RateLimited { .. } | Rejection::SessionExpired { .. } | Rejection::Mismatch) => true,

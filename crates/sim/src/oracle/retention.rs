@@ -10,7 +10,8 @@ use tenure_machine::*;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
 const HOUR_MS: u64 = 3_600_000;
-/// The scope of the keys that use attempts. Keys for one-step effects have no scope.
+/// The scope of idempotency keys that use begin and complete calls. Keys for `IdempotencyOnce` have
+/// no scope.
 pub const SCOPE: &str = "scope";
 /// All idempotency keys that clients use, except the markers of finished jobs.
 const KEYS: [&str; 8] = ["i0", "i1", "n0", "n1", "effect=0", "effect=1", "effect=2", "effect=3"];
@@ -47,7 +48,7 @@ struct ObservedRecord {
 
 #[derive(Default)]
 pub struct RetentionOracle {
-    /// The newest log entry that was checked, and the records that existed then.
+    /// The index of the newest log entry that was checked.
     index: u64,
     revision: u64,
     stamp: LogTime,
@@ -58,12 +59,13 @@ pub struct RetentionOracle {
 }
 
 impl RetentionOracle {
-    /// The generation of a key that a token belongs to, counted from zero.
+    /// The generation of the idempotency key that a token belongs to: how many times its record had
+    /// been removed before.
     pub fn generation(&self, key: &str, token: u64) -> usize {
         self.ends.get(key).map_or(0, |ends| ends.iter().filter(|end| **end < token).count())
     }
 
-    /// Whether the key generation that a token belongs to has ended.
+    /// Whether the idempotency record that a token belongs to has been removed.
     pub fn is_over(&self, key: &str, token: u64) -> bool {
         self.ends.get(key).is_some_and(|ends| self.generation(key, token) < ends.len())
     }
@@ -98,7 +100,7 @@ impl RetentionOracle {
             }
         }
         let Some(before) = before.filter(|before| now != Some(*before)) else { return Ok(()) };
-        // Attempt numbers restart with each new generation of the key.
+        // Attempt numbers restart when an idempotency key is reused after its record was removed.
         let is_new_generation =
             |now: ObservedRecord| before.since.is_some() || now.token != before.token && now.number <= before.number;
         if now.is_none_or(is_new_generation) {

@@ -34,7 +34,7 @@ fn parse(path: &str) -> Option<(&str, Revision, usize, Option<u64>)> {
 enum WriteOutcome {
     Unknown,
     Done,
-    /// The write was executed in order, but one of its changes was not possible.
+    /// The write was executed in order, but one of its operations failed.
     Failed,
     Refused,
 }
@@ -65,7 +65,7 @@ pub struct TreeOracle {
     emitted: BTreeMap<usize, Revision>,
     /// The writes of each connection, in the order in which they were sent.
     writes: BTreeMap<Revision, Vec<SentWrite>>,
-    /// The highest sequence number below each parent. No path is created twice.
+    /// The highest sequence number issued under each parent znode. No path is created twice.
     sequences: BTreeMap<String, u64>,
     /// Sessions that their clients have asked to close.
     pub closing: BTreeSet<SessionId>,

@@ -30,12 +30,13 @@ pub enum Bug {
     EarlyReplies,
     /// The API layer publishes configuration that violates its schema.
     SkipSchema,
-    /// Only one particular member runs schedules and health checks as leader; other leaders skip
+    /// Schedules and health checks run only while one particular member leads; other leaders skip
     /// them.
     OneRunner,
     /// The ZooKeeper API keeps a connection open after a lost write, and reuses the write's number.
     SkipLostWrite,
-    /// The ZooKeeper API emits the changes of a poll after its replies.
+    /// The ZooKeeper API emits watch events after the replies from the same poll of the member,
+    /// instead of before.
     LateEvents,
 }
 

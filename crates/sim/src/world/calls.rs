@@ -11,7 +11,7 @@ use tenure_machine::*;
 use tenure_replica::{Completion, Member, Renewal, Role};
 
 const TRIES_MAX: u32 = 6;
-/// How long the reply to a one-shot request is remembered.
+/// How long the reply to a request with a standalone request id is kept for deduplication.
 const REPLY_RETENTION_US: u64 = 600 * SECOND;
 /// A member abandons a request to a reachable but unresponsive leader after this many election
 /// timeouts.
@@ -128,7 +128,7 @@ impl World {
         self.newest_call
     }
 
-    /// Writes one key at this member. The outcome is checked like that of a client.
+    /// Writes one key through member `node`. The outcome is checked like any client call.
     pub(super) fn write(&mut self, number: u64, node: usize, key: Key) -> Result<(), String> {
         let put = Put { prev: true, ..clients::put(number, key, 10) };
         self.start_call(number, None, node, CallKind::Basic, Txn::of(Op::Put(put)))
@@ -271,8 +271,8 @@ impl World {
     fn time_out(&mut self, number: u64, attempt: u32) -> Result<(), String> {
         let Some(call) = self.calls.get(&number).filter(|c| c.open && c.attempts == attempt) else { return Ok(()) };
         let waits = |c: &Caller| (c.call, c.attempt) == (number, attempt);
-        // Simulate that some callers disconnect after a timeout. For those, a missing reply is not
-        // an error.
+        // Simulate some callers disconnecting after a timeout. A missing reply is not an error for
+        // them.
         if let Some((_, caller)) = self.nodes[call.node].tickets.iter_mut().find(|(_, c)| waits(c))
             && self.random.coin()
         {

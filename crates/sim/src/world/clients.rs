@@ -33,8 +33,8 @@ pub(super) struct Client {
     pub(super) held: Vec<(String, u64)>,
     /// Tokens of locks that the client lost or released. It reuses them, as a paused owner would.
     pub(super) stale: Vec<(String, u64)>,
-    /// The request sequence numbers for deduplication: one counter for the client's session, and
-    /// one for its request series.
+    /// The next deduplication sequence number for requests within the client's session. Requests
+    /// outside the session use a separate counter.
     pub(super) in_session: SequenceNumbers,
     series: u64,
     in_series: SequenceNumbers,
@@ -248,8 +248,8 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         }
         _ => {
             let Some(mut txn) = basic(requester, random) else { return (CallKind::Read, Txn::default()) };
-            // Set an owner id, by which the member can recover the grant if a snapshot skips the
-            // reply.
+            // Set an owner id, so that the member can find the lock grant even if it installs a
+            // snapshot instead of applying the request.
             if let Some(Op::Call(logged)) = txn.then.first_mut()
                 && let tenure_machine::Call::LockAcquire(acquire) = &mut logged.call
                 && random.coin()
@@ -340,7 +340,7 @@ fn guarded(number: u64, (name, token): &(String, u64), random: &mut Random) -> T
     Txn { requires: vec![lock], ..Txn::of(Op::Put(put(number, key, padding(random)))) }
 }
 
-/// Writes one to three keys in one commit, sometimes under a compare.
+/// Writes one to three keys in one commit, sometimes guarded by a comparison.
 fn write(number: u64, random: &mut Random) -> Txn {
     let count = if random.chance(1, 3) { random.between(2, 3) } else { 1 };
     let first = random.below(REGISTERS);

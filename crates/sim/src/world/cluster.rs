@@ -36,9 +36,9 @@ pub struct RunReport {
     pub calls: CallStats,
     /// How many terms had a leader. The checks guarantee that no term had two.
     pub terms: u64,
-    /// The time from the end of all faults until every member served.
+    /// The time from the end of all faults until every member was serving requests again.
     pub recovery_ms: u64,
-    /// A hash of the whole run, which is equal for equal runs.
+    /// A hash of the whole run. Identical runs have the same hash.
     pub hash: u64,
 }
 

@@ -25,7 +25,8 @@ const CHECK: &str = "alive";
 pub(super) struct ConsulClients {
     /// The session that each client uses, once its creation was acknowledged.
     sessions: [Option<Uuid>; CLIENTS],
-    /// The client and operation of each pending ticket. The operation is `None` for a renewal.
+    /// The client and operation for each ticket (pending request id). The operation is `None` for a
+    /// renewal.
     tickets: BTreeMap<Ticket, (usize, Option<ConsulOp>)>,
     pub(super) oracle: ConsulOracle,
 }

@@ -168,8 +168,8 @@ impl World {
                 }
             }
             Ok(c) if c.last_index == index && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) => {
-                // After falling back to an older snapshot, the member knows fewer entries to be
-                // committed, but has lost none.
+                // After falling back to an older snapshot, the member may have a lower commit
+                // index, but has lost no entries.
                 self.counts.add("harmless flips", 1);
                 if !c.torn {
                     return Ok(());

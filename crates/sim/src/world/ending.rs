@@ -1,4 +1,4 @@
-//! The end of a run: faults stop, and every promise is checked.
+//! The end of a run: faults stop, and every guarantee is checked.
 //!
 //! Every member of the cluster must serve a write and a read, sessions without renewals must end,
 //! and all members must reach the same state. Then the histories of the clients are checked as a
@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use tenure_machine::*;
 use tenure_replica::Member;
 
-/// A healthy cluster serves at every member within this time, even if one catches up through a
-/// snapshot.
+/// Once faults stop, every member must serve requests within this time, even if it has to catch up
+/// from a snapshot.
 const RECOVERY_US: u64 = 30 * SECOND;
 const RECOVERY_ALONE_US: u64 = 10 * SECOND;
 

@@ -67,7 +67,7 @@ impl World {
         FAULTS[kind].2(self, node)
     }
 
-    // Processes.
+    // Process faults.
 
     pub(super) fn end_if_running(&mut self, node: usize, how: ExitKind) -> Result<(), String> {
         if self.nodes[node].runs() { self.end(node, how) } else { Ok(()) }
@@ -224,7 +224,7 @@ impl World {
         Ok(())
     }
 
-    // Disks.
+    // Disk faults.
 
     fn die_soon(&mut self, node: usize) -> Result<(), String> {
         let calls = self.random.below(60);
@@ -263,7 +263,7 @@ impl World {
         Ok(())
     }
 
-    // The network.
+    // Network faults.
 
     fn close_one(&mut self, _: usize) -> Result<(), String> {
         let pairs = self.network.pairs();

@@ -46,17 +46,18 @@ struct SessionEnd {
 #[derive(Default)]
 pub(super) struct Guarantees {
     leaders: BTreeMap<u64, (MemberId, u64)>,
-    /// By log index: term, revision, time and checksum, and at some entries the whole state.
+    /// By log index: the state's term, revision, time and checksum, plus a full state dump at some
+    /// indexes.
     states: BTreeMap<u64, ([u64; 4], Option<String>)>,
     leases: BTreeMap<SessionId, Lease>,
-    /// The clients that believe that they hold a lock: sessions and tokens.
+    /// The session and token of each client that believes it holds a lock.
     holders: BTreeMap<String, Vec<(SessionId, u64)>>,
     pub(super) expired: u64,
     pub(super) compared: u64,
 }
 
 impl Guarantees {
-    /// Records that a member leads this term. Returns whether that is new.
+    /// Records that a member leads this term. Returns true if that was not already recorded.
     pub(super) fn leads(&mut self, term: u64, member: MemberId, boot: u64) -> Result<bool, String> {
         match self.leaders.insert(term, (member, boot)) {
             None => Ok(true),
@@ -187,7 +188,7 @@ impl Guarantees {
         self.leases.get(&id).filter(|l| l.ended.is_none() && !l.end_requested).map(|l| l.guaranteed_us)
     }
 
-    /// Checks the sessions of a member. Returns the sessions whose end was not known yet.
+    /// Checks a member's sessions. Returns those that are newly found to have ended.
     pub(super) fn inspect(&mut self, machine: &Machine, step: u64, now_us: u64) -> Result<Vec<SessionId>, String> {
         let mut over = Vec::new();
         for (&id, lease) in &mut self.leases {

@@ -57,8 +57,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether no schedule is long overdue while a member leads, and the health of every probed
-    /// instance is known.
+    /// True if, while there is a leader, no schedule is long overdue and every probed instance has
+    /// a known health status.
     pub(super) fn leader_tasks_are_done(&self) -> bool {
         const LATE_MS: u64 = 2_000;
         let leader = (0..self.nodes.len()).find(|&node| self.nodes[node].led && self.nodes[node].listens());

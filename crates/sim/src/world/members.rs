@@ -10,15 +10,15 @@ use tenure_replica::{Join, Member, join_digest};
 const MEMBERS_MAX: usize = 9;
 
 impl World {
-    /// The running member that has applied the most.
+    /// The running member with the highest applied index.
     fn most_advanced(&self) -> Option<&Member<SimDisk>> {
         let running =
             self.nodes.iter().filter(|n| n.condition != NodeCondition::Impostor).filter_map(|n| n.member.as_ref());
         running.max_by_key(|m| m.machine().position().index)
     }
 
-    /// The members of the cluster and their roles, according to the running member that has applied
-    /// the most.
+    /// The cluster's members and their roles, according to the running member with the highest
+    /// applied index.
     pub(super) fn roles(&self) -> Vec<(MemberId, MemberRole)> {
         let known: Vec<_> =
             self.most_advanced().map(|m| m.machine().members().map(|r| (r.id, r.role)).collect()).unwrap_or_default();

@@ -83,10 +83,11 @@ pub struct Options {
     /// Whether the cluster has exactly one member for the whole run. Its state is the only copy, so
     /// the checks are stricter (`checks.rs`).
     pub alone: bool,
-    /// Selects a short run with one fault: the first member loses power at this disk call. Unless
-    /// `alone` is set, the cluster grows from one member to three meanwhile.
+    /// If set, the run is short and has one fault: the first member loses power at the disk call
+    /// with this number. Unless `alone` is set, the cluster meanwhile grows from one member to
+    /// three.
     pub die_at: Option<u64>,
-    /// Set when the caller chooses the cluster size and injects the faults itself (`cluster.rs`).
+    /// The cluster size, if the caller chooses it and injects the faults itself (`cluster.rs`).
     pub size: Option<ClusterSize>,
     /// Whether ZooKeeper clients run alongside the normal clients.
     pub tree: bool,
@@ -108,7 +109,7 @@ pub struct ClusterSize {
 /// The result of a run in which every check has passed.
 #[derive(Debug)]
 pub struct Report {
-    /// A hash of the whole run, which is equal for equal seeds.
+    /// A hash of the whole run. The same seed always gives the same hash.
     pub hash: u64,
     pub counts: Counts,
 }
@@ -147,8 +148,8 @@ impl RunParams {
     fn draw(seed: u64, random: &mut Random, options: Options) -> Self {
         let members =
             if options.alone || options.die_at.is_some() { 1 } else { *random.pick(&[1, 3, 3, 3, 3, 3, 5, 5]) };
-        // Some seeds include a long idle period, of up to an hour if that is fast to simulate.
-        // Their workloads use primitives with retention times.
+        // Some seeds include a long idle period (up to an hour, if that is fast to simulate). These
+        // runs use primitives whose records expire after a retention time.
         let (members, rest_s) = match seed % 36 {
             _ if options.alone => (1, 0),
             _ if options.tree || options.consul => (members, 0),
@@ -337,7 +338,7 @@ impl World {
         self.events.insert((self.now + delay_us, self.scheduled), Box::new(event));
     }
 
-    /// Runs the event at some time within `most_us`.
+    /// Schedules the event at a random time within the next `most_us` microseconds.
     fn schedule_within(&mut self, most_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
         let delay = self.random.between(50_000, most_us);
         self.schedule(delay, event);

@@ -99,9 +99,9 @@ fn name(prefix: &str, random: &mut Random) -> String {
     format!("{prefix}{}", random.below(2))
 }
 
-/// Which primitives a run uses. They alternate by the seed, so that any few seeds cover all of
-/// them. One run with everything would leave too few requests for each, and most checks depend on
-/// rare conflicts.
+/// Which primitives a run uses. Workloads rotate with the seed, so that a few seeds cover all
+/// primitives. Using them all in one run would leave too few requests for each, and most checks
+/// depend on rare conflicts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Workload {
     /// How many of every sixteen requests use a native primitive.
@@ -133,7 +133,8 @@ impl Workload {
     }
 }
 
-/// One or two operations of primitives in one transaction, with the probability of `share`.
+/// With a probability of `share` in 16, generates a transaction with one or two native primitive
+/// operations.
 pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
     if workload.share == 0 || !random.chance(workload.share, 16) {
         return None;
@@ -537,7 +538,7 @@ fn finish(number: u64, key: String, attempt: u64, random: &mut Random) -> Txn {
     })
 }
 
-/// A request that a client sends twice, to check that it is done once.
+/// Generates a request that a client sends twice, to check that it takes effect only once.
 pub(super) fn repeatable_request(random: &mut Random) -> Txn {
     let next =
         v1::SequenceNextRequest { name: "again".into(), block: Some(random.between(1, 5)), ..Default::default() };

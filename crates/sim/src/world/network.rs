@@ -54,8 +54,8 @@ struct PeerConnection {
     boots: (u64, u64),
     /// Whether both sides have accepted the other's `Hello`.
     open: bool,
-    /// For each lane, the earliest arrival time of the next message. Used to keep messages in
-    /// order.
+    /// For each lane (message or bulk traffic), the earliest arrival time of the next message.
+    /// Keeps messages in order.
     next_us: [u64; 2],
 }
 
@@ -90,7 +90,7 @@ impl Network {
             || self.connections.get(&(far, near)).is_some_and(|c| c.boots.0 == far_boot)
     }
 
-    /// When the copies of a message arrive; none if it is lost.
+    /// The arrival times of a message: several if it is duplicated, none if it is lost.
     fn arrivals(&mut self, pair: Pair, lane: Lane, now_us: u64, random: &mut Random) -> Vec<u64> {
         let q = self.quality;
         let Some(connection) = self.connections.get_mut(&pair) else { return Vec::new() };
@@ -252,7 +252,7 @@ impl World {
         Ok(())
     }
 
-    /// A member sends a message.
+    /// Sends a member's message over the simulated network.
     pub(super) fn transmit(&mut self, from: usize, to: MemberId, lane: Lane, bytes: &[u8]) {
         self.counts.add("messages", 1);
         let pair = self.nodes.iter().position(|n| n.id == to).map(|to| (from, to));

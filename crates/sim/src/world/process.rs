@@ -47,7 +47,7 @@ pub(super) struct Node {
     pub(super) behaviour: u16,
     pub(super) batch_bytes: usize,
     pub(super) wall_ms: u64,
-    /// The time of the next poll. Other scheduled polls are outdated.
+    /// The time of the member's next poll. Polls that were scheduled for other times are ignored.
     pub(super) poll_at: Option<u64>,
     /// Whether the process is stopped as by SIGSTOP: it reads nothing, but its clock keeps running.
     pub(super) paused: bool,
@@ -55,7 +55,7 @@ pub(super) struct Node {
     pub(super) backlog: Vec<(MemberId, Vec<u8>)>,
     pub(super) jobs: VecDeque<Job>,
     pub(super) working: bool,
-    /// The call and attempt that wait for each ticket.
+    /// The call and attempt that wait for each ticket (pending request id).
     pub(super) tickets: BTreeMap<Ticket, Caller>,
     /// An older copy of the data directory, with its boot count and its last log entry.
     pub(super) copy: Option<OldDirectory>,
@@ -68,15 +68,17 @@ pub(super) struct Node {
     pub(super) led: bool,
     /// The log index at which the member's state was last checked.
     pub(super) inspected_at: u64,
-    /// Since when the member has been cut off from all others.
+    /// The time since which the member has been partitioned from all others, if it is.
     pub(super) alone_us: Option<u64>,
     /// The schedule ticks that the member proposes while it believes it is the leader.
     pub(super) ticks: Vec<Op>,
-    /// The last term that the member led, until its leader tasks notice that it was deposed.
+    /// The last term in which the member was leader. Cleared when its leader tasks notice that it
+    /// was deposed.
     pub(super) led_term: Option<u64>,
     /// When the member was last polled.
     pub(super) polled_us: u64,
-    /// The last log index at startup, until the member has applied up to it again.
+    /// The last log index at startup. Cleared once the member has replayed its log up to that
+    /// index.
     pub(super) recovers_to: Option<u64>,
     /// Calls whose only attempt was lost when the member's process ended.
     pub(super) lost: Vec<u64>,
@@ -163,7 +165,7 @@ impl Clock {
 }
 
 impl World {
-    /// The settings for the next start.
+    /// The member's configuration for its next start.
     pub(super) fn config(&mut self, node: usize) -> Config {
         let (boot, random) = (self.random.u64() | 1, self.random.bytes());
         let address = |n: &Node| (n.id, n.name.clone(), n.peer.clone());
@@ -323,7 +325,7 @@ impl World {
         Ok(())
     }
 
-    /// Correct members never send invalid messages.
+    /// Checks that no member has sent an invalid message.
     fn check_messages(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &mut self.nodes[node].member else { return Ok(()) };
         match member.take_invalid_senders().into_iter().next() {
@@ -351,12 +353,12 @@ impl World {
         }
     }
 
-    /// Ends the process. If the power is lost, so are unsynced writes.
+    /// Ends the member's process. A power loss also loses unsynced writes.
     pub(super) fn end(&mut self, node: usize, how: ExitKind) -> Result<(), String> {
         self.trace.log(|| format!("{} us: n{node} ends: {how:?}", self.now));
         let n = &mut self.nodes[node];
-        // Keep no copy of a directory from when its member was the only voter. If restored, that
-        // copy would commit on its own, and no other member could prevent it.
+        // Do not copy the data directory while its member is the only voter. If restored, such a
+        // copy would commit entries on its own, and no other member could prevent it.
         let status = n.member.take().map(|m| m.status());
         let last_index = status.filter(|s| s.voters.len() > 1).map(|s| s.last_index);
         (n.poll_at, n.paused, n.working) = (None, false, false);
@@ -377,8 +379,8 @@ impl World {
             }
         }
         for caller in callers {
-            // Callers notice a killed process at once through the closed connection, but not a
-            // power loss.
+            // Callers notice a killed process at once, because its connections close. A power loss
+            // gives them no such signal.
             if how == ExitKind::Killed && self.random.chance(3, 4) {
                 let delay = self.random.below(2_000);
                 self.schedule(delay, move |w| w.deliver_outcome(caller.call, caller.attempt, AttemptOutcome::Unknown));

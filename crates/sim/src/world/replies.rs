@@ -101,8 +101,8 @@ impl World {
                 call.number, reply.revision, call.revision_before
             ));
         }
-        // The request's session has ended, or its client has meanwhile acknowledged it. Either way,
-        // its outcome can no longer be determined.
+        // The request's session has ended, or the client has since acknowledged the reply. Either
+        // way, the member can no longer determine the request's outcome.
         let is_undetermined = match &reply.result {
             Err(Rejection::SessionExpired { .. } | Rejection::Invalid { .. }) => true,
             Err(reason) => reason.is_outcome_unknown(),

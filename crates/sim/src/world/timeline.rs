@@ -101,7 +101,7 @@ pub enum CallOutcome {
     Completed,
     /// Nothing was changed.
     Refused,
-    /// The change may have been made or not.
+    /// The change may or may not have been made.
     Unknown,
 }
 
@@ -120,7 +120,7 @@ pub(super) struct Timeline {
     /// The number and outcome of the call that ended last.
     pub(super) newest: Option<(u64, CallOutcome)>,
     is_served: bool,
-    /// When the first call since the last successful reply was sent.
+    /// The send time of the first call after the last successful reply.
     waiting_since_us: Option<u64>,
 }
 

@@ -63,8 +63,7 @@ struct TreeConnection {
     is_closed: bool,
     /// Requests that the API has not submitted yet.
     inbox: VecDeque<Request>,
-    /// The number of writes that the client has sent, the API's number for the next write, and how
-    /// many writes have no reply yet.
+    /// The number of writes that the client has sent on this connection.
     sent: u64,
     next_number: u64,
     open_writes: usize,
@@ -180,7 +179,8 @@ impl World {
 
     // The model of the ZooKeeper API.
 
-    /// Submits all requests that need not wait, even after a write that the member refuses.
+    /// Submits a ZooKeeper connection's requests that need not wait for earlier writes. Continues
+    /// even if the member refuses a write.
     fn serve_tree(&mut self, id: usize) -> Result<(), String> {
         let connection = &mut self.tree.connections[id];
         let (node, session) = (connection.node, connection.session);

@@ -512,7 +512,7 @@ fn one_permit_more() {
     );
 }
 
-// ZooKeeper clients.
+// Bugs that affect ZooKeeper clients.
 
 fn with_tree() -> Options {
     Options { tree: true, ..Options::default() }
@@ -586,7 +586,7 @@ fn honest_clients_of_the_tree_pass_and_reach_the_hard_cases() {
     }
 }
 
-// Clients of Consul.
+// Bugs that affect Consul clients.
 
 fn with_consul() -> Options {
     Options { consul: true, ..Options::default() }

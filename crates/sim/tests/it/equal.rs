@@ -1,4 +1,5 @@
-//! Members with equal logs have equal states, whatever their maintenance work and snapshots.
+//! Tests that members with identical logs have identical states, regardless of background
+//! maintenance and snapshots.
 
 use tenure_machine::*;
 use tenure_sim::lists::log;
@@ -18,7 +19,8 @@ fn compare(seed: u64) {
     let (len, cut) = (random.between(1, 150) as usize, random.below(150) as usize);
     // The reference state machine, which does no background maintenance.
     let mut plain = Machine::new();
-    // A machine that is maintained and takes snapshots while entries are applied.
+    // A state machine that runs background maintenance and takes snapshots while entries are
+    // applied.
     let mut busy = Machine::new();
     busy.set_memory_limits(MemoryLimits { soft: 1, hard: 2 });
     // A state machine that is loaded from a snapshot of `busy`.

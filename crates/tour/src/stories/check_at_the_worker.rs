@@ -9,7 +9,8 @@ use crate::{Ending, Lane, Signal, Stage, Tone};
 
 story!("check-at-the-worker", play(false), play(true));
 
-/// Even on a busy machine, this lease lasts until the worker is frozen.
+/// The lease TTL: long enough not to expire before the story freezes the worker, even on a busy
+/// machine.
 const LEASE: Duration = Duration::from_secs(3);
 const PRICE: &str = "prices/7";
 

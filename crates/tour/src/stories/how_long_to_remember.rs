@@ -56,8 +56,8 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
         .number("the same with 100 orders a second", format!("{:.1} GB", (bytes * BUSY) as f64 / 1e9)))
 }
 
-/// Simulates a month of orders, and resends one in twenty a night later. Returns how many were
-/// charged twice, and the final size of the idempotency records in bytes.
+/// Simulates a month of orders, and retries one in twenty after an overnight delay. Returns how
+/// many were charged twice, and the final size of the idempotency records in bytes.
 fn month(records: &mut Records) -> Result<(u64, u64)> {
     let (empty, mut twice) = (Records::new(1)?.bytes(), 0);
     for hour in 0..MONTH {

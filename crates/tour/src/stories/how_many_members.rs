@@ -65,7 +65,7 @@ fn start(members: usize) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// How many writes a member confirms, after the cluster has had time for an election.
+/// How many writes a member acknowledges, after the cluster has had time for an election.
 fn writes(cluster: &mut Cluster, member: usize) -> Result<u64> {
     cluster.run_for(5_000).map_err(Error::msg)?;
     let mut confirmed = 0;

@@ -1,4 +1,4 @@
-//! A price that changes while the tills are open.
+//! A story about live configuration: a price changes while a shop's tills are open.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ story!("live-settings", read_at_start(), follow());
 
 const KEY: &str = "shop/coffee";
 const TILLS: [&str; 3] = ["till 1", "till 2", "till 3"];
-/// How many cups each till sells after noon.
+/// How many cups each of the story's cash registers sells after noon.
 const CUPS: u64 = 10;
 
 async fn read_at_start(stage: Stage) -> Result<Ending> {

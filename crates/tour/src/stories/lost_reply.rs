@@ -49,7 +49,7 @@ async fn charge(card: &Counter) -> Result<StoredResult, Error> {
     Ok(StoredResult::new(format!("receipt {}", charged / 30)))
 }
 
-/// Sends each request twice, and compares what the shop has stored after each time.
+/// Sends each request twice, and compares the shop's stored state after the first and the second.
 async fn repeat(stage: Stage) -> Result<Ending> {
     let (phone, shop) = (stage.lane("Ada's phone"), stage.lane("shop"));
     let (client, address) = (stage.client(), "address/ada");

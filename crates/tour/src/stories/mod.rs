@@ -1,7 +1,7 @@
-//! The stories, a file for each, in the order in which they are read.
+//! The tutorial stories, one per file, in reading order.
 
-/// Declares the story of a file: its chapter in `docs/tour`, and the function that runs each act,
-/// with its arguments after the [`Stage`](crate::Stage).
+/// Declares a file's story: its chapter in `docs/tour`, and the function that runs each act
+/// (scenario), with the arguments that follow the [`Stage`](crate::Stage).
 macro_rules! story {
     ($name:literal, $($play:ident($($argument:expr),*)),+) => {
         pub(super) static STORY: crate::Story = crate::Story::new(|| {

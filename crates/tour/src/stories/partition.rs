@@ -16,7 +16,7 @@ const SILENCE: u64 = 300;
 struct Server {
     last_heartbeat: u64,
     leads: bool,
-    /// The buyers of the seats, in the order of the seats.
+    /// The buyer of each sold seat, in seat order.
     sold: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ async fn by_guessing(stage: Stage) -> Result<Ending> {
                 lane.state(Tone::Held, "no heartbeat: leads");
             }
         }
-        // Each side has its customers, who buy the next free seat.
+        // Each side of the partition has its own customers, who buy the next free seat.
         for (side, server) in servers.iter_mut().enumerate().filter(|(_, server)| server.leads) {
             server.sold.push(format!("customer {now} at server {side}"));
         }

@@ -9,7 +9,8 @@ use crate::{Ending, Lane, Signal, Stage, Tone};
 
 story!("paused-worker", play(false), play(true));
 
-/// Even on a busy machine, this lease lasts until the worker is frozen.
+/// The lease TTL: long enough not to expire before the story freezes the worker, even on a busy
+/// machine.
 const LEASE: Duration = Duration::from_secs(3);
 
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
@@ -17,7 +18,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     let report = stage.directory().join("report.txt");
     let (has_lock, wake_up) = (Signal::default(), Signal::default());
 
-    // Tokens are revisions, and earlier work has used the lower ones.
+    // Fencing tokens are revisions, so advance the revision with unrelated writes, as earlier work
+    // would have.
     let session = stage.client().session().name("worker 2").await?;
     while stage.client().put("other work", "").await?.revision < 31 {}
 

@@ -65,7 +65,8 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     let (first, second, database) = (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
     database.run(Pack::Postgres.sql())?;
     let frozen = |client: Client| async move {
-        // One commit creates the lease and takes the lock. It is neither renewed nor released.
+        // One commit creates the lease and takes the lock. The lease is never renewed, and the lock
+        // is never released.
         let request = v1::LockAcquireRequest { name: "report".to_owned(), ttl_ms: 1_000, ..Default::default() };
         Ok(client.change(request).await?.token)
     };
@@ -86,7 +87,7 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     database.ending()
 }
 
-/// A PostgreSQL in the directory of the story.
+/// A PostgreSQL server with its data in the story's temporary directory.
 struct Database {
     programs: PathBuf,
     directory: PathBuf,

@@ -20,7 +20,7 @@ enum Backup {
     Snapshot,
 }
 
-/// `grants` locks are granted between the backup and the loss of the disk.
+/// Runs the story. `grants` is the number of locks granted between the backup and the disk loss.
 async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     let (locks, storage) = (stage.lane("lock service"), stage.lane("storage"));
     let (first, second) = (stage.lane("worker 1"), stage.lane("worker 2"));

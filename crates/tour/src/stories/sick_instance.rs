@@ -96,7 +96,7 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
             while let Ok((mut caller, _)) = listener.accept().await {
                 let status = if is_sick.load(Ordering::SeqCst) { "500 Internal Server Error" } else { "200 OK" };
                 let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-                // The request is short, and arrives in one piece. If the caller is gone, no
+                // The request is short, so one read is enough. If the caller has disconnected, no
                 // response is needed.
                 let _ = caller.read(&mut [0; 2_000]).await;
                 let _ = caller.write_all(response.as_bytes()).await;
@@ -106,7 +106,7 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
     Ok(servers)
 }
 
-/// Asks for an invoice. Returns whether it was made.
+/// Requests an invoice, and returns whether the request succeeded.
 async fn request_invoice(address: &str) -> Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(b"GET /invoice HTTP/1.1\r\nhost: invoices\r\n\r\n").await?;

@@ -1,4 +1,5 @@
-//! At most once, at least once, and an effect that happens once: the same messages, counted.
+//! Sends the same messages at most once, at least once, and with an exactly-once effect, and counts
+//! the results.
 
 use std::time::Duration;
 

@@ -51,7 +51,7 @@ struct Bank {
 }
 
 impl Bank {
-    /// Books the refund that has arrived.
+    /// Records a received refund.
     async fn book(&self) -> Result<()> {
         let credit = Step::add(self.account, 10);
         let credit = match self.has_key {

@@ -10,7 +10,8 @@ use crate::{Ending, Lane, Stage, Tone};
 
 story!("welcome-mail", play(false), play(true));
 
-/// How soon a dead worker is noticed. One second is the minimum.
+/// The lease duration, which determines how soon a dead worker is detected. One second is the
+/// minimum.
 const LEASE: Duration = Duration::from_secs(1);
 
 async fn play(stage: Stage, has_key: bool) -> Result<Ending> {
@@ -72,10 +73,10 @@ async fn begin(client: &Client, lease: Duration) -> Result<Attempt> {
     }
 }
 
-/// Sends a mail for each request, but only one for each key.
+/// A mail service that sends at most one mail per idempotency key.
 struct Mailer {
     lane: Lane,
-    /// The keys of the mails that were sent.
+    /// The idempotency keys of the mails that were sent.
     sent: Mutex<Vec<Option<String>>>,
 }
 

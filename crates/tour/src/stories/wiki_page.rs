@@ -91,7 +91,7 @@ fn with(page: &Record, sentence: &str) -> String {
     String::from_utf8_lossy(&page.value).into_owned() + sentence
 }
 
-/// Counts the sentences that are missing at the end.
+/// Counts the edits (sentences) that are missing from the final wiki page.
 async fn ending(client: &Client, says: &str) -> Result<Ending> {
     let text = with(&read(client).await?, "");
     let missing = [ANN, BOB].iter().filter(|sentence| !text.contains(**sentence)).count();

@@ -1,5 +1,5 @@
-//! All calls of the unmodified `etcd-client`, with TLS and users if the server has them. The
-//! variables of etcdctl contain the address of the server and the login.
+//! Tests all calls of the unmodified `etcd-client`, with TLS and users if the server has them. The
+//! server address and credentials come from etcdctl's environment variables.
 
 use etcd_client::*;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! `tenure serve`: collects the settings of the server, and runs it in the foreground.
 //!
-//! A flag wins over a variable, a variable over the settings file, and the file over the default.
-//! The file is TOML. Its keys are the long flags, and an unknown key is an error.
+//! Flags override environment variables, which override the settings file, which overrides the
+//! defaults. The file is TOML. Its keys are the long flags, and an unknown key is an error.
 //!
 //! With `--dev`, the data is in a temporary directory, and the server never belongs to a cluster.
 
@@ -53,8 +53,8 @@ pub(crate) struct ServeCommand {
     settings: ServeArgs,
 }
 
-/// The settings that `--dev` refuses or ignores, because they could give it the data of a real
-/// server.
+/// The settings that `--dev` rejects or ignores, because they could point a dev server at a real
+/// server's data.
 const NOT_WITH_DEV: [&str; 4] = ["config", "data_dir", "cluster", "join"];
 
 #[derive(Clone, Debug, clap::Args)]
@@ -74,30 +74,30 @@ pub(crate) struct ServeArgs {
     /// Address for clients: gRPC, JSON and web pages on one port
     #[arg(long, env = "TENURE_LISTEN", default_value = "127.0.0.1:2379", value_name = "HOST:PORT")]
     listen: String,
-    /// Address for clients of ZooKeeper, such as 127.0.0.1:2181
+    /// Address for ZooKeeper clients, such as 127.0.0.1:2181
     #[arg(long, env = "TENURE_ZOOKEEPER", value_name = "HOST:PORT")]
     zookeeper: Option<String>,
-    /// Shortest session timeout that a client of ZooKeeper gets
+    /// Minimum session timeout for ZooKeeper clients
     #[arg(long, env = "TENURE_ZOOKEEPER_MIN_SESSION_TIMEOUT", default_value = "4s", value_parser = duration, value_name = "DURATION")]
     zookeeper_min_session_timeout: Duration,
-    /// Longest session timeout that a client of ZooKeeper gets
+    /// Maximum session timeout for ZooKeeper clients
     #[arg(long, env = "TENURE_ZOOKEEPER_MAX_SESSION_TIMEOUT", default_value = "40s", value_parser = duration, value_name = "DURATION")]
     zookeeper_max_session_timeout: Duration,
-    /// Most connections to the port for ZooKeeper from one address [default: all that the port has]
+    /// Maximum ZooKeeper connections from one address [default: the port's overall limit]
     #[arg(long, env = "TENURE_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", value_name = "N")]
     zookeeper_max_client_connections: Option<NonZeroU32>,
-    /// Address for clients of Consul, such as 127.0.0.1:8500
+    /// Address for Consul clients, such as 127.0.0.1:8500
     #[arg(long, env = "TENURE_CONSUL", value_name = "HOST:PORT")]
     consul: Option<String>,
-    /// Address for DNS questions about services and nodes, such as 127.0.0.1:8600
+    /// Address for DNS queries about services and nodes, such as 127.0.0.1:8600
     ///
     /// It needs no login: anyone who reaches it can look up the services of the default namespace.
     #[arg(long, env = "TENURE_DNS", value_name = "HOST:PORT")]
     dns: Option<String>,
-    /// Name of the datacenter, for clients of Consul and in DNS; use the same on all members
+    /// Datacenter name for Consul clients and DNS; use the same on all members
     #[arg(long, env = "TENURE_CONSUL_DATACENTER", default_value = "dc1", value_name = "NAME")]
     consul_datacenter: String,
-    /// Respond to every blocking query of Consul's clients within this time
+    /// Maximum wait time of a Consul blocking query
     #[arg(long, env = "TENURE_CONSUL_MAX_WAIT", default_value = "10m", value_parser = duration, value_name = "DURATION")]
     consul_max_wait: Duration,
     /// Address that clients should use [default: the listen address]
@@ -131,7 +131,7 @@ pub(crate) struct ServeArgs {
     /// automatically
     #[arg(long, env = "TENURE_CERT_FILE", value_name = "FILE", requires = "key_file", conflicts_with = "auto_tls")]
     cert_file: Option<PathBuf>,
-    /// Its private key (PEM), not encrypted
+    /// Private key for --cert-file (PEM), not encrypted
     #[arg(long, env = "TENURE_KEY_FILE", value_name = "FILE", requires = "cert_file")]
     key_file: Option<PathBuf>,
     /// Let the cluster's own authority make the certificate of the client port
@@ -164,7 +164,7 @@ pub(crate) struct ServeArgs {
     /// --peer-ca it replaces the cluster secret
     #[arg(long, alias = "peer-cert-file", env = "TENURE_PEER_CERT", value_name = "FILE", requires_all = ["peer_key", "peer_ca"])]
     peer_cert: Option<PathBuf>,
-    /// Its private key (PEM)
+    /// Private key for --peer-cert (PEM)
     #[arg(long, alias = "peer-key-file", env = "TENURE_PEER_KEY", value_name = "FILE", requires_all = ["peer_cert", "peer_ca"])]
     peer_key: Option<PathBuf>,
     /// CA that signs member certificates (PEM); other peers are rejected
@@ -201,19 +201,19 @@ pub(crate) struct ServeArgs {
     /// state
     #[arg(long, env = "TENURE_MEMORY_BUFFER_LIMIT", default_value = "512MiB", value_parser = bytes, value_name = "SIZE")]
     memory_buffer_limit: u64,
-    /// Largest request
+    /// Maximum request size
     #[arg(long, env = "TENURE_MAX_REQUEST_BYTES", default_value = "1536KiB", value_parser = bytes, value_name = "SIZE")]
     max_request_bytes: u64,
-    /// Most operations in one list of a transaction
+    /// Maximum operations in one list of a transaction
     #[arg(long, env = "TENURE_MAX_TXN_OPS", default_value_t = 128, value_name = "N")]
     max_txn_ops: u64,
-    /// Most keys that one transaction reads, in all its ranges and compares together
+    /// Maximum keys that one transaction reads, across all its ranges and compares
     #[arg(long, env = "TENURE_MAX_TXN_KEYS", default_value_t = 100_000, value_name = "N")]
     max_txn_keys: u64,
     /// Largest response to a transaction; a single range has no such limit
     #[arg(id = "max_txn_answer_bytes", long = "max-txn-answer-bytes", env = "TENURE_MAX_TXN_ANSWER_BYTES", default_value = "32MiB", value_parser = bytes, value_name = "SIZE")]
     max_txn_response_bytes: u64,
-    /// Most watches and long polls at a time, including those of etcd's clients
+    /// Maximum concurrent watches and long polls, including those of etcd clients
     #[arg(long, env = "TENURE_MAX_WATCH_STREAMS", default_value_t = 20_000, value_name = "N")]
     max_watch_streams: u64,
     /// Kind of login tokens: `simple`, or `jwt` with its keys, as in etcd
@@ -226,7 +226,7 @@ pub(crate) struct ServeArgs {
     /// A login token expires after this much time without use
     #[arg(long, env = "TENURE_AUTH_TOKEN_TTL", default_value = "5m", value_parser = duration, value_name = "DURATION")]
     auth_token_ttl: Duration,
-    /// Work to check a new password, 4 to 31; each step doubles it
+    /// bcrypt cost for new passwords, 4 to 31; each step doubles the work
     #[arg(long, env = "TENURE_BCRYPT_COST", default_value_t = 10, value_name = "N")]
     bcrypt_cost: u32,
     /// Write a line of JSON for each change, login and refusal. `-` is standard error
@@ -282,12 +282,12 @@ pub(crate) struct ServeArgs {
     log_level: tracing::Level,
 }
 
-/// Adds the settings of the file to the arguments, unless a flag or a variable sets them. Returns
-/// `None` without a file.
+/// Adds the settings file's values to the arguments, unless a flag or environment variable already
+/// sets them. Returns `None` if there is no settings file.
 pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
     let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
     if serve.get_flag("dev") {
-        // Check the conflicts by hand, because clap's check would also refuse values from
+        // Check for conflicting flags by hand, because clap's check would also reject values from
         // environment variables.
         let Some(id) = NOT_WITH_DEV.iter().find(|id| serve.value_source(id) == Some(ValueSource::CommandLine)) else {
             return Ok(None);
@@ -341,8 +341,8 @@ pub(crate) fn parse_args(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
     args.map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Parses flags, and adds the defaults that neither a flag nor a variable sets. The value of a
-/// switch is empty.
+/// Parses flags, and adds the given defaults for settings that no flag or environment variable
+/// sets. A boolean flag has an empty value.
 pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> Result<ServeArgs, Failure> {
     let command = connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let mut words = [&[OsString::from("serve")][..], flags].concat();
@@ -388,13 +388,13 @@ pub(crate) fn prepare_system() -> Result<(), Failure> {
     on_signals(&signals, stop_on_signal)
 }
 
-/// Runs until a signal or a fault.
+/// Runs the server until a signal or a fatal error stops it.
 pub(crate) fn run(command: ServeCommand) -> CommandResult {
     let args = command.settings;
     prepare_process(&args)?;
     if command.stop_on_eof {
         std::thread::Builder::new().name("stdin".to_owned()).spawn(|| {
-            // Input that cannot be read counts as closed.
+            // Treat a read error on standard input as end of file.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
             stop_member("standard input was closed");
         })?;
@@ -445,8 +445,8 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
-/// Runs a member until a signal or a fault. `announce` runs concurrently with the member, and may
-/// take a long time.
+/// Runs a member until a signal or a fatal error stops it. `announce` runs concurrently with the
+/// member, and may take a long time.
 pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) -> CommandResult {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
@@ -473,7 +473,8 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) ->
         server.stop().await;
         Ok(ExitCode::SUCCESS)
     });
-    // A thread that resolves an address cannot be stopped, and its result is no longer needed.
+    // Do not wait for a thread that is blocked in a DNS lookup: it cannot be stopped, and its
+    // result is no longer needed.
     runtime.shutdown_timeout(Duration::from_secs(1));
     ended
 }
@@ -495,8 +496,8 @@ fn notify_systemd(state: &str) {
 /// seconds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Notified to stop the member of this process. A notification before the member starts is not
-/// lost.
+/// Notify this to stop the member that runs in this process. A notification sent before the member
+/// starts is not lost.
 static STOP: Notify = Notify::const_new();
 static STOP_REASON: OnceLock<&str> = OnceLock::new();
 

@@ -1,7 +1,7 @@
 //! The temporary data directory of `tenure serve --dev`.
 //!
-//! A server that is killed cannot delete its directory. So each server locks its own, and deletes
-//! the unlocked ones when it starts.
+//! A server that is killed cannot delete its directory. So each server locks its own directory, and
+//! at startup deletes all unlocked temporary data directories.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,8 +1,9 @@
-//! `tenure tour`: stories about concurrent failures, each run for real on its own member.
+//! `tenure tour`: demo scenarios ("stories") about concurrent failures, each run on its own real
+//! member.
 //!
 //! The tour never contacts the cluster that `TENURE_ENDPOINTS` or a flag names, and the commands
-//! that it prints name the member that they are meant for. If a story should show damage but does
-//! not, that is an error.
+//! that it prints name their target member explicitly. A story that should demonstrate a failure
+//! but does not is an error.
 
 pub(crate) mod page;
 
@@ -25,7 +26,7 @@ use tokio::sync::Semaphore;
 use crate::error::{CommandResult, Failure, exit};
 use crate::supervise::signals::wait_for_termination;
 
-/// How many stories run at the same time. They mostly wait for leases to end.
+/// How many tour stories (demo scenarios) run concurrently. They mostly wait for leases to expire.
 const CONCURRENCY: usize = 4;
 
 #[derive(Debug, Args)]
@@ -139,12 +140,12 @@ fn failed(error: anyhow::Error) -> Failure {
     Failure::new(exit::FAILURE, format!("{error:#}"))
 }
 
-/// Plays a story without printing it.
+/// Runs a tour story without printing it.
 async fn play(story: &'static Story) -> anyhow::Result<StoryRun> {
     tenure_tour::run_story(story, Arc::new(|_| {}), |_| {}).await
 }
 
-/// Plays several stories at the same time, and prints them in order.
+/// Runs several tour stories concurrently, and prints them in order.
 async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<StoryRun>, Failure> {
     let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let playing: Vec<_> = stories
@@ -168,8 +169,8 @@ async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<
     Ok(all)
 }
 
-/// Plays a story, and prints each step as it happens. On a terminal, a member then keeps running so
-/// that the user can try the commands.
+/// Runs a tour story, and prints each step as it happens. On a terminal, a member then keeps
+/// running so that the user can try the commands.
 async fn play_live(story: &'static Story) -> CommandResult {
     print(terminal::opening(story));
     let on_step = |scene: &Scene| scene.steps.last().into_iter().for_each(|step| print(colours().step(scene, step)));
@@ -197,7 +198,7 @@ fn colours() -> Colours {
     Colours(std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none())
 }
 
-/// Prints lines with colours, which `out!` would escape.
+/// Prints lines with ANSI colour codes, which `out!` would escape.
 fn print(lines: impl Display) {
     // Ignore write errors, because the pipe may be closed.
     let _ = writeln!(std::io::stdout(), "{lines}");

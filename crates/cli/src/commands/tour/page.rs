@@ -1,7 +1,7 @@
 //! The tour in a browser, for `tenure tour --serve` and for `/tour/` of a member.
 //!
-//! GET returns the files of `web/tour/` and the texts of the stories. POST to the name of a story
-//! runs it, and the response is a line of JSON for each event, with the picture so far.
+//! GET returns the files in `web/tour/` and the text of each story (demo scenario). A POST to a
+//! story's name runs it, and streams one JSON line per event, including the diagram so far.
 //!
 //! Each story runs in a child process, so it shares no memory, log, metrics or signals with a real
 //! member, and its panic cannot stop a member. The child exits and removes its directory when its
@@ -40,7 +40,7 @@ use crate::supervise::signals::wait_for_termination;
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 /// How long a child may take to clean up before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
-/// One story runs at a time, which limits what the tour can cost a member.
+/// Allows only one tour story to run at a time, which bounds the tour's load on a member.
 static STORY_SLOT: Semaphore = Semaphore::const_new(1);
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -55,7 +55,7 @@ const FILES: [(&str, &str, &str); 5] = [
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// `tenure tour --serve`.
+/// Runs `tenure tour --serve`.
 pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
     let listener =
         TcpListener::bind(listen).await.map_err(|error| Failure::usage(format!("--listen {listen}: {error}")))?;
@@ -161,7 +161,7 @@ fn start(story: &'static Story) -> Response<TourBody> {
     response_with("application/x-ndjson", StreamBody::new(frames).boxed_unsync())
 }
 
-/// Runs a story in a child, and sends what it prints to `lines`.
+/// Runs a tour story in a child process, and sends its output to `lines`.
 async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> anyhow::Result<()> {
     // `/proc/self/exe` is the running program, even after an upgrade has replaced its file.
     let mut command = Command::new("/proc/self/exe");
@@ -189,7 +189,7 @@ async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> 
 
 // ---- The child ----
 
-/// Plays a story, and prints its events until it ends or the input is closed.
+/// Runs a tour story, and prints its events until it ends or standard input is closed.
 pub(super) async fn print_events(story: &'static Story) {
     let (close, closed) = oneshot::channel();
     // Use a plain thread, because the runtime would wait for a blocking task at shutdown.

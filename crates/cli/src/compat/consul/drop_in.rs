@@ -49,7 +49,8 @@ const SECURITY_KEYS: [&str; 5] = [
     "tls.https.verify_incoming",
 ];
 
-/// Runs the command if this program has Consul's name, or if its first word is `consul`.
+/// Runs the Consul-compatible command if this binary was invoked as `consul`, or if its first
+/// argument is `consul`.
 pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
     let (program, words) = all.split_first()?;
     let words =
@@ -75,7 +76,7 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
 struct ConsulConfig(BTreeMap<String, Value>);
 
 impl ConsulConfig {
-    /// Flags win over files, and a later file over an earlier one.
+    /// Reads Consul's configuration. Flags override files, and later files override earlier ones.
     fn read(flags: &[String]) -> Result<Self, Failure> {
         let (mut settings, mut given, mut words) = (Self::default(), BTreeMap::new(), flags.iter());
         while let Some(word) = words.next() {
@@ -238,7 +239,8 @@ fn start(mut settings: ConsulConfig) -> CommandResult {
     serve::run_prepared(config, &args)
 }
 
-/// Refuses to start without the data or the other servers that the configuration implies.
+/// Refuses to start if the configuration implies existing data or other servers that this member
+/// would lack.
 fn check_start(config: &tenure_server::Config, has_others: bool) -> Result<(), Failure> {
     if has_others && config.cluster.is_empty() && config.join.is_none() {
         return Err(Failure::usage(

@@ -20,7 +20,7 @@ use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::{show_document, single_line};
 
-/// The limits of one transaction: its number of keys, and the size after which no key is added.
+/// The maximum number of keys per transaction. A batch also ends when it reaches `BATCH_BYTES`.
 const BATCH_KEYS: usize = 128;
 const BATCH_BYTES: usize = 512 << 10;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);

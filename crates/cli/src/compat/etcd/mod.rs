@@ -1,5 +1,5 @@
-//! `tenure etcd`, or this program under the name `etcd`: starts a member with etcd's own flags,
-//! variables or settings file.
+//! `tenure etcd`, or this binary invoked as `etcd`: starts a member from etcd's flags, environment
+//! variables or configuration file.
 //!
 //! An etcd 3.7 command line either starts a member that serves the same clients, or is refused with
 //! a reason. Flags without an effect are listed once in the log. Log lines have etcd's format, and

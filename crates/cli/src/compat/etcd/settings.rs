@@ -18,7 +18,7 @@ use crate::error::Failure;
 /// etcd's default storage quota, which differs from the default of `tenure serve`.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 const ELECTION_MS_MAX: u64 = 50_000;
-/// The value for a negative quota: a limit that is never reached.
+/// The effectively unlimited quota that is used when etcd's quota flag is negative.
 const NO_QUOTA: u64 = 1 << 60;
 /// The TLS flags of the client port.
 const CLIENT_TLS_FLAGS: &str = "cert-file key-file client-cert-auth trusted-ca-file client-crl-file auto-tls \
@@ -79,7 +79,8 @@ impl EtcdFlags {
         Ok(())
     }
 
-    /// Reads a settings file of etcd. As in etcd, flags and variables are then ignored.
+    /// Reads an etcd configuration file. As in etcd, flags and environment variables are then
+    /// ignored.
     pub(super) fn from_file(file: &Path) -> Result<Self, Failure> {
         let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
         let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
@@ -195,8 +196,8 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         return Err(Failure::usage("--listen-metrics-urls: metrics are only served in plain text: write http://"));
     }
 
-    // Either all ports of a member accept plain text from other machines, or none does. So a single
-    // plain URL would let any client bypass the certificates.
+    // Plaintext from other machines is allowed on all of a member's ports or on none. So a single
+    // http:// URL would let any client bypass certificate checks.
     let http = given.urls("listen-client-http-urls", "")?;
     let is_open = |(_, url): &(&str, &Url)| !url.is_tls && !is_loopback(&url.address);
     let has_any = |files: [&str; 2]| files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()));
@@ -346,7 +347,7 @@ fn check_peer_tls(given: &EtcdFlags, config: &Config, peers_tls: bool) -> Result
         return Ok(());
     }
     if given.is_on("peer-auto-tls", false)? {
-        // A single member makes its own secret.
+        // A single-member cluster generates its own cluster secret.
         if config.cluster.len() <= 1 {
             return Ok(());
         }

@@ -38,7 +38,7 @@ pub(crate) struct ZookeeperArgs {
     flags: Vec<OsString>,
 }
 
-/// Runs the member if this program has the name of ZooKeeper's script.
+/// Runs a member if this binary was invoked as `zkServer.sh`.
 pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
     let (program, words) = all.split_first()?;
     (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {

@@ -59,7 +59,7 @@ pub(super) struct ZooCfg {
     pub(super) plain_clients: bool,
     /// Where ZooKeeper keeps its snapshots and its log.
     pub(super) directories: Vec<PathBuf>,
-    /// The keys that have not been used.
+    /// The `zoo.cfg` keys that have not been translated into flags.
     keys: Properties,
     notes: Vec<String>,
 }
@@ -177,8 +177,8 @@ impl ZooCfg {
         Ok(())
     }
 
-    /// Sets the members and Tenure's own port. Returns the address for clients, if the line of this
-    /// member has one.
+    /// Sets the member list and Tenure's own client port. Returns the ZooKeeper client address, if
+    /// this member's `server.ID` line has one.
     fn members(&mut self, data_dir: &Path) -> Result<Option<String>, String> {
         let lines = self.keys.extract_if(.., |key, _| key.starts_with("server."));
         let parse = |(key, value): (String, String)| {
@@ -262,7 +262,8 @@ impl ZooCfg {
         Ok(())
     }
 
-    /// Returns the address made of the port in `key` and the host in the key `{key}Address`.
+    /// Builds an address from the port in the setting `key` and the host in the setting
+    /// `{key}Address`.
     fn address(&mut self, key: &str) -> Result<Option<String>, String> {
         let host = self.keys.remove(&format!("{key}Address"));
         Ok(match (self.number::<u16>(key)?, host) {

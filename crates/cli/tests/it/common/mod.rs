@@ -91,7 +91,8 @@ fn pause(started: Instant) {
     std::thread::sleep((started.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(90)));
 }
 
-/// Whether the machine is idle, so that tests may assert how long something takes.
+/// Whether `TENURE_TIME_LIMITS=1` is set, which declares the machine idle enough for latency
+/// assertions.
 pub(crate) fn has_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }
@@ -155,7 +156,7 @@ impl Server {
         Self { process, address, data, directory, reservation: None }
     }
 
-    /// Starts a member with flags of etcd, which must have the same address.
+    /// Starts a member with etcd-style `flags`, which must make it listen on `address`.
     pub(crate) fn begin_as_etcd(address: &str, flags: &[String]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
@@ -163,7 +164,7 @@ impl Server {
         Self { process, address: address.to_owned(), data, directory, reservation: None }
     }
 
-    /// Starts a member by any command. `address` is where it will listen.
+    /// Starts a member with a custom command. `address` is where the member will listen.
     pub(crate) fn begin_by(command: &mut Command, directory: tempfile::TempDir, address: &str) -> Self {
         let process = spawn_logged(command, directory.path());
         Self { process, address: address.to_owned(), data: directory.path().to_owned(), directory, reservation: None }

@@ -133,7 +133,7 @@ pub(crate) fn respond(conn: &mut Connection, status: u16, headers: &str, body: i
     conn.send([head.as_bytes(), body].concat())
 }
 
-/// Blocks work until the test opens it.
+/// A one-time signal that blocks request handlers until the test opens it.
 #[derive(Clone, Default)]
 pub(crate) struct Latch(Arc<(Mutex<bool>, Condvar)>);
 

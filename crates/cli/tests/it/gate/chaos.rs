@@ -37,7 +37,7 @@ impl Rng {
 }
 
 /// Forwards connections to `target`, and cuts one in `odds` of them after some bytes. Returns the
-/// address where it listens. It ends with the tests.
+/// proxy's address. The proxy runs until the test process exits.
 fn flaky_proxy(target: String, odds: u64, rng: Arc<Rng>, cuts: Arc<AtomicUsize>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     // Hundreds of clients connect at once, and each overflow of the backlog costs a second.
@@ -58,7 +58,7 @@ fn flaky_proxy(target: String, odds: u64, rng: Arc<Rng>, cuts: Arc<AtomicUsize>)
     address
 }
 
-/// Forwards bytes, and cuts both directions after `most` of them.
+/// Forwards bytes, and closes both directions once `most` bytes have passed.
 fn pass(mut from: &TcpStream, mut to: &TcpStream, most: u64, cuts: &AtomicUsize) {
     let mut buffer = [0; 4_096];
     let mut passed = 0;
@@ -95,7 +95,8 @@ fn a_key_runs_once_whatever_breaks() {
     let to_gate = flaky_proxy(gate.address.clone(), 4, rng.clone(), cuts.clone());
     let (mut rounds_with_response, mut unknown) = (0, 0);
     for round in 0.. {
-        // Each round may lose the application's only response, so extra rounds may be needed.
+        // The application's response may be lost in any round, so add rounds until a client has
+        // received one.
         if round >= rounds && (rounds_with_response > 0 || round == rounds + 20) {
             break;
         }

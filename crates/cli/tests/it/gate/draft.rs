@@ -163,7 +163,7 @@ fn d5_a_guessed_key_is_worth_nothing() {
         assert_eq!(by_stranger(key), ["400 key-malformed"; 2], "{key}");
     }
     assert_eq!(by_stranger("8f14e45f-ceea-467f"), ["201 charge 2", "201 charge 2, again"]);
-    // Special characters in a key have no meaning.
+    // Special characters in an idempotency key are treated literally.
     for key in ["../../etc/passwd", "' OR 1=1 --", "%0d%0aX-A: b", "a\\b"] {
         let result = gate.post("/a", key, "{}");
         assert!(result.starts_with("201 charge") && !result.ends_with("again"), "{key}: {result}");

@@ -1,5 +1,5 @@
-//! Writes with a fencing token: the gate refuses the write of an older owner after that of a newer
-//! one.
+//! Writes with a fencing token: once a newer lock owner has written, the gate refuses writes from
+//! older owners.
 
 use super::Gate;
 use super::app::{App, Latch, charge, respond};
@@ -22,7 +22,7 @@ fn an_old_owner_is_refused() {
     assert_eq!((&problem["type"], &problem["highest"]), (&"urn:tenure:guard:fenced".into(), &"33".into()), "{problem}");
     assert_eq!(result(&gate, "report;34"), "201 charge 3");
     assert_eq!(result(&gate, "other;1"), "201 charge 4", "each resource has its own token");
-    // Reads need no token, nor do writes that name no lock.
+    // Reads are not fenced, and neither are writes that name no lock.
     assert_eq!(write(&gate, "GET /report", "report;1").status(), 201);
     assert_eq!(gate.send("PUT /report", "", "").status(), 201);
     // The gate still knows the highest fencing token after a crash.
@@ -52,7 +52,8 @@ fn a_wrong_token_is_refused() {
     assert_eq!(app.runs(), 0);
 }
 
-/// The application is still processing the write of the old owner when that of the new one arrives.
+/// The application is still processing the old lock owner's write when the new owner's write
+/// arrives.
 #[test]
 fn writes_to_one_resource_are_serialised() {
     let latch = Latch::default();
@@ -121,7 +122,7 @@ fn a_route_can_name_the_resource() {
     assert_eq!(result("PUT /reports/a", "7"), "200 PUT /reports/a");
     assert_eq!(result("PUT /reports/a", "6"), "412 fenced");
     assert_eq!(result("PUT /reports/b", "6"), "200 PUT /reports/b");
-    // Another name or a missing token does not bypass the fence.
+    // A client cannot bypass fencing by naming another lock or omitting the token.
     assert_eq!(result("PUT /reports/a", "other;6"), "400 token-malformed");
     assert_eq!(gate.send("PUT /reports/a", "", "").summary(), "400 token-missing");
     for path in ["PUT /reports/%61", "PUT //reports/a", "PUT /reports/a/"] {

@@ -1,4 +1,4 @@
-//! Situations where something could run twice, or where it could stay unknown whether it ran.
+//! Situations where a request could run twice, or where its outcome could remain unknown.
 
 use std::io::Error;
 use std::time::{Duration, Instant};
@@ -311,8 +311,9 @@ fn two_gates_share_their_records() {
     assert_eq!(app.runs(), 1);
 }
 
-/// A phone that was offline retries after the response was deleted, but while the key is still
-/// known. The shortest retention is a minute of log time, which no clock of a test can advance.
+/// A phone that was offline retries after the stored response was deleted, but while the
+/// idempotency key is still known. The minimum retention is a minute by the replicated log's clock,
+/// which a test cannot advance.
 #[test]
 #[ignore = "needs a minute"]
 fn the_key_outlives_its_response() {
@@ -340,7 +341,8 @@ fn the_key_outlives_its_response() {
     assert_eq!(app.runs(), 1);
 }
 
-/// Nothing was sent, so the outcome is certain and the key stays free.
+/// The request never reached the application, so the outcome is certain and the idempotency key
+/// stays unused.
 #[test]
 fn an_unreachable_application_leaves_the_key_free() {
     let app = App::charging();

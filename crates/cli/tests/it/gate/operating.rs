@@ -1,4 +1,5 @@
-//! The commands of an operator: start, stop, list and settle.
+//! The operator's commands for the gate: starting it, stopping it, listing keys, and settling
+//! unknown outcomes.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
@@ -56,7 +57,7 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     let received = || metric(gate.records(), "etcd_network_client_grpc_received_bytes_total");
     let before = received();
     (1..=40).for_each(post);
-    // The requests for the metrics add to the received bytes too.
+    // The byte count includes the test's own requests for metrics.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
     // The member also commits periodically by itself, so wait for a series of requests that need

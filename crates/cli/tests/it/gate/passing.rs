@@ -46,7 +46,8 @@ fn a_length_arrives_as_it_was_sent() {
     assert_eq!((app.last().text(), app.last().header("content-length")), ("first2nd".to_owned(), "8".to_owned()));
 }
 
-/// The application refuses an upload of 100 MB after the head, while the client is still sending.
+/// The application refuses a 100 MB upload after reading the headers, while the client is still
+/// sending.
 #[test]
 fn an_early_refusal_reaches_a_client_that_is_still_sending() {
     let app = App::by_hand(|conn| {
@@ -88,7 +89,8 @@ fn upload(client: &mut Connection, path: &str, headers: &str) -> std::io::Result
     (0..100).try_for_each(|_| client.send(&part))
 }
 
-/// TLS ends in front of the gate. Frameworks compare these headers with the origin of a form.
+/// A proxy in front of the gate terminates TLS. Frameworks compare the host and scheme headers with
+/// a form's origin.
 #[test]
 fn the_application_sees_the_host_that_the_client_used() {
     let app = App::charging();
@@ -177,7 +179,8 @@ fn localhost_is_found() {
     assert_eq!(gate.post("/", "k", "{}"), "201 charge 2");
 }
 
-/// The gate has its own pages, but not on the port of the application.
+/// The gate serves its own endpoints, such as `/metrics`, but never on the port that proxies the
+/// application.
 #[test]
 fn no_path_belongs_to_the_gate() {
     let app = App::start(|request, conn| respond(conn, 200, "", request.operation()));

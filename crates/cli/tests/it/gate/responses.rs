@@ -36,7 +36,8 @@ fn a_compressed_response_can_be_replayed() {
     assert_eq!(app.runs(), 1);
 }
 
-/// A replay is the original response, without the headers that belong to one exchange.
+/// A replay is the original response, minus the headers that only apply to one request-response
+/// exchange.
 #[test]
 fn a_replay_keeps_the_headers_of_the_application() {
     let app = App::start(|_, conn| {
@@ -115,7 +116,7 @@ fn is_readable(response: &Message, origin: &str) -> bool {
         && ours.iter().all(|name| exposed.contains(name))
 }
 
-/// Without these headers a page sees only "network error".
+/// Without CORS headers, a cross-origin page sees only "network error".
 #[test]
 fn a_page_of_another_origin_can_read_every_response() {
     let app = with_cors();
@@ -124,8 +125,8 @@ fn a_page_of_another_origin_can_read_every_response() {
     let post = |origin: &str, key: &str, body: &str| gate.keyed("/a", key, &format!("Origin: {origin}\r\n"), body);
     let shop = "https://shop.test";
 
-    // The browser remembers a preflight from before this gate started, so the gate
-    // refuses its very first request.
+    // The browser has cached a CORS preflight from before this gate started, so the first request
+    // that the gate sees may be one that it refuses.
     let malformed = post(shop, "\"open", "{}");
     assert_eq!(
         (malformed.summary(), is_readable(&malformed, shop)),
@@ -153,7 +154,7 @@ fn a_page_of_another_origin_can_read_every_response() {
     let admin = "https://admin.test";
     assert_eq!(result(post(admin, "k", "{}"), admin), "201 made, again");
 
-    // The gate allows only the pages that the application allows.
+    // The gate allows only the origins that the application allows.
     for body in ["[]", "{}"] {
         let evil = post("https://evil.test", "k", body);
         assert!(!evil.has("access-control-allow-origin"), "{evil:?}");
@@ -324,8 +325,8 @@ fn credentials_have_many_names() {
     }
 }
 
-/// The response was lost, and the token was refreshed before the retry. But this could also be a
-/// stranger who guessed the key.
+/// The response was lost, and the client refreshed its access token before the retry. The gate
+/// cannot distinguish that from a stranger who guessed the key.
 #[test]
 fn other_credentials_get_neither_a_second_run_nor_the_response() {
     let app = App::charging();

@@ -1,4 +1,4 @@
-//! Situations where an honest retry could be refused.
+//! Situations where a legitimate retry could be refused.
 
 use std::io::Write as _;
 use std::process::Command;
@@ -77,7 +77,7 @@ fn similar_forms_are_distinguished() {
     assert_eq!(broken("b", "--B\r\nno END"), "422 mismatch");
 }
 
-/// Libraries may write the same JSON in another order and with other spaces.
+/// Libraries may serialise the same JSON with a different key order and whitespace.
 #[test]
 fn json_is_compared_by_content() {
     let app = App::charging();
@@ -101,7 +101,8 @@ fn json_is_compared_by_content() {
         ("10000000000000000001", "10000000000000000002"),
         (r#"{"a":1}"#, r#"{"a":"1"}"#),
         (r#"{"a":null}"#, "{}"),
-        // An application may use the first or the last of two equal names.
+        // If a JSON object has a duplicate key, an application may use either the first or the last
+        // value.
         (r#"{"cents":1,"cents":2}"#, r#"{"cents":2}"#),
         (r#"{"cents":1,"cents":2}"#, r#"{"cents":3,"cents":2}"#),
         // Many parsers replace half of a surrogate pair by the same character.
@@ -152,8 +153,8 @@ fn a_refused_form_may_be_corrected() {
     }
 }
 
-/// A corrected form is also accepted from callers with a session or an opaque token that have sent
-/// the wrong form twice.
+/// A caller that has sent an invalid form twice may still correct it under the same key, even with
+/// a session cookie or an opaque token.
 #[test]
 fn a_form_may_be_corrected_after_a_repeat() {
     let app = App::start(|request, conn| match &*request.text() {
@@ -256,7 +257,8 @@ fn responses_with_odd_headers_are_forwarded_and_stored() {
         for (name, value) in headers.lines().filter_map(|line| line.split_once(": ")) {
             let is_sound = !name.contains(' ') && !value.contains('\u{1}');
             assert_eq!(first.header(name), if is_sound { value } else { "" }, "{name}");
-            // Only text can be stored, and the replay lists the missing headers.
+            // Only text headers can be stored. The replay lists the others in
+            // `Idempotency-Omitted`.
             let omitted = again.header("idempotency-omitted");
             assert!(again.header(name) == first.header(name) || omitted == name.to_lowercase(), "{name}: {again:?}");
         }
@@ -333,7 +335,8 @@ fn a_retry_waits_for_the_first_response() {
     });
 }
 
-/// The application has its own 409 and 422.
+/// The application returns 409 and 422 too, so the status alone does not identify a refusal by the
+/// gate.
 #[test]
 fn a_header_that_only_the_gate_sets_says_what_to_do() {
     let app = App::start(|request, conn| {
@@ -408,7 +411,7 @@ fn a_route_names_where_the_key_is() {
     assert_eq!(deliver("/form", form, "old_txn_id=0&txn_id=61E67&mc_gross=19.95"), "201 charge 5");
     assert_eq!(deliver("/form", form, "old_txn_id=0&txn_id=61E67&mc_gross=19.95"), "201 charge 5, again");
     assert_eq!(deliver("/form", form, "old_txn_id=61E67"), "400 key-missing");
-    // On this route the usual header has no meaning.
+    // This route ignores the `Idempotency-Key` header.
     assert_eq!(deliver("/header", "Idempotency-Key: msg_1\r\n", event), "201 charge 6");
     assert_eq!(deliver("/header", "Idempotency-Key: msg_1\r\n", event), "201 charge 7");
     // Some providers send a multipart form, or names with brackets.
@@ -425,7 +428,7 @@ fn a_route_names_where_the_key_is() {
     }
 }
 
-/// All guests share one scope, so two of them with the same key would get the same response.
+/// All anonymous callers share one key scope, so two with the same key would get the same response.
 #[test]
 fn the_key_of_a_guest_must_be_random_wherever_it_is() {
     let app = App::charging();

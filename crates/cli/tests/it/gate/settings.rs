@@ -40,7 +40,7 @@ fn a_route_can_require_a_key() {
         assert_eq!(gate.send(operation, "", "").summary(), "400 key-missing", "{operation}");
     }
     assert_eq!(app.runs(), 0);
-    // The first matching route counts. PUT and DELETE need a key only if a route names these
+    // The first matching route applies. PUT and DELETE need a key only if a route names these
     // methods.
     for operation in ["POST /charges/free/1", "PATCH /charges", "GET /all", "PUT /all", "DELETE /all", "POST /other"] {
         assert_eq!(gate.send(operation, "", "").status(), 201, "{operation}");
@@ -158,7 +158,7 @@ fn a_route_can_run_again_after_an_unknown_outcome() {
     assert!(results.iter().all(|result| result.starts_with("201 charge 4")), "{results:?}");
 }
 
-/// A program of the operator decides the outcome of a request.
+/// A hook, which is a program that the operator supplies, decides a request's unknown outcome.
 #[test]
 fn a_hook_settles_unknown_outcomes() {
     let app = App::start(|request, conn| match &*request.header("x-fails") {
@@ -193,8 +193,8 @@ fn a_hook_settles_unknown_outcomes() {
     assert_eq!(gate.post("/a", "release-2", "{}"), "409 needs-reconcile");
 }
 
-/// Providers put the number of the attempt into the body, and pages put a new CSRF token into a
-/// form.
+/// Webhook providers put the attempt number into the body, and web pages put a new CSRF token into
+/// a form.
 #[test]
 fn fields_that_change_on_retry_can_be_ignored() {
     let app = App::charging();

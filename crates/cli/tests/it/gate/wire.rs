@@ -18,7 +18,7 @@ pub(crate) struct Message {
     pub(crate) body: Vec<u8>,
     /// The headers that came after the body.
     pub(crate) trailers: String,
-    /// False if the connection ended in the middle of the body.
+    /// Whether the message is complete: false if the connection closed in the middle of the body.
     pub(crate) whole: bool,
     /// The request's sequence number at the application. `connection` identifies the connection on
     /// which it arrived.

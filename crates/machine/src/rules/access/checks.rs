@@ -27,7 +27,7 @@ pub enum NameSet<'a> {
     One(&'a [u8]),
     /// All names that begin with this.
     Prefix(&'a [u8]),
-    /// From the first name up to the second, which is not included. `None`: to the end.
+    /// A half-open range of names. An end of `None` means unbounded.
     Range(&'a [u8], Option<&'a [u8]>),
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Caller<'a> {
     machine: &'a Machine,
     namespace: NamespaceId,
     user: &'a str,
-    /// See `PrincipalRef::LoggedOut`.
+    /// Whether the user has logged out, or has changed their password since logging in.
     login_ended: bool,
     allowed: AccessLevel<'a>,
     /// Set in observe mode, where denials are not enforced but counted, at most once for each
@@ -613,8 +613,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Fencing tokens are not secret: every reader sees them. So releasing or publishing to a hold
-    /// of another user's session requires the `manage` permission.
+    /// Requires the `manage` permission to release or publish to a lock held by another user's
+    /// session. The fencing token alone is not enough, because every reader can see it.
     fn check_session_owner(&self, call: &Call) -> Result<(), RuleError> {
         let (kind, name, session) = match call {
             Call::LockRelease(v1::LockReleaseRequest { name, session, .. })
@@ -719,7 +719,8 @@ impl<'a> Caller<'a> {
         let queue = objects.get::<Job>(&id.key(self.namespace)).and_then(|job| objects.indexes.jobs.name(job.queue));
         let Some(queue) = queue else { return self.logged_in() };
         self.may(Kind::Queues, verb, NameSet::One(queue.name())).map_err(|denied| {
-            // Ids can be guessed, and a denial would reveal the name of the queue.
+            // Job ids can be guessed, and a denial would reveal the queue's name. So report "not
+            // found" if the caller cannot see the queue.
             let is_visible = denied.code != RuleErrorCode::Denied || self.sees(Kind::Queues, queue.name());
             if is_visible { denied } else { RuleError::not_found("job", &id.to_string()) }
         })

@@ -62,7 +62,7 @@ fn kind_names() -> String {
     KINDS.map(|(_, name)| name).join(", ")
 }
 
-/// The first name after all that begin with the prefix, written as in etcd.
+/// The exclusive end of the range of names with this prefix, like etcd's `range_end`.
 pub(super) fn end_of_prefix(prefix: &[u8]) -> Box<[u8]> {
     match prefix.iter().rposition(|byte| *byte != u8::MAX) {
         Some(last) => {

@@ -24,7 +24,7 @@ const NAME_MAX: usize = 255;
 const HASH_LEN: usize = 60;
 /// bcrypt ignores the bytes of a password beyond this length.
 const PASSWORD_MAX: usize = 72;
-/// How many ended logins of a user are remembered one by one.
+/// The maximum number of logged-out logins that are tracked individually per user.
 const ENDED_MAX: usize = 1_000;
 
 impl Commit<'_> {
@@ -33,8 +33,8 @@ impl Commit<'_> {
         self.m.global::<Access>("").cloned().unwrap_or_else(first)
     }
 
-    /// Changes the access control settings, and raises the access revision. It takes no store
-    /// revision, because etcd clients count those.
+    /// Changes the access control settings, and increments the access revision. The store revision
+    /// does not advance, because etcd clients count those revisions.
     pub(super) fn set_access(&mut self, change: impl FnOnce(&mut Access)) -> u64 {
         let mut access = self.access();
         access.revision += 1;
@@ -68,7 +68,8 @@ impl Commit<'_> {
         OpReply::Done
     }
 
-    /// Ends one login of a user. If there are too many to remember, all logins of the user end.
+    /// Logs out one of a user's logins. If more than `ENDED_MAX` would have to be tracked, ends all
+    /// of the user's logins instead.
     pub(crate) fn end_login(&mut self, name: &str, login: u64, for_ms: u64) -> OpReply {
         let now = self.m.stamp;
         let Some(user) = self.m.user(name).cloned() else { return OpReply::Done };
@@ -112,7 +113,8 @@ fn check_name(subject: &str, name: &str) -> Result<(), RuleError> {
     ensure(is_name, "name", &format!("the name of a {subject} must have 1 to 255 bytes and no control characters"))
 }
 
-/// Passwords are hashed before they enter the log, so only hashes arrive here.
+/// Validates a password hash. Passwords are hashed before they enter the log, so only hashes arrive
+/// here.
 fn check_hash(hash: &str, is_needed: bool) -> Result<(), RuleError> {
     let is_hash = hash.len() == HASH_LEN && hash.starts_with("$2") && hash.is_ascii();
     ensure(
@@ -350,7 +352,8 @@ impl Rule for v1::RoleRevokeRequest {
 }
 
 impl Role {
-    /// Adds to what the role may do, so that concurrent grants do not overwrite each other.
+    /// Adds permissions to a role rather than replacing them, so that concurrent grants do not
+    /// overwrite each other.
     fn grant(&mut self, new: Permission) {
         let verbs = new.verbs;
         self.set(new, verbs);

@@ -128,7 +128,7 @@ impl Commit<'_> {
         }
     }
 
-    /// A check that is registered again keeps its result, so that its service stays listed.
+    /// Registers a check. A re-registered check keeps its result, so that its service stays listed.
     fn add_check(&mut self, node: &str, spec: &CheckSpec, first: &CheckResult) -> Result<(), Rejection> {
         let result = self.m.catalog_check(node, &spec.id).map_or(first, |old| &old.result).clone();
         self.set_check(node, spec, &result)

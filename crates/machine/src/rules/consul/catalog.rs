@@ -25,7 +25,7 @@ use crate::state::Machine;
 use crate::tables::schema::{Health, Instance, ObjectKey, Stored, instance_name};
 use crate::types::*;
 
-/// The maximum number of checks for one service or node, and for the whole catalog.
+/// The maximum number of checks per service or node. `CHECKS_MAX` limits the whole catalog.
 const OWN_CHECKS_MAX: usize = 128;
 const CHECKS_MAX: u64 = 200_000;
 /// A check's new output is written to the catalog at most this often, unless the status changes
@@ -154,7 +154,7 @@ impl Commit<'_> {
         }
     }
 
-    /// Writes the copy of a service in the registry.
+    /// Mirrors a Consul service into Tenure's native service registry.
     fn mirror(&mut self, service: &CatalogService) {
         let node = self.m.catalog_node(&service.node).expect("a service has a node");
         let checks = || self.m.checks_of(node, service);
@@ -415,7 +415,7 @@ fn node_key(name: &str) -> ObjectKey {
     key_of::<CatalogNode>(name.to_ascii_lowercase())
 }
 
-/// The key of a service or a check.
+/// The object key of a service or a check on `node`.
 fn key_on<T: Stored>(node: &str, id: &str) -> ObjectKey {
     key_of::<T>(instance_name(&node.to_ascii_lowercase(), id))
 }

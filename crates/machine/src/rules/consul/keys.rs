@@ -33,7 +33,7 @@ impl Commit<'_> {
             KeyVerb::Cas if !is_expected => {
                 return Err(precondition_failed(format!("failed to set key {key:?}, index is stale")));
             }
-            // Consul resets the lock index here.
+            // As in Consul, a plain write resets the key's `LockIndex`.
             KeyVerb::Set | KeyVerb::Cas => (holder, 0),
             KeyVerb::Lock => {
                 let session = session()?;

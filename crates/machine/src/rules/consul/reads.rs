@@ -96,7 +96,7 @@ impl Machine {
         nodes.into_values().collect()
     }
 
-    /// The entry of the catalog that an instance is a copy of.
+    /// The Consul catalog entry that a registry instance mirrors.
     fn original_of(&self, id: &str, instance: &Instance) -> Option<(&Arc<CatalogNode>, &Arc<CatalogService>)> {
         let host = Some(&*instance.spec.host).filter(|_| instance.is_mirrored())?;
         let ids = [Some(id), id.strip_suffix(host).and_then(|id| id.strip_suffix('@'))];

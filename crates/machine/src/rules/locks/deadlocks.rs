@@ -48,14 +48,14 @@ const HELD_EXAMINED_MAX: usize = 32;
 pub(crate) struct CycleStep {
     pub(crate) owner: OwnerKey,
     pub(crate) lock: ObjectKey,
-    /// `None` for the new waiter.
+    /// The waiter's number, or `None` for the new wait, which is not queued yet.
     pub(crate) waiter: Option<WaiterNumber>,
     pub(crate) rank: i64,
     /// The owner that this wait is blocked by.
     blocker: OwnerKey,
     /// The token under which the blocker holds the lock; zero if it is only ahead in the queue.
     token: Revision,
-    /// Since when the blocker has held the lock, or waited for it.
+    /// The time at which the blocker acquired the lock or began to wait for it.
     pub(crate) since: LogTime,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum SearchResult {
 struct ChainSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,
-    /// The acquire that the target, the owner of the new wait, is about to wait for.
+    /// The acquire request that is about to wait. Its owner is the target of the search.
     want: &'a Acquire,
     edges: usize,
     edges_max: usize,
@@ -108,8 +108,8 @@ impl Machine {
         found
     }
 
-    /// Whether another owner may be waiting for this owner, now or once this wait has begun.
-    /// `false` is certain. For an owner of very many locks, always returns `true`.
+    /// Whether another owner may be waiting for this owner, now or once this wait has begun. There
+    /// are no false negatives. Always returns `true` for an owner of very many locks.
     fn may_be_waited_for(&self, want: &Acquire) -> bool {
         let held = self.locks.locks_of_owner(&want.items[0].0, &want.owner, want.session);
         let is_wanted = |lock: &ObjectKey| want.items.iter().any(|(key, _)| key == lock);
@@ -314,7 +314,7 @@ impl ChainSearch<'_> {
         self.target.is(holder) || self.m.waits.may_wait(&holder.owner, holder.session)
     }
 
-    /// Adds to the cost. Returns whether the search can continue.
+    /// Adds to the search cost. Returns whether the search is still within its budget.
     fn count(&mut self, cost: usize) -> bool {
         self.edges += cost;
         self.gave_up |= self.edges > self.edges_max;

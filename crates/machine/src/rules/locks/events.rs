@@ -63,7 +63,8 @@ impl Commit<'_> {
         self.set_object_silently(key, later);
     }
 
-    /// Drops the events of a lock. If the lock is held, keeps them, and skips them for a while.
+    /// Evicts a lock's event history. If the lock is held, keeps the history and exempts it from
+    /// eviction for a while.
     pub(crate) fn drop_lock_events(&mut self, key: &ObjectKey) {
         let is_held = self.m.locks.get(&lock_key(key.namespace(), key.name())).is_some();
         let skipped_until = self.m.stamp.plus(LOCK_EVENTS_KEPT_MS + SKIP_MS);

@@ -82,7 +82,7 @@ struct Grant {
 
 // ---- The messages ----
 
-/// The fields that the acquire of one lock and that of several locks share.
+/// The fields that single-lock and multi-lock acquire requests share.
 struct AcquireParams<'a> {
     session: u64,
     ttl_ms: u64,
@@ -178,7 +178,7 @@ impl Rule for v1::LockAcquireRequest {
         self.wait_at_most(remaining_ms);
     }
 
-    /// The reply contains the slot of each permit.
+    /// The cost grows with the number of permits, because the reply lists each permit's slot.
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
         Cost { keys: 10, bytes: (8 << 10) + 4 * u64::from(self.permits) }
     }
@@ -433,8 +433,8 @@ impl Commit<'_> {
         Err(refuse(RuleErrorCode::Deadlock, &want.items[0].0, reason).into())
     }
 
-    /// Refuses a mode that needs another number of permits. While a lock has holders or waiters,
-    /// only a resize changes that number.
+    /// Rejects an acquire that specifies a different total number of permits than the lock has.
+    /// While a lock has holders or waiters, only a resize can change that total.
     fn check_permits(&self, key: &ObjectKey, mode: HoldMode) -> Result<(), Rejection> {
         let is = match self.m.locks.get(key) {
             Some(Lock::Plain(_)) => 0,
@@ -486,7 +486,7 @@ impl Commit<'_> {
         Ok(None)
     }
 
-    /// The live hold that the owner has of a lock.
+    /// The owner's live hold on this lock, if any.
     fn held_by(&self, key: &ObjectKey, want: &Acquire) -> Option<(HoldLocation, LockHold)> {
         if !self.m.locks.may_hold(key, &want.owner, want.session) {
             return None;
@@ -532,8 +532,8 @@ impl Commit<'_> {
         Ok(Grant { token, depth, slots })
     }
 
-    /// Returns the key of a hold within a `Lock::Wide`. A `Lock::Plain` is first converted to a
-    /// `Lock::Wide` without holds, so the caller must store the hold again.
+    /// Returns the key of a hold in the general lock form, `Lock::Wide`. A compact `Lock::Plain` is
+    /// first converted to an empty `Lock::Wide`, so the caller must store the hold again.
     fn widen(&mut self, key: &ObjectKey, found: HoldLocation, holder: &Holder) -> HoldKey {
         match found {
             HoldLocation::Wide(at) => at,
@@ -878,7 +878,8 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// Whether a waiter is the first in all its queues, and can have all its locks.
+    /// Whether a waiter is at the head of all its queues, and all the locks it wants can be
+    /// granted.
     fn is_next(&self, number: WaiterNumber, want: &Acquire) -> bool {
         want.items.iter().all(|(key, mode)| self.m.waits.head(key) == Some(number) && self.fits(key, *mode, want).0)
     }
@@ -896,7 +897,7 @@ impl Commit<'_> {
     // ---- The end of a hold ----
 
     /// Releases the grant with this token and session, and with this owner if one is given. The
-    /// session `to` gets the lock next. Returns how often the owner must still release it.
+    /// session `to` gets the lock next. Returns the remaining reentrancy depth.
     fn release(
         &mut self,
         name: &[u8],
@@ -1006,8 +1007,8 @@ impl Commit<'_> {
         self.touched.insert(key.clone());
     }
 
-    /// Ends every hold of a session. Grants plain locks to the next waiters at once. Returns the
-    /// other locks, whose waiters must be served when all holds have ended.
+    /// Ends all of a session's lock holds. Each `Lock::Plain` passes to its next waiter at once.
+    /// Returns the other locks, whose waiters must be served once all holds have ended.
     pub(crate) fn drop_holds_of(&mut self, session: SessionId) -> Result<Vec<ObjectKey>, Rejection> {
         let mut wide = Vec::new();
         for key in self.m.locks.locks_of(session) {

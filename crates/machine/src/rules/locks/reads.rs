@@ -14,7 +14,7 @@ use crate::tables::schema::{Kind, LOCKS, LockEvent, LockEventKind, LockEvents, O
 use crate::types::*;
 
 const WAITERS_DEFAULT: usize = 100;
-/// How many holders of a lock a caller can see.
+/// The maximum number of a lock's holders that a reply lists.
 const LISTED_HOLDS_MAX: usize = 1_000;
 
 impl Read for v1::LockGetRequest {

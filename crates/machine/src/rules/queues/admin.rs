@@ -21,7 +21,7 @@ use crate::tables::schema::{
 };
 use crate::types::*;
 
-/// How many jobs one call moves.
+/// The maximum number of jobs that one call cancels, redrives or purges.
 const SWEPT_MAX: usize = 1_000;
 /// How many dead letters one call examines.
 const SCANNED_MAX: usize = 10_000;
@@ -142,8 +142,7 @@ impl Commit<'_> {
         Ok((key, number))
     }
 
-    /// The dead jobs that a redrive selects, in the order of their ids, and the job after which to
-    /// continue.
+    /// The dead jobs that a redrive selects, in id order, and the cursor for the next call.
     fn dead_letters(
         &self,
         number: u64,
@@ -196,8 +195,8 @@ impl Commit<'_> {
         }
         job.order = job.group().map(|_| Box::new(self.next_job_id()));
         job.state = match delay_ms {
-            // The group index still counts the job as dead, so the job is held until the group is
-            // advanced.
+            // The group index still counts this job as dead, so hold the job back until
+            // `advance_group` runs.
             0 if job.group().is_some() => JobState::Held,
             0 => self.open_job_state(to, id, &job, false),
             delay_ms => JobState::Scheduled(DueTime::After(self.m.age().plus(delay_ms))),

@@ -28,7 +28,7 @@ const RELEASE_PAUSE_MAX_MS: u64 = 60_000;
 const PAST_MAX: usize = 32;
 /// The limit in bytes for a stored reason or error.
 const ERROR_BYTES_MAX: usize = 1_024;
-/// The size of a reply for a stale receipt.
+/// The estimated size of the error that is returned for a stale receipt.
 const ERROR_REPLY_BYTES: u64 = 512;
 /// The limit in bytes for a job's result and for its progress report.
 const RESULT_MAX: usize = 16 << 10;
@@ -85,7 +85,7 @@ impl Rule for v1::AckRequest {
     }
 
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
-        // Each receipt may get an error as its reply.
+        // In the worst case, the reply contains an error for every receipt.
         let settled = ERROR_REPLY_BYTES * self.receipts.len() as u64;
         let Cost { keys, bytes } = if self.receive.is_some() { COST } else { Cost { keys: 10, bytes: 0 } };
         Cost { keys, bytes: bytes + settled }
@@ -106,7 +106,8 @@ impl Rule for v1::AckRequest {
             };
             settled.push(v1::SettledReceipt { id: receipt.id.clone(), again, error });
         }
-        // Fail the whole call if no receipt was valid and it includes no receive.
+        // Fail the whole call if every receipt was rejected and the call does not also receive
+        // jobs.
         if let (Some(refusal), None) = (refused, &self.receive)
             && settled.iter().all(|settled| settled.error.is_some())
         {
@@ -124,7 +125,7 @@ impl Rule for v1::AckRequest {
     }
 }
 
-/// The error for one receipt in an ack of several. Only stale receipts are refused individually.
+/// The per-receipt error in a batch ack. Only stale receipts are rejected individually.
 fn stale(refusal: &RuleError) -> v1::Error {
     v1::Error {
         code: "FENCED".to_owned(),
@@ -160,8 +161,8 @@ impl Rule for v1::JobReleaseRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
-        // A release by a stopping worker is not the job's fault, so the job is delivered next,
-        // without a pause.
+        // If the worker released the job because it is shutting down, the job is not at fault, so
+        // redeliver it next, without a delay.
         let delay_ms = self.stopping.then_some(0);
         commit.end_delivery(&receipt, DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms, dead: false })
     }
@@ -206,8 +207,8 @@ impl Commit<'_> {
     fn leased_job(&self, receipt: &Receipt) -> Result<(&Job, &JobLease), RuleError> {
         let job = self.object::<Job>(&receipt.id.key(self.txn.namespace));
         match job.map(|job| (job, &job.state)) {
-            // A commit issues only one token for a job, so it cannot end a delivery that it has
-            // made itself.
+            // A commit issues at most one fencing token per job, so a delivery cannot end in the
+            // commit that started it.
             Some((job, JobState::Leased(lease)))
                 if job.token == receipt.token && job.token < self.at && lease.until > self.m.stamp =>
             {
@@ -239,8 +240,8 @@ impl Commit<'_> {
         if known.is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token) {
             return Ok(true);
         }
-        // A commit issues only one token for a job, so it cannot end a delivery that it has made
-        // itself.
+        // A commit issues at most one fencing token per job, so a job cannot be acknowledged in the
+        // commit that delivered it.
         let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
         // To keep the group's order, a transaction with other operations cannot acknowledge a job
         // once later jobs of its group may have run.
@@ -270,8 +271,8 @@ impl Commit<'_> {
         };
         let remove_at = match outcome {
             JobOutcome::Cancelled(_) => at.plus(retention_ms),
-            // The record must last as long as the deduplication window, or the key would be free
-            // too early.
+            // Keep the finished job until its deduplication window ends, or its deduplication key
+            // would be freed too early.
             JobOutcome::Done(_) | JobOutcome::Dead(_) => at.plus(retention_ms).max(job.window_end().unwrap_or(at)),
         };
         let end = |reason: &str, result: &[u8]| {
@@ -297,8 +298,8 @@ impl Commit<'_> {
         }
     }
 
-    /// Removes the oldest records of done jobs if there are too many. Up to two at a time, so that
-    /// a lowered limit is reached after a while.
+    /// Removes the oldest done jobs if the queue retains too many. Removes up to two per call, so
+    /// that the count gradually converges to a lowered limit.
     fn trim_done(&mut self, key: &ObjectKey) {
         for _ in 0..2 {
             let queue = self.queue(key);
@@ -338,7 +339,7 @@ impl Commit<'_> {
         record_delivery(&mut job, past);
         if is_released {
             job.attempt = job.attempt.saturating_sub(1);
-            // A release by a stopping worker does not count against the job.
+            // A release by a worker that is shutting down does not count against the job.
             job.release_count = job.release_count.saturating_add(u8::from(end.delay_ms.is_none()));
         } else {
             job.release_count = 0;
@@ -368,8 +369,8 @@ impl Commit<'_> {
         }
         job.state = match (delay_ms, &group) {
             (0, None) => JobState::Ready(self.sequence_for_job(key, &job, true)),
-            // The group index still counts this delivery as in flight, so `advance_group` makes the
-            // job ready below.
+            // Hold the job for now, because the group index still counts this delivery as in
+            // flight. `advance_group` makes it ready below.
             (0, Some(_)) => JobState::Held,
             (delay_ms, _) => JobState::Backoff(self.m.age().plus(delay_ms)),
         };
@@ -428,8 +429,8 @@ impl Job {
         (past.token == self.token && past.outcome == DeliveryOutcome::Expired).then_some(past)
     }
 
-    /// Whether the delivery with this token can still finish the job. It may be late, as long as
-    /// its worker has not ended it, and the job was neither delivered again nor cancelled.
+    /// Whether the delivery with this token can still be acknowledged. A late ack is allowed unless
+    /// the worker has already ended the delivery, or the job was redelivered or cancelled.
     fn awaits_ack(&self, token: Revision) -> bool {
         self.token == token
             && match self.state {
@@ -496,8 +497,8 @@ fn record_delivery(job: &mut Job, past: PastDelivery) {
     job.past = Some(Arc::new(all));
 }
 
-/// Removes an expired delivery from the history of a job, because it has succeeded after all.
-/// Returns when it expired.
+/// Removes an expired delivery from a job's history, because the delivery succeeded after all.
+/// Returns the time at which it had expired.
 fn forget_expiry(job: &mut Job) -> Option<LogTime> {
     let ended = job.expired_delivery()?.ended;
     let mut past = Arc::unwrap_or_clone(job.past.take()?);

@@ -10,7 +10,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_f
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{Dedup, DedupScope, JOB_STATES, Job, JobOptions, ObjectKey, Queue};
 
-/// The limit of jobs in one call.
+/// The maximum number of jobs in one call.
 pub(super) const JOBS_PER_CALL: usize = 100;
 const PAYLOAD_MAX: usize = 256 << 10;
 const HEADERS_MAX: usize = 64;
@@ -22,7 +22,7 @@ const DAY_MS: u64 = 86_400_000;
 pub(super) const DELAY_MAX_MS: u64 = 366 * DAY_MS;
 
 impl JobOptions {
-    /// The options of a new job. `None` if it sets none.
+    /// Extracts the options of a new job. Returns `None` if the job sets no options.
     pub(super) fn of(new: &v1::NewJob) -> Option<Arc<Self>> {
         let name = |text: &str| (!text.is_empty()).then(|| text.into());
         let scope = match new.dedup_scope() {
@@ -143,7 +143,7 @@ pub(super) fn job_id(field: &str, id: &str) -> Result<JobId, RuleError> {
     JobId::parse(id).ok_or_else(|| RuleError::invalid(field, format!("`{id}` is not the id of a job, such as 1042-0")))
 }
 
-/// The job after which to continue, if `id` names one.
+/// Parses the `after` pagination cursor, which is a job id. Returns `None` if it is empty.
 pub(super) fn after_job(id: &str) -> Result<Option<JobId>, RuleError> {
     if id.is_empty() { Ok(None) } else { job_id("after", id).map(Some) }
 }

@@ -11,9 +11,9 @@ use crate::tables::jobs::QueueJobs;
 use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, Queue, READY};
 use crate::tables::waits::WaiterNumber;
 
-/// The distance between the sequence numbers of two consecutive jobs of a tenant with weight one.
+/// The spacing between a tenant's consecutive round-robin sequence numbers, at weight 1.
 const STEP: u64 = 1_000;
-/// How many consecutive deliveries may skip jobs of lower priorities.
+/// The maximum number of consecutive deliveries that may skip lower-priority jobs.
 const PRIORITY_SKIPS_MAX: u32 = 20;
 
 impl Commit<'_> {
@@ -21,7 +21,7 @@ impl Commit<'_> {
         self.m.objects.indexes.jobs.of_queue(number)
     }
 
-    /// The jobs of a queue, if it can deliver any now.
+    /// The queue and its job index, if the queue may deliver jobs now.
     fn open_queue(&self, key: &ObjectKey) -> Option<(&Queue, &QueueJobs)> {
         let queue = self.object::<Queue>(key).filter(|queue| queue.is_open())?;
         let queued = self.jobs_of_queue(queue.number)?;
@@ -61,8 +61,8 @@ impl Commit<'_> {
 
     // ---- Groups and tenants ----
 
-    /// The state of a job that is no longer delayed: held behind its group, or ready. With
-    /// `at_head`, the job is put at the head of the queue.
+    /// The state for a job whose delay is over: ready, or held behind earlier jobs of its group.
+    /// With `at_head`, the job is put at the head of the queue.
     pub(super) fn open_job_state(&self, key: &ObjectKey, id: JobId, job: &Job, at_head: bool) -> JobState {
         match job.group() {
             Some(group) if !self.may_start_in_group(key, group, job.position_in_group(id)) => JobState::Held,
@@ -113,8 +113,8 @@ impl Commit<'_> {
         self.put_object(&job_key, job);
     }
 
-    /// Called when a job returns to its group. If a later job of the group has become ready
-    /// meanwhile, holds that job again.
+    /// Called when a job returns to its FIFO group. If a later job in the group has become ready
+    /// meanwhile, puts the later job back on hold.
     pub(super) fn hold_later_job_in_group(&mut self, key: &ObjectKey, number: u64, group: &str, order: JobId) {
         let first = self.jobs_of_queue(number).and_then(|queued| queued.group(group)).and_then(|group| group.first());
         let Some((_, id)) = first.filter(|(first, _)| *first > order) else { return };

@@ -10,9 +10,9 @@ use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{DueTime, Job, JobState, ObjectKey, Queue, READY};
 
-/// How many tenants the reply for one queue contains.
+/// The maximum number of tenants listed in the reply for one queue.
 const TENANTS_MAX: usize = 100;
-/// A longer payload is left out of lists.
+/// The maximum size of a job payload that is included in listings.
 const LISTED_PAYLOAD_MAX: usize = 1_024;
 
 impl Read for v1::QueueGetRequest {
@@ -148,7 +148,7 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
 /// The number of jobs in all queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
-    /// By the position of the state in `JOB_STATES`.
+    /// The job count for each state, indexed like `JOB_STATES`.
     pub states: [u64; 8],
     /// The time since the oldest ready job was enqueued, in any queue.
     pub oldest_ready_ms: u64,

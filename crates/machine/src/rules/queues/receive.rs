@@ -25,7 +25,7 @@ const SOURCES_MAX: usize = 64;
 const WAIT_MAX_MS: u64 = 20_000;
 /// The limit in bytes for the names of workers and receivers.
 const NAME_MAX: usize = 255;
-/// The longest time of a delivery, even with heartbeats.
+/// The maximum duration of a job delivery, even if heartbeats extend it.
 const RUN_MAX_MS: u64 = 12 * 3_600_000;
 /// The limit of payload bytes in one reply. The first job may exceed it.
 const REPLY_BYTES_MAX: usize = 1 << 20;

@@ -38,7 +38,8 @@ impl Queue {
         !self.settings.paused() && self.tripped.is_none()
     }
 
-    /// The limits of simultaneous deliveries, for the queue and for each tenant. Zero: no limit.
+    /// The maximum number of concurrent deliveries, for the whole queue and per tenant. Zero means
+    /// no limit.
     pub(super) fn caps(&self) -> [u64; 2] {
         [self.settings.in_flight(), self.settings.tenant_in_flight()]
     }
@@ -62,7 +63,7 @@ impl Rule for v1::QueueConfigureRequest {
             (queue.tripped, queue.breaker_stats) = (None, BreakerStats::default());
         }
         if given.paused == Some(false) {
-            // A caller who resumes a queue also wants to reset its breaker.
+            // Resuming a queue also resets its circuit breaker.
             queue.tripped = None;
         }
         let settings = Some(queue.settings.clone());
@@ -105,7 +106,7 @@ impl Commit<'_> {
         }
     }
 
-    /// Counts the end of a delivery, if the queue has a breaker.
+    /// Records a delivery's outcome for the queue's circuit breaker, if it has one.
     pub(super) fn count_for_breaker(&mut self, key: &ObjectKey, failed: bool) {
         let queue = self.queue(key);
         let Some(breaker) = queue.settings.breaker else { return };

@@ -1,4 +1,4 @@
-//! The description of an instance in its registration: limits and defaults.
+//! Limits and defaults for the instance description in a service registration.
 
 use std::ops::RangeInclusive;
 
@@ -8,7 +8,7 @@ use crate::entry::request_id::session_id;
 use crate::entry::rule_error::{RuleError, check_token, ensure};
 use crate::rules::registry::names::{InstanceRef, NAME_BYTES_MAX, is_name};
 
-/// The limit for tags, and for entries of metadata.
+/// The maximum number of tags, and of metadata entries.
 const ENTRIES_MAX: usize = 64;
 /// The limit in bytes for all tags, and for all metadata.
 const ENTRIES_BYTES_MAX: usize = 8 << 10;

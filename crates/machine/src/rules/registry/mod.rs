@@ -53,9 +53,9 @@ pub(crate) mod reads;
 /// The byte limit for the reason that explains an instance's health.
 const REASON_BYTES_MAX: usize = 512;
 const INSTANCES_MAX: u64 = 10_000;
-/// Instances that become critical within this time count together.
+/// The time window within which instance failures count towards a mass failure.
 const GUARD_WINDOW_MS: u64 = 60_000;
-/// How long a service remembers that an evicted instance was drained, and for how many instances.
+/// How long a service remembers that an evicted instance was drained.
 const DRAINED_KEPT_MS: u64 = 30 * 86_400_000;
 const DRAINED_MAX: usize = 1_000;
 /// How long the index of a service without instances is kept, so that readers learn that it is
@@ -251,7 +251,8 @@ impl Commit<'_> {
             self.set_health(key, instance, Health::Passing, "");
         } else if instance.deregister_at.is_some() {
             let deregister_at = Some(self.m.stamp.plus(instance.spec.deregister_critical_after_ms));
-            // The new deadline is not visible to callers, so it takes no revision.
+            // The new deadline is not visible to callers, so storing it does not advance the
+            // revision.
             self.set_object_silently(key, Some(Instance { deregister_at, ..instance }.into_object()));
         }
         self.object::<Instance>(key).map_or(Health::Critical, Instance::health)
@@ -359,8 +360,8 @@ impl Commit<'_> {
         until > self.m.stamp
     }
 
-    /// Applies the result of a probe, unless there is another leader or another registration by
-    /// now.
+    /// Applies a health probe's result, unless the leader has changed or the instance has
+    /// re-registered since the probe.
     pub(crate) fn apply_probe(&mut self, apply_probe: &ProbeResult) {
         let ProbeResult { service, instance, token, term, health, reason } = apply_probe;
         if *term != self.m.position().term.0 || *token == Revision(0) {
@@ -471,7 +472,7 @@ impl Service {
         Self { index, guard_percent: 0, guarded: None, remove_at: None, drained: Vec::new() }
     }
 
-    /// Whether a critical instance is listed among the healthy ones.
+    /// Whether the mass-failure guard lists this critical instance as healthy.
     pub fn keeps(&self, instance: &Instance) -> bool {
         self.guarded.is_some_and(|(from, _)| instance.failed_at().is_some_and(|at| at >= from))
     }

@@ -48,8 +48,9 @@ impl<'a> InstanceRef<'a> {
         self.error(RuleErrorCode::NotFound, reason)
     }
 
-    /// The error for an instance whose session has ended, but which the mass-failure guard keeps.
-    /// The owner gets the same code as if the instance had been removed.
+    /// The error for an instance whose session has ended, but which is still listed because too
+    /// many instances failed at once. The owner gets the same error code as if the instance had
+    /// been removed.
     pub(super) fn session_ended(self, token: Revision) -> RuleError {
         let Self { service, instance, .. } = self;
         let reason =

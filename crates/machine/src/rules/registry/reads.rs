@@ -16,7 +16,7 @@ const WAIT_MAX_MS: u64 = 20_000;
 
 impl Read for v1::ServiceListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceListReply, RuleError> {
-        // A service without instances is kept only for its index, and is not listed.
+        // A service without instances is kept only to preserve its change index, and is not listed.
         let listed = |(key, service): (&ObjectKey, &Service)| {
             (text(key.name()), service.remove_at.is_none().then(|| view.machine.summary(key, service)))
         };
@@ -43,7 +43,7 @@ impl Read for v1::ServiceGetRequest {
     }
 }
 
-/// Refuses a read of instances that is invalid in any state.
+/// Stateless validation of a request to read service instances.
 pub fn check_get(request: &v1::ServiceGetRequest) -> Result<(), RuleError> {
     check_healths("health", &request.health)?;
     ensure(!request.all || request.health.is_empty(), "all", "specify `all` or `health`, not both")?;
@@ -53,7 +53,7 @@ pub fn check_get(request: &v1::ServiceGetRequest) -> Result<(), RuleError> {
     ensure(request.wait_ms == 0 || !request.stale, "stale", "`stale` cannot be used with `wait_ms`")
 }
 
-/// Refuses a compare of an instance that is invalid in any state.
+/// Stateless validation of a transaction condition on a service instance.
 pub(crate) fn check_registered(request: &v1::RegisteredInstance) -> Result<(), RuleError> {
     check_healths("compares.registered.health", &request.health)?;
     check_label("compares.registered.service", &request.service)?;
@@ -171,7 +171,7 @@ impl Machine {
         Err(refusal.fact("token", instance.token).fact("health", word).fact("reason", &instance.reason))
     }
 
-    /// Rises whenever `probed_instances` may have changed.
+    /// A counter that increases whenever `probed_instances` may have changed.
     pub fn probes_version(&self) -> u64 {
         self.objects.indexes.instances.probes_version
     }

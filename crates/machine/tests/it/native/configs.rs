@@ -72,8 +72,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     Some(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(line.number("by")) })))
 }
 
-/// `show config K`: the key with its versions. `show given K`: how many of 1,000 instances get the
-/// candidate, in all and with the label of the zone eu.
+/// `show config K` prints the key with its versions. `show given K` prints how many of 1,000
+/// instances get the version being rolled out, in total and with the label `zone:eu`.
 pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
     let [key] = rest else { return None };
     let config = machine.object::<Config>(namespace, key.as_bytes());

@@ -116,7 +116,7 @@ fn prints(said: &str) -> Vec<v1::Fingerprint> {
     said.split(',').map(print).collect()
 }
 
-/// `100*x` means 100 times an x.
+/// Expands the script notation `100*x` to 100 copies of `x`.
 fn long(said: &str) -> String {
     match said.split_once('*') {
         Some((n, unit)) => unit.repeat(n.parse().unwrap()),
@@ -223,8 +223,8 @@ fn complete(key: &str, attempt: u64, said: &str) -> v1::IdempotencyCompleteReque
     v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() }
 }
 
-/// 500 callers begin one key at once. One runs it, the others wait, and all get its result when it
-/// completes.
+/// 500 callers begin the same idempotency key concurrently. One is granted the attempt; the others
+/// wait and then get its result.
 #[test]
 fn of_five_hundred_begins_one_is_granted() {
     let mut log = Log::new();
@@ -265,8 +265,8 @@ fn waiters_share_one_replay() {
     assert!(replays.iter().all(|replay| std::sync::Arc::ptr_eq(replay, &replays[0])));
 }
 
-/// If many records end at the same time, they are removed over several entries. Until then they
-/// count as gone, and in the end all memory is freed.
+/// If many records expire at once, their removal is spread over several log entries. They count as
+/// expired meanwhile, and all their memory is eventually freed.
 #[test]
 fn an_expiry_of_many_is_spread() {
     let mut log = Log::new();

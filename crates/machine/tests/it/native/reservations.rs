@@ -85,8 +85,8 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
     ))
 }
 
-/// After any calls in any order, no unit was granted twice, no caller waits for available units,
-/// and callers were served in the order in which they asked.
+/// After any sequence of calls, no pool unit was granted twice, no caller waits while its units are
+/// available, and callers were served in FIFO order.
 #[test]
 fn a_pool_never_gives_more_than_it_has() {
     for seed in 1..=30 {
