@@ -109,7 +109,8 @@ class Member(Running):
         self.flags = [*flags] if durable else [*flags, "--unsafe-no-fsync"]
         self.directory = tempfile.mkdtemp(prefix="tenure-test-")
         self.data, self.log_file = f"{self.directory}/data", pathlib.Path(self.directory, "log")
-        # DNS also needs the port for UDP, which a reservation does not cover.
+        # Do not reserve the DNS port: DNS also needs it for UDP, which a reservation does not
+        # cover.
         self.reserved = {flag: reserve_port() for flag in self.LISTENERS if stable and flag != "--dns"}
         self.ports, self.peer = self.reserved, f"127.0.0.1:{reserve_port()}"
 
@@ -123,7 +124,8 @@ class Member(Running):
         ]
 
     def start(self, wait=True):
-        """Starts the process unless it runs. Waiting needs a majority of the members."""
+        """Starts the process unless it runs. With `wait`, a majority of the members must be
+        running."""
         if not self.running:
             with open(self.log_file, "ab") as log:
                 self.ports, self.log_start = dict(self.reserved), log.tell()
@@ -239,8 +241,8 @@ class Cluster(Running):
         return self
 
     def elect_quickly(self):
-        """Shortens the first election: a member with a short timeout wins it, and is replaced at
-        once."""
+        """Speeds up the first election: one member starts with a short election timeout, wins, and
+        is then replaced as leader."""
         first, flags = self[0], self[0].flags
         first.flags = [*(it for it in flags if not it.startswith("--election-timeout=")), "--election-timeout=500ms"]
         for member in reversed(self.members):

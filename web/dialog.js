@@ -140,7 +140,7 @@ export function openDialog({
       const reply = await send(values(), report);
       const more = done?.(reply);
       if (!more) dialog.close();
-      // The user may have opened something else meanwhile.
+      // Close the details only if the user has not navigated elsewhere during the call.
       if (closesDetails && location.hash === from) location.hash = address();
       dispatchEvent(new Event("changed"));
       if (!more) return;
@@ -243,7 +243,7 @@ const CHANGED = {
   ...Object.fromEntries(Object.keys(KINDS).map(kind => [kind, kind])),
   kv: "keys",
   reservations: "pools",
-  // Users may end their own sessions.
+  // No permission is needed, because users may end their own sessions.
   sessions: undefined,
 };
 /** Calls that need `manage`: they override other users or change rules. */
@@ -336,7 +336,7 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
         if (response instanceof Error) failed.push(response);
         else if (!byIds || !at) {
           replies.push(response);
-          // A delete also succeeds if nothing was there.
+          // Count the rows that really changed: a delete also succeeds if the object did not exist.
           changed += Number(response.count ?? response.deleted ?? 1);
         }
       });

@@ -249,7 +249,8 @@ export function drawName(name) {
   const parts = [];
   let at = 0;
   for (const { 0: char, index } of name.matchAll(ODD)) {
-    // HTML only drops spaces at the ends and after other spaces.
+    // A single space between words needs no mark: HTML only drops spaces at the ends and after
+    // other spaces.
     const isPlainSpace = char === " " && /\S/.test(name[index - 1] ?? " ") && index < name.length - 1;
     if (isPlainSpace || JOINERS.includes(char)) continue;
     const code = char.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");

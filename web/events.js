@@ -14,8 +14,8 @@ export const title = "Events";
 
 const ROWS_MAX = 200;
 /**
- * How far back the list begins, in revisions and for locks in milliseconds. The second number is
- * only used if the first one does not fill the list.
+ * How far back the list of events begins: in revisions, and for lock events in milliseconds. The
+ * longer span of each pair is used only if the shorter one does not fill the list.
  */
 const PAST_REVISIONS = [500, 10_000];
 const PAST_MS = [60_000, 7 * 86_400_000];
@@ -189,7 +189,7 @@ export function draw({ rows, missed }, route) {
       rows,
       key: row => row.key,
       columns: [
-        // A member does not know when changes before its own start happened.
+        // A member has no timestamps for changes that happened before it started.
         ["When", row => (row.at ? when(row.at) : "earlier")],
         ["What", row => row.action()],
         ["Kind", row => row.kind, "less"],

@@ -22,8 +22,8 @@ export const top = (title, ...more) => h("header", { class: "top" }, h("h1", {},
  */
 export function filter(route, label, field = "prefix", page = "after") {
   const set = ({ target }) => {
-    // Record the typed text, so that the box is cleared if the user left it by clicking a link
-    // without this filter.
+    // Record the typed text as the box's last supplied value, so that a redraw clears the box if
+    // the user left it by clicking a link without this filter.
     target.given = target.value;
     location.hash = to(route, { [field]: target.value, [page]: "" });
   };
@@ -136,7 +136,7 @@ let earlyClick = null;
  */
 function isFiltered(route, id, button) {
   const boxes = [...button.closest("#list, #open").querySelectorAll("input[data-field]")];
-  // A text box drops line breaks.
+  // Compare without line breaks, because a text box drops them.
   const typed = boxes.find(box => box.value !== (route[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
   if (!typed) return true;
   // On a touch screen, the box may keep the focus, and then fires no change event.

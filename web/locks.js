@@ -36,7 +36,7 @@ export async function load({ prefix = "", after = "" }) {
     waited: all("locks", { prefix, waited: true }),
   });
   const longest = (waited.rows ?? []).sort((a, b) => b.waited_ms - a.waited_ms).slice(0, GRAPH_MAX);
-  // A lock may have become free meanwhile.
+  // Ignore failed reads: a lock may have been released since the list was read.
   const details = await Promise.all(
     longest.map(lock => get("locks", { name: lock.name, events_limit: 1 }).catch(() => null)),
   );
@@ -206,7 +206,7 @@ function history(lock) {
 function heldAt({ events, holders }, route) {
   const from = new Date(route.at).getTime();
   const grants = new Map(events.filter(one => one.kind === "granted").map(one => [one.token, Number(one.unix_ms)]));
-  // The grant may no longer be in the history.
+  // If the grant event is no longer in the history, derive its time from the hold's duration.
   const hold = (owner, end, ms) => ({ owner, begin: grants.get(owner.token) ?? end - ms, end });
   const holds = [
     ...events.filter(one => one.kind in ENDS).map(one => hold(one, Number(one.unix_ms), one.after_ms)),

@@ -281,7 +281,8 @@ function onStatus() {
   const at = status && h("span", { "aria-hidden": true }, `revision ${count(status.revision)} · `);
   patch(health, h("p", { id: "health", role: "status", class: tone }, at, word));
   const wrong = now.trouble();
-  // The age is outside of the alert, or a screen reader would repeat the alert every second.
+  // The age of the data is outside of the alert element, or a screen reader would repeat the alert
+  // every second.
   const old = wrong ? now.dataAge() : null;
   const again = isLoggedOut && h("button", { type: "button", onclick: () => location.reload() }, "Log in again");
   patch(alarm, h("p", { id: "trouble", hidden: !wrong }, h("span", { role: "alert" }, wrong), " ", again || old));
@@ -344,7 +345,7 @@ async function onSearch() {
 }
 
 function leave(event) {
-  // A user who opens a result in another tab may want others, too.
+  // Keep the results open if one is opened in another tab: the user may want to open more.
   if (event?.ctrlKey || event?.metaKey || event?.shiftKey) return;
   search.value = "";
   found.hidden = true;

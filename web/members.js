@@ -77,7 +77,7 @@ function drawMembers(sessions, route) {
           ["Revision", count(status.revision)],
           ["State", `${size(status.memory_used_bytes)} of ${size(status.memory_hard_limit_bytes)}`],
           ["On disk", size(status.db_bytes)],
-          // The server reports these counts only to root.
+          // The server reports the numbers of keys and watchers only to root.
           ["Keys", isRoot() && count(status.keys)],
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],

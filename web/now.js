@@ -323,7 +323,7 @@ function problems({ own, others }) {
   const texts = alarms();
   const rows = texts.map(text => [-1, h("li", { key: text }, wrong(text))]);
   let all = texts.length;
-  // Each other namespace gets one summary row, which links to that namespace.
+  // Each namespace other than the selected one gets one summary row, which links to it.
   for (const of of others) {
     const numbers = KINDS.map(([, kind, problem, pick], at) => [pick(of).length, kind, problem, at]);
     const kinds = numbers.filter(([number]) => number);

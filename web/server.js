@@ -118,7 +118,8 @@ export async function loadAccess() {
     lastUser = user || lastUser;
     setOut(mode === "on" && !login && (!user || user === unknownCertName));
   } else if (!access.mode) {
-    // Let the other calls proceed: their errors will explain the problem.
+    // The access mode is unknown, so let waiting calls proceed: their errors will explain the
+    // problem.
     setOut(false);
   }
   if (!access.isOut) {
@@ -230,7 +231,7 @@ async function send(path, init, isChange) {
   }
   setLoggedOut(false);
   if (!response.ok) throw new ApiError(isChange ? message : { ...message, outcome: "none" });
-  // Stale responses include their age.
+  // The response to a stale read includes its age, so backdate the time of the read.
   cluster.readAt = now() - Number(message.header?.stale_ms ?? 0);
   return message;
 }
@@ -275,7 +276,7 @@ export async function all(resource, { after = "", ...fields }, name = resource) 
       [resource === "kv" ? "resume" : "after"]: found.more,
     });
     found.rows = found.rows.concat(reply[name]);
-    // The list of sessions ends with the id 0.
+    // For sessions, the last page has a `next` of "0" instead of an empty one.
     found.more = resource === "sessions" && reply.next === "0" ? "" : reply.next;
     if (!found.more) break;
   }
@@ -399,7 +400,7 @@ function onUpdate(update) {
 /** Adds a chart sample with the rates between two statuses of the same member. */
 function addSample(before, after) {
   const seconds = before ? (after.unix_ms - before.unix_ms) / 1_000 : 0;
-  // After a longer silence, the chart has a gap instead of an average.
+  // If the two statuses are too far apart, leave a gap in the chart instead of an average.
   if (
     seconds <= 0 ||
     seconds > SECONDS_MAX ||

@@ -371,7 +371,8 @@ const queue = {
         id: "jobs",
         label: "Jobs",
         rows,
-        // The member only lists the first ready jobs, and cannot continue after them.
+        // The member lists only the first jobs in the state `ready`, and has no further pages for
+        // them.
         more: more || (rows.length === READY_MAX && selected === "ready" && queue.ready > READY_MAX),
         page: selected !== "ready" && "jobs",
         matches: job => !route.reason || errors(job).some(text => text.includes(route.reason)),

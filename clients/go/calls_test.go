@@ -122,7 +122,8 @@ func TestOpenRequestsAreNeverAcknowledged(t *testing.T) {
 	if position(second).Seq != 2 || position(third).AckedBelow != 1 {
 		t.Fatal(second, third)
 	}
-	other, _ := n.begin() // the open first request fills its series, so a new series starts
+	// The first request is still open and its series is full, so a new series starts.
+	other, _ := n.begin()
 	if position(other).Series == position(first).Series || position(other).Seq != 1 {
 		t.Fatal(first, other)
 	}
@@ -147,7 +148,7 @@ func TestTheFallbackClockDetectsSleepFromTheWallClock(t *testing.T) {
 	asleep.Store(0)
 	for _, step := range []struct{ monotonic, wall, want time.Duration }{
 		{10, 10, 10},
-		{11, 71, 71}, // the machine slept for 60
+		{11, 71, 71}, // the machine slept for 60 time units
 		{12, 12, 72}, // the wall clock was set back
 		{13, 73, 73},
 	} {

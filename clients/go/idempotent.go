@@ -265,7 +265,8 @@ func wrappedOf(r *http.Request) *wrappedRequest {
 	if !ok {
 		return nil
 	}
-	// Middleware may have set the key, and a router may have removed a prefix of the path.
+	// Recognize the request by its target too, because middleware may have set the idempotency key.
+	// A router may have removed a prefix of the path.
 	isSameTarget := wrapped.target == r.RequestURI && strings.HasSuffix(wrapped.path, r.URL.Path)
 	if wrapped.name == requestName(r) || isSameTarget && r.Context().Value(runContextKey{}) == nil {
 		return wrapped
@@ -379,7 +380,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		return nil
 	}
 
-	if deadline, ok := waiting.Deadline(); ok { // keep the deadline, which the application has set
+	if deadline, ok := waiting.Deadline(); ok { // keep the application's deadline
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
@@ -430,7 +431,8 @@ func isIncomplete(r *http.Request, body []byte) bool {
 	if r.ContentLength < 0 {
 		return len(body) == 0 && r.Header.Get("Content-Type") != ""
 	}
-	// A body that outer middleware has decompressed may be shorter.
+	// A body shorter than its Content-Length was partly read, unless outer middleware has
+	// decompressed it.
 	return int64(len(body)) < r.ContentLength && (len(body) == 0 || r.Header.Get("Content-Encoding") == "")
 }
 

@@ -242,7 +242,7 @@ func TestReleaseWorksAfterItsContextEnded(t *testing.T) {
 	check(t, err)
 	cancel()
 	<-lock.Context().Done()
-	check(t, lock.Check()) // the work stops, and the lock is still held
+	check(t, lock.Check()) // the lock's context has ended, but the lock is still held
 	check(t, leader.Release(ctx))
 	check(t, lock.Release(ctx))
 

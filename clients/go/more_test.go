@@ -241,7 +241,7 @@ func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	hold.client = unreachable(t) // no server gets the confirmation
 	wants(t, hold.Confirm(ctx), ErrUnavailable)
 	hold.client = client
-	check(t, hold.Release(ctx)) // like a deferred Release
+	check(t, hold.Release(ctx)) // as a deferred Release would, after the failed Confirm
 	check(t, hold.Confirm(ctx))
 	_, err = client.Reserve(ctx, "concert", 1, Wait(100*time.Millisecond))
 	wants(t, err, ErrTimeoutWaiting)

@@ -80,7 +80,7 @@ type Client struct {
 
 	changeIDs, waitIDs idAllocator
 	waitTry            time.Duration // timeout of one try of a call that waits in a queue
-	releaseTimeout     time.Duration // equal to the constant, except in tests
+	releaseTimeout     time.Duration // equal to the constant releaseTimeout, except in tests
 }
 
 // New creates a client. It connects when it is first used.

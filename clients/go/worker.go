@@ -250,7 +250,8 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, error) {
 	body := Fields{"queues": []string{w.queue}, "receiver": receiver, "worker": processName(),
 		"wait_ms": receiveWait.Milliseconds()}
-	if w.isDisconnected.Load() { // an immediate reply shows that the outage is over
+	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
+	if w.isDisconnected.Load() {
 		delete(body, "wait_ms")
 	}
 	if w.visibility > 0 {

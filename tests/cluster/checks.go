@@ -181,7 +181,7 @@ var model = porcupine.Model{
 			return false, there
 		}
 		if holds {
-			return true, in.Arg // "" for take
+			return true, in.Arg // Arg is "" for a conditional delete (take)
 		}
 		return true, there
 	},
@@ -255,7 +255,7 @@ func explain(list []porcupine.Operation, ops []op, file string) string {
 	_ = os.WriteFile(file+".txt", []byte(story.String()), 0o644)
 	_, info := porcupine.CheckOperationsVerbose(model, list, 10*time.Second)
 	_ = porcupine.VisualizePath(model, info, file+".html")
-	// The longest valid orders end before the call that does not fit.
+	// The longest partial linearizations end just before the call that cannot be linearized.
 	reached := 0
 	for _, partition := range info.PartialLinearizations() {
 		for _, order := range partition {
@@ -484,7 +484,7 @@ func checkCounts(h *history, e *finalState) *verdict {
 	if number < highest {
 		v.add("%d was acknowledged, but the register is %d", highest, number)
 	}
-	// Each write increments the number, so the version is equal to it.
+	// Each write increments the register by one, so the key's version must equal its value.
 	if number != kv.GetVersion() {
 		v.add("the register was written %d times, but is %d", kv.GetVersion(), number)
 	}

@@ -16,7 +16,7 @@ type history struct {
 
 	mu     sync.Mutex
 	ops    []op        // calls on registers
-	stale  []staleRead // reads from one member
+	stale  []staleRead // serializable reads, each from one member
 	added  []addition  // keys that are written once
 	holds  []hold      // periods as the owner of a mutex or as a leader
 	counts []count     // writes to the register that only the owner of the mutex may change
@@ -57,7 +57,7 @@ type op struct {
 	Call    int64
 	Return  int64
 	Outcome outcome
-	Done    bool   // the compare of swap or take was true
+	Done    bool   // the compare of a conditional write or delete was true
 	Got     string // the value before the call took effect
 	GotRev  int64  // the mod_revision of Got; 0 without a value, or if it is unknown
 	Rev     int64  // the revision in the header of the response
@@ -107,8 +107,8 @@ type hold struct {
 	Until  int64
 }
 
-// count is a write to the register of the mutex, which only compares the ownership. Two owners
-// would write the same number.
+// count is an increment of the register that the mutex protects. Its transaction only checks the
+// ownership, so two simultaneous owners would write the same number.
 type count struct {
 	Number  int64
 	Token   int64
@@ -121,7 +121,7 @@ type leaseEvent struct {
 	Kind   leaseEventKind
 	Call   int64
 	Return int64
-	TTL    int64 // seconds, with granted and renewed
+	TTL    int64 // in seconds; set for the kinds granted and renewed
 	How    string
 }
 

@@ -28,7 +28,8 @@ type nemesis struct {
 	note    string // a result of the fault, to be printed
 }
 
-// victims are the current leader and its followers, in a random order that depends on the seed.
+// victims are the targets of a fault: the current leader, and its followers in a random order that
+// depends on the seed.
 type victims struct {
 	leader int
 	others []int
@@ -157,7 +158,7 @@ func catalogue() []fault {
 			return append([]int{v.leader}, v.others[1:]...), n.cluster.members[v.others[0]].Freeze()
 		}},
 		{name: "the leader stutters", inject: (*nemesis).stutter},
-		// The log can still be written, so no member may exit.
+		// With this much free disk space the log can still be written, so no member may exit.
 		{name: "little space on the disk of the leader", net: true, hold: 2 * time.Second, inject: func(n *nemesis, v victims) ([]int, error) {
 			return v.others, n.cluster.members[v.leader].disk.fill(48 << 20)
 		}},
@@ -462,7 +463,7 @@ func (n *nemesis) stopLeader(v victims) ([]int, error) {
 				longest, last = max(longest, ack.at.Sub(last)), ack.at
 			}
 		case <-ended:
-			// The measurement covers two seconds after the exit.
+			// Keep measuring for two seconds after the old leader has exited.
 			ended, deadline, over = nil, nil, time.After(2*time.Second)
 		case <-over:
 			longest = max(longest, time.Since(last))

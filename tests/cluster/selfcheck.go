@@ -87,7 +87,7 @@ func mutations() []mutation {
 				if o.Kind != write || o.Outcome != acknowledged || o.Got == "" {
 					continue
 				}
-				// The value that this write replaced reappears afterwards.
+				// Add a read after this write that returns the value that the write replaced.
 				late := o
 				late.Kind, late.Arg, late.Call, late.Return, late.Got = read, "", o.Return+1, o.Return+2, o.Got
 				for _, other := range h.ops {
@@ -297,11 +297,11 @@ func (t *test) selfcheck() error {
 
 func isCounted(c count) bool { return c.Outcome == acknowledged }
 
-// hasEnough returns nil when the history contains something for every spoiler.
+// hasEnough returns nil when the history contains something for every mutation to modify.
 func (h *history) hasEnough() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// One spoiler needs a key that is no longer used, and whose calls were all acknowledged.
+	// One mutation needs a key that is no longer used, and whose calls were all acknowledged.
 	open, isSettled := map[string]bool{}, false
 	for _, o := range h.ops {
 		open[o.Key] = open[o.Key] || o.Outcome != acknowledged
@@ -349,7 +349,8 @@ func (t *test) checkLiveChecks(n *nemesis) {
 		t.check("the cluster is healthy", err)
 		return
 	}
-	// Five of nine checks must fail: the writes and reads of both waves, and /readyz.
+	// The cluster is healthy, so five of the nine checks for refusals must fail: the writes and
+	// reads of both waves, and /readyz.
 	wrong := slices.DeleteFunc(n.refusals([]int{0}), func(a checkResult) bool { return a.err == nil })
 	noticed("a healthy cluster does not refuse like a minority", len(wrong) == 5)
 	if c.net != nil {

@@ -105,7 +105,7 @@ type worker struct {
 	client  *clientv3.Client
 	id      int
 	at      string
-	only    *member // nil means any
+	only    *member // the only member that this worker calls; nil means any
 	rng     *rand.Rand
 	written int
 }
@@ -293,7 +293,7 @@ func pairOf(response *clientv3.TxnResponse) (string, int64) {
 	return values[0], revisions[0]
 }
 
-// addKeys writes each key once.
+// addKeys keeps writing new keys under set/, each of them once.
 func (w *worker) addKeys(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		a := addition{Key: fmt.Sprintf("set/%d/%06d", w.id, n)}
@@ -310,7 +310,8 @@ func (w *worker) addKeys(ctx context.Context) {
 	}
 }
 
-// watchKeys watches these keys from the first revision on. The library has to keep the watch alive.
+// watchKeys watches the keys that addKeys writes, from the first revision on. The client library
+// has to keep the watch alive.
 func (w *worker) watchKeys(ctx context.Context) {
 	record(w.history(), &w.history().events, event{Watcher: w.id, At: w.at})
 	for response := range w.client.Watch(ctx, "set/", clientv3.WithPrefix(), clientv3.WithRev(1)) {
@@ -444,7 +445,8 @@ func (w *worker) renew(ctx context.Context, l *lease) (int64, error) {
 	return response.GetTTL(), err
 }
 
-// owner is a session of the library with a lease whose deadline is known.
+// owner is a client that competes for a mutex or an election: a session of the client library, with
+// a lease whose deadline is known.
 type owner struct {
 	*lease
 	session *concurrency.Session
@@ -573,7 +575,7 @@ func (w *worker) count(ctx context.Context, o *owner, isOwner clientv3.Cmp, toke
 	return err == nil
 }
 
-// useElection becomes the leader for a while.
+// useElection repeatedly campaigns in an election, and leads for a while.
 func (w *worker) useElection(ctx context.Context) {
 	for ctx.Err() == nil {
 		o, err := w.newOwner(ctx)

@@ -158,7 +158,8 @@ func (st *stage) drive(verb string) (err error) {
 	return fmt.Errorf("the driver cannot %q: say `start`, `kill`, `freeze` or `continue`", verb)
 }
 
-// member acts on a member. `as` stores the member's number, for `$NAME`.
+// member runs a step that kills, freezes or otherwise acts on a member. `as` stores the member's
+// number, for `$NAME`.
 func (st *stage) member(s *step) error {
 	verb, target, _ := strings.Cut(st.fill(s.Member).(string), " ")
 	i, err := strconv.Atoi(target)

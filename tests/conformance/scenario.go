@@ -54,7 +54,7 @@ type step struct {
 	Args  map[string]any `json:"args"`
 	Body  map[string]any `json:"body"`
 	Later string         `json:"later"` // do not wait; an `await` step refers to the call by this name
-	Times int            `json:"times"` // this number of calls at once
+	Times int            `json:"times"` // how many times to make the call, concurrently
 	Proxy *int           `json:"proxy"` // the index of the affected proxy; absent means all
 	Bytes int64          `json:"bytes"`
 	Since string         `json:"since"` // wait_ms counts from the end of the step of this name

@@ -62,7 +62,7 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 			var sound, broken error
 			var both sync.WaitGroup
 			both.Go(func() { sound = play(o.binary, python, s, launch.Timeout) })
-			// A bug may show as a wait that never ends.
+			// Use a shorter time limit, because a planted bug may show as a wait that never ends.
 			both.Go(func() { broken = play(o.binary, spoiled, s, 40*time.Second) })
 			both.Wait()
 			mu.Lock()

@@ -21,7 +21,8 @@ def servers(pytestconfig):
     """Creates a cluster with the given number of members."""
     if not pytestconfig.getoption("real"):
         return Cluster
-    # Otherwise a server that was killed has no vote for ten seconds after its restart.
+    # Turn off Consul's cleanup of dead servers, or a killed server has no vote for ten seconds
+    # after its restart.
     return lambda members: Consul(members, config={"autopilot": {"cleanup_dead_servers": False}})
 
 

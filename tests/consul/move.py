@@ -25,7 +25,7 @@ def fill(server):
         *((f"large/{n}", rng.randbytes(512 * 1024), n) for n in range(5)),
     ]:
         assert server.put(f"/v1/kv/{quote(key)}?flags={flags}", value).json
-    # Consul takes the last two names only in a transaction.
+    # Consul accepts the keys `a//b` and `/a` only in a transaction.
     keys = [f"many/{n}" for n in range(1000)] + ["a//b", "/a"]
     for at in range(0, len(keys), 50):
         assert server.put("/v1/txn", [

@@ -32,7 +32,8 @@ from launch import TENURE, WAIT, reserve_port, until
 SLOW = os.environ.get("SLOW") == "1"
 NO_SESSION = "00000000-1111-2222-3333-444444444444"
 LIMIT = 512 * 1024
-# Servers count in whole milliseconds, and members in the time of their log.
+# The tolerance for measured times, in seconds: servers count in whole milliseconds, and members use
+# the time of their log.
 ROUNDING = 0.2
 
 
@@ -186,10 +187,10 @@ def during_failover(cluster, follower, seconds):
 
 
 def assert_fails_in_time(wait):
-    """Without the error, the wait would last for minutes."""
+    """Asserts that a blocking read fails in time, instead of waiting for minutes."""
     assert wait.response().status == 500
-    # Safety, not latency: after two TTLs and the lock delay, another client may have the lock.
-    # The error needs less than half of that time.
+    # This bound is for safety: after two TTLs and the lock delay, another client may have the lock.
+    # The read normally fails in less than half of that time.
     assert since(wait.started) < 2 * 10 + 15
 
 
@@ -321,7 +322,8 @@ def test_sessions_survive_a_restart_of_their_agent(cluster, member):
     agent.process.wait()
     let_pass(member, 5 if SLOW else 0.5)
     agent.start()
-    # The session of the earlier process would end within 20 seconds.
+    # The blocking read must outlast the 20 seconds in which the session of the agent's previous
+    # process would end.
     assert_all_last([wait], 30 if SLOW else 1)
     assert all(lives(agent, it) for it in sessions)
     assert holder(agent, "leader") == sessions[0]
@@ -388,7 +390,7 @@ def test_a_lock_has_one_holder_and_counts_its_holders(member):
     assert not acquire(member, "lock", bob)
     assert not put(member, f"/v1/kv/lock?release={bob}")
     assert (holder(member, "lock"), entry(member, "lock")["LockIndex"]) == (ann, 1)
-    # A release starts no delay.
+    # An explicit release starts no lock delay.
     assert put(member, f"/v1/kv/lock?release={ann}", b"free")
     assert member.get("/v1/kv/lock?raw").body == b"free"
     assert acquire(member, "lock", bob)
@@ -606,7 +608,7 @@ def test_a_put_that_changes_nothing_changes_nothing(member):
     assert_all_last(waits)
     assert member.get("/v1/kv/?recurse").json == before
     put(member, "/v1/kv/a?flags=8", b"1")
-    # The 80 requests above took no revisions.
+    # The 80 requests above changed nothing, so they must not have advanced the index.
     assert waits[0].index < waits[0].news().index < waits[0].index + 20
 
 
@@ -698,7 +700,7 @@ def test_after_a_restart_of_all_members_each_check_has_its_whole_ttl(start):
     passed = time.monotonic()
     let_pass(member, 5)
     cluster.kill()
-    # On a very busy machine, the short TTL may have ended before the members did.
+    # On a very busy machine, the check's short TTL may have expired before the members were killed.
     in_time, restarted = since(passed) < 15, time.monotonic()
     cluster.start()
     until(lambda: status(member, "short") == "critical")

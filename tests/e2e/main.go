@@ -158,7 +158,7 @@ func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 	if err != nil {
 		return settings{}, err
 	}
-	// The binary stays with the tools, so that the next run need not link it again.
+	// Keep the test binary in the tools directory, so that the next run need not link it again.
 	s := settings{binary: filepath.Join(tools, "common.test"), bins: filepath.Join(scratch, "bin"), minimal: minimal}
 	build := exec.Command("go", "test", "-c", "-tags", "e2e", "-o", s.binary, pkg)
 	build.Stderr = os.Stderr
@@ -194,7 +194,8 @@ func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 			return s, err
 		}
 	}
-	// The tests only pass etcd's environment variables on, so the script contains the secret.
+	// etcd's tests pass only etcd's environment variables to a member, so the start script contains
+	// the cluster secret.
 	script := fmt.Sprintf(starter, os.Getenv("TENURE_CLUSTER_SECRET"), program)
 	return s, os.WriteFile(filepath.Join(s.bins, "etcd"), []byte(script), 0o755)
 }
@@ -300,7 +301,7 @@ func one(ctx context.Context, s settings, name, log string) outcome {
 			o.failed = append(o.failed, test)
 		}
 	}
-	// There was a panic, or a process is still running.
+	// The run failed without a failed test: there was a panic, or a process is still running.
 	if err != nil && len(o.failed) == 0 {
 		o.failed = []string{name}
 	}

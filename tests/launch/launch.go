@@ -82,7 +82,8 @@ type Cluster []*Member
 // Member is a server that can be started several times. Change its fields only while it is down.
 type Member struct {
 	Command, Name, Dir, IP string
-	// Port 0 is chosen anew at each start. Reserve one if clients keep the address after a kill.
+	// A client port of 0 is chosen anew at each start. Use Reserve if clients keep the address
+	// after a kill.
 	Port, Peer int
 	Advertised int          // the peer port that other members dial, if it is not Peer
 	Cluster    Cluster      // the members of {cluster}

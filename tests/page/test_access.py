@@ -190,7 +190,8 @@ def test_a_user_without_permissions_does_not_see_all_is_well(guarded, browser):
     page = opened(browser, guarded.url, "now", ("new", "new"))
     expect(page.locator("#headline")).to_have_text("Your roles do not let you see possible problems.")
     page.goto(f"{guarded.url}#cluster")
-    # The user does not get the number of keys, and must not see a 0 instead.
+    # The member does not report the number of keys to this user, and the page must not show 0
+    # instead.
     expect(page.locator("#list")).to_contain_text("This member")
     expect(page.locator("#list")).not_to_contain_text("Keys")
 
@@ -282,7 +283,8 @@ def ask(page, button, **fields):
 def test_users_are_switched_on_with_the_page(member, browser, shot):
     """All steps from a member without users to access control, each with its command."""
     browser.expects("401")
-    browser.expects("404")  # The badges may still check the namespace that was just deleted.
+    # The problem counts in the navigation may still query the namespace that was just deleted.
+    browser.expects("404")
     page = browser.open(member.url, "cluster?part=users")
     listing = page.locator("#list")
     expect(listing).to_contain_text("Access control is off")

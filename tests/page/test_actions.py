@@ -80,7 +80,7 @@ def enqueue(shop, queue, *jobs):
 
 
 def dead_jobs(shop, queue, *reasons):
-    """Enqueues jobs that die, each with its reason."""
+    """Enqueues one job for each reason, and makes it a dead letter with that reason."""
     ids = enqueue(shop, queue, *({"payload": reason} for reason in reasons))
     for reason in reasons:
         job = shop.call("queues:receive", queues=[queue], worker="w")["jobs"][0]

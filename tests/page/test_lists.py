@@ -203,7 +203,7 @@ def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     page.keyboard.press("Enter")
     forget.click()
     expect(dialog).to_have_count(0)
-    # Removing the route continues the requests that it holds.
+    # Removing Playwright's route handlers releases the requests that they hold back.
     page.unroute_all(behavior="ignoreErrors")
     expect(dialog.get_by_role("heading")).to_have_text("Forget 1 record?")
     expect(dialog).to_contain_text("Filter: names that begin with “test-”.")
@@ -226,7 +226,7 @@ def test_a_lost_response_is_unknown_until_the_retry(shop, reader):
     submit(page)
     expect(dialog.get_by_role("progressbar")).to_have_attribute("value", "100")
     assert found_by_axe(page, "dialog") == []
-    # Routes are only handled during calls to the browser.
+    # Playwright runs route handlers only during calls to the browser, so keep calling it.
     until(lambda: page.evaluate("true") and held, "the second batch")
     held[0].fetch()
     held[0].abort()
@@ -234,7 +234,7 @@ def test_a_lost_response_is_unknown_until_the_retry(shop, reader):
         "100 of 250 deleted. 100 may have been deleted: the outcome is unknown. 50 not yet."
     )
     submit(page)
-    # The dialog only closes if all 250 count as deleted.
+    # The dialog closes only if all 250 keys are counted as deleted.
     closed(page)
     page.unroute("**/v1/batch")
     assert keys(shop, "lost/") == []

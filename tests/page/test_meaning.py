@@ -105,7 +105,7 @@ def test_fast_clicks_are_one_request(cluster, person):
 
 
 def test_a_held_key_does_not_confirm_the_dialog(cluster, person):
-    """The first key press opens the dialog, and the repeated ones would press its button."""
+    """Holding Enter opens the dialog, and its auto-repeat must not press the confirm button."""
     person.expects("404")  # The page may read the key once more after it is deleted.
     cluster.put("held/down", "value")
     page = person.at(cluster.url, details_url("data", "key", "held/down"))

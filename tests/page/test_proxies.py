@@ -58,7 +58,7 @@ def test_ten_tabs_of_one_browser(shop, browser):
         page.goto(f"{member.url}#{fragment}", wait_until="commit")
     for page in pages:
         expect(page.locator("#health")).to_have_text(WORKS)
-    # A page reads its first status without the stream.
+    # Wait for the stream: a page reads its first status directly, so the stream may open later.
     until(lambda: member.metric("watch_streams"), "the stream")
     page = pages[4]
     page.bring_to_front()
@@ -132,7 +132,8 @@ def test_plain_http_from_another_machine(far, browser):
     session = far.call("sessions:create", ttl_ms=HOUR, name="web-1")["id"]
     token = far.call("locks:acquire", name="far", session=session)["token"]
     context = browser.context()
-    # The browser does not let pages from `serve_index` call this machine.
+    # Stop intercepting requests: the browser does not let pages from `serve_index` call this
+    # machine.
     context.unroute_all()
     urls = []
     context.on("request", lambda request: urls.append(request.url))

@@ -132,7 +132,7 @@ def test_the_page_stays_quick(fragment, busy, browser):
     context.add_init_script(WATCH)
     page = browser.open(busy.url, fragment, context)
     tools = Tools(page)
-    # The first draws belong to the start of the page.
+    # Skip the first two draws, which are part of loading the page.
     page.evaluate("seen.draws = 0")
     page.wait_for_function("() => seen.draws >= 2")
     before, began, worked = tools.memory(), time.monotonic(), tools.work()

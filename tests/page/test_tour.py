@@ -66,7 +66,7 @@ def test_the_tour_runs_a_story_on_a_dark_phone(browser, shot):
 
 def test_an_address_starts_nothing_and_the_lanes_grow_step_by_step(member, browser):
     page = browser.context(reduced_motion="no-preference").new_page()
-    # The time between two steps never passes, unless the test lets it.
+    # Replace `setTimeout`, so that the tour advances to its next step only when the test lets it.
     page.add_init_script("window.pauses = []; window.setTimeout = next => pauses.push(next)")
     page.goto(f"{member.url}tour#wiki-page")
     expect(page.locator("h1")).to_have_text(STORY)

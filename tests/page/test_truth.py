@@ -56,7 +56,7 @@ def test_a_list_that_cannot_be_read_is_not_empty(empty, browser):
         pattern = re.compile(rf"/v1/{call}(\?|$)")
         handler, reason = next(faults)
         page.route(pattern, handler)
-        # A different address for each list, so that the page loads it again.
+        # Use a different URL fragment for each list, so that the page reloads its data.
         page.evaluate("hash => { location.hash = hash }", f"{fragment}{'&' if '?' in fragment else '?'}{call}")
         expect(rendered).to_contain_text(re.compile("could not load", re.I))
         expect(rendered).to_contain_text(reason)
@@ -94,7 +94,7 @@ def test_two_of_three_members_are_dead(browser):
     """The third member's page opens immediately, names the dead members, and shows how old its
     data is."""
     browser.expects("503")
-    browser.expects("ERR_")  # The members end before the browser does.
+    browser.expects("ERR_")  # The members are stopped while the page is still open.
     with Cluster(label="drill") as cluster:
         cluster.hold("last/lock")
         cluster.put("last/key", "value")
@@ -111,12 +111,13 @@ def test_two_of_three_members_are_dead(browser):
         )
         page.goto(f"{third.url}#locks")
         page.get_by_role("link", name="last/lock").wait_for()
-        # Other reads would wait for a majority for seconds.
+        # The page must use stale reads: linearizable ones would wait seconds for a majority.
         assert "stale" in calls[-1], calls
         alarm = page.locator("#trouble")
         expect(alarm).to_contain_text("Down: n0 and n1")
         expect(alarm).to_contain_text(re.compile(r"This data is old: last updated .* ago"))
-        # The age is outside of the alert, or a screen reader would repeat the alert every second.
+        # The age of the data is outside of the alert element, or a screen reader would repeat the
+        # alert every second.
         expect(alarm.get_by_role("alert")).to_have_text("No majority: changes are not possible. Down: n0 and n1.")
         expect(page.locator("#health")).to_have_text(re.compile("no majority$"))
         for fragment, text in (
@@ -162,7 +163,7 @@ def test_the_browsers_clock_is_ahead(cluster, browser):
 
 
 def test_a_lock_gets_older_on_a_quiet_member(member, browser):
-    """Without other changes, the time in the log does not advance for minutes."""
+    """Ages keep growing, although on an idle member the log's time does not advance for minutes."""
     session = member.call("sessions:create", ttl_ms=600_000, name="web-1")["id"]
     for name in ("held", "freed"):
         grant = member.call("locks:acquire", name=name, session=session)
@@ -358,7 +359,8 @@ def test_all_problems_are_counted(member, browser):
     """The page reports if there are too many objects to check."""
     page = browser.open(member.url)
     expect(page.locator("#headline")).to_contain_text("All is well.")
-    # The list of queues never ends. A read asks for a hundred pages, too many for a route.
+    # Fake an endless list of queues. Replace `fetch`, because the page asks for a hundred pages,
+    # too many for a Playwright route handler.
     page.evaluate("""() => {
         window.realFetch = fetch;
         const endless = () => Response.json({ queues: [], next: "name=more" });

@@ -44,7 +44,8 @@ def locks(shop):
 
 
 def leaders(shop):
-    """Locks whose holders publish their address. The scheduler should yield to a waiter."""
+    """Creates locks whose holders publish their address. A waiter asks the holder of `scheduler` to
+    yield."""
     for name, value, hosts in (
         ("scheduler", "10.0.0.4:8080", ["worker-1", "worker-2", "worker-3"]),
         ("mailer", "10.0.0.5:25", ["worker-2"]),

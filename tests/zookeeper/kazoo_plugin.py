@@ -36,7 +36,8 @@ class KazooCluster(Cluster):
     MEMBER = KazooMember
 
     def terminate(self):
-        """The harness calls this after each class. Each test has its own root, so the members can stay."""
+        """Does nothing. kazoo's harness calls this after each test class, but each test has its own
+        root znode, so the members can keep running."""
 
 
 CLUSTER = KazooCluster(3)

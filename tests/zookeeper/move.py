@@ -140,7 +140,8 @@ def tree(address, root="/"):
                     continue
                 *times, version, changes, acl_version, owner, _, count, pzxid = struct.unpack(">4q3iq2iq", node[-68:])
                 if owner == 0:
-                    # A sequential child gets the number of children that were ever created.
+                    # Compare the number of children that were ever created, which determines the
+                    # next sequence number.
                     found[path] = node[:-68], acl[:-68], *times, version, (changes + count) // 2, acl_version, pzxid
                 below = [f"{path.rstrip('/')}/{name}" for name in client.children(path)] if count else []
                 wanted += [child for child in below if child != "/zookeeper"]
@@ -325,11 +326,13 @@ def the_copy_follows_writers_and_a_lost_connection(address):
         client = running.enter_context(Client(address))
         seen = proxy.once(GET_ACL, "/locks")
         client.create("/locks")
-        # The next comparison would also find the znode, but only after a minute.
+        # Wait for less than a minute: after that, the next full comparison would find the znode
+        # even without the watch.
         until(seen.is_set, "the watch to find a new node", seconds=50)
         for _ in range(3):
             client.create("/locks/lock-", flags=EPHEMERAL | SEQUENTIAL)
-        # No event reports these two changes. The second happens after its znode was compared.
+        # No watch event reports these two ACL changes. The second happens after its znode was
+        # compared.
         client.call(SET_ACL, Wire().text("/many/n0000001500").acl(ONLY_ANN).int(-1))
         late = Wire().text("/empty").acl(ONLY_ANN).int(-1)
         seen = proxy.once(MULTI_READ, "/secret", lambda: client.call(SET_ACL, late))
@@ -344,7 +347,8 @@ def the_copy_follows_writers_and_a_lost_connection(address):
             assert new.children("/locks") == []
             for prefix in ["/locks/lock-", "/live/item-", "/n"]:
                 assert new.create(prefix, flags=SEQUENTIAL) == client.create(prefix, flags=SEQUENTIAL)
-        # This client was never restarted, and its ZooKeeper has had more elections since the copy.
+        # Simulate a client that was never restarted, and whose ZooKeeper has had more elections
+        # since the copy.
         client.zxid += 5 << 32
         assert Client(ours, old=client).timeout == 0, "the session must be reported as expired"
 
@@ -354,7 +358,8 @@ def a_zookeeper_without_recursive_watches_is_compared_instead(address):
         for path in ["/shared", "/shared/old", "/shared/other"]:
             client.create(path)
     proxy, closed = Proxy(address), reserve_port()
-    # ZooKeeper rejects these shifted opcodes, just as an older release rejects the real ones.
+    # Simulate an older ZooKeeper: the proxy turns the newer opcodes into unknown ones, which are
+    # rejected.
     proxy.before = lambda number, _: number + 1000 if number in (ADD_WATCH, MULTI_READ) else None
     with Writers(address, "/shared/other"), contextlib.ExitStack() as running:
         with Writers(address, "/shared/old") as writers:
@@ -377,12 +382,13 @@ def what_the_login_cannot_read_is_never_skipped(address):
         client.create("/private")
         with Migration(f"{address}/private", "--follow", login=None) as move:
             move.await_line("press Ctrl-C to switch")
-            # The first znode fires no event. The second makes the copy read their parent again.
+            # The unreadable znode fires no watch event. Creating the second znode makes the
+            # migration read their parent again.
             client.create("/private/hidden", acl=ONLY_ANN)
             client.create("/private/open")
             move.interrupt()
             move.ends(77, "no permission to read /private/hidden", "--login")
-        # ZooKeeper shows this ACL with `ann:x`.
+        # ZooKeeper masks the password hash in this ACL, and shows `ann:x`.
         client.create("/masked", acl=[(1, "world", "anyone"), *ONLY_ANN])
         with Migration(f"{address}/masked", login=None) as move:
             move.ends(77, "password hashes in the ACL of /masked")

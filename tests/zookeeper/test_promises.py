@@ -165,8 +165,8 @@ def logged(member, pattern):
 
 
 def test_an_event_arrives_after_the_watch_response_and_before_the_change_is_visible(start):
-    """A client drops an event that arrives before that response. The ping goes to the leader,
-    and the read does not."""
+    """A client drops an event that arrives before the response that set its watch. The ping goes to
+    the leader, and the read does not."""
     cluster = start(3)
     writer, reader, is_over = Client(cluster.leader()), Client(cluster.followers()[0]), threading.Event()
     writer.must(create("/a", b"0"))
@@ -206,7 +206,7 @@ def test_a_member_of_three_is_never_standalone(start):
 
 def test_a_read_sees_the_writes_before_it_and_none_behind_it(start):
     client = Client(start(3).followers()[0])
-    # Long responses interrupt a batch of reads.
+    # Include a large znode, because long responses interrupt a batch of reads.
     client.must(create("/a"), create("/long", bytes(100_000)))
     client.send(*[it for n in range(100) for it in (put("/a", b"%d" % n), get("/long"), PING, get("/long"), get("/a"))])
     for n in range(100):
@@ -231,7 +231,7 @@ def test_no_event_is_lost_wherever_the_connection_is_cut(start):
         reader.send(*[exists("/")] * 5)
         waiting = paths
         for attempt in range(3):
-            # The frames that are not read are lost with the connection.
+            # Read only some frames: the rest are lost when the connection closes.
             for _ in range(rng.randrange(min(5, len(waiting) + 1)) if attempt == 0 else len(waiting[::8])):
                 reader.next()
             waiting = [path for path in waiting if (CHANGED, path) not in reader.events]
@@ -275,8 +275,8 @@ def test_a_session_lives_for_its_timeout_after_the_last_request_or_connect(start
     busy.must(create("/busy", flags=EPHEMERAL))
     returning.must(create("/returning", flags=EPHEMERAL))
     watcher.must(exists("/busy", watch=True), exists("/returning", watch=True))
-    # The pauses are the input: a timeout that counted from an earlier request would end too soon.
-    # The first is too short for the request to get a renewal of its own.
+    # The sleeps are part of the test: a session timeout that counted from an earlier request would
+    # end too soon. The first sleep is so short that the next request triggers no session renewal.
     time.sleep(0.8)
     last = {"/busy": time.monotonic()}
     busy.must(exists("/"))
@@ -302,7 +302,8 @@ def test_a_clock_that_jumps_ends_no_session_early_or_late(start, tmp_path, monke
         faked.setenv("FAKETIME_NO_CACHE", "1")
         faked.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
         member = start()[0]
-    # The library would leave these behind when the member is killed.
+    # Remove libfaketime's shared memory files, which it would leave behind when the member is
+    # killed.
     for name in ("faketime_shm_", "sem.faketime_sem_"):
         with contextlib.suppress(FileNotFoundError):
             os.remove(f"/dev/shm/{name}{member.process.pid}")
@@ -318,7 +319,7 @@ def test_a_clock_that_jumps_ends_no_session_early_or_late(start, tmp_path, monke
         (tmp_path / "next").replace(clock)
         until(lambda: is_ahead() == (offset == "+1h"))
         watcher.must(PING, put("/"))
-    # A session that ended late would last for an hour.
+    # If the clock jump delayed the session's expiry, this wait would last for an hour.
     until(lambda: watcher.call(PING) == 0 and watcher.events)
     assert time.monotonic() - began > 8
 
@@ -338,7 +339,7 @@ def test_a_session_that_moves_ends_its_older_connection(start):
     first.must(create("/a", flags=EPHEMERAL))
     second = Client(cluster[1], first)
     first.assert_closed()
-    # This client has seen nothing on its last connection.
+    # Resume the session from a connection that has seen no response.
     third = Client(cluster[2], second)
     third.must(put("/a"))
     second.assert_closed()
@@ -552,7 +553,8 @@ def test_probes_and_exporters_get_responses_and_leave_no_trace(start):
     assert b"not in the whitelist" in ask(member.port, b"wchp")
     assert all(re.fullmatch(r"zk_\w+\t[\w.-]+", line) for line in ask(member.port, b"mntr").decode().splitlines())
     assert mntr_value(member, "znode_count") == 4
-    # The log is written in order, so this line comes after any line about the probes.
+    # Trigger a log line as a marker. The log is written in order, so any line about the probes
+    # comes before it.
     Client(member, timeout=700_000)
     logged(member, "700000 ms")
     (line,) = [it for it in member.log()[before:].splitlines() if re.search("client|connect|zookeeper", it, re.I)]

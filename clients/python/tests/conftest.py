@@ -120,7 +120,7 @@ class Programs:
             # Choose a time zone where it is noon, so the date does not change during a test.
             "TZ": f"TEST{time.gmtime().tm_hour - 12:+d}",
         }
-        # With this variable, each program would compile all modules again.
+        # Allow bytecode caching, or each program would compile all modules again.
         self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
 
     def start(self, *words: str, role: str = "survives") -> subprocess.Popen[str]:
@@ -143,7 +143,7 @@ class Programs:
         return self.start(*words).communicate(timeout=SOON)[0]
 
     def resume(self, program: subprocess.Popen[str]) -> None:
-        """Ends one pause of a program."""
+        """Resumes a program that is waiting in a test pause (see `sitecustomize.py`)."""
         (self.directory / f"resume-{program.pid}").touch()
         program.send_signal(signal.SIGCONT)
 

@@ -10,7 +10,7 @@ from tenure import _client, _core, _http, _lease, _queue, _settings
 
 # The limit of every wait. It only ends a test that hangs.
 SOON = 60.0
-# A ttl that never expires during a test. Waiting for its end counts as hanging.
+# A ttl that never expires during a test. A test that waits for it to expire times out.
 LONG = 600.0
 
 # The client has some short time limits, which a busy machine would exceed by chance. Each entry is
@@ -65,7 +65,7 @@ def outlive(lease: _lease.Lease) -> None:
 
 
 def outstay(worker: _queue.WorkerBase) -> None:
-    """Blocks a handler until its worker was stopped long ago, and has decided to keep waiting."""
+    """Blocks a handler until its worker, long after `stop()`, has chosen to keep waiting for it."""
     until(lambda: worker._stopping, "the stop")
     skip(2 * SOON)
     has_time, checks = worker._has_time, []

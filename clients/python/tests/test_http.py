@@ -327,7 +327,7 @@ def test_a_member_without_batches_is_asked_only_once(scripted: Scripted) -> None
 def test_a_call_that_is_cancelled_in_time_is_never_sent(
     scripted: Scripted, iterations: int
 ) -> None:
-    """The first caller is the one that starts the batch."""
+    """The caller that starts a batch is cancelled, which must not affect the other calls."""
 
     async def test(client: tenure.AsyncClient) -> None:
         first, *others = (asyncio.ensure_future(client.add("a", by)) for by in range(3))

@@ -142,7 +142,7 @@ def test_a_block_may_be_left_by_another_task(server: Server, name: str) -> None:
 
 
 def test_blocks_may_be_left_by_other_threads(client: tenure.Client, name: str) -> None:
-    """FastAPI does this with a dependency that has a `yield`."""
+    """FastAPI exits a `with` block in another thread, for a dependency that has a `yield`."""
     card = client.lock(name, permits=1, of=2)
 
     meet = threading.Barrier(2)  # Each thread enters one block.
@@ -357,7 +357,7 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
     done = client.once(f"mail={name}", sends)
     assert (done.text, done.ran, done.unconfirmed) == ("sent", False, False)
     assert [one.number for one in attempts] == [1, 2]
-    # Other systems recognise both attempts by the same key.
+    # Both attempts have the same effect key, so other systems can detect the repetition.
     assert attempts[0].effect_key == attempts[1].effect_key
     assert attempts[0].token < attempts[1].token
 
@@ -446,7 +446,7 @@ def test_an_effect_whose_claim_was_not_received_has_not_begun(
             result = perform(step)
             if isinstance(instead, BaseException):
                 raise instead
-            skip(SOON)  # No time is left for another try.
+            skip(SOON)  # Use up the call's timeout, so that it is not retried.
             return instead if isinstance(step, ApiRequest) else result
 
         unlucky._core._perform = lose_responses  # type: ignore[method-assign]
@@ -496,7 +496,7 @@ def test_an_effect_of_a_task(server: Server, name: str) -> None:
             slow = asyncio.ensure_future(client.once(f"slow={name}", hangs))
             await has_begun.wait()
             slow.cancel()
-            # It is unknown whether the work was done.
+            # The attempt was cancelled during its work, so its outcome is unknown.
             with pytest.raises(tenure.NeedsReconcile):
                 await client.once(f"slow={name}", sends, wait=SOON)
 
@@ -520,7 +520,7 @@ def test_two_threads_may_drop_the_same_event_loop(server: Server, name: str) -> 
 
     class Ended:
         def is_closed(self) -> bool:
-            del loops[self]  # Another thread was faster.
+            del loops[self]  # Simulates another thread that removes the closed loop first.
             return True
 
     ended = Ended()

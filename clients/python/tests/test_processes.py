@@ -145,7 +145,8 @@ def test_a_lock_is_lost_after_a_computation_without_a_pause(
 def test_a_client_can_be_given_to_another_process(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(HERE), prepend=os.pathsep)  # For `sitecustomize.py`.
+    # Lets the child processes find `sitecustomize.py`.
+    monkeypatch.setenv("PYTHONPATH", str(HERE), prepend=os.pathsep)
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         assert pool.apply(client.add, [name]) == 1
         assert pool.apply(tenure.add, [name]) == 2
@@ -173,12 +174,13 @@ def test_a_child_may_use_the_client_while_another_thread_of_its_parent_does(
 def test_no_fork_comes_in_the_middle_of_the_import_that_a_first_call_needs(
     programs: Programs,
 ) -> None:
-    """Without the early import, a child would wait forever for a thread that it does not have."""
+    """Unless the client imports the host name codec early, a forked child could wait forever for an
+    import that another thread of its parent began."""
     printed = programs.run("-c", "import sys, tenure; print('encodings.idna' in sys.modules)")
     assert printed == "True\n"
 
 
-# Holds a lock until it is stopped. Waiting for its ttl or its timeout counts as hanging.
+# Holds a lock until it is stopped. A test that waits for its ttl or its timeout times out.
 HOLDS_A_LOCK = """
 import sys, time, tenure
 tenure.exit_on_sigterm()
@@ -259,7 +261,7 @@ held = client.lock("unhandled").acquire()
 assert before == (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT))
 print("ended")
 """
-    # The program also ends, although it has closed nothing.
+    # The program must exit even though it has not closed its client.
     assert programs.run("-c", text) == "ended\n"
 
 
@@ -313,7 +315,8 @@ def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
 def test_a_value_is_stored_before_the_program_sees_it(
     client: tenure.Client, tmp_path: Path, name: str
 ) -> None:
-    """Otherwise a program that is killed at the wrong moment restarts with older settings."""
+    """The file must be written before a new value is used. Otherwise a program that is killed in
+    between restarts with older settings."""
     file = tmp_path / "last"
     stored: List[str] = []
 

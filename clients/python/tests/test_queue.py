@@ -282,7 +282,7 @@ def test_a_cancelled_worker_gives_its_job_back(
 def test_a_handler_decision_applies_even_if_the_worker_stops(
     server: Server, client: tenure.Client, programs: Programs, name: str
 ) -> None:
-    """No attempt can succeed, so no other worker may get the job."""
+    """A job rejected during shutdown can never succeed, so no other worker may get it."""
     threads = """
 import sys, time, tenure
 tenure.exit_on_sigterm()

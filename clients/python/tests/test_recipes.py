@@ -55,7 +55,7 @@ def test_charge_once(programs: Programs, name: str) -> None:
     first.kill()
     assert programs.run(recipe("charge_once"), name) == f"receipt for order {name}\n"
     assert programs.run(recipe("charge_once"), name) == f"receipt for order {name}\n"
-    # The provider was called twice with the same key.
+    # The provider got the same idempotency key twice, so it charged only once.
     assert len(programs.lines("charges.log")) == 1
 
 

@@ -64,15 +64,16 @@ def test_django_finishes_a_view_without_its_client(programs: Programs, name: str
         with closing(send(port, "slow", user, user)):
             until((programs.directory / "began").exists)
         (programs.directory / "began").unlink()
-        # Once this request has a response, the server has also noticed the disconnect.
+        # Send an unrelated request: once it has a response, the server has also noticed the earlier
+        # disconnect.
         send(port, "no/route", user).getresponse().close()
         (programs.directory / user).touch()
         with send(port, "slow", user).getresponse() as response:
             return response.read()
 
     with serving(programs, "django asgi") as port:
-        # Django cancels its first request on a disconnect anyway. That must not block the key
-        # forever.
+        # During its first request, Django still cancels the handler if the client disconnects. That
+        # must not block the idempotency key forever.
         assert re.search(b"needs-reconcile|more", retry_after_disconnect(f"{name}-first"))
         assert retry_after_disconnect(f"{name}-second").endswith(b"more\n")
 

@@ -361,7 +361,7 @@ export class Calls {
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
     const call = path.slice("/v1/".length);
     let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
-    // The first try begins at once, so it does not need an exact clock.
+    // The first try begins at once, so the faster, approximate clock is good enough.
     let left = plan.until - notAfterNow();
     while (left > 0 && !this.closed.aborted) {
       const at = this.#current;
@@ -375,7 +375,7 @@ export class Calls {
         const { problem } = result;
         reason = problem.detail;
         if (problem.code === "TIMEOUT" && plan.lane === "waits") {
-          // One of the short calls of a wait has ended, and the next one continues it.
+          // A long wait consists of short calls. This one has timed out, so send the next.
           left = plan.until - bootTime();
           continue;
         }
@@ -425,7 +425,8 @@ export class Calls {
       await this.#choose(Math.min(request.timeoutMs, CHOOSE_MS), request.signal);
     }
     if (request.lane === "waits") {
-      // The server ends a short call of a wait itself, so the connection can be reused.
+      // Send a timeout, so that the server ends each short call of a wait and the connection can be
+      // reused.
       request.headers = `grpc-timeout: ${Math.min(WAIT_CALL_MS, Math.ceil(request.timeoutMs))}m\r\n`;
     }
     const result = read<T>(path, await this.#server(at).exchange(request));

@@ -76,7 +76,7 @@ export class Client {
     type Got = { lock: { holders: { value: string; token: string; depth: number }[] } };
     const body = { name, waiters_limit: 1, events_limit: 0 };
     const { holders } = (await this.#calls.read<Got>("/v1/locks:get", body, options)).lock;
-    // A depth of 0 means that the hold has ended, but the lock is not free yet.
+    // A holder with depth 0 no longer holds the lock, although the lock is not free yet.
     const leader = holders.find(({ depth }) => depth > 0);
     return leader && { value: leader.value, token: Number(leader.token) };
   }

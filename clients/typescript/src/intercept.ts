@@ -28,7 +28,10 @@ type Methods = Record<(typeof METHODS)[number], (...args: any[]) => any>;
 export interface Interceptor {
   /** The methods that really send the response. */
   readonly original: Methods;
-  /** The methods that are called instead, after all wrappers of other middleware. */
+  /**
+   * Replacements for the methods that send the response. They run after the wrappers of all other
+   * middleware.
+   */
   overrides: Partial<Methods>;
 }
 
@@ -109,7 +112,7 @@ function observeBody(message: IncomingMessage, maxBody: number): () => Promise<B
     else if (part) parts.push(part);
     const wantsMore = push.call(message, part, encoding);
     onProgress?.();
-    // While we wait for the whole body, it must arrive even if nothing reads it yet.
+    // Disable backpressure while we wait for the whole body, because nothing may be reading it yet.
     return wantsMore || onProgress !== undefined;
   };
   return () =>

@@ -33,7 +33,7 @@ export class Lease {
    * expensive.
    */
   #over: AbortController | undefined;
-  /** Ends the sleep of `keep`. */
+  /** Wakes the renewal loop in `keep` from its sleep. */
   #wake: (() => void) | undefined;
 
   /** `sent` is when the request for the lease was first sent. `label` names the lease in errors. */

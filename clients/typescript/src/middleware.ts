@@ -116,7 +116,10 @@ interface RequestState {
 
 const states = new WeakMap<IncomingMessage, RequestState>();
 
-/** Fastify wraps the streams of Node.js. Express applications may have a `raw` of their own. */
+/**
+ * Unwraps a Fastify request or reply to its Node.js stream. A stream is returned unchanged, because
+ * Express applications may define their own `raw` property.
+ */
 const rawOf = (wrapper: any) => (typeof wrapper.pipe === "function" ? wrapper : (wrapper.raw ?? wrapper));
 
 function stateOf(request: unknown): RequestState {

@@ -325,7 +325,7 @@ class Worker {
         if (finished) await this.#ack(finished);
         finished = undefined;
         if (error instanceof RefusedError && FINAL.includes(error.code)) {
-          // The other loops would get the same refusal.
+          // Stop the whole worker: its other receive loops would get the same permanent refusal.
           this.stopping.abort();
           throw error;
         }
@@ -436,7 +436,8 @@ class Worker {
       const forget = onAbort(this.#leaving.signal, () => resolve("left"));
       void this.#handle(job).then((outcome) => {
         forget();
-        // The loop no longer waits for this handler, but its job must not run again.
+        // The stopping worker no longer waits for this handler, so ack the job here, or it would
+        // run again.
         if (outcome === "done" && this.#leaving.signal.aborted) {
           this.#calls.repeat("/v1/queues:ack", { receipts: [job.receipt] }).catch(() => {});
         }

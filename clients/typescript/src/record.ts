@@ -109,14 +109,15 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
    */
   const store = async ({ status, headers, outcome, length }: Head): Promise<boolean> => {
     let verdict = verdictOf(status, outcome, options.hasForgeryToken);
-    // A parser behind this middleware refuses a request whose body was dropped with its connection.
+    // Free the key: this 400 comes from a later body parser, because the body was lost with the
+    // connection.
     if (verdict === "store" && isRequestLost && status === 400) verdict = "release";
     // A status that changes after it was written means that a commit failed too late.
     if (response.statusCode !== status || (length !== Infinity && size < length)) verdict = "unknown";
     // Yield once, because the route may call `storeAfter` right after it has responded.
     await undefined;
     if (options.commits.length > 0) {
-      // A commit may wait for the response to be sent.
+      // Send the response now, because a commit may be waiting for it to be sent.
       release(true);
       watchIdle();
       if ((await Promise.all(options.commits)).includes(false) && verdict === "store") verdict = "unknown";
@@ -129,7 +130,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
         : { not_retained: { size, sha256: hash.digest("base64") } };
     return settle(attempt, verdict, outcome, {
       status,
-      // A corrected request may use the key, and so may a request after a login.
+      // After a 4xx or a redirect to a login page, a different request may reuse the key.
       replaceable: (status >= 400 && status < 500) || leadsToLogin(status, String(headers.location)),
       ...content,
     });
@@ -139,8 +140,8 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     if (isComplete) return;
     isComplete = true;
     delayed = [];
-    // Express destroys the socket if a route throws after it has responded. Without this
-    // middleware, the response would be on its way by then.
+    // Delay destroying the socket until the buffered response is sent. Express destroys it if a
+    // route throws after responding, and expects the response to be sent by then.
     socket.destroy = (error) => {
       if (error || !socket.writable || !delayed) return destroy.call(socket, error);
       delayed.push(() => setImmediate(() => socket.destroy()));

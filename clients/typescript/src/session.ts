@@ -174,7 +174,8 @@ export class Session implements AsyncDisposable {
 
   /** Detects locks that an operator took away although the session lives. */
   async #checkHolders(tryMs: number): Promise<void> {
-    // A lock that is granted during this call may be missing in its response.
+    // Copy the holders before the call: a lock that is granted during it may be missing in the
+    // response.
     const holders = [...this.holders];
     if (holders.length === 0) return;
     type Got = { session: { owned: Owned[] } };

@@ -81,7 +81,7 @@ export interface ApiResponse {
   json: any;
 }
 
-/** An exchange in progress. */
+/** One API call in progress. */
 class Call {
   isSent = false;
   isOver = false;
@@ -131,7 +131,7 @@ interface Request {
 /** Sends a request on a connection. */
 type Connection = (request: Request) => void;
 
-/** The connections of a lane. */
+/** The connections of one lane: renewals, waits, or all other calls. */
 interface Pool {
   max: number;
   sockets: Set<net.Socket>;
@@ -270,7 +270,8 @@ export class Server {
     };
 
     let isConnected = false;
-    // Timers run before I/O. If this process was busy, it has not seen the connection yet.
+    // Let I/O run once before giving up: timers run first, so a busy process may not have seen the
+    // established connection yet.
     const giveUp = () => setImmediate(() => isConnected || drop("it does not accept connections"));
     const connecting = setTimeout(giveUp, CONNECT_MS);
     // Nothing is sent before there is a connection, or before the TLS handshake.
@@ -311,7 +312,8 @@ export class Server {
   /** Gives each call of a request its response. */
   #respond(calls: Call[], whole: ApiResponse): void {
     if (calls.length > 1 && whole.status === 404) {
-      // The server is older, or a proxy does not know the path. No call was carried out.
+      // Batches are not supported: the server is too old, or a proxy does not know the path. No
+      // call was executed, so send each one alone.
       this.#acceptsBatches = false;
       for (const call of calls) this.#start("calls", [call]);
     } else if (calls.length > 1 && whole.status < 400) {

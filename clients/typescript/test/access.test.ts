@@ -20,7 +20,7 @@ test("users, passwords, namespaces and TLS", async () => {
   assert.equal((await client.get("colour"))?.value, "blue");
   const stranger = new Client({ endpoints: `https://${address}` });
   let error: unknown;
-  // A server that is too busy for a handshake presents no certificate.
+  // Retry, because a busy server may miss the handshake, which causes no certificate error.
   await until("a handshake", async () => {
     const getting = stranger.get("colour");
     skip(SOON_MS);

@@ -135,7 +135,7 @@ describe("calls", { concurrency: true }, () => {
     for (const endpoints of ["localhost:1", " http://localhost:1/ ", "[::1]:2379", "a:1,b:2", ["https://a:1"]]) {
       new Client({ endpoints });
     }
-    // For example, a template without a value.
+    // An empty variable must be accepted. It may come from a template without a value.
     process.env["TENURE_ENDPOINTS"] = "";
     new Client();
     delete process.env["TENURE_ENDPOINTS"];
@@ -184,7 +184,7 @@ test("a process that was busy while it connected keeps the connection", async ()
   const proxy = await TestProxy.to(address);
   const reading = new Client({ endpoints: proxy.address }).read("status", {});
   await new Promise((connecting) => process.nextTick(connecting));
-  // Longer than a server may take to accept a connection. Timers run next.
+  // Block the process for longer than the connect timeout, so that the timer fires before I/O.
   await new Promise((ended) => setImmediate(() => ended(block(1100))));
   await reading;
   assert.equal(proxy.connections, 1);

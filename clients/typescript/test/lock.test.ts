@@ -215,7 +215,7 @@ test("a process lives as long as it leads, and steps down after SIGTERM", async 
 });
 
 test("a process that is stopped does not wait for a server", async () => {
-  // Waiting for the timeout counts as hanging.
+  // If the program waited for the client's timeout, the test would time out.
   const text = `
     import { Client, stopSignal } from "tenure-client";
     const stop = stopSignal();
@@ -321,7 +321,7 @@ test("a lock that an operator takes away is lost with the next renewal, but its 
     assert.throws(() => held.check(), /`(forced|deposed)` is lost: it was taken away/);
     await assert.rejects(held.release(), LostError);
   }
-  // The same renewal has checked the other locks.
+  // The renewal that detected the loss has also checked the other locks, which must still be held.
   for (const held of [...kept, again]) {
     held.check();
     await held.release();

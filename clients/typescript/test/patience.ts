@@ -5,7 +5,7 @@ import os from "node:os";
 
 /** The limit of every wait. It only ends a test that hangs. */
 export const SOON_MS = 60_000;
-/** A TTL that never expires during a test. Waiting for its end counts as hanging. */
+/** A TTL that never expires during a test. A test that waits for it to expire times out. */
 export const LONG_MS = 600_000;
 export const LONG = { ms: LONG_MS };
 /** After this time, every lease is due for a renewal. */

@@ -229,7 +229,7 @@ test("a handler that computes past its deadline detects this at its next call", 
 });
 
 test("a job that blocks the process past its visibility runs once", async () => {
-  // With a second loop, the server delivers the job to this worker again.
+  // With a concurrency of 2, the server delivers the job again to the same worker.
   for (const [concurrency, awaited] of [
     [1, '"state":"(ready|backoff)"'],
     [2, '"attempt":2'],
@@ -310,7 +310,7 @@ describe("once", { concurrency: true }, () => {
     ] as const) {
       const key = `death=${onDeath}`;
       const { granted } = await client.change<any>("idempotency:begin", { key, on_death: onDeath.toUpperCase() });
-      // This has the same effect as the death of the process.
+      // Reporting an unknown outcome has the same effect as the death of the process.
       await client.change("idempotency:fail", { key, attempt: granted.attempt, unknown: true });
       const next = client.once(key, { onDeath }, () => "done");
       if (outcome === undefined) await assert.rejects(next, NeedsReconcileError);

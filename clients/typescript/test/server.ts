@@ -70,7 +70,7 @@ export class Program {
     this.#process.kill(signal);
   }
 
-  /** Ends one pause. */
+  /** Resumes a program that is waiting in a test pause (see `program.ts`). */
   resume(): void {
     this.#process.stdin?.write("\n");
     this.kill("SIGCONT");

@@ -108,7 +108,7 @@ const commitIn = (method: "end" | "json", succeeds: boolean) => (_: unknown, res
   const original = response[method];
   response[method] = (...args: unknown[]) => {
     response[method] = original;
-    // A refusal has nothing to commit.
+    // An error response has nothing to commit, so its commit cannot fail.
     commit(succeeds || response.statusCode >= 400).then(
       () => response[method](...args),
       () => {
@@ -199,7 +199,7 @@ for (const [name, express] of Object.entries(EXPRESS)) {
     });
     let [isPartReceived, isSlowRetried] = [false, false];
     app.post("/slow", keys, async (_, response) => {
-      // On the same connection, the retry would wait for the end of this route.
+      // Close the connection: a retry that reused it would wait for the end of this route.
       response.set({ "content-length": "4", connection: "close" }).write("ab");
       await until("the first part", () => isPartReceived);
       response.write("cd");
@@ -614,7 +614,7 @@ for (const [name, fastify] of Object.entries(FASTIFY)) {
 
     test("requests are compared by their bytes, even if they are injected", async () => {
       const shop = fastify();
-      // Validation removes all other fields.
+      // Schema validation removes all fields except `card` from the parsed body.
       const schema = { body: { type: "object", properties: { card: {} }, additionalProperties: false } };
       shop.post("/:case", { schema, preHandler: idempotent() }, async (request) => request.body);
       shop.post("/early", { onRequest: idempotent() }, async (request) => request.body);
@@ -664,7 +664,8 @@ for (const [name, fastify] of Object.entries(FASTIFY)) {
 test("if the bytes of a request are gone, it is refused", async () => {
   const shop = fastify5().post("/", { preHandler: idempotent() }, async () => assert.fail("it ran"));
   const headers = { user: "ann", "idempotency-key": "gone", "content-type": "application/json" };
-  // No server sees an injected request, and nothing has a copy of this stream.
+  // An injected request bypasses the HTTP server, so the middleware has no copy of this streamed
+  // body.
   const payload = Readable.from([Buffer.from("{}")], { objectMode: false });
   const response = await shop.inject({ method: "POST", url: "/", headers, payload });
   assert.deepEqual([response.statusCode, response.json().type], [500, "urn:tenure:idempotency:failed"]);
@@ -688,7 +689,7 @@ describe("node:http", { concurrency: true }, () => {
       const retry = { store: `${status} replayed`, release: `${status}`, unknown: "409 needs-reconcile" }[is as string];
       assert.deepEqual(await summaries(`${url}/${at}`, undefined, { status, outcome }), [`${status}`, retry]);
     }
-    // The CSRF token may have been too old.
+    // A refused request with a CSRF token frees its key, because the token may have been stale.
     assert.deepEqual(await summaries(url, ["a=1&_csrf=old", "a=1&_csrf=new"], { status: 422 }), ["422", "422"]);
   });
 

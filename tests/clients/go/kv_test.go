@@ -208,7 +208,7 @@ func TestLeasingWrapper(t *testing.T) {
 	put(t, ctx, client, prefix+"k", "0")
 	for round := range 5 {
 		expected := fmt.Sprint(round)
-		put(t, ctx, second, prefix+"k", expected) // revokes the first one's cached copy
+		put(t, ctx, second, prefix+"k", expected) // revokes the first client's cached copy
 		if got := value(t, ctx, first, prefix+"k"); got != expected {
 			t.Fatalf("the cache returned an old %q, expected %q", got, expected)
 		}

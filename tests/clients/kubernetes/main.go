@@ -489,7 +489,7 @@ func (s *suite) compaction() error {
 	}
 	next := namespace + "/configmaps?limit=1&continue=" + now.Metadata.Continue
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(time.Second) {
-		// Without a change, there is nothing to compact.
+		// Keep writing, because without a change there is nothing to compact.
 		update := object{Metadata: metadata{Name: "first-01"}, Data: map[string]string{"at": time.Now().String()}}
 		if err := s.servers[0].must("PUT", namespace+"/configmaps/first-01", update, nil); err != nil {
 			return err

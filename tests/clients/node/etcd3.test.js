@@ -127,7 +127,7 @@ inNamespace("leases", async space => {
   await lease.revoke();
   assert.equal(await space.get("k"), null);
 
-  // The younger lease is not renewed, so its end shows that the TTL of the older one has passed.
+  // The newer lease is not renewed, so its expiry shows that the older lease's TTL has passed.
   const kept = space.lease(9);
   await kept.put("kept").value("v");
   const gone = await space.watch().key("released").create();

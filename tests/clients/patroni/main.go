@@ -206,7 +206,7 @@ func newNode(name, directory string, store map[string]any) (*node, error) {
 		},
 	}
 	maps.Copy(settings, store)
-	// JSON is YAML.
+	// Patroni reads YAML, and JSON is valid YAML.
 	text, err := json.MarshalIndent(settings, "", "  ")
 	if err != nil {
 		return nil, err

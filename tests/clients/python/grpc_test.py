@@ -196,7 +196,7 @@ def test_members(etcd):
     new = etcd.add_member(["http://127.0.0.1:1"])
     assert new.id in {member.id for member in etcd.members}
     new.update(["http://127.0.0.1:2"])
-    # The server may change the scheme, because it may only use TLS with its peers.
+    # Ignore the URL's scheme: the server may change it, because it may only use TLS with its peers.
     assert [url for member in etcd.members if member.id == new.id for url in member.peer_urls][0].endswith("://127.0.0.1:2")
     new.remove()
     assert {member.id for member in etcd.members} == {member.id for member in members}

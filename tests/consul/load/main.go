@@ -201,7 +201,7 @@ func waiting(product string) []metric {
 	}
 	return []metric{
 		{fmt.Sprintf("%d readers of their own keys: memory each", *readers), "KB", each, 3, 0},
-		// The goal is 1; the rest allows for noise.
+		// The goal is a ratio of 1; the limit of 1.1 allows for noise.
 		{"server CPU of other puts, with them over without", "times", quantile(ratios, 0.5), 0, 1.1},
 	}
 }

@@ -292,10 +292,11 @@ func txnDuplicates(c *comparison) {
 	txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{opDelete("a", ""), opDelete("a", "c"), opGet("a", "")}})
 	txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{opPut("a", "1"), opGet("a", "z"), opDelete("b", "c")}})
 	txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{opPut("a", "1")}, Failure: []*pb.RequestOp{opPut("a", "2")}})
-	// The reference does not treat the deletion of everything as an overlap: its end sorts as the
-	// smallest key.
+	// The real etcd does not treat a delete of all keys as overlapping with a put, because the
+	// range end "\x00" sorts as the smallest key.
 	txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{opDelete("\x00", "\x00"), opPut("zzz", "1")}})
-	// Two nested deletes and a put in a sibling: do the nested deletes of a sibling count?
+	// Tests whether the deletes of a nested transaction conflict with a put in a sibling
+	// transaction.
 	txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{
 		opTxn(&pb.TxnRequest{Success: []*pb.RequestOp{opDelete("a", "c")}}), opTxn(&pb.TxnRequest{Success: []*pb.RequestOp{opPut("b", "1")}})}})
 	get(c, all())
@@ -401,7 +402,7 @@ func compaction(c *comparison) {
 	compact(c, &pb.CompactionRequest{Revision: now + 1, Physical: true})
 	get(c, &pb.RangeRequest{Key: []byte("k"), Revision: now + 1})
 	get(c, &pb.RangeRequest{Key: []byte("k"), Revision: now})
-	put(c, &pb.PutRequest{Key: []byte("k")}) // versions start again
+	put(c, &pb.PutRequest{Key: []byte("k")}) // the recreated key starts at version 1 again
 	get(c, all())
 }
 
@@ -464,7 +465,7 @@ func leaseKeepAlive(c *comparison) {
 }
 
 func leaseExpiry(c *comparison) {
-	// The lease must first outlast the next steps.
+	// The TTL is long enough for the lease to outlast the next steps.
 	const ttl = 6
 	started := time.Now()
 	grant(c, 71, ttl)
@@ -571,7 +572,7 @@ func watchPast(c *comparison) {
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("w/"), RangeEnd: []byte("w0"), StartRevision: first, PrevKv: true})
 	inSync(c, 0)
 	compact(c, &pb.CompactionRequest{Revision: first + 5})
-	// Watches that start too late use their own stream, see tooLate.
+	// Watches that start at a compacted revision use their own stream: see tooLate.
 	openStream(c, 1)
 	openStream(c, 2)
 	for offset := int64(3); offset <= 8; offset++ {
@@ -669,7 +670,7 @@ func watchBad(c *comparison) {
 	openStream(c, 0)
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: -1})
 	watch(c, 0, &pb.WatchCreateRequest{StartRevision: -1 << 62})
-	watch(c, 0, &pb.WatchCreateRequest{}) // without a key: the smallest key
+	watch(c, 0, &pb.WatchCreateRequest{}) // an empty key means the smallest key
 	watch(c, 0, &pb.WatchCreateRequest{RangeEnd: []byte("b")})
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("b"), RangeEnd: []byte("a")})
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("b"), RangeEnd: []byte("b")})

@@ -170,7 +170,8 @@ func (e *endpoint) burnRevision() error {
 func (e *endpoint) compactHere() error {
 	ctx, cancel := limited()
 	defer cancel()
-	// The key is deleted on both sides, even if it exists only on one: put it first.
+	// Put the key first, so that the delete uses a revision on both servers, even if only one had
+	// the key.
 	if _, err := e.kv.Put(ctx, &pb.PutRequest{Key: []byte("align")}); err != nil {
 		return err
 	}

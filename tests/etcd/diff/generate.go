@@ -18,7 +18,8 @@ var valueNames = []string{"", "1", "2", "10", "x", "\x00", "\xff\xfe", "longer v
 
 var leaseIDs = []int64{0, 11, 12, 13, 7000000000}
 
-// The markers are outside of the generated keys' prefixes, but inside of ranges over everything.
+// The key that sync writes to see that watchers have started. It is outside of the generated keys'
+// prefixes, but inside of ranges over all keys.
 const markerKey = "zz-marker"
 
 type watcherModel struct {
@@ -169,10 +170,11 @@ func (g *generator) compare() *pb.Compare {
 	}
 	target := c.Target
 	if g.chance(3) {
-		target = pb.Compare_CompareTarget(g.rng.IntN(5)) // the union has a different field than the target
+		// Set a TargetUnion field that does not match Target.
+		target = pb.Compare_CompareTarget(g.rng.IntN(5))
 	}
 	if g.chance(3) {
-		return c // no union at all
+		return c // leave TargetUnion unset
 	}
 	switch target {
 	case pb.Compare_VERSION:
@@ -339,7 +341,8 @@ func (e *endpoint) timeToLive(r *pb.LeaseTimeToLiveRequest) string {
 	resp, err := e.lease.LeaseTimeToLive(ctx, r)
 	if err == nil {
 		slices.SortFunc(resp.Keys, slices.Compare)
-		age := int64(time.Since(e.began).Seconds()) + 2 // at most, with rounding
+		// An upper bound on the lease's age, allowing for rounding.
+		age := int64(time.Since(e.began).Seconds()) + 2
 		if resp.TTL <= resp.GrantedTTL && resp.TTL >= resp.GrantedTTL-age && resp.TTL > 0 {
 			resp.TTL = resp.GrantedTTL
 		}
@@ -440,7 +443,7 @@ func (g *generator) tooLate(r *pb.WatchCreateRequest) {
 }
 
 func (g *generator) cancelWatcher() {
-	g.sync() // otherwise timing decides whether the last events are dropped
+	g.sync() // without this, timing decides whether the watcher's last events are dropped
 	// Sort before choosing, because the order of the map is random: a seed must always give the same
 	// program.
 	slices.SortFunc(g.watchers, func(a, b watcherModel) int { return (a.stream-b.stream)*1000 + int(a.id-b.id) })

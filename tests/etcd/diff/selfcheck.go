@@ -109,8 +109,8 @@ func mutations() []mutation {
 	}
 }
 
-// selfcheck compares the reference with a second one whose responses are modified. The first
-// spoiler changes nothing and must pass; all others must be detected.
+// selfcheck compares the real etcd with a second one whose responses are modified. The first
+// mutation changes nothing and must pass; all others must be detected.
 func selfcheck(ref, sub *endpoint) (int, error) {
 	passed, failed := 0, 0
 	for i, s := range mutations() {

@@ -129,7 +129,8 @@ func (w *watchStream) check(resp *pb.WatchResponse) {
 
 // wait blocks until the condition holds or the limit has passed, and returns whether it holds.
 func (w *watchStream) wait(limit time.Duration, condition func() bool) bool {
-	deadline := time.Now().Add(limit) // before the timer starts, so that the timer never ends too early
+	// Computed before the timer starts, so that the timer cannot fire before the deadline.
+	deadline := time.Now().Add(limit)
 	timer := time.AfterFunc(limit, func() {
 		w.mu.Lock()
 		w.changed.Broadcast()

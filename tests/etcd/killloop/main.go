@@ -207,7 +207,8 @@ func (l *loop) round(round int) []string {
 	time.Sleep(load)
 	l.server.Kill()
 	cancel()
-	// After a cancelled Lock, the cleanup of the recipe waits for a server until the client is closed.
+	// Close the client first: after a cancelled Lock, the cleanup of concurrency.Mutex waits for a
+	// server until the client is closed.
 	client.Close()
 	group.Wait()
 	if l.server.Crashed() {
@@ -259,9 +260,9 @@ type ledger struct {
 	pairs    map[string]int64 // pair name -> highest number acknowledged or read
 	content  map[int64]string // mod_revision -> what was first seen under it
 	leases   map[int64]string // granted and acknowledged, with the key attached
-	given    map[int64]bool   // exclusive register: the counts whose write was acknowledged
+	given    map[int64]bool   // the counter values whose write under the mutex was acknowledged
 	revision int64
-	counter  int64 // exclusive register: highest count acknowledged or read
+	counter  int64 // the highest value of the mutex's counter that was acknowledged or read
 	token    int64 // the newest owner's token seen in the register
 	acked    int
 	unknown  int
@@ -605,8 +606,7 @@ func (b *ledger) verifyHot(values map[string]string, modified map[string]int64) 
 		if number < b.hot[key] {
 			b.problem("K2: %s went back from %d to %d", key, b.hot[key], number)
 		}
-		// Each of the two writers may have one success whose response was lost. Both increased the
-		// number that they had read by one.
+		// Each writer may have made one increment whose response was lost.
 		if number > b.hot[key]+hotWriters {
 			b.problem("K4: %s is %d, more than %d acknowledged plus %d unknown", key, number, b.hot[key], hotWriters)
 		}

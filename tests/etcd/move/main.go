@@ -126,7 +126,8 @@ func out(dir string) error {
 	if err := fill(ours.client); err != nil {
 		return err
 	}
-	// The last change is not a change of a key: the revision must not go back.
+	// Make the last change something other than a key: the restored revision must still not be
+	// lower.
 	if _, err := command(tenure, "--endpoints", ours.Addr(), "counter", "add", "c", "1"); err != nil {
 		return err
 	}
@@ -316,7 +317,7 @@ func inFollowing(dir string) error {
 		// Every revision is compared later, so do not create too many.
 		time.Sleep(200 * time.Millisecond)
 	}
-	// Watches do not report changes of users.
+	// Add a user during the copy, because watches do not report changes of users.
 	if _, err := theirs.client.UserAdd(ctx, "late", "secret"); err != nil {
 		return err
 	}

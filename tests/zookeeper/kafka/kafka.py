@@ -22,7 +22,8 @@ def broker(setup, number, port, settings):
         "broker.id": number,
         "listeners": f"PLAINTEXT://127.0.0.1:{port}",
         "auto.create.topics.enable": "false",
-        # A consumer creates this topic when one broker is gone.
+        # One replica is enough for the offsets topic, because a consumer creates it while one
+        # broker is down.
         "offsets.topic.replication.factor": 1,
         "offsets.topic.num.partitions": 4,
         **settings,

@@ -57,7 +57,8 @@ class Kafka:
         until(description, lambda: bool(re.search(pattern, self.setup.read(log))))
 
     def zookeeper(self, *command):
-        # Without the wait, the command fails if the shell tries the killed member first.
+        # Without `-waitforconnection`, the command fails if ZooKeeper's shell tries the killed
+        # member first.
         connect = ["-waitforconnection", "-server", self.setup.addresses]
         return self.setup.run(java("org.apache.zookeeper.ZooKeeperMain", *connect, *command))
 

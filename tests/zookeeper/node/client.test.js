@@ -82,7 +82,7 @@ check("data may be missing, or nearly a megabyte", async (client) => {
 });
 
 check("mkdirp, getChildren, listSubTreeBFS and removeRecursive walk a tree", async (client) => {
-  // This client descends only one level, even with the real ZooKeeper.
+  // The client's recursive calls descend only one level, even with the real ZooKeeper.
   await call(client, "mkdirp", "/a/b");
   await call(client, "mkdirp", "/a/d");
   const [children, stat] = await call(client, "getChildren", "/a");

@@ -34,7 +34,7 @@ PLACEHOLDER = re.compile(
     r"\[object |^\$\w+$|\$\{.*\}|\$\(.*\)|\{\{.*\}\}|^\{.+\}$|^<.+>$|^%.+%$", re.ASCII | re.I
 )
 
-# The name of a field, the name of its file, and its content.
+# A form field: its name, its file name, and its content.
 Field = Tuple[bytes, bytes, bytes]
 
 

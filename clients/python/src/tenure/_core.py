@@ -162,7 +162,7 @@ class Core:
         """The core for new calls: this one, unless a test has redirected it to its server."""
         return self if redirect is None else redirect(self)
 
-    # Running steps.
+    # Executing the steps (I/O requests) that generators yield.
 
     def run(self, steps: Steps[T], call: str = "") -> T:
         """Runs steps in this thread. `call` names the call of the user, for errors."""
@@ -323,7 +323,8 @@ class Core:
             if not self.cluster and len(self.members) > 1:
                 reply = yield from self._choose((until - now()) / 2)
             left = until - now()
-            # If nothing was sent yet, the outcome is known. A very short try could make it unknown.
+            # Skip a very short last try if nothing was sent yet: it could turn a known outcome into
+            # an unknown one.
             if left <= 0 or (tries and not sent and left < timeout / 10):
                 break
             if lease is not None:
@@ -342,7 +343,8 @@ class Core:
                     source = f"{self.members[member]} serves another cluster"
                     split = f"{source} ({cluster}, not {self.cluster}). {_SPLIT}"
                     if len(self.members) == 1:
-                        # The only endpoint has applied the change, but in its new cluster.
+                        # The only endpoint now serves a new cluster, and has applied the change
+                        # there.
                         sent = self.is_replaced = True
                         break
                 elif (
@@ -502,7 +504,7 @@ class Background:
         self._tasks: Set[asyncio.Task[Any]] = set()
         self._new_leases: List[Tuple[Lease, Steps[None]]] = []
         self._gathers_until = 0.0
-        """Until this time, a task that has already been started will renew all `_new_leases`."""
+        """Until this time, new leases in `_new_leases` are picked up by an already started task."""
         self._unfinished: Dict[Callable[[], Steps[None]], Optional[float]] = {}
         """Steps that must finish before the program exits, each with the time at which that wait
         started."""
@@ -642,7 +644,7 @@ class _Loop(asyncio.SelectorEventLoop):
         self.close()
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-        """Works even while the program ends, when Python starts no more threads."""
+        """Resolves a host name, even during exit, when Python starts no more threads."""
         try:
             return await super().getaddrinfo(host, port, **options)
         except RuntimeError:

@@ -91,7 +91,7 @@ class Exchange:
         self._body, self._size, self._hash = bytearray(), 0, hashlib.sha256()
         self._uncommitted: Set[object] = set()
         self._is_superseded = False
-        # Needed because a handler in a thread may outlive its request.
+        # Guards the exchange, because a handler in a thread may outlive its request.
         self._mutex = threading.Lock()
 
     @contextlib.contextmanager
@@ -125,7 +125,8 @@ class Exchange:
             return not self.is_finished
 
     def expect_commit(self) -> Callable[[], None]:
-        """A success is only stored if the returned function is called before `finish`."""
+        """Registers a pending commit, and returns the function that confirms it. A successful
+        response is stored only if that function is called before `finish`."""
         uncommitted, transaction = self._uncommitted, object()
         uncommitted.add(transaction)
         return lambda: uncommitted.discard(transaction)
@@ -256,7 +257,7 @@ class Exchange:
         is_rolled_back = head.status < 400 and self._uncommitted
         if not is_complete or is_rolled_back or self._size < (self.length or 0):
             return unknown
-        # A corrected request may use the key, and so may the same request after a login.
+        # After a 4xx or a redirect to a login page, a different request may reuse the key.
         is_replaceable = 400 <= head.status < 500 or _leads_to_login(head)
         result: Json = {"status": head.status, "replaceable": is_replaceable}
         headers = head.without(*NOT_STORED)

@@ -235,7 +235,8 @@ class Pool(Generic[C]):
 def _is_quiet(descriptor: int) -> bool:
     if descriptor < 0:
         return False
-    if not hasattr(select, "poll"):  # Windows. Elsewhere, `select` fails above 1023 descriptors.
+    # Windows lacks `poll`. Elsewhere, avoid `select`, which fails above 1023 descriptors.
+    if not hasattr(select, "poll"):
         return not select.select([descriptor], [], [], 0)[0]
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
@@ -348,7 +349,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._reply is None or self._reply.done():
-            return self.close()  # These bytes belong to no request.
+            return self.close()  # The server sent bytes although no request is in flight.
         self._received += len(data)
         try:
             response = self._parser.feed(data)

@@ -353,6 +353,7 @@ def get_leader(on: HasCore, name: str) -> Steps[Optional[Leader]]:
     body = {"name": name, "waiters_limit": 1, "events_limit": 0}
     response = yield from on._core.read("/v1/locks:get", body)
     for holder in response["lock"]["holders"]:
-        if holder["depth"]:  # 0 means that the session has ended, but the lock's delay has not.
+        # A depth of 0 means that the holder's session has ended, but the lock delay has not.
+        if holder["depth"]:
             return Leader(read_payload(holder, "value"), int(holder["token"]))
     return None

@@ -38,7 +38,8 @@ class Incomplete(Exception):
 class BodyCopy:
     """The part of a request body that was read so far."""
 
-    # The route is not known yet when copying starts, so these settings cover all routes.
+    # The route is not known yet when copying of the body starts, so these two settings are shared
+    # by all routes.
     limit = MAX_BODY
     has_custom_keys = False
 

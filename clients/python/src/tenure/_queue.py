@@ -292,8 +292,8 @@ class WorkerBase(HasCore):
                 yield from self._publish_error(error, job)
                 raise
             finally:
-                # Update the time first, or `run` could see no running handler and no time left for
-                # the report.
+                # Update `_quiet_since` first, or `run` could see no running handler and return
+                # before the job's outcome is reported.
                 self._quiet_since = now()
                 self._running.discard(job)
         except Exception as error:

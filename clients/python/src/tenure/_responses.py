@@ -110,7 +110,7 @@ def _decompress(encoding: str, body: bytes) -> Optional[bytes]:
     for module in DECODERS.get(encoding, ()):
         try:
             return bytes(importlib.import_module(module).decompress(body))
-        except Exception as error:  # Each module has its own errors.
+        except Exception as error:  # Each compression module raises its own exception types.
             log.debug("%s cannot decompress a stored response: %s", module, error)
     return None
 
@@ -149,7 +149,7 @@ def refusal(error: Error) -> Response:
         return problem(400, "key-malformed", "new-key", str(error))
     # Only log the error, because it contains internal addresses and names.
     log.warning("a request is refused because its key cannot be checked: %s", error)
-    # The message covers only this try: an earlier try may have done the work.
+    # The message says "this try", because an earlier try may have done the work.
     detail = "the service that stores the keys is unavailable, so this try did nothing"
     after = error.retry_after if isinstance(error, RefusedError) else 1
     return problem(503, "unavailable", "same-key", detail, after)

@@ -157,7 +157,8 @@ def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Steps[None]:
         body["wait_ms"] = int(POLL_WAIT * 1000)
         try:
             if not cursor:
-                # Returns at once, with a resume token, so that no later change is missed.
+                # A poll without a cursor returns at once with a resume token, so no later change is
+                # missed.
                 cursor = (yield from core.read("/v1/watch:poll", body))["resume"]
                 with contextlib.suppress(NotFound):
                     yield from _refresh(settings)

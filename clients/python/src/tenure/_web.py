@@ -187,7 +187,7 @@ class Flask(Adapter):
     def unwrapped_exchange(self) -> None:
         from flask import current_app
 
-        # `test_request_context` has no client.
+        # Flask's `test_request_context` sets no client address, unlike a real request.
         if "REMOTE_ADDR" in self.context and not current_app.testing:
             raise Invalid(NOT_OBSERVED.format("`Flask.__call__`", "WsgiMiddleware"))
 
@@ -246,7 +246,8 @@ class Django(Adapter):
         if hasattr(request, "_body") or not hasattr(request, "_stream"):
             return bytes(getattr(request, "body", b""))
         if not request._read_started:
-            # `request.body` has a lower limit, which Django does not apply to uploads.
+            # Read the stream directly: `request.body` enforces a smaller size limit, which Django
+            # does not apply to uploads.
             body: bytes = request._stream.read(limit + 1)
             request._stream = io.BytesIO(body)
             return body
@@ -350,7 +351,8 @@ class ResourceClosers(List[Callable[[], None]]):
             closer.exchange.observe(self._response())
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return list, (list(self),)  # Caches pickle responses.
+        # Django's caches pickle responses, so pickle this as a plain list.
+        return list, (list(self),)
 
 
 class RequestCloser:
@@ -492,7 +494,8 @@ class Starlette(Adapter):
         or after it and its background tasks. The late ones are on a stack in the scope."""
         may_commit_late = False
         for name, stack in self.context.items():
-            # These two stacks close uploads, and the dependencies with `scope="function"`.
+            # These two exit stacks cannot commit late: they only close uploads and the dependencies
+            # with `scope="function"`.
             is_early = name in ("fastapi_middleware_astack", "fastapi_function_astack")
             is_late = isinstance(stack, contextlib.AsyncExitStack) and not is_early
             if is_late and getattr(stack, "_exit_callbacks", True):

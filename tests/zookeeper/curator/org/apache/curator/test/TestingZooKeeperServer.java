@@ -25,7 +25,7 @@ public class TestingZooKeeperServer implements Closeable {
     public TestingZooKeeperServer(QuorumConfigBuilder group, int at) {
         this.group = group;
         this.spec = group.getInstanceSpec(at);
-        // A lone server may choose its port.
+        // A single server may be given no port, and then chooses its own.
         this.port = spec.getPort() > 0 ? spec.getPort() : InstanceSpec.getRandomPort();
     }
 
