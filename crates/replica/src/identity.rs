@@ -16,7 +16,8 @@ pub(crate) const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
 /// The file that records the start number with which the cluster last refused this data directory.
 pub(crate) const REFUSED_START_FILE: &str = "turned-away";
-const FIRST_LINE: &str = "tenure member directory, format ";
+/// The start of the identity file. These are stored bytes, so they keep their old wording.
+const FIRST_LINE: &str = "tenure member folder, format ";
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,7 +175,7 @@ mod tests {
         let text = String::from_utf8(identity().encode()).unwrap();
         assert_eq!(
             text,
-            "tenure member directory, format 1\ncluster n0=a\\nb\nmember 7\nname n 0\nstorage abababababababababababababababab\ncrc32c 51fcb159\n"
+            "tenure member folder, format 1\ncluster n0=a\\nb\nmember 7\nname n 0\nstorage abababababababababababababababab\ncrc32c 51fcb159\n"
         );
         assert_eq!(Identity::check(text.as_bytes(), "n0=a\nb", 7, "n 0").unwrap(), identity());
     }

@@ -413,7 +413,7 @@ pub(crate) enum ScheduleCommand {
     /// Show a schedule with its next ticks
     Get { name: String },
     /// Add the job of a schedule now, even if it is paused
-    JobRunner { name: String },
+    Run { name: String },
     /// Skip all ticks until `resume`
     Pause { name: String },
     /// Continue a paused schedule from now
@@ -472,7 +472,7 @@ pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> C
             let reply = client.read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() }).await?;
             show::<v1::ScheduleGetReply>(name, || print_schedule(&reply.schedule.unwrap_or_default()))
         }
-        ScheduleCommand::JobRunner { name } => {
+        ScheduleCommand::Run { name } => {
             let job =
                 client.change(v1::ScheduleRunRequest { name, ..Default::default() }).await?.job.unwrap_or_default();
             show::<v1::ScheduleRunReply>(&job.id, || {

@@ -360,7 +360,7 @@ fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     let (admin, stranger) = (Person::new(&server), Person::new(&other));
     admin.enable_access_control();
     stranger.enable_access_control();
-    // A server that received the login would reject it as invalid.
+    // A saved login must only go to its own server. Another one would report it as invalid.
     let is_withheld = |output: &CommandOutput| {
         let hint = format!("hint: the login of context `default` is sent only to {}.", server.address);
         assert!(output.code == 77 && output.err.contains("requires a login"), "{}", output.err);

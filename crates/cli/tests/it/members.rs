@@ -480,7 +480,7 @@ fn a_full_follower_passes_requests_on() {
     ok(&full, &["lock", "l", "--", "true"]);
     let output = ok(&full, &["status"]);
     assert!(
-        output.contains("ALARM at n0: the disk of the data directory is full") && output.contains("make room"),
+        output.contains("ALARM at n0: the disk of the data directory is full") && output.contains("free some space"),
         "{output}"
     );
 }

@@ -105,8 +105,6 @@ impl Links {
         if conf.voters_outgoing.is_empty() { incoming } else { incoming.min(of(&conf.voters_outgoing)) }
     }
 
-    // Addresses.
-
     /// Whether the cache of self-reported addresses is full, so that a new peer needs an eviction.
     pub(super) fn is_full(&self) -> bool {
         self.reported_addresses.len() >= REPORTS_MAX

@@ -141,7 +141,7 @@ mod tests {
         let value: Value = serde_json::from_str(&json).unwrap();
         assert_eq!(value["msg"], "two\nlines \"quoted\"");
         assert_eq!((value["local-member-id"].as_i64(), value["name"].as_str()), (Some(7), Some("a\nb")));
-        assert!(value["caller"].as_str().unwrap().starts_with("etcd/lines.rs:"), "{json}");
+        assert!(value["caller"].as_str().unwrap().starts_with("etcd/logging.rs:"), "{json}");
         let console = line(false);
         assert_eq!((console.lines().count(), console.split('\t').nth(1)), (1, Some("warn")), "{console}");
     }

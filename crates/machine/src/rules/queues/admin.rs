@@ -195,8 +195,8 @@ impl Commit<'_> {
         }
         job.order = job.group().map(|_| Box::new(self.next_job_id()));
         job.state = match delay_ms {
-            // The group index still counts this job as dead, so hold the job back until
-            // `advance_group` runs.
+            // A redriven job of a group must wait behind the group's other jobs. `advance_group`
+            // makes it ready later, once the group's index no longer counts it as dead.
             0 if job.group().is_some() => JobState::Held,
             0 => self.open_job_state(to, id, &job, false),
             delay_ms => JobState::Scheduled(DueTime::After(self.m.age().plus(delay_ms))),
