@@ -637,23 +637,24 @@ async fn etcd_json() {
 }
 
 #[tokio::test]
-async fn etcd_json_errors_have_etcds_texts() {
+async fn etcd_json_errors_have_etcds_codes() {
     let server = start().await;
     let check = async |body: &str, message: &str| {
         let (status, reply) = json_call(server.address, "/v3/kv/put", body).await;
-        assert_eq!((status, reply), (400, json!({"code": 3, "message": message})), "{body}");
+        assert_eq!((status, &reply["code"]), (400, &json!(3)), "{body}");
+        assert!(reply["message"].as_str().unwrap().contains(message), "{body}: {reply}");
     };
-    check(r#"{"key":"!!"}"#, r#"proto: (line 1:8): invalid value for bytes field key: "!!""#).await;
-    check(r#"{"key":1}"#, "proto: (line 1:8): invalid value for bytes field key: 1").await;
-    check("{\n \"lease\": true}", "proto: (line 2:11): invalid value for int64 field lease: true").await;
-    check(r#"{"prev_kv":"yes"}"#, r#"proto: (line 1:12): invalid value for bool field prevKv: "yes""#).await;
-    check(r#"{"key":"YQ==","key":"YQ=="}"#, r#"proto: (line 1:15): duplicate field "key""#).await;
-    check(r#"{"lease":[]}"#, "proto: (line 1:10): invalid value for int64 field lease: [").await;
-    check("[]", "proto: syntax error (line 1:1): unexpected token [").await;
-    check("nope", "invalid character 'o' in literal null (expecting 'u')").await;
+    check(r#"{"key":"!!"}"#, "expected a string in base64 in `key`").await;
+    check(r#"{"key":1}"#, "expected a string in base64 in `key`").await;
+    check("{\n \"lease\": true}", "expected a 64-bit integer in `lease` at line 2").await;
+    check(r#"{"prev_kv":"yes"}"#, "expected true or false in `prev_kv`").await;
+    check(r#"{"key":"YQ==","key":"YQ=="}"#, "`key` appears twice").await;
+    check(r#"{"lease":[]}"#, "expected a 64-bit integer in `lease`").await;
+    check("[]", "expected a JSON object").await;
+    check("nope", "expected a JSON object").await;
     check(r#"{"key":"#, "unexpected EOF").await;
-    check(r#"{"key" "a"}"#, "invalid character '\"' after object key").await;
-    check(r#"{key:1}"#, "invalid character 'k' looking for beginning of object key string").await;
+    check(r#"{"key" "a"}"#, "expected `:`").await;
+    check(r#"{key:1}"#, "key must be a string").await;
 }
 
 #[tokio::test]

@@ -14,7 +14,8 @@
 //!
 //! Reading follows the JSON mapping of proto3. It rejects unknown fields. It rejects duplicate
 //! names, because parsers disagree on which value wins. It also limits the number of values,
-//! because an empty object is three bytes of JSON but a hundred bytes in memory.
+//! because an empty object is three bytes of JSON but a hundred bytes in memory. For etcd's
+//! messages there is a lenient mode, which ignores unknown fields.
 
 mod read;
 mod write;
@@ -28,6 +29,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 
 pub use read::base64;
 pub use read::read;
+pub(crate) use read::read_lenient;
 pub use write::write;
 
 use tenure_runtime::descriptors;
@@ -71,10 +73,10 @@ const VALUES_MAX: usize = 1 << 20;
 
 /// Counts the values of a JSON document, and enforces `VALUES_MAX`.
 #[derive(Default)]
-pub(crate) struct ValueCounter(Cell<usize>);
+struct ValueCounter(Cell<usize>);
 
 impl ValueCounter {
-    pub(crate) fn object(&self) -> Result<(), String> {
+    fn object(&self) -> Result<(), String> {
         self.count(16)
     }
 
@@ -82,7 +84,7 @@ impl ValueCounter {
         self.count(3)
     }
 
-    pub(crate) fn value(&self) -> Result<(), String> {
+    fn value(&self) -> Result<(), String> {
         self.count(1)
     }
 

@@ -7,16 +7,36 @@ use std::ops::Range;
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 use tenure_runtime::descriptors::{Cardinality, Field, FieldType, MessageLayout};
 
 use super::{ValueCounter, duplicate_name, empty_field_message};
 
+/// The maximum depth of nested messages. Only transactions can nest, and real ones stay far below
+/// this.
+const DEPTH_MAX: usize = 100;
+/// Floating-point numbers are exact integers below this.
+const EXACT_FLOAT_MAX: f64 = (1_u64 << 53) as f64;
+
 /// Encodes a message of `tenure.v1`.
 pub fn read(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+    encode(layout, text, false)
+}
+
+/// Like [`read`], but follows etcd's gateway: it ignores unknown fields and unknown enum names, and
+/// accepts integers such as `"1e3"`.
+pub(crate) fn read_lenient(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+    encode(layout, text, true)
+}
+
+fn encode(layout: &'static MessageLayout, text: &[u8], is_lenient: bool) -> Result<Vec<u8>, serde_json::Error> {
     let (message, given) = (Vec::with_capacity(text.len()), Vec::with_capacity(16));
-    let mut reader = MessageEncoder { message, given, values: ValueCounter::default() };
+    let mut reader = MessageEncoder { message, given, values: ValueCounter::default(), depth: 0, is_lenient };
     let mut text = serde_json::Deserializer::from_slice(text);
+    if is_lenient {
+        // serde_json's own limit also counts lists, so it would stop before `DEPTH_MAX`.
+        text.disable_recursion_limit();
+    }
     text.deserialize_any(RootVisitor(&mut reader, layout))?;
     text.end()?;
     // Free the spare capacity: a waiting call keeps this buffer, and the memory budget is only
@@ -31,6 +51,8 @@ struct MessageEncoder {
     /// object's fields come last.
     given: Vec<(&'static Field, Range<usize>)>,
     values: ValueCounter,
+    depth: usize,
+    is_lenient: bool,
 }
 
 /// A field name or map key. It is only copied if it contains escapes.
@@ -44,10 +66,18 @@ impl MessageEncoder {
         mut object: A,
     ) -> Result<(), A::Error> {
         self.values.object().map_err(Error::custom)?;
+        self.depth += 1;
+        if self.depth > DEPTH_MAX {
+            return Err(Error::custom(format!("messages are nested more than {DEPTH_MAX} deep")));
+        }
         let (first, start) = (self.given.len(), self.message.len());
         while let Some(JsonKey(name)) = object.next_key()? {
-            self.values.name().map_err(Error::custom)?;
             let field = layout.fields.iter().find(|field| field.name == name || field.json_name == name);
+            if field.is_none() && self.is_lenient {
+                object.next_value::<IgnoredAny>()?;
+                continue;
+            }
+            self.values.name().map_err(Error::custom)?;
             let field = field.ok_or_else(|| Error::custom(format!("unknown field `{name}`")))?;
             if self.given[first..].iter().any(|(other, _)| other.number == field.number) {
                 return Err(duplicate_name(&field.name));
@@ -81,6 +111,7 @@ impl MessageEncoder {
             self.message.drain(start..end);
         }
         self.given.truncate(first);
+        self.depth -= 1;
         Ok(())
     }
 
@@ -217,6 +248,10 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
     /// Accepts a whole number written as a float, such as `1e3` or `1000.0`.
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
         let found = Unexpected::Float(value);
+        // Rounding would turn a large id into a different one.
+        if self.reader.is_lenient && value.abs() >= EXACT_FLOAT_MAX {
+            return Err(E::invalid_value(found, &self));
+        }
         if value.fract() == 0.0 { self.integer(value as i128, found) } else { Err(E::invalid_type(found, &self)) }
     }
 
@@ -232,7 +267,11 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
                 Ok(bytes) => return self.put_bytes(&bytes),
                 Err(_) => None,
             },
-            Some(FieldType::Enum(kind)) => kind.get_value_by_name(text).map(|value| value.number().into()),
+            Some(FieldType::Enum(kind)) => match kind.get_value_by_name(text) {
+                None if self.reader.is_lenient => return Ok(()),
+                value => value.map(|value| value.number().into()),
+            },
+            _ if self.reader.is_lenient => quoted_integer(text),
             _ => text.parse().ok(),
         };
         match number {
@@ -282,6 +321,13 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
     }
 }
 
+/// Reads a string that holds a whole number in any JSON notation, such as `1e3` or `2.0`.
+fn quoted_integer(text: &str) -> Option<i128> {
+    let number: serde_json::Number = text.parse().ok()?;
+    let exact = |float: &f64| float.fract() == 0.0 && float.abs() < EXACT_FLOAT_MAX;
+    number.as_i128().or_else(|| number.as_f64().filter(exact).map(|float| float as i128))
+}
+
 /// Decodes base64 like Go, because etcd's clients may depend on it: the standard or the URL-safe
 /// alphabet, with or without padding. Line breaks are ignored.
 pub fn base64(text: &str) -> Result<Vec<u8>, String> {
@@ -301,6 +347,18 @@ pub fn base64(text: &str) -> Result<Vec<u8>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn integers_in_strings() {
+        let check = |text: &str, expected: Option<i128>| assert_eq!(quoted_integer(text), expected, "{text}");
+        check("-9223372036854775808", Some(i64::MIN.into()));
+        check("18446744073709551615", Some(u64::MAX.into()));
+        check("1e3", Some(1000));
+        check("2.0", Some(2));
+        for wrong in ["2.5", "+1", "01", " 1", "1 ", "nan", "", "9007199254740993.0"] {
+            check(wrong, None);
+        }
+    }
 
     #[test]
     fn both_alphabets_with_and_without_padding() {

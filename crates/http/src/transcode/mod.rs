@@ -473,7 +473,7 @@ fn request_message(
     body: &[u8],
 ) -> Result<Bytes, Status> {
     match rule.encoding {
-        Encoding::EtcdJson => Ok(etcd_json::whole_message(&rule.method.input(), body)?.encode_to_vec().into()),
+        Encoding::EtcdJson => etcd_json::whole_message(rule.input, body),
         _ => native_request(rule, variables, query, headers, body),
     }
 }

@@ -20,8 +20,6 @@ use http::header::{self, HeaderValue};
 use http::{Response, StatusCode};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
-use prost::Message as _;
-use prost_reflect::MessageDescriptor;
 use serde_json::json;
 use tenure_runtime::call::{
     Code, Deframer, Encoding, Incoming, Outgoing, OutgoingReader, RequestMetadata, Status, StreamFn, StreamFuture,
@@ -125,7 +123,7 @@ impl StreamRequests {
             permit: None,
             timeout: app.config.request_timeout,
             timer: None,
-            kind: rule.method.input(),
+            layout: rule.input,
             message_bytes_max: app.config.message_bytes_max_of(&rule.grpc_path),
             count: 0,
             ended: false,
@@ -145,7 +143,7 @@ struct JsonMessages {
     /// How long a message may take from its start to its end.
     timeout: Duration,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
-    kind: MessageDescriptor,
+    layout: &'static MessageLayout,
     message_bytes_max: usize,
     count: u64,
     ended: bool,
@@ -158,10 +156,10 @@ impl tokio_stream::Stream for JsonMessages {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            if let Some(message) = this.decoder.next(&this.kind)? {
+            if let Some(message) = this.decoder.next(this.layout)? {
                 this.count += 1;
                 (this.permit, this.timer) = (None, None);
-                return Poll::Ready(Some(Ok(message.encode_to_vec().into())));
+                return Poll::Ready(Some(Ok(message)));
             }
             if this.ended {
                 return this.end();
