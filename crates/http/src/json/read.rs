@@ -340,7 +340,8 @@ pub fn base64(text: &str) -> Result<Vec<u8>, String> {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(padding).with_decode_allow_trailing_bits(true);
     let engine = GeneralPurpose::new(alphabet, config);
     // Line breaks are rare, and removing them copies the text.
-    let decoded = engine.decode(text).or_else(|_| engine.decode(text.replace(['\r', '\n'], "")));
+    let has_breaks = text.contains('\n') || text.contains('\r');
+    let decoded = if has_breaks { engine.decode(text.replace(['\r', '\n'], "")) } else { engine.decode(text) };
     decoded.map_err(|error| format!("not base64: {error}"))
 }
 
