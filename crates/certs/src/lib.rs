@@ -5,10 +5,12 @@
 //!
 //! A revocation list's signature and age are not checked: anyone who can write that file can also
 //! write the CA file.
+//!
+//! We only decode the fields that we need, and leave validation to webpki. `x509-cert` decodes
+//! every field, and so refuses files that work with etcd, such as version 1 revocation lists.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod authority;
-pub mod der;
 pub mod expiry;
 mod issue;
 
@@ -20,6 +22,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use der::asn1::AnyRef;
+use der::{Decode as _, Reader as _, SliceReader, Tag, Tagged as _};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -27,7 +31,6 @@ use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme, client,
 };
 
-use self::der::DerReader;
 pub use self::issue::ClientPortAuthority;
 pub use self::issue::{CertFiles, Certs, CertsError, Role};
 
@@ -56,11 +59,12 @@ pub fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>
 
 /// The X.509 version of a certificate. Unreadable certificates are refused elsewhere.
 fn version(certificate: &[u8]) -> u8 {
-    let body = DerReader(certificate).nested(der::SEQUENCE).and_then(|mut whole| whole.nested(der::SEQUENCE));
-    let Some(mut body) = body else { return 3 };
-    // Version 1 omits the version field. Otherwise the field holds the version minus one.
-    let number = body.nested(0xa0).and_then(|mut version| version.value(der::INTEGER));
-    number.and_then(<[u8]>::last).map_or(1, |number| number.saturating_add(1))
+    match signed_fields(certificate).as_deref() {
+        // Version 1 omits the version field. Otherwise the field holds the version minus one.
+        Some([first, ..]) if first.tag() == Tag::Integer => 1,
+        Some([first, ..]) => u8::from_der(first.value()).map_or(3, |number| number.saturating_add(1)),
+        _ => 3,
+    }
 }
 
 /// Rejects a private key file that is world-readable.
@@ -130,18 +134,17 @@ impl RevocationList {
     }
 
     fn add_one(&mut self, list: &[u8]) -> Option<()> {
-        let mut list = DerReader(list).nested(der::SEQUENCE)?.nested(der::SEQUENCE)?;
+        let fields = signed_fields(list)?;
         // Skip the version field, which is absent in version 1.
-        list.value(der::INTEGER);
-        list.value(der::SEQUENCE)?;
-        let issuer = list.value(der::SEQUENCE)?;
-        // Skip `thisUpdate` and the optional `nextUpdate`.
-        list.next()?;
-        let _ = list.value(der::UTC_TIME).or_else(|| list.value(der::GENERALIZED_TIME));
+        let start = usize::from(fields.first()?.tag() == Tag::Integer);
+        let [_algorithm, issuer, this_update, rest @ ..] = &fields[start..] else { return None };
+        // A certificate starts with the same fields, but has no time here.
+        seconds(*this_update)?;
         // The list of revoked certificates is absent if nothing was revoked.
-        for (tag, entry) in list.nested(der::SEQUENCE).unwrap_or(DerReader(&[])) {
-            let serial = (tag == der::SEQUENCE).then(|| DerReader(entry).value(der::INTEGER)).flatten()?;
-            self.0.insert((issuer.into(), serial.into()));
+        let Some(entries) = rest.iter().find(|field| field.tag() == Tag::Sequence) else { return Some(()) };
+        for entry in elements(entries.value())? {
+            let serial = *elements(entry.value())?.first().filter(|serial| serial.tag() == Tag::Integer)?;
+            self.0.insert((issuer.value().into(), serial.value().into()));
         }
         Some(())
     }
@@ -213,71 +216,75 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
+/// Splits the contents of a sequence or set into its values.
+fn elements(contents: &[u8]) -> Option<Vec<AnyRef<'_>>> {
+    let mut reader = SliceReader::new(contents).ok()?;
+    std::iter::from_fn(|| (!reader.is_finished()).then(|| reader.decode().ok())).collect()
+}
+
+/// The fields in the signed part of a certificate or revocation list.
+fn signed_fields(whole: &[u8]) -> Option<Vec<AnyRef<'_>>> {
+    let whole: AnyRef<'_> = SliceReader::new(whole).ok()?.decode().ok()?;
+    elements(elements(whole.value())?.first()?.value())
+}
+
 /// The fields of a certificate, without their DER headers.
 struct CertFields<'a> {
     serial: &'a [u8],
     issuer: &'a [u8],
-    validity: DerReader<'a>,
+    validity: &'a [u8],
     subject: &'a [u8],
-    rest: DerReader<'a>,
+    extensions: Option<&'a [u8]>,
 }
 
 impl<'a> CertFields<'a> {
     fn of(certificate: &'a [u8]) -> Option<Self> {
-        let mut body = DerReader(certificate).nested(der::SEQUENCE)?.nested(der::SEQUENCE)?;
+        const EXTENSIONS: u8 = 0xa3;
+        let fields = signed_fields(certificate)?;
         // Skip the version field, which is absent in version 1.
-        body.value(0xa0);
-        let serial = body.value(der::INTEGER)?;
-        body.value(der::SEQUENCE)?;
-        let issuer = body.value(der::SEQUENCE)?;
-        let validity = body.nested(der::SEQUENCE)?;
-        let subject = body.value(der::SEQUENCE)?;
-        Some(Self { serial, issuer, validity, subject, rest: body })
+        let start = fields.iter().position(|field| field.tag() == Tag::Integer)?;
+        let [serial, _algorithm, issuer, validity, subject, rest @ ..] = &fields[start..] else { return None };
+        let [serial, issuer, validity, subject] = [serial, issuer, validity, subject].map(|field| field.value());
+        let extensions = rest.iter().find(|field| field.tag().octet() == EXTENSIONS).map(|field| field.value());
+        Some(Self { serial, issuer, validity, subject, extensions })
     }
 
     /// The certificate's subject alternative names.
-    fn names(&self) -> Vec<String> {
-        let mut extensions = DerReader(&[]);
-        for (tag, content) in self.rest {
-            if tag == 0xa3 {
-                extensions = DerReader(content).nested(der::SEQUENCE).unwrap_or(extensions);
-            }
-        }
-        let names = extensions.find_map(|(_, extension)| {
-            let mut extension = DerReader(extension);
-            let is_names = extension.value(der::OID)? == ALTERNATIVE_NAMES;
-            let octets = extension.find(|(tag, _)| *tag == der::OCTETS).filter(|_| is_names)?.1;
-            DerReader(octets).nested(der::SEQUENCE)
-        });
-        names.unwrap_or(DerReader(&[])).filter_map(|(tag, name)| general_name(tag, name)).collect()
+    fn names(&self) -> Option<Vec<String>> {
+        let sequence = |bytes| elements(AnyRef::from_der(bytes).ok()?.value());
+        let mut extensions = sequence(self.extensions?)?.into_iter().filter_map(|one| elements(one.value()));
+        let names = extensions.find(|parts| parts.first().is_some_and(|id| id.value() == ALTERNATIVE_NAMES))?;
+        Some(sequence(names.last()?.value())?.into_iter().filter_map(general_name).collect())
     }
 }
 
-fn general_name(tag: u8, name: &[u8]) -> Option<String> {
+fn general_name(name: AnyRef<'_>) -> Option<String> {
     const EMAIL: u8 = 0x81;
     const DNS: u8 = 0x82;
     const URI: u8 = 0x86;
     const IP: u8 = 0x87;
-    match tag {
-        EMAIL | DNS | URI => Some(String::from_utf8_lossy(name).into_owned()),
-        IP => match name.len() {
-            4 => <[u8; 4]>::try_from(name).ok().map(|ip| IpAddr::from(ip).to_string()),
-            _ => <[u8; 16]>::try_from(name).ok().map(|ip| IpAddr::from(ip).to_string()),
-        },
+    match (name.tag().octet(), name.value()) {
+        (EMAIL | DNS | URI, text) => Some(String::from_utf8_lossy(text).into_owned()),
+        (IP, &[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+        (IP, bytes) => <[u8; 16]>::try_from(bytes).ok().map(|ip| IpAddr::from(ip).to_string()),
         _ => None,
     }
 }
 
 /// The common name of a subject. If there are several, the last one.
 fn common_name(subject: &[u8]) -> Option<String> {
-    const WIDE: u8 = 0x1e;
-    let names = DerReader(subject).filter(|(tag, _)| *tag == der::SET).flat_map(|(_, set)| DerReader(set));
-    let common = names.filter_map(|(_, pair)| {
-        let mut pair = DerReader(pair);
-        (pair.value(der::OID)? == COMMON_NAME).then(|| pair.next()).flatten()
-    });
-    let (kind, text) = common.last()?;
-    if kind == WIDE {
+    let mut last = None;
+    for set in elements(subject)? {
+        for attribute in elements(set.value())? {
+            // Other attributes are not decoded: `der` does not know every string type.
+            let mut attribute = SliceReader::new(attribute.value()).ok()?;
+            if AnyRef::decode(&mut attribute).ok()?.value() == COMMON_NAME {
+                last = AnyRef::decode(&mut attribute).ok();
+            }
+        }
+    }
+    let text = last?.value();
+    if last?.tag() == Tag::BmpString {
         let units: Vec<u16> = text.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
         return String::from_utf16(&units).ok();
     }
@@ -321,17 +328,17 @@ impl CertInfo {
     }
 
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let mut parts = CertFields::of(certificate)?;
-        let [not_before, not_after] = [parts.validity.next(), parts.validity.next()].map(|time| seconds(time?));
-        let names = parts.names();
+        let parts = CertFields::of(certificate)?;
+        let [not_before, not_after] = elements(parts.validity)?[..] else { return None };
+        let names = parts.names().unwrap_or_default();
         Some(Self {
             owner: common_name(parts.subject).unwrap_or_default(),
             issuer: common_name(parts.issuer).unwrap_or_default(),
             serial: hex(parts.serial),
             role: names.iter().find_map(|name| Role::of_uri(name)),
             names,
-            not_before: not_before?,
-            not_after: not_after?,
+            not_before: seconds(not_before)?,
+            not_after: seconds(not_after)?,
         })
     }
 }
@@ -346,11 +353,11 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Parses `YYMMDDhhmmssZ`, or the same with a four-digit year, into seconds since 1970.
-fn seconds((tag, text): (u8, &[u8])) -> Option<i64> {
-    let text = std::str::from_utf8(text).ok()?.strip_suffix('Z')?;
-    let text = match tag {
-        der::UTC_TIME => format!("{}{text}", if text < "50" { "20" } else { "19" }),
-        der::GENERALIZED_TIME => text.to_owned(),
+fn seconds(time: AnyRef<'_>) -> Option<i64> {
+    let text = std::str::from_utf8(time.value()).ok()?.strip_suffix('Z')?;
+    let text = match time.tag() {
+        Tag::UtcTime => format!("{}{text}", if text < "50" { "20" } else { "19" }),
+        Tag::GeneralizedTime => text.to_owned(),
         _ => return None,
     };
     let time = jiff::civil::DateTime::strptime("%Y%m%d%H%M%S", text).ok()?;
@@ -364,6 +371,32 @@ pub fn read(file: &Path) -> Result<Vec<u8>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The script `make.sh` next to these files created them with openssl.
+    fn fixture(name: &str) -> std::path::PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files").join(name)
+    }
+
+    #[test]
+    fn unusual_certificates_are_read_and_revoked() {
+        let mut revoked = RevocationList::default();
+        revoked.add(Path::new("list"), &read(&fixture("v1.crl")).unwrap()).unwrap();
+        for (file, name, serial, is_revoked) in [
+            ("v1.crt", "old", "01", true),
+            ("long-serial.crt", "last", &"7f".repeat(24)[..], true),
+            ("negative-serial.crt", "teletex_name", "fb", false),
+            ("bmp.crt", "j\u{f6}rg", "02", false),
+            ("uuid-extension.crt", "ann", "03", true),
+        ] {
+            let certificate = chain(Path::new(file), &read(&fixture(file)).unwrap()).unwrap().remove(0);
+            let info = CertInfo::of(&certificate).unwrap();
+            assert_eq!((&*info.owner, &*info.issuer, &*info.serial), (name, "ca", serial));
+            assert_eq!(revoked.has(&certificate), is_revoked, "{file}");
+            assert_eq!(version(&certificate), if file == "v1.crt" { 1 } else { 3 });
+            assert_eq!(info.names.join(" "), if file == "v1.crt" { "" } else { "a.example 10.0.0.1" });
+            assert!(revoked.add(Path::new(file), &certificate).is_err(), "a certificate is not a list");
+        }
+    }
 
     #[test]
     fn versions_of_certificates() {

@@ -19,11 +19,12 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use der::Decode as _;
+use der::asn1::{AnyRef, BitStringRef, UintRef};
 use ring::signature::UnparsedPublicKey;
 use ring::{hmac, signature as sig};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tenure_certs::der;
 use tokio_rustls::rustls::SignatureScheme;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
 use tokio_rustls::rustls::pki_types::pem::{PemObject as _, SectionKind};
@@ -131,14 +132,11 @@ impl JwtKey {
 
 /// Converts an ECDSA signature from the DER encoding of TLS to the fixed-length `r || s` of JWT.
 fn der_to_fixed(signature: &[u8], len: usize) -> Option<Vec<u8>> {
-    let mut numbers = der::DerReader(signature).nested(der::SEQUENCE)?;
-    let mut both = vec![0; 2 * len];
-    for half in both.chunks_exact_mut(len) {
-        let number = numbers.value(der::INTEGER)?;
-        // DER prepends a zero byte if the number would appear negative, and omits other leading
-        // zeros.
-        let number = &number[number.len().saturating_sub(len)..];
-        half[len - number.len()..].copy_from_slice(number);
+    let mut both = Vec::with_capacity(2 * len);
+    for number in <[UintRef<'_>; 2]>::from_der(signature).ok()? {
+        // DER omits leading zeros.
+        both.resize(both.len() + len.checked_sub(number.as_bytes().len())?, 0);
+        both.extend_from_slice(number.as_bytes());
     }
     Some(both)
 }
@@ -359,12 +357,9 @@ fn wrong_key_type(path: &Path, (_, kind): KeyKind) -> String {
 
 /// The key in a `SubjectPublicKeyInfo`, if it is of this kind.
 fn public_key(info: &[u8], (algorithm, _): KeyKind) -> Option<Vec<u8>> {
-    let mut parts = der::DerReader(info).nested(der::SEQUENCE)?;
-    if parts.value(der::SEQUENCE)? != algorithm.as_ref() {
-        return None;
-    }
-    // The first byte of a DER bit string is the number of unused bits, which must be zero.
-    parts.value(der::BIT_STRING)?.strip_prefix(&[0]).map(<[u8]>::to_vec)
+    let [found, key] = <[AnyRef<'_>; 2]>::from_der(info).ok()?;
+    let key = key.decode_as::<BitStringRef<'_>>().ok()?.as_bytes()?;
+    (found.value() == algorithm.as_ref()).then(|| key.to_vec())
 }
 
 #[cfg(test)]
