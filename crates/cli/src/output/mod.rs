@@ -315,43 +315,12 @@ fn render_failure(error: &dyn fmt::Display) -> Failure {
     Failure::new(exit::FAILURE, format!("the response cannot be printed: {error}"))
 }
 
-// ---- YAML ----
-
-/// Renders a document as YAML. Strings that YAML could parse as another type are quoted as in JSON.
+/// Renders a document as YAML, with each value on one line. Strings that YAML could parse as
+/// another type are quoted.
 pub(crate) fn yaml(value: &Value) -> String {
-    let mut text = String::new();
-    write_yaml(&mut text, value, 0);
-    text.trim().to_owned()
-}
-
-fn write_yaml(text: &mut String, value: &Value, depth: usize) {
-    let indent = "  ".repeat(depth);
-    match value {
-        Value::Object(fields) if !fields.is_empty() => {
-            for (name, value) in fields {
-                *text += &format!("\n{indent}{}:", scalar(name));
-                write_yaml(text, value, depth + 1);
-            }
-        }
-        Value::Array(items) if !items.is_empty() => {
-            for item in items {
-                let mut inner = String::new();
-                write_yaml(&mut inner, item, depth + 1);
-                *text += &format!("\n{indent}- {}", inner.trim_start());
-            }
-        }
-        Value::String(word) => *text += &format!(" {}", scalar(word)),
-        other => *text += &format!(" {other}"),
-    }
-}
-
-fn scalar(word: &str) -> String {
-    const OTHER_MEANING: [&str; 12] =
-        ["true", "false", "null", "yes", "no", "on", "off", "y", "n", "nan", "inf", "infinity"];
-    let is_plain = word.starts_with(|c: char| c.is_ascii_alphabetic())
-        && word.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/' | '.'))
-        && !OTHER_MEANING.contains(&word.to_ascii_lowercase().as_str());
-    if is_plain { word.to_owned() } else { Value::from(word).to_string() }
+    let options = serde_saphyr::ser_options! { compact_list_indent: false, prefer_block_scalars: false };
+    let text = serde_saphyr::to_string_with_options(value, options).expect("YAML can express every JSON value");
+    text.trim_end_matches('\n').to_owned()
 }
 
 // ---- Human-readable output ----
@@ -496,6 +465,16 @@ mod tests {
         let text = "a:\n  - x\n  - b: \"1\"\n    c: []\nd: true\ne: \"two\\nlines\"\nf:\n  - - 1\n\"no\": \"no\"";
         assert_eq!(yaml(&value), text);
         assert_eq!(yaml(&json!([])), "[]".to_owned());
+    }
+
+    #[test]
+    fn yaml_round_trips() {
+        let long = "word ".repeat(40);
+        let texts = ["18446744073709551615", "0", "", "~", "1e3", "0x1f", "a: b", "a #b", " a\n", "\u{1b}[0m", &long];
+        let value = json!({ "texts": texts, "1": 1, "<<": {}, "nested": [[], [{ "on": null }]] });
+        let text = yaml(&value);
+        assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), value, "{text}");
+        assert!(text.contains("- \"18446744073709551615\"\n") && !text.contains('\u{1b}'), "{text}");
     }
 
     #[test]

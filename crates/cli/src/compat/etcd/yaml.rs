@@ -1,8 +1,10 @@
-//! Reads the part of YAML that etcd's settings files use: `key: value` lines, and one level of
-//! groups and lists below a key.
+//! Reads etcd's settings files.
 //!
-//! Other YAML, such as block scalars, anchors, tags and flow mappings, is refused with an error
-//! that names the line.
+//! Like etcd, we follow YAML 1.1, where `yes` is true and `010` is 8. The last of two equal keys
+//! wins, and only the first document of a file counts.
+
+use serde_json::{Map, Value};
+use serde_saphyr::DuplicateKeyPolicy;
 
 /// One setting. `group` is empty outside of groups, and the items of a list are joined with commas.
 #[derive(Debug, PartialEq)]
@@ -12,102 +14,37 @@ pub(super) struct YamlSetting {
     pub(super) value: String,
 }
 
+/// An error names its line.
 pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
-    let mut lines: Vec<YamlSetting> = Vec::new();
-    // The last top-level key, if it has no value, and the indentation below it.
-    let (mut open, mut depth) = (None::<String>, None);
-    for (at, text) in &logical_lines(text) {
-        let wrong = |reason: &str| format!("line {at} {reason}");
-        let line = text.trim_start_matches(' ');
-        if line.is_empty() || text == "---" || text == "..." {
-            continue;
+    let options = serde_saphyr::options! {
+        duplicate_keys: DuplicateKeyPolicy::LastWins,
+        legacy_octal_numbers: true,
+        with_snippet: false,
+    };
+    let documents: Vec<Map<String, Value>> =
+        serde_saphyr::from_multiple_with_options(text, options).map_err(|error| error.to_string())?;
+    let setting = |group: &str, key, value| YamlSetting { group: group.to_owned(), key, value: flag_value(value) };
+    let mut settings = Vec::new();
+    for (name, value) in documents.into_iter().next().unwrap_or_default() {
+        match value {
+            // This may be a group whose settings are all commented out.
+            Value::Null => {}
+            Value::Object(group) => settings.extend(group.into_iter().map(|(key, value)| setting(&name, key, value))),
+            value => settings.push(setting("", name, value)),
         }
-        if line.starts_with('\t') {
-            return Err(wrong("begins with a tab, which YAML does not allow"));
-        }
-        let indent = text.len() - line.len();
-        if let Some(item) = line.strip_prefix("- ") {
-            let group = open.as_ref().ok_or_else(|| wrong("is a list item without a key above it"))?;
-            let value = scalar(item).map_err(|reason| wrong(&reason))?;
-            match lines.last_mut().filter(|last| last.group.is_empty() && last.key == *group) {
-                Some(list) => list.value = format!("{},{value}", list.value),
-                None => lines.push(YamlSetting { group: String::new(), key: group.clone(), value }),
-            }
-            continue;
-        }
-        let (key, value) = match line.split_once(": ") {
-            Some((key, value)) => (key, value.trim()),
-            None => (line.strip_suffix(':').ok_or_else(|| wrong("is not `key: value`"))?, ""),
-        };
-        let key = scalar(key.trim_end()).map_err(|reason| wrong(&reason))?;
-        let value = scalar(value).map_err(|reason| wrong(&reason))?;
-        if indent == 0 {
-            (open, depth) = (line.ends_with(':').then(|| key.clone()), None);
-            // A key without a value is not stored: its group or list follows, if there is one.
-            if open.is_none() {
-                lines.push(YamlSetting { group: String::new(), key, value });
-            }
-            continue;
-        }
-        let group = open.clone().filter(|_| depth.is_none_or(|depth| depth == indent));
-        let group = group.ok_or_else(|| wrong("is indented too far"))?;
-        depth = Some(indent);
-        lines.push(YamlSetting { group, key, value });
     }
-    Ok(lines)
+    Ok(settings)
 }
 
-/// Returns the lines with their numbers and without comments. A multi-line list in brackets is
-/// joined into one line.
-fn logical_lines(text: &str) -> Vec<(usize, String)> {
-    let mut lines: Vec<(usize, String)> = Vec::new();
-    let mut is_open = false;
-    for (at, line) in text.lines().enumerate() {
-        let text = without_comment(line).trim_end();
-        let opens = text.split_once(": ").is_some_and(|(_, value)| value.trim_start().starts_with('['));
-        match lines.last_mut().filter(|_| is_open) {
-            Some((_, list)) => *list = format!("{list} {}", text.trim_start()),
-            None => lines.push((at + 1, text.to_owned())),
-        }
-        is_open = (is_open || opens) && !text.ends_with(']');
-    }
-    lines
-}
-
-/// Cuts the line at a `#` at its start or after a space, unless that is in quotes.
-fn without_comment(line: &str) -> &str {
-    let (mut quote, mut before) = (None, ' ');
-    for (at, c) in line.char_indices() {
-        match quote {
-            Some(open) if c == open && before != '\\' => quote = None,
-            None if c == '#' && before == ' ' => return &line[..at],
-            None if matches!(c, '"' | '\'') && matches!(before, ' ' | '[' | ',') => quote = Some(c),
-            _ => {}
-        }
-        before = c;
-    }
-    line
-}
-
-fn scalar(text: &str) -> Result<String, String> {
-    let inside = |open: char, close: char| text.strip_prefix(open).and_then(|rest: &str| rest.strip_suffix(close));
-    if let Some(list) = inside('[', ']') {
-        let items = list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(scalar);
-        return Ok(items.collect::<Result<Vec<_>, _>>()?.join(","));
-    }
-    if let Some(plain) = inside('\'', '\'') {
-        return Ok(plain.replace("''", "'"));
-    }
-    if let Some(escaped) = inside('"', '"') {
-        // The usual escapes are the same as in JSON.
-        return serde_json::from_str(&format!("\"{escaped}\"")).map_err(|_| format!("has an invalid escape in {text}"));
-    }
-    match text {
-        "~" | "null" => Ok(String::new()),
-        _ if text.starts_with(['{', '[', '|', '>', '&', '*', '!', '"', '\'', '%', '@', '`']) => {
-            Err(format!("has `{text}`, which is not supported here: write a plain or quoted text"))
-        }
-        _ => Ok(text.to_owned()),
+/// Writes a value as it would appear on the command line.
+fn flag_value(value: Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text,
+        Value::Array(items) => items.into_iter().map(flag_value).collect::<Vec<_>>().join(","),
+        // etcd accepts `8e9` as an integer, so it must not end in `.0`.
+        Value::Number(number) if number.is_f64() => number.as_f64().unwrap_or_default().to_string(),
+        other => other.to_string(),
     }
 }
 
@@ -115,40 +52,48 @@ fn scalar(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
+    fn settings(text: &str) -> Vec<String> {
+        let mut all: Vec<_> =
+            read(text).unwrap().iter().map(|s| format!("{}/{}={}", s.group, s.key, s.value)).collect();
+        all.sort();
+        all
+    }
+
     #[test]
     fn configuration_file_syntax_is_parsed() {
         let text = "---\n# a comment\nname: 'it''s' # why\ndata-dir: \"/a b#c\"\nurl: http://a:1#x\nempty:\nlist: [a, \"b\"]\n\
-                    long: [\n  a, # why\n  b\n]\nbelow:\n- x\n- y\ngroup:\n  cert-file: /p\n  auto-tls: true\nlast: ~\n";
-        let read: Vec<String> =
-            read(text).unwrap().into_iter().map(|l| format!("{}/{}={}", l.group, l.key, l.value)).collect();
+                    long: [\n  a, # why\n  b\n]\nbelow:\n- x\n- z\ngroup:\n  cert-file: /p\n  auto-tls: true\nlast: ~\n";
         let expected = [
-            "/name=it's",
+            "/below=x,z",
             "/data-dir=/a b#c",
-            "/url=http://a:1#x",
             "/list=a,b",
             "/long=a,b",
-            "/below=x,y",
-            "group/cert-file=/p",
+            "/name=it's",
+            "/url=http://a:1#x",
             "group/auto-tls=true",
-            "/last=",
+            "group/cert-file=/p",
         ];
-        assert_eq!(read, expected);
+        assert_eq!(settings(text), expected);
+    }
+
+    #[test]
+    fn files_are_read_as_in_etcd() {
+        assert_eq!(
+            settings("a: yes\nb: 'yes'\nc: 010\nd: 8e9\ne: 1\ne: 2"),
+            ["/a=true", "/b=yes", "/c=8", "/d=8000000000", "/e=2"]
+        );
+        assert_eq!(settings("a: &tls {b: c}\nd: *tls\ne: >-\n  f\n  g\n---\nh: i"), ["/e=f g", "a/b=c", "d/b=c"]);
+        assert_eq!(settings(r#"{"a": 9223372036854775807}"#), ["/a=9223372036854775807"]);
+        assert!(settings("").is_empty() && settings("# a comment\n").is_empty());
     }
 
     #[test]
     fn a_syntax_error_names_its_line() {
-        for (text, expected) in [
-            ("a: b\nc", "line 2 is not `key: value`"),
-            ("a: |\n  b", "line 1 has `|`"),
-            ("a: b\nc: [d,\ne: f", "line 2 has `[d, e: f`"),
-            ("a: {b: c}", "line 1 has `{b: c}`"),
-            ("  a: b", "line 1 is indented too far"),
-            ("a:\n  b:\n    c: d", "line 3 is indented too far"),
-            ("- a", "line 1 is a list item without a key"),
-            ("\ta: b", "line 1 begins with a tab"),
-        ] {
+        for (text, line) in
+            [("a: b\nc\nd: e", "line 2"), ("a: b\nc: d: e", "line 2"), ("a: b\nc: *d", "line 2"), ("- a", "line 1")]
+        {
             let reason = read(text).unwrap_err();
-            assert!(reason.starts_with(expected), "{reason}");
+            assert!(reason.contains(line), "{reason}");
         }
     }
 }
