@@ -484,7 +484,7 @@ impl<'a> ClientConnection<'a> {
         }
         (self.zxid, self.watch_bytes) = (reads.zxid, reads.watch_bytes);
         if let Some((path, bytes)) = reads.longest.take().filter(|(_, bytes)| *bytes > self.server.write_max)
-            && self.server.may_log("answer")
+            && self.server.may_log("response")
         {
             let hint = "clients may refuse that (jute.maxbuffer)";
             tracing::warn!(client = %self.address, "the response for {path:.500} has {bytes} bytes: {hint}");

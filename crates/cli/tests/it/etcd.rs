@@ -224,7 +224,7 @@ fn a_full_quota_raises_the_alarm_until_space_is_freed() {
     let header = server.post("/v3/kv/range", "{\"key\":\"aw==\"}").body;
     let revision = header.split("\"revision\":\"").nth(1).unwrap().split('"').next().unwrap().to_owned();
     server.post("/v3/kv/compaction", format!("{{\"revision\":\"{revision}\",\"physical\":true}}"));
-    wait_for("room", || put().status == 200);
+    wait_for("free space", || put().status == 200);
     wait_for("the end of the alarm", || !alarms().contains("NOSPACE"));
 }
 

@@ -130,8 +130,8 @@ impl Group {
     }
 }
 
-/// A job's place in its queue's indexes: among the ready jobs, with its sequence number, or among
-/// the other jobs, with the tag for its state.
+/// A job's position in its queue's indexes: among the ready jobs, with its sequence number, or
+/// among the other jobs, with the tag for its state.
 #[derive(PartialEq)]
 enum JobSlot {
     Ready(u64),

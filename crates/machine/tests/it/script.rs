@@ -542,7 +542,7 @@ fn limit(name: &str) -> Limit {
     match name {
         "txn-ops" => Limit::TxnOps,
         "lock-waiters" => Limit::LockWaiters,
-        "session-things" => Limit::SessionResources,
+        "session-resources" => Limit::SessionResources,
         "session-requests" => Limit::SessionRequests,
         "one-shot-requests" => Limit::OneShotRequests,
         "ring-changes" => Limit::RingChanges,

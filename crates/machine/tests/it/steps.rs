@@ -78,7 +78,7 @@ fn no_call_takes_more_steps_because_more_objects_exist() {
 
     let calls = Call::PATHS.iter().map(|(path, _)| path).chain(Query::PATHS);
     w.failures.extend(calls.filter(|path| !w.covered.contains(*path)).map(|path| format!("{path} has no case")));
-    assert!(w.failures.is_empty(), "with {objects} things of each kind:\n{}", w.failures.join("\n"));
+    assert!(w.failures.is_empty(), "with {objects} objects of each kind:\n{}", w.failures.join("\n"));
 }
 
 struct World {

@@ -374,7 +374,7 @@ mod tests {
             reads.start_long_read(SliceRequest { span, revision: 0, pieces }, &machine);
             readers.push(task);
         }
-        assert!(!reads.long_read_slice(&machine), "no reader has room");
+        assert!(!reads.long_read_slice(&machine), "no reader has capacity");
         assert!(readers[2].try_recv().is_ok());
         reads.long_read_slice(&machine);
         assert!(matches!(readers[2].try_recv(), Ok(Ok(Slice { is_last: true, .. }))));

@@ -8,7 +8,7 @@
 //! - When the server stops, open calls may finish within the grace period. Then all remaining
 //!   connections are closed.
 //!
-//! A [`Protocol`] interprets the bytes of a connection: see `doors/http`.
+//! A [`Protocol`] interprets the bytes of a connection: see the crate `http`.
 
 mod connection_limit;
 mod tls;

@@ -449,7 +449,7 @@ async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
             "the queue to overflow",
         )
         .await;
-        assert!(a.send(&b, lane, &n.to_le_bytes()), "there is room for a heartbeat");
+        assert!(a.send(&b, lane, &n.to_le_bytes()), "a heartbeat fits");
         sent.push(n);
         assert!(b.driver.count(lane) < sent.len());
         // The slow driver resumes.

@@ -477,7 +477,7 @@ async fn the_pipeline_responds_by_id() {
             assert!(header.revision > 0 && header.member_id != 0);
         }
     }
-    assert!(messages < 500, "answers leave in batches: {messages} messages");
+    assert!(messages < 500, "responses leave in batches: {messages} messages");
 
     let get = |key: &str| v1::GetRequest { key: key.to_owned(), ..Default::default() };
     let publish = |key: &str, content: &str| {
