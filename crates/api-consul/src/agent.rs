@@ -12,6 +12,7 @@ use tenure_machine::consul::{
     MEMBERS_SERVICE, SERF_CHECK,
 };
 use tenure_machine::{Health, Kind, MemberRole, Revision, ServiceEntry};
+use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::probe_targets::is_loopback_host;
 use tenure_runtime::tasks::checks::is_multi_host;
@@ -32,14 +33,10 @@ const DEREGISTER_MIN: Duration = Duration::from_secs(60);
 const IGNORED: [&str; 7] =
     ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "DisableRedirects", "H2PingUseTLS"];
 
-/// The `(is_stale, is_heavy)` flags for reading this member's local state. As in Consul, an agent
-/// describes itself from local state.
-const LOCAL: (bool, bool) = (true, true);
-
 // ---- The cluster ----
 
 pub(crate) async fn leader(call: &Call) -> HandlerResult {
-    call.reply(&json!(call.context.query(true, leader_address).await?))
+    call.reply(&json!(call.context.query(Consistency::Stale, leader_address).await?))
 }
 
 /// The leader's peer address, or an empty string if no leader is known.
@@ -51,7 +48,7 @@ pub(crate) async fn peers(call: &Call) -> HandlerResult {
     let voters = |view: &View<'_>| {
         view.machine.members().filter(|it| it.role == MemberRole::Voter).map(|it| json!(it.peer)).collect()
     };
-    call.reply(&call.context.query(true, voters).await?)
+    call.reply(&call.context.query(Consistency::Stale, voters).await?)
 }
 
 pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
@@ -59,7 +56,8 @@ pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
     let read = move |view: &View<'_>| {
         (view.machine.catalog_node(&name).cloned(), view.member.is_leader(), leader_address(view))
     };
-    let (node, leads, leader) = call.query(LOCAL, read).await?;
+    // As in Consul, an agent describes itself from its local state.
+    let (node, leads, leader) = call.expensive_query(Consistency::Stale, read).await?;
     let node = node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
     let datacenter = &*call.api.datacenter;
     let config = json!({
@@ -78,7 +76,7 @@ pub(crate) async fn members(call: &Call) -> HandlerResult {
     let agents = |view: &View<'_>| {
         view.machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_some()).cloned().collect::<Vec<_>>()
     };
-    let (mut nodes, is_wan) = (call.query(LOCAL, agents).await?, call.params.flag("wan")?);
+    let (mut nodes, is_wan) = (call.expensive_query(Consistency::Stale, agents).await?, call.params.flag("wan")?);
     nodes.retain(|node| node.is_member() || !is_wan);
     let datacenter = &*call.api.datacenter;
     let rendered = nodes.iter().map(|node| {
@@ -107,7 +105,7 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
 /// Removes a node whose agent has stopped. As in Consul, a live node is not removed.
 pub(crate) async fn force_leave(call: &Call) -> HandlerResult {
     let name = call.required_name("node name")?;
-    let node = call.query((false, false), move |view| view.machine.catalog_node(&name).cloned()).await?;
+    let node = call.query(Consistency::Linearizable, move |view| view.machine.catalog_node(&name).cloned()).await?;
     let node = node.filter(|node| node.agent.is_some());
     let node = node.ok_or_else(|| ConsulError::internal(format!("agent: No node found with name '{}'", call.name)))?;
     if !node.is_attached {
@@ -155,13 +153,13 @@ async fn local_services(
         };
         services.filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name)).map(listed).collect()
     };
-    call.query(read_mode(call), read).await
+    call.expensive_query(agent_consistency(call), read).await
 }
 
 /// The `(is_stale, is_heavy)` flags for the caller's reads. Reads through a `tenure agent` are
 /// linearizable, because the agent may switch members between a write and a read.
-fn read_mode(call: &Call) -> (bool, bool) {
-    (call.agent.is_none(), true)
+fn agent_consistency(call: &Call) -> Consistency {
+    Consistency::stale_if(call.agent.is_none())
 }
 
 fn render_service(service: &CatalogService, datacenter: &str) -> Value {
@@ -210,7 +208,7 @@ pub(crate) async fn checks(call: &Call) -> HandlerResult {
         let own = machine.on_node::<CatalogCheck>(&node).filter(|it| &*it.spec.id != SERF_CHECK && is_visible(it));
         own.cloned().collect::<Vec<_>>()
     };
-    let checks = call.query(read_mode(call), read).await?;
+    let checks = call.expensive_query(agent_consistency(call), read).await?;
     call.reply(&by_field(call.filter()?.apply(checks.iter().map(|check| render_check(check)))?, "CheckID"))
 }
 
@@ -417,7 +415,7 @@ async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulErro
         admitted.map_err(|reason| ConsulError::bad_request(format!("Invalid check: {reason}")))?;
     }
     let is_local =
-        is_loopback_host(&probe.host) && call.query((true, false), |view| is_multi_host(view.machine)).await?;
+        is_loopback_host(&probe.host) && call.query(Consistency::Stale, |view| is_multi_host(view.machine)).await?;
     Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
 }
 
@@ -525,7 +523,7 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
             .map(|url| json!(url))
             .collect()
     };
-    call.reply(&call.query((true, false), urls).await?)
+    call.reply(&call.query(Consistency::Stale, urls).await?)
 }
 
 /// The checks that the agent has to run.

@@ -18,7 +18,7 @@ use tenure_replica::{AdmissionError, is_loopback};
 use tenure_runtime::context::{ApiMetrics, ApiStatus};
 use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::tasks::quorum_loss::ServiceState;
-use tenure_runtime::{Config, Context, lock, strip_scheme};
+use tenure_runtime::{Config, Consistency, Context, lock, strip_scheme};
 use tokio::time::Instant;
 
 /// The release of Consul whose behaviour is followed.
@@ -161,7 +161,7 @@ pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port
         let is_alive = machine.catalog_check(name, SERF_CHECK).is_some_and(|it| it.result.status == Health::Passing);
         (is_alive && (!known.is_member || (is_term_recorded && is_listed))).then_some(known.session)
     };
-    let session = retry_during_election(context, || context.query(false, current.clone())).await?;
+    let session = retry_during_election(context, || context.query(Consistency::Linearizable, current.clone())).await?;
     if let Some(session) = session
         && renew(context, session).await?
     {

@@ -16,6 +16,7 @@ use http::header::HeaderValue;
 use http::{Response, StatusCode};
 use tenure_http::body::Body;
 use tenure_machine::{NamespaceId, Revision, Span, Stored};
+use tenure_runtime::Consistency;
 use tenure_runtime::context::StreamPermitError;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::driver::principal::Principal;
@@ -99,18 +100,18 @@ impl Call {
     /// Runs a read. Responds at once, or for a blocking query when the result changes or the wait
     /// times out.
     pub(crate) async fn run_query(&self, query: BlockingQuery) -> HandlerResult {
-        let (is_stale, client_index) = (self.is_stale()?, query.client_index);
+        let (consistency, client_index) = (self.consistency()?, query.client_index);
         let wait = self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT);
-        let mut current = self.evaluate(&query, is_stale).await?;
-        if is_stale && current.revision < client_index {
-            current = self.evaluate(&query, false).await?;
+        let mut current = self.evaluate(&query, consistency).await?;
+        if consistency.is_stale() && current.revision < client_index {
+            current = self.evaluate(&query, Consistency::Linearizable).await?;
         }
         let is_unchanged = || {
             current.changed <= client_index
                 || self.api.cached_digest(self.query_key(client_index)) == Some(digest(&current.page))
         };
         if client_index == 0 || !is_unchanged() {
-            return Ok(self.with_index(current.index, current, is_stale));
+            return Ok(self.with_index(current.index, current, consistency));
         }
         let _slot = self.context.acquire_stream_permit(None).map_err(|full| {
             let reason = match full {
@@ -127,15 +128,15 @@ impl Call {
         let mut watch = None;
         loop {
             let RenderedResult { topic, revision, .. } = { current };
-            let timed_out = self.wait(&mut watch, topic, Revision(revision), until, is_stale).await?;
+            let timed_out = self.wait(&mut watch, topic, Revision(revision), until, consistency).await?;
             // The state only moves forward, so after the first read a stale read is sufficient.
-            current = self.evaluate(&query, true).await?;
+            current = self.evaluate(&query, Consistency::Stale).await?;
             let has_changed = digest(&current.page) != before;
             if has_changed || timed_out {
                 return Ok(self.with_index(
                     if has_changed || is_foreign { current.index } else { client_index },
                     current,
-                    is_stale,
+                    consistency,
                 ));
             }
         }
@@ -154,7 +155,7 @@ impl Call {
         topic: Span,
         after: Revision,
         until: Instant,
-        is_stale: bool,
+        consistency: Consistency,
     ) -> Result<bool, ConsulError> {
         if watch.as_ref().is_none_or(|(watched, _)| *watched != topic) {
             let receiver = ResponseReceiver::new(None);
@@ -178,7 +179,7 @@ impl Call {
         let (_, receiver) = watch.as_mut().expect("it was just set");
         let mut interruption = Interruption::of(&self.context);
         let interrupted = async {
-            if is_stale {
+            if consistency.is_stale() {
                 interruption.wait_for_shutdown().await;
             }
             interruption.wait().await
@@ -205,11 +206,14 @@ impl Call {
         Ok(Instant::now() >= until)
     }
 
-    async fn evaluate(&self, query: &BlockingQuery, is_stale: bool) -> Result<RenderedResult, ConsulError> {
+    async fn evaluate(&self, query: &BlockingQuery, consistency: Consistency) -> Result<RenderedResult, ConsulError> {
         let read = query.read.clone();
         let read = move |view: &View<'_>| read(view).map(|result| (result, view.machine.revision().0));
-        let (QueryResult { index, changed, topic, bytes, render }, revision) =
-            self.query((is_stale, !query.is_light), read).await??;
+        let (QueryResult { index, changed, topic, bytes, render }, revision) = if query.is_light {
+            self.query(consistency, read).await??
+        } else {
+            self.expensive_query(consistency, read).await??
+        };
         Ok(RenderedResult { index, changed, topic, revision, page: self.render(bytes, render).await? })
     }
 
@@ -234,22 +238,23 @@ impl Call {
         digest(&(self.path, &self.name, params, &self.agent, self.context.principal.name(), index))
     }
 
-    fn with_index(&self, index: u64, current: RenderedResult, is_stale: bool) -> Response<Body> {
+    fn with_index(&self, index: u64, current: RenderedResult, consistency: Consistency) -> Response<Body> {
         // A single key's index changes only when its response does, so its digest need not be
         // cached.
         if current.topic.end.is_some() || self.path != "kv/" || current.changed != index {
             self.api.cache_digest(self.query_key(index), digest(&current.page));
         }
         let mut response = self.respond(current.page);
-        self.add_meta(&mut response, index, is_stale);
+        self.add_meta(&mut response, index, consistency);
         response
     }
 
     /// Adds the headers that every read has.
-    pub(crate) fn add_meta(&self, response: &mut Response<Body>, index: u64, is_stale: bool) {
+    pub(crate) fn add_meta(&self, response: &mut Response<Body>, index: u64, consistency: Consistency) {
         let (headers, text) = (response.headers_mut(), HeaderValue::from_static);
-        let has_leader = !is_stale || self.context.has_leader();
-        let age_ms = if is_stale { self.context.identity.contact().age_ms().min(u32::MAX.into()) } else { 0 };
+        let has_leader = !consistency.is_stale() || self.context.has_leader();
+        let age_ms =
+            if consistency.is_stale() { self.context.identity.contact().age_ms().min(u32::MAX.into()) } else { 0 };
         headers.insert("x-consul-index", index.into());
         headers.insert("x-consul-knownleader", text(if has_leader { "true" } else { "false" }));
         headers.insert("x-consul-lastcontact", age_ms.into());

@@ -8,9 +8,9 @@ use http::{Response, StatusCode};
 use serde_json::Value;
 use tenure_http::body::{Body, full};
 use tenure_machine::consul::{ConsulOp, ConsulReply, ConsulWrite};
-use tenure_runtime::Context;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit};
+use tenure_runtime::{Consistency, Context};
 
 use crate::api::{self, ConsulApi, ConsulError, retry_during_election, unknown_as_retryable};
 use crate::fields::Fields;
@@ -66,28 +66,39 @@ impl Call {
         Filter::parse(self.params.get("filter").unwrap_or_default())
     }
 
-    /// Whether the request allows a stale read from this member's local state.
-    pub(crate) fn is_stale(&self) -> Result<bool, ConsulError> {
+    /// The consistency that the request asks for. A member that is further behind than `max_stale`
+    /// reads linearizably.
+    pub(crate) fn consistency(&self) -> Result<Consistency, ConsulError> {
         let is_stale = self.params.has("stale") || self.params.has("max_stale");
         if is_stale && self.params.has("consistent") {
             return Err(ConsulError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
         }
         let max_age_ms = self.params.duration("max_stale")?.map(|max| max.as_millis() as u64).filter(|max| *max > 0);
-        Ok(is_stale && max_age_ms.is_none_or(|max| self.context.identity.contact().age_ms() <= max))
+        let is_recent = |max| self.context.identity.contact().age_ms() <= max;
+        Ok(Consistency::stale_if(is_stale && max_age_ms.is_none_or(is_recent)))
     }
 
-    /// Reads the state. Set `is_heavy` if the cost of the read grows with the size of the state.
+    /// Reads the state, and retries during an election.
     pub(crate) async fn query<T: Send + 'static>(
         &self,
-        (is_stale, is_heavy): (bool, bool),
+        consistency: Consistency,
         read: impl Fn(&View<'_>) -> T + Clone + Send + Sync + 'static,
     ) -> Result<T, ConsulError> {
         self.api.ensure_attached().await?;
         let context = &self.context;
-        let attempt = async || match is_heavy {
-            true => context.expensive_query(is_stale, read.clone()).await.map_err(unknown_as_retryable),
-            false => context.query(is_stale, read.clone()).await.map_err(unknown_as_retryable),
-        };
+        let attempt = async || context.query(consistency, read.clone()).await.map_err(unknown_as_retryable);
+        Ok(retry_during_election(context, attempt).await?)
+    }
+
+    /// Like `query`, for a read whose cost grows with the size of the state.
+    pub(crate) async fn expensive_query<T: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        read: impl Fn(&View<'_>) -> T + Clone + Send + Sync + 'static,
+    ) -> Result<T, ConsulError> {
+        self.api.ensure_attached().await?;
+        let context = &self.context;
+        let attempt = async || context.expensive_query(consistency, read.clone()).await.map_err(unknown_as_retryable);
         Ok(retry_during_election(context, attempt).await?)
     }
 

@@ -23,7 +23,7 @@ use simple_dns::rdata::{A, AAAA, CNAME, OPT, RData, SOA, SRV};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
 use tenure_machine::{Health, Kind, NamespaceId};
 use tenure_runtime::driver::handle::View;
-use tenure_runtime::{Context, StartError, advertise};
+use tenure_runtime::{Consistency, Context, StartError, advertise};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -310,8 +310,10 @@ impl ConsulApi {
         let (is_inner, is_service) =
             (lookup_target == LookupTarget::Inner, matches!(lookup_target, LookupTarget::Service { .. }));
         let is_srv = kind == QTYPE::TYPE(TYPE::SRV);
-        let mut targets =
-            context.expensive_query(true, move |view| targets(view, &lookup_target, is_srv)).await.ok()?;
+        let mut targets = context
+            .expensive_query(Consistency::Stale, move |view| targets(view, &lookup_target, is_srv))
+            .await
+            .ok()?;
         shuffle(&mut targets);
         let mut reply =
             reply_to(&question, if targets.is_empty() && !is_inner { RCODE::NameError } else { RCODE::NoError });

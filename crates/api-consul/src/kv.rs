@@ -211,12 +211,12 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
         )));
     }
     let ops: Vec<_> = ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
-    let (only_reads, is_stale) = (ops.iter().all(ConsulOp::only_reads), call.is_stale()?);
+    let (only_reads, consistency) = (ops.iter().all(ConsulOp::only_reads), call.consistency()?);
     let (result, revision) = if only_reads {
         let ops = Arc::new(ops);
         let read_txn =
             move |view: &View<'_>| (view.machine.read_consul_txn(view.asker, &ops), view.machine.revision().0);
-        call.query((is_stale, true), read_txn).await?
+        call.expensive_query(consistency, read_txn).await?
     } else {
         call.api.ensure_attached().await?;
         let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
@@ -250,7 +250,7 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
     };
     let mut response = call.respond(page);
     if only_reads {
-        call.add_meta(&mut response, revision, is_stale);
+        call.add_meta(&mut response, revision, consistency);
     }
     Ok(response)
 }

@@ -11,6 +11,7 @@ use tenure_machine::consul::{
     CatalogService, ConsulOp, ConsulReply, ConsulSession, Event, Row, SERF_CHECK, TableIndex, Uuid,
 };
 use tenure_machine::{Kind, Machine, NamespaceId, Revision};
+use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 
 use crate::api::{self, ConsulError, new_uuid};
@@ -88,7 +89,7 @@ pub(crate) async fn renew(call: &Call) -> HandlerResult {
     let id = named_session(call)?;
     let read = move |view: &View<'_>| view.machine.consul_session(id).cloned();
     let is_renewed = api::renew(&call.context, id).await?;
-    match call.query((true, false), read).await?.filter(|_| is_renewed) {
+    match call.query(Consistency::Stale, read).await?.filter(|_| is_renewed) {
         Some(session) => call.reply(&json!([render_session(&session)])),
         None => Err(ConsulError::not_found(format!("Session id '{}' not found", call.name))),
     }

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tenure_machine::consul::{CatalogNode, ConsulKey, ConsulOp, ConsulWrite, KeyOp, KeyVerb, SERF_CHECK};
 use tenure_machine::{Kind, Machine, NameSet, NamespaceId, NodeEntry};
+use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::memory_budget::MemoryUse;
 use tenure_runtime::limits::offload::offload;
@@ -55,8 +56,8 @@ pub(crate) async fn save(call: &Call) -> HandlerResult {
         let allowed = machine.may_read(*asker, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
         allowed.map(|()| (contents(machine), machine.revision().0, machine.position().term.0))
     };
-    let is_stale = call.is_stale()?;
-    let ((pairs, nodes), index, term) = call.query((is_stale, true), read).await??;
+    let consistency = call.consistency()?;
+    let ((pairs, nodes), index, term) = call.expensive_query(consistency, read).await??;
     let bytes =
         pairs.iter().map(|pair| 128 + pair.key.len() + pair.value.len()).sum::<usize>() + (4 << 10) * nodes.len();
     let datacenter = call.api.datacenter.clone();
@@ -65,7 +66,7 @@ pub(crate) async fn save(call: &Call) -> HandlerResult {
         Ok(Payload::new("application/x-gzip", file.map_err(ConsulError::internal)?))
     };
     let mut response = call.respond(call.render(bytes, Box::new(render)).await?);
-    call.add_meta(&mut response, index, is_stale);
+    call.add_meta(&mut response, index, consistency);
     Ok(response)
 }
 
@@ -126,7 +127,7 @@ fn sum_line(name: &str, bytes: &[u8]) -> String {
 
 pub(crate) async fn restore(call: &Call) -> HandlerResult {
     let read = |view: &View<'_>| view.machine.require_root(view.asker).map(|()| contents(view.machine));
-    let (pairs, nodes) = call.query((false, true), read).await??;
+    let (pairs, nodes) = call.expensive_query(Consistency::Linearizable, read).await??;
     let (file, budget) = (call.body.clone(), call.budget.clone());
     let plan = move || {
         let state = unpack(&file)

@@ -13,7 +13,7 @@ use tenure_machine::{
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Code, Router, Status};
 use tenure_runtime::driver::handle::{View, with_query_context};
-use tenure_runtime::{Context, random_id};
+use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 
@@ -83,7 +83,7 @@ async fn lookup(context: &Context, lookup: Query) -> Result<(QueryReply, Revisio
     let query = move |view: &View<'_>| {
         (with_query_context(view, NamespaceId::DEFAULT, |state| lookup.run(state)), view.machine.revision())
     };
-    let (found, revision) = context.query(false, query).await.map_err(failed)?;
+    let (found, revision) = context.query(Consistency::Linearizable, query).await.map_err(failed)?;
     let refused =
         |refusal: RuleError| not_found_error(&refusal).map_or_else(|| etcd_rejection(&refusal.into()), Status::from);
     found.map(|found| (found, revision)).map_err(refused)
@@ -97,7 +97,7 @@ async fn auth_status(context: Context, _: pb::AuthStatusRequest) -> Result<pb::A
     let read = |view: &View<'_>| {
         (view.machine.access_mode() == AccessMode::On, view.machine.access_revision(), view.machine.revision())
     };
-    let (enabled, auth_revision, revision) = context.query(false, read).await.map_err(failed)?;
+    let (enabled, auth_revision, revision) = context.query(Consistency::Linearizable, read).await.map_err(failed)?;
     Ok(pb::AuthStatusResponse { header: Some(encode::header(&context.identity, revision)), enabled, auth_revision })
 }
 
@@ -119,7 +119,7 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
     let read = move |view: &View<'_>| {
         (view.machine.access_mode(), view.machine.user(&name).is_some_and(|user| user.no_password))
     };
-    match context.query(false, read).await.map_err(failed)? {
+    match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
         (AccessMode::Off, _) => return Err(errors::AUTH_NOT_ENABLED.into()),
         // etcd returns this error without a gRPC code, so clients see Unknown.
         (_, true) => {
@@ -131,7 +131,7 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
     let since = context.check_password(&request.name, &request.password).await.map_err(etcd_auth_error)?;
     let ttl = context.settings.logins.tokens.ttl(None);
     let token = context.issue_token(&request.name, since, None, ttl).await.map_err(etcd_auth_error)?;
-    let revision = context.query(true, |view| view.machine.revision()).await.map_err(failed)?;
+    let revision = context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
     Ok(pb::AuthenticateResponse { header: Some(encode::header(&context.identity, revision)), token })
 }
 
@@ -171,7 +171,7 @@ async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<p
 async fn names(context: &Context, of: fn(&View<'_>) -> Vec<String>) -> Result<(Header, Vec<String>), Status> {
     let read =
         move |view: &View<'_>| view.machine.require_root(view.asker).map(|()| (of(view), view.machine.revision()));
-    let found = context.query(false, read).await.map_err(failed)?;
+    let found = context.query(Consistency::Linearizable, read).await.map_err(failed)?;
     let (names, revision) = found.map_err(|refusal| errors::etcd_denied(&refusal))?;
     Ok((Some(encode::header(&context.identity, revision)), names))
 }
@@ -197,7 +197,7 @@ async fn user_change_password(
     // In etcd, a user that was created without a password never gets one.
     let name = request.name.clone();
     let read = move |view: &View<'_>| view.machine.user(&name).is_some_and(|user| user.no_password);
-    let password_hash = match context.query(false, read).await.map_err(failed)? {
+    let password_hash = match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
         true => String::new(),
         // In etcd, changing to an empty password makes every login fail. A random password has the
         // same effect.
@@ -253,7 +253,7 @@ async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<p
         }]
     } else {
         let rights = move |view: &View<'_>| view.machine.role(&name).map(|role| role.permissions.clone());
-        let rights = context.query(true, rights).await.map_err(failed)?.unwrap_or_default();
+        let rights = context.query(Consistency::Stale, rights).await.map_err(failed)?.unwrap_or_default();
         let of_keys = rights.iter().filter(|it| it.kind == Kind::Keys && it.namespace == NamespaceId::DEFAULT);
         of_keys.filter_map(permission).collect()
     };

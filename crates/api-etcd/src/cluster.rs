@@ -11,7 +11,7 @@ use tenure_replica::{PeerStatus, Status as MemberStatus};
 use tenure_runtime::call::{Code, Router, Status};
 use tenure_runtime::driver::handle::RequestError;
 use tenure_runtime::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
-use tenure_runtime::{Context, random_id};
+use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use crate::errors::{self, EtcdError, etcd_rejection};
@@ -79,16 +79,16 @@ fn etcd_members(context: &Context, status: &MemberStatus) -> Vec<pb::Member> {
     }]
 }
 
-async fn status_now(context: &Context, serializable: bool) -> Result<MemberStatus, Status> {
-    context.query(serializable, |view| view.member.status()).await.map_err(failed)
+async fn status_now(context: &Context, consistency: Consistency) -> Result<MemberStatus, Status> {
+    context.query(consistency, |view| view.member.status()).await.map_err(failed)
 }
 
 async fn members(context: &Context) -> Result<Vec<pb::Member>, Status> {
-    Ok(etcd_members(context, &status_now(context, true).await?))
+    Ok(etcd_members(context, &status_now(context, Consistency::Stale).await?))
 }
 
 async fn member_list(context: Context, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, Status> {
-    let status = status_now(&context, !request.linearizable).await?;
+    let status = status_now(&context, Consistency::stale_if(!request.linearizable)).await?;
     Ok(pb::MemberListResponse { header: header(&context), members: etcd_members(&context, &status) })
 }
 
@@ -107,7 +107,10 @@ fn peer_of(urls: &[String]) -> Result<Box<str>, Status> {
 
 /// Looks up a member that has not been removed.
 async fn live_member(context: &Context, id: u64) -> Result<MemberRecord, Status> {
-    let found = context.query(true, move |view| view.machine.member(MemberId(id)).cloned()).await.map_err(failed)?;
+    let found = context
+        .query(Consistency::Stale, move |view| view.machine.member(MemberId(id)).cloned())
+        .await
+        .map_err(failed)?;
     found.filter(MemberRecord::is_live).ok_or_else(|| errors::MEMBER_NOT_FOUND.into())
 }
 
@@ -137,7 +140,7 @@ impl VoterCounts {
     async fn count(context: &Context, without: Option<MemberId>) -> Result<Self, Status> {
         let links = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
         let is_healthy = |id| links.iter().any(|link| link.member == id && link.connected_for >= HEALTHY_AFTER);
-        let status = status_now(context, true).await?;
+        let status = status_now(context, Consistency::Stale).await?;
         let mut voters = Self { all: 0, started: 0, healthy: 0 };
         for peer in status.members.iter().filter(|peer| peer.record.role == MemberRole::Voter) {
             let record = &peer.record;
@@ -175,7 +178,7 @@ async fn check_remove(context: &Context, id: MemberId) -> Result<(), Status> {
     if started < majority(all) {
         return Err(NOT_ENOUGH_STARTED.into());
     }
-    let status = status_now(context, true).await?;
+    let status = status_now(context, Consistency::Stale).await?;
     let is_connected = status.members.iter().any(|peer| peer.record.id == id && peer.is_connected);
     // Removing a member that is already down does not reduce availability.
     if is_connected && healthy <= majority(all) { Err(UNHEALTHY.into()) } else { Ok(()) }
@@ -233,7 +236,7 @@ async fn member_promote(
     let record = live_member(&context, request.id).await?;
     let id = record.id;
     let votes = move |status: &MemberStatus| is_voter(status, id);
-    if context.query(true, move |view| votes(&view.member.status())).await.map_err(failed)? {
+    if context.query(Consistency::Stale, move |view| votes(&view.member.status())).await.map_err(failed)? {
         return Err(errors::MEMBER_NOT_LEARNER.into());
     }
     // As in etcd, a member that has never started cannot be promoted.

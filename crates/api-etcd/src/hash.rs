@@ -17,7 +17,7 @@ use prost::Message as _;
 use tenure_machine::{Key, NamespaceId, Record, Rejection, Revision, Space, Span};
 use tenure_runtime::call::Status;
 use tenure_runtime::driver::handle::View;
-use tenure_runtime::{Context, lock};
+use tenure_runtime::{Consistency, Context, lock};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb;
 
@@ -67,7 +67,7 @@ pub(crate) async fn hash_kv(
     let requested = request.revision;
     for _ in 0..ATTEMPTS {
         let read = |view: &View<'_>| (view.machine.compacted(), view.machine.revision());
-        let (compacted, current) = context.query(true, read).await.map_err(failed)?;
+        let (compacted, current) = context.query(Consistency::Stale, read).await.map_err(failed)?;
         let to_response = |hash: KvHash| pb::HashKvResponse {
             header: Some(encode::header(&context.identity, current)),
             hash: hash.sum,
@@ -126,7 +126,7 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
     let mut from = compacted.next();
     while from.0 <= revision {
         let read = move |view: &View<'_>| view.machine.changes(&all_keys(), from, SLICE_BYTES);
-        let slice = match context.expensive_query(true, read).await.map_err(failed)? {
+        let slice = match context.expensive_query(Consistency::Stale, read).await.map_err(failed)? {
             Ok(slice) => slice,
             Err(Rejection::Compacted { .. }) => return Ok(None),
             Err(rejection) => return Err(etcd_rejection(&rejection)),
@@ -140,7 +140,7 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
 
 /// The keys at a revision. Their records are shared with the state, not copied.
 async fn live_at(context: &Context, revision: u64) -> Result<Option<Vec<Record>>, Status> {
-    let mut slices = context.slices(all_keys(), revision as i64, true).map_err(failed)?;
+    let mut slices = context.slices(all_keys(), revision as i64, Consistency::Stale).map_err(failed)?;
     let mut live = Vec::new();
     while let Some(slice) = slices.next().await {
         let slice = match slice {

@@ -17,7 +17,7 @@ use tenure_runtime::call::{
 use tenure_runtime::driver::handle::ReadReply;
 use tenure_runtime::limits::memory_budget::ConnectionBudget;
 use tenure_runtime::limits::offload::{LARGE_BYTES, drop_in_background, try_offload};
-use tenure_runtime::{Context, protobuf};
+use tenure_runtime::{Consistency, Context, protobuf};
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use crate::chunked::{self, CHUNKED_BYTES_MIN, ChunkedList, list_bytes};
@@ -52,7 +52,7 @@ async fn range(context: Context, call: RequestMetadata, message: Bytes) -> Resul
     check_range(&request)?;
     let fields = KeyFields::of(request.keys_only, request.sort_target);
     let dropped = context.identity.dropped();
-    let (reply, revision) = read(context.range(range_op(&request), request.serializable).await)?;
+    let (reply, revision) = read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
     let capacity = encode::range_capacity(&reply);
     if capacity > CHUNKED_BYTES_MIN {
         return Box::pin(long_range(context, call.budget, request, fields, (reply, revision, dropped))).await;
@@ -76,7 +76,8 @@ async fn long_range(
             drop_in_background(reply);
             let permit = budget.acquire_response_permit(list_memory).await?;
             dropped = context.identity.dropped();
-            (reply, revision) = read(context.range(range_op(&request), request.serializable).await)?;
+            (reply, revision) =
+                read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
             permit
         }
     };
@@ -140,7 +141,7 @@ async fn txn(context: Context, call: RequestMetadata, message: Bytes) -> Result<
         ..Txn::default()
     };
     if is_read_only(&request) {
-        let (reply, revision) = read(context.read_txn(txn, is_serializable(&request)).await)?;
+        let (reply, revision) = read(context.read_txn(txn, Consistency::stale_if(is_serializable(&request))).await)?;
         return txn_response(&context, revision, reply, request).await;
     }
     check_size(&context, size)?;
@@ -199,7 +200,8 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
     if request.count_only {
-        let (reply, revision) = read(context.range(range_op(&request), request.serializable).await)?;
+        let (reply, revision) =
+            read(context.range(range_op(&request), Consistency::stale_if(request.serializable)).await)?;
         let range_response = pb::RangeResponse {
             header: Some(encode::header(&context.identity, revision)),
             count: reply.count as i64,
@@ -209,7 +211,8 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         return outgoing.send(response).await.map_err(Status::from);
     }
     let span = key_span(&request.key, &request.range_end);
-    let mut slices = context.slices(span, request.revision, request.serializable).map_err(failed)?;
+    let mut slices =
+        context.slices(span, request.revision, Consistency::stale_if(request.serializable)).map_err(failed)?;
     let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
     let fields = KeyFields::of(request.keys_only, request.sort_target);
     let (mut count, mut sent) = (0u64, 0u64);

@@ -11,9 +11,9 @@ use tenure_machine::{
     NamespaceId, OnExpire, Op, Rejection, RuleError, SessionApi, SessionCreate, SessionId, Span, Txn,
 };
 use tenure_replica::TTL_QUERY;
-use tenure_runtime::Context;
 use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
 use tenure_runtime::driver::handle::View;
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use crate::errors::{self, etcd_rejection};
@@ -80,7 +80,7 @@ async fn time_to_live(
         let found = lease.map(|info| (info.ttl_ms, view.member.remaining_ms(id, view.now), keys));
         Ok((found, view.machine.revision()))
     };
-    let found = context.expensive_query(false, read).await.map_err(failed)?;
+    let found = context.expensive_query(Consistency::Linearizable, read).await.map_err(failed)?;
     let (found, revision) = found.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
     let header = Some(encode::header(&context.identity, revision));
     let Some((ttl_ms, remaining_ms, keys)) = found else {
@@ -123,7 +123,7 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
             }
             Ok((leases, last, view.machine.revision()))
         };
-        let listed = context.expensive_query(true, read).await.map_err(failed)?;
+        let listed = context.expensive_query(Consistency::Stale, read).await.map_err(failed)?;
         let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
         found.append(&mut leases);
         match last {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tenure_http::pages::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use tenure_machine::{Kind, MemberId, Memory};
 use tenure_replica::{AdmissionError, Alarm, Role};
-use tenure_runtime::Context;
 use tenure_runtime::call::{Code, Router, Status};
 use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::membership::{CHANGE_TIMEOUT, is_voter, wait_until};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use crate::errors::{self, EtcdError};
@@ -39,7 +39,7 @@ pub fn mount(router: &mut Router, context: &Context) {
 
 async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
     let read = |view: &View<'_>| (view.member.status(), view.machine.revision(), view.machine.memory());
-    let (status, revision, memory) = context.query(true, read).await.map_err(failed)?;
+    let (status, revision, memory) = context.query(Consistency::Stale, read).await.map_err(failed)?;
     let leader = status.leader.map_or(0, |leader| leader.0);
     let mut errors: Vec<String> = Vec::new();
     if leader == 0 {
@@ -79,7 +79,7 @@ pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory, max_request_bytes: usi
 async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     use pb::alarm_request::AlarmAction;
     if request.action != AlarmAction::Get as i32 {
-        let may = context.query(true, |view| view.machine.may_manage(view.asker, Kind::Members)).await;
+        let may = context.query(Consistency::Stale, |view| view.machine.may_manage(view.asker, Kind::Members)).await;
         may.map_err(failed)?.map_err(|refusal| errors::etcd_denied(&refusal))?;
     }
     if request.action == AlarmAction::Activate as i32 && request.alarm != pb::AlarmType::None as i32 {
@@ -91,7 +91,7 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
     let read = move |view: &View<'_>| {
         (is_out_of_space(&view.member.status().alarms, &view.machine.memory(), max), view.machine.revision())
     };
-    let (is_full, revision) = context.query(true, read).await.map_err(failed)?;
+    let (is_full, revision) = context.query(Consistency::Stale, read).await.map_err(failed)?;
     let (own, is_get) = (context.identity.member(), request.action == AlarmAction::Get as i32);
     // Only the GET action may omit the alarm type.
     let is_requested =
@@ -111,7 +111,7 @@ async fn defragment(_: Context, _: pb::DefragmentRequest) -> Result<pb::Defragme
 
 async fn hash_state(context: Context, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let read = |view: &View<'_>| (view.machine.checksum(), view.machine.revision());
-    let (sum, revision) = context.query(true, read).await.map_err(failed)?;
+    let (sum, revision) = context.query(Consistency::Stale, read).await.map_err(failed)?;
     Ok(pb::HashResponse { header: Some(encode::header(&context.identity, revision)), hash: fold(sum) })
 }
 
@@ -120,7 +120,7 @@ fn fold(sum: u64) -> u32 {
 }
 
 async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Status> {
-    let status = context.query(true, |view| view.member.status()).await.map_err(failed)?;
+    let status = context.query(Consistency::Stale, |view| view.member.status()).await.map_err(failed)?;
     if status.role != Role::Leader {
         return Err(errors::NOT_LEADER.into());
     }
@@ -159,7 +159,7 @@ async fn downgrade(context: Context, request: pb::DowngradeRequest) -> Result<pb
             Err(INVALID_DOWNGRADE_TARGET_VERSION.into())
         }
         Ok(DowngradeAction::Cancel) => {
-            let revision = context.query(true, |view| view.machine.revision()).await.map_err(failed)?;
+            let revision = context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
             let version = ETCD_CLUSTER_VERSION.rsplit_once('.').map_or("", |(short, _)| short).to_owned();
             Ok(pb::DowngradeResponse { header: Some(encode::header(&context.identity, revision)), version })
         }

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tenure_machine::{Compare, CompareTarget, Op, OpReply, Record, Relation, Revision, Txn};
-use tenure_runtime::Context;
 use tenure_runtime::call::{Closed, Code, Incoming, Outgoing, Router, Status};
 use tenure_runtime::watch::subscription::{Subscription, SubscriptionEvent};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
 use tenure_wire::etcd::v3electionpb as election;
@@ -294,7 +294,7 @@ fn if_created_at(key: &[u8], revision: i64, then: Op) -> Txn {
 }
 
 async fn first_record(context: &Context, range: &pb::RangeRequest) -> Result<(Option<Record>, Revision), Status> {
-    let (mut reply, revision) = read(context.range(range_op(range), false).await)?;
+    let (mut reply, revision) = read(context.range(range_op(range), Consistency::Linearizable).await)?;
     Ok((reply.records.pop(), revision))
 }
 

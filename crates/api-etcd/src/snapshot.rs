@@ -26,12 +26,12 @@ use tenure_http::pages::ETCD_CLUSTER_VERSION;
 use tenure_machine::{
     AccessMode, Kind, NamespaceId, OnExpire, Permission, Record, Role, SessionApi, SessionId, SnapshotItem, User, Verb,
 };
-use tenure_runtime::Context;
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_runtime::call::{Code, Incoming, Outgoing, Status, frame_message};
 use tenure_runtime::limits::memory_budget::MemoryUse;
 use tenure_runtime::protobuf::varint_len;
 use tenure_runtime::snapshot::{run_blocking, take_snapshot, unreadable};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
@@ -45,7 +45,7 @@ pub(crate) async fn send(context: Context, mut incoming: Incoming, outgoing: Out
     let Some(message) = incoming.next().await else { return Ok(()) };
     crate::decode::<pb::SnapshotRequest>(message?)?;
     let versions = |view: &tenure_runtime::driver::handle::View<'_>| view.machine.counts().revisions_kept;
-    let versions = context.query(true, versions).await.map_err(crate::failed)?;
+    let versions = context.query(Consistency::Stale, versions).await.map_err(crate::failed)?;
     // Reserve memory for extra key versions, because writes continue until the snapshot is taken.
     let bytes = (versions as usize + 1024) * size_of::<RecordIndexEntry>();
     let _permit = outgoing.budget().reserve(MemoryUse::Response, bytes).map_err(|_| {

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use tenure_machine::{Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, Txn};
-use tenure_runtime::Context;
 use tenure_runtime::driver::handle::{View, with_query_context};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::errors::CallKind;
@@ -106,11 +106,12 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
     if let Query::ServiceGet(get) = &request {
         registry::wait(context, get).await?;
     }
-    let (namespace, is_stale) = (namespace(context, request.namespace())?, request.is_stale());
+    let (namespace, consistency) =
+        (namespace(context, request.namespace())?, Consistency::stale_if(request.is_stale()));
     check_rate_limit(context, namespace, CallKind::Read)?;
-    let found = query(context, is_stale, move |view: &View<'_>| {
+    let found = query(context, consistency, move |view: &View<'_>| {
         let found = with_query_context(view, namespace, |state| request.run(state));
-        (found, header_of(view, is_stale).unwrap_or_default())
+        (found, header_of(view, consistency).unwrap_or_default())
     });
     let (found, header): (_, v1::Header) = found.await?;
     let mut found = found.map_err(|refusal| {
@@ -125,6 +126,6 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
     };
     let holders = locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
     let times = holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect();
-    fill_remaining_from_leader(context, is_stale, times).await;
+    fill_remaining_from_leader(context, consistency, times).await;
     Ok(schedules::with_next(found).encode(&header))
 }

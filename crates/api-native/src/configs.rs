@@ -26,7 +26,6 @@ use tenure_machine::{
     Call, Config, ConfigSchema, LoggedCall, NamespaceId, Object, Op, Rejection, Revision, ServerInput, Stored, Txn,
     check_config_key, check_instance, text_or_bytes_field,
 };
-use tenure_runtime::Context;
 use tenure_runtime::call::{Closed, Incoming, MessageBatcher, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::{Request, RequestError, View};
 use tenure_runtime::limits::memory_budget::MemoryPermit;
@@ -34,6 +33,7 @@ use tenure_runtime::watch::dispatcher::authorize;
 use tenure_runtime::watch::subscription::{
     Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, split_cluster_suffix,
 };
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 use tokio::sync::{Semaphore, oneshot};
 use v1::config_watch_reply::Type;
@@ -115,7 +115,7 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     let contents = contents(txn);
     let keys = contents.iter().filter_map(|logged| key_to_check(&logged.call));
     let keys: Vec<(String, u64)> = keys.map(|(key, version)| (key.to_owned(), version)).collect();
-    let found = query(context, false, move |view| {
+    let found = query(context, Consistency::Linearizable, move |view| {
         let machine = view.machine;
         // Skip validation for a retry, which gets the stored reply to its first attempt.
         if request.is_some_and(|(request, digest)| machine.remembered_reply(&principal, &request, digest).is_some()) {
@@ -356,7 +356,7 @@ impl<'a> ConfigWatcher<'a> {
                 };
                 Ok((page, view.machine.revision()))
             };
-            let page = self.context.query(!is_first, read).await;
+            let page = self.context.query(Consistency::stale_if(!is_first), read).await;
             let page: Result<_, Box<tenure_machine::RuleError>> = page.map_err(crate::failed)?;
             let (page, revision) = page.map_err(|denied| crate::failed(RequestError::Denied(denied)))?;
             let first = *first.get_or_insert(revision);

@@ -8,8 +8,8 @@ use tenure_machine::{
     Compare, CompareTarget, Condition, Delete, HeldLock, Key, NamespaceId, Op, Order, Put, Range, RangeReply, Relation,
     RequireLock, Revision, SortBy, Space, Span, Txn,
 };
-use tenure_runtime::Context;
 use tenure_runtime::driver::handle::{Read, Request};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::{
@@ -41,7 +41,7 @@ pub(crate) fn get(context: &Context, request: &v1::GetRequest) -> Result<Plan, A
         0 => Read::Get(key),
         revision => Read::Range(Box::new(Range { revision, ..Range::of(Span::one(key)) })),
     };
-    Ok(Plan::Ready(Request::Read(read, request.stale), encoder))
+    Ok(Plan::Ready(Request::Read(read, Consistency::stale_if(request.stale)), encoder))
 }
 
 fn non_empty_key(name: &[u8]) -> Result<&[u8], ApiError> {
@@ -237,7 +237,7 @@ pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Pla
         return Err(refuse("limit", format!("a page has at most {PAGE_MAX} keys")));
     }
     let delivered = resume(&mut range, &request.resume, namespace)?;
-    let read = Request::Read(Read::Range(Box::new(range)), request.stale);
+    let read = Request::Read(Read::Range(Box::new(range)), Consistency::stale_if(request.stale));
     Ok(Plan::Ready(read, ResponseEncoder::Range(Box::new(RangePage { delivered }))))
 }
 

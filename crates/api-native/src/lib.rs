@@ -35,7 +35,6 @@ use futures_util::TryFutureExt as _;
 use tenure_machine::{
     CallReply, Key, NamespaceId, Op, OpReply, Query, Record, Rejection, RequestId, Revision, SessionId, Space, Txn,
 };
-use tenure_runtime::Context;
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
 use tenure_runtime::driver::handle::{DriverReply, ReadResult, Request, RequestError, View, WriteResult};
@@ -43,6 +42,7 @@ use tenure_runtime::driver::identity::{Identity, LastContact};
 use tenure_runtime::driver::response_queue::Outcome;
 use tenure_runtime::limits::offload::{LARGE_BYTES, try_offload};
 use tenure_runtime::protobuf::txn_capacity;
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
@@ -295,7 +295,7 @@ pub async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> {
 /// For a stale read, returns this member's last contact with the leader, so that the response can
 /// report how stale it may be.
 fn contact_of(context: &Context, request: &Request) -> Option<LastContact> {
-    matches!(request, Request::Read(_, true)).then(|| context.identity.contact())
+    matches!(request, Request::Read(_, Consistency::Stale)).then(|| context.identity.contact())
 }
 
 /// Encodes the response. A large response is encoded on another thread.
@@ -473,8 +473,8 @@ pub(crate) fn header(identity: &Identity, revision: Revision) -> v1::Header {
 }
 
 /// The header for a read that runs on the driver's thread.
-pub(crate) fn header_of(view: &View<'_>, is_stale: bool) -> Option<v1::Header> {
-    let stale_ms = if is_stale { view.identity.contact().age_ms() } else { 0 };
+pub(crate) fn header_of(view: &View<'_>, consistency: Consistency) -> Option<v1::Header> {
+    let stale_ms = if consistency.is_stale() { view.identity.contact().age_ms() } else { 0 };
     Some(v1::Header { stale_ms, ..header(view.identity, view.machine.revision()) })
 }
 

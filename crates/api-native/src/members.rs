@@ -17,7 +17,7 @@ use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
 use tenure_runtime::peers::join_token::{self, JoinToken};
 use tenure_runtime::tasks::quorum_loss;
-use tenure_runtime::{Context, advertise, random_id};
+use tenure_runtime::{Consistency, Context, advertise, random_id};
 use tenure_wire::tenure::v1;
 
 use crate::errors::{self, CallKind};
@@ -135,19 +135,19 @@ async fn list(context: Context, _: v1::MemberListRequest) -> Result<v1::MemberLi
             members: to_members(&status, view.machine.memory().used, encrypted),
         }
     };
-    query(&context, true, read).await
+    query(&context, Consistency::Stale, read).await
 }
 
 async fn get_member(context: &Context, id: MemberId) -> Result<Option<v1::Member>, ApiError> {
     let encrypted = is_encrypted(context);
     let read = move |view: &View<'_>| to_members(&view.member.status(), view.machine.memory().used, encrypted);
-    Ok(query(context, true, read).await?.into_iter().find(|member| member.id == id.0))
+    Ok(query(context, Consistency::Stale, read).await?.into_iter().find(|member| member.id == id.0))
 }
 
 /// The record of a member that was not removed.
 async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
     let id = MemberId(id);
-    let found = query(context, true, move |view| view.machine.member(id).cloned()).await?;
+    let found = query(context, Consistency::Stale, move |view| view.machine.member(id).cloned()).await?;
     let none = || errors::not_found("unknown member", &[("member", format!("{:016x}", id.0))]);
     match found {
         Some(record) if record.is_live() => Ok(record),
@@ -204,7 +204,7 @@ async fn resolves_to_loopback(address: &str) -> bool {
 /// Refuses to mix loopback addresses with others: a member at a loopback address is reachable only
 /// from its own machine.
 async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) -> Result<(), ApiError> {
-    let others = query(context, true, |view| {
+    let others = query(context, Consistency::Stale, |view| {
         let live = view.machine.members().filter(|other| other.is_live());
         live.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect::<Vec<_>>()
     });
@@ -322,7 +322,7 @@ async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -
             authority,
         }
     };
-    Ok(query(context, true, read).await?.encode())
+    Ok(query(context, Consistency::Stale, read).await?.encode())
 }
 
 async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::MemberTokenReply, ApiError> {
@@ -344,7 +344,7 @@ async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::
 async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<v1::MemberPromoteReply, ApiError> {
     let before = record(&context, request.id).await?;
     let id = before.id;
-    let votes = query(&context, true, move |view| is_voter(&view.member.status(), id)).await?;
+    let votes = query(&context, Consistency::Stale, move |view| is_voter(&view.member.status(), id)).await?;
     // A member that is already becoming a voter needs no change: just wait for it.
     if votes || before.role != MemberRole::Voter {
         apply_change(&context, Op::MemberPromote { id }).await?;
@@ -365,7 +365,7 @@ async fn check_quorum_after_removal(context: &Context, leaving: &MemberRecord) -
         let is_up = |peer: &PeerStatus| peer.is_connected || peer.record.id == status.member;
         voters.map(|peer| (peer.record.id, peer.record.name.to_string(), is_up(peer))).collect::<Vec<_>>()
     };
-    let voters = query(context, true, read).await?;
+    let voters = query(context, Consistency::Stale, read).await?;
     let others: Vec<_> = voters.iter().filter(|(voter, ..)| *voter != id).collect();
     let down: Vec<&str> = others.iter().filter(|(.., is_up)| !is_up).map(|(_, name, _)| name.as_str()).collect();
     let runs = voters.iter().any(|(voter, _, is_up)| *voter == id && *is_up);
@@ -396,7 +396,9 @@ async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1
 async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1::MemberUpdateReply, ApiError> {
     let (before, peer) = (record(&context, request.id).await?, peer_address(&request.peer)?);
     let id = before.id;
-    let others = query(&context, true, move |view| view.machine.members().any(|m| m.is_live() && m.id != id)).await?;
+    let others =
+        query(&context, Consistency::Stale, move |view| view.machine.members().any(|m| m.is_live() && m.id != id))
+            .await?;
     if !others {
         let reason = format!(
             "member `{}` is alone, and its address comes from its own flags: restart it with --peer-advertise {peer} or another --peer-listen",
@@ -429,7 +431,7 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
 async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result<v1::MoveLeaderReply, ApiError> {
     let to = request.id.map(MemberId);
     // A linearizable read ensures that this member knows the leader.
-    let before = query(&context, false, |view| view.member.status().leader).await?;
+    let before = query(&context, Consistency::Linearizable, |view| view.member.status().leader).await?;
     if let Some(leader) = to.filter(|_| to == before) {
         return Ok(v1::MoveLeaderReply { leader: leader.0 });
     }
@@ -444,7 +446,7 @@ async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result
     if !wait_until(&context, CHANGE_TIMEOUT, moved).await.map_err(|_| failed(&RequestError::Unknown))? {
         return Err(failed(&RequestError::Unknown));
     }
-    let leader = after_change(query(&context, true, |view| view.member.status().leader).await)?;
+    let leader = after_change(query(&context, Consistency::Stale, |view| view.member.status().leader).await)?;
     Ok(v1::MoveLeaderReply { leader: leader.map_or(0, |leader| leader.0) })
 }
 

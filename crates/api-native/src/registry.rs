@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use prost::Message;
 use tenure_machine::{Instance, NamespaceId, Object, Revision, Service, Span, Stored, WatchedValue, check_get};
-use tenure_runtime::Context;
 use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::RequestError;
 use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 use tenure_runtime::watch::dispatcher::authorize;
 use tenure_runtime::watch::subscription::{Subscription, SubscriptionEvent, append_cluster_suffix, object_span};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1::{self, service_check::Kind as Check};
 use tokio::time::Instant;
 
@@ -59,7 +59,7 @@ pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
     let (namespace, after) = (namespace(context, &query_request.namespace)?, Revision(query_request.after));
     let service = query_request.service.clone();
-    let found = query(context, false, move |view| {
+    let found = query(context, Consistency::Linearizable, move |view| {
         authorize(view.machine, view.asker, &service_span(namespace, &service))?;
         let known = view.machine.service(namespace, &service);
         Ok((known.map_or(0, |service| service.index), view.machine.revision()))
@@ -169,7 +169,7 @@ impl ServiceWatch {
     ) -> Result<(Self, v1::ServiceWatchReply), ApiError> {
         let (namespace, service, budget) =
             (namespace(context, &query_request.namespace)?, query_request.service.clone(), budget.clone());
-        let found = query(context, false, move |view| {
+        let found = query(context, Consistency::Linearizable, move |view| {
             let machine = view.machine;
             authorize(machine, view.asker, &service_span(namespace, &service)).map_err(|denied| to_error(*denied))?;
             let all = machine.instances(namespace, &service);

@@ -15,7 +15,7 @@ use tenure_machine::{
 use tenure_replica::TTL_QUERY;
 use tenure_runtime::call::{Incoming, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::{RenewReply, Renewals, RenewedSession, Request, RequestError, View};
-use tenure_runtime::{Context, random_id};
+use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
@@ -215,7 +215,7 @@ async fn keep_alive(
 
 async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::SessionGetReply, ApiError> {
     let id = SessionId(request.id);
-    let owned = request.owned;
+    let (owned, consistency) = (request.owned, Consistency::stale_if(request.stale));
     let namespace = namespace(&context, &request.namespace)?;
     let read = move |view: &View<'_>| {
         let found = view.machine.visible_session(view.asker, namespace, id).map(|info| {
@@ -225,12 +225,12 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
             }
             session
         });
-        (found, header_of(view, request.stale))
+        (found, header_of(view, consistency))
     };
-    let (found, header) = query(&context, request.stale, read).await?;
+    let (found, header) = query(&context, consistency, read).await?;
     match found {
         Some(mut session) => {
-            fill_remaining_from_leader(&context, request.stale, vec![(session.id, &mut session.remaining_ms)]).await;
+            fill_remaining_from_leader(&context, consistency, vec![(session.id, &mut session.remaining_ms)]).await;
             Ok(v1::SessionGetReply { header, session: Some(session) })
         }
         None => Err(Box::new(errors::not_found("unknown session", &[("session", request.id.to_string())]))),
@@ -239,16 +239,16 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
 
 async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::SessionListReply, ApiError> {
     let max = page_limit(request.limit).map_err(to_error)?;
-    let after = SessionId(request.after);
+    let (after, consistency) = (SessionId(request.after), Consistency::stale_if(request.stale));
     let namespace = namespace(&context, &request.namespace)?;
     let read = move |view: &View<'_>| {
         let page = view.machine.visible_sessions(view.asker, namespace, after, max, |info| to_session(view, info));
-        (page, header_of(view, request.stale))
+        (page, header_of(view, consistency))
     };
-    let ((mut sessions, next), header) = query(&context, request.stale, read).await?;
+    let ((mut sessions, next), header) = query(&context, consistency, read).await?;
     fill_remaining_from_leader(
         &context,
-        request.stale,
+        consistency,
         sessions.iter_mut().map(|it| (it.id, &mut it.remaining_ms)).collect(),
     )
     .await;
@@ -257,9 +257,13 @@ async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::S
 
 /// Fills in the sessions' missing (0) remaining times from the leader, which alone tracks session
 /// deadlines. A stale read must not depend on the leader, so its times stay 0.
-pub(crate) async fn fill_remaining_from_leader(context: &Context, is_stale: bool, mut times: Vec<(u64, &mut u64)>) {
+pub(crate) async fn fill_remaining_from_leader(
+    context: &Context,
+    consistency: Consistency,
+    mut times: Vec<(u64, &mut u64)>,
+) {
     times.retain(|(_, remaining_ms)| **remaining_ms == 0);
-    if is_stale || times.is_empty() {
+    if consistency.is_stale() || times.is_empty() {
         return;
     }
     let ids: BTreeSet<u64> = times.iter().map(|(id, _)| *id).collect();
@@ -273,11 +277,11 @@ pub(crate) async fn fill_remaining_from_leader(context: &Context, is_stale: bool
 
 pub async fn query<T: Send + 'static>(
     context: &Context,
-    stale: bool,
+    consistency: Consistency,
     read: impl FnOnce(&View<'_>) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     context
-        .expensive_query(stale, read)
+        .expensive_query(consistency, read)
         .await
         .map_err(|failure| Box::new(errors::native_failure(&failure, CallKind::Read)))
 }

@@ -12,9 +12,9 @@ use std::io::{self, Read as _};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use tenure_runtime::Context;
 use tenure_runtime::call::{Incoming, Outgoing, Status, frame_message};
 use tenure_runtime::snapshot::{run_blocking, take_snapshot, unreadable};
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::sessions::query;
@@ -31,7 +31,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request = v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
-    query(&context, request.stale, |_| ()).await.map_err(refusal)?;
+    query(&context, Consistency::stale_if(request.stale), |_| ()).await.map_err(refusal)?;
     let (index, mut file, total_bytes) = take_snapshot(&context, failed).await?;
     let (mut remaining, mut first) = (total_bytes, true);
     while remaining > 0 || first {

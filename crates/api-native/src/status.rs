@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use tenure_runtime::Context;
 use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::tasks::quorum_loss;
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::sessions::{native_unary, query};
@@ -142,7 +142,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             name: status.name,
         }
     };
-    query(&context, true, read).await
+    query(&context, Consistency::Stale, read).await
 }
 
 /// The stable names of alarms.

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tenure_machine::{Change, Key, Record, Revision, Space, Span, kind_of};
-use tenure_runtime::Context;
 use tenure_runtime::call::{Closed, Incoming, MessageBatcher, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::{Handle, RequestError, View};
 use tenure_runtime::driver::response_queue::change_bytes;
@@ -24,6 +23,7 @@ use tenure_runtime::watch::subscription::{
     Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, prefix_end,
     split_cluster_suffix,
 };
+use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 use v1::watch_reply::Type;
 
@@ -337,7 +337,7 @@ async fn start_position(
     after: Option<Position>,
 ) -> Result<Result<Position, Revision>, Status> {
     let Some(after) = after else {
-        let now = context.query(false, |view| view.machine.revision()).await;
+        let now = context.query(Consistency::Linearizable, |view| view.machine.revision()).await;
         return Ok(Ok(Position::end_of(now.map_err(failed)?)));
     };
     let known = check_resume_position(&context.handle, Revision(after.revision), spec.mark.as_deref()).await;
@@ -457,7 +457,7 @@ async fn page(
             }
         }
     };
-    context.query(!is_first, page).await.map_err(failed)?
+    context.query(Consistency::stale_if(!is_first), page).await.map_err(failed)?
 }
 
 fn compacted(lowest: Revision) -> Status {
@@ -553,7 +553,7 @@ async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::Wat
         let times = move |view: &View<'_>| {
             revisions.iter().map(|revision| view.machine.time_of(*revision).map_or(0, |at| at.0)).collect::<Vec<_>>()
         };
-        let times = sessions::query(&context, true, times).await?;
+        let times = sessions::query(&context, Consistency::Stale, times).await?;
         changes.into_iter().zip(times).for_each(|(event, at)| event.unix_ms = at);
     }
     if brief {

@@ -24,7 +24,7 @@ use tenure_runtime::driver::response_queue::{Outcome, StreamItem, Tag};
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::tasks::quorum_loss::Interruption;
-use tenure_runtime::{Context, lock};
+use tenure_runtime::{Consistency, Context, lock};
 
 use crate::jute::Reader;
 use crate::metrics::ZooKeeperMetrics;
@@ -270,7 +270,7 @@ impl<'a> ClientConnection<'a> {
             self.sent += 1;
         }
         (reads.zxid, reads.identities) = (self.zxid, self.identities.clone());
-        let batch = vec![(READS, Request::Read(Read::Custom(reads), true))];
+        let batch = vec![(READS, Request::Read(Read::Custom(reads), Consistency::Stale))];
         Ok(self.context.request_all(self.session.receiver.queue(), batch).await?)
     }
 
@@ -297,7 +297,7 @@ impl<'a> ClientConnection<'a> {
                 }
                 DecodedRequest::Sync(response) => {
                     // A sync is a linearizable read of an empty transaction.
-                    requests.push((tag, Request::Read(Read::Txn(Txn::default()), false)));
+                    requests.push((tag, Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable)));
                     RequestState::Syncing(response)
                 }
                 // Only the leader can renew the session, so a partitioned member does not respond

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tenure_replica::Role;
+use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::tasks::quorum_loss::has_majority;
 
@@ -48,7 +49,7 @@ pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
 async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
     let own = server.context.clone().into_member();
     let read = |view: &View<'_>| (view.member.status(), view.machine.znode_count(), view.machine.revision().0);
-    let (status, nodes, zxid) = own.query(true, read).await?;
+    let (status, nodes, zxid) = own.query(Consistency::Stale, read).await?;
     if !has_majority(&status) {
         return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
     }

@@ -11,7 +11,7 @@ use crate::audit::{Audit, AuditEntry};
 use crate::auth::Logins;
 use crate::config::{Config, MESSAGE_OVERHEAD_BYTES, needs_users};
 use crate::driver::crash_loop::CrashLoopGuard;
-use crate::driver::handle::{Handle, MemberStats, RequestError};
+use crate::driver::handle::{Consistency, Handle, MemberStats, RequestError};
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::limits::probe_targets::ProbePolicy;
 use crate::limits::rates::RateLimiter;
@@ -218,7 +218,7 @@ pub async fn propose_limits(context: &Context, config: &Config) -> Result<(), Re
         (Limit::TxnReplyBytes, config.max_txn_response_bytes),
     ];
     for (limit, value) in wanted {
-        if context.query(true, move |view| view.machine.limit(limit)).await? != value {
+        if context.query(Consistency::Stale, move |view| view.machine.limit(limit)).await? != value {
             context.write(Txn::of(Op::SetLimit { limit, value })).await?;
         }
     }

@@ -30,6 +30,7 @@ pub mod watch;
 
 pub use crate::config::{Config, member_id, strip_scheme};
 pub use crate::context::Context;
+pub use crate::driver::handle::Consistency;
 pub use crate::start_error::StartError;
 
 /// Locks a mutex, ignoring poisoning. In the server, a panic never leaves locked data half updated.

@@ -8,7 +8,7 @@ use tenure_machine::{MemberId, MemberRecord, Op, OpReply, Rejection, Txn};
 use tenure_replica::{Status, is_unspecified};
 
 use crate::Context;
-use crate::driver::handle::RequestError;
+use crate::driver::handle::{Consistency, RequestError};
 
 /// How long a call waits for the leader to apply a committed membership change to the Raft
 /// configuration.
@@ -37,7 +37,7 @@ pub async fn wait_until(
 ) -> Result<bool, RequestError> {
     let end = tokio::time::Instant::now() + limit;
     loop {
-        if context.query(true, move |view| holds(&view.member.status())).await? {
+        if context.query(Consistency::Stale, move |view| holds(&view.member.status())).await? {
             return Ok(true);
         }
         if tokio::time::Instant::now() >= end {

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::Context;
 use crate::call::Status;
-use crate::driver::handle::RequestError;
+use crate::driver::handle::{Consistency, RequestError};
 
 /// How often to check whether the snapshot file has been written.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -28,7 +28,7 @@ pub async fn take_snapshot(context: &Context, failed: fn(RequestError) -> Status
 async fn open(context: &Context, wanted: u64, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
     let mut idle_since = Instant::now();
     loop {
-        let status = context.expensive_query(true, |view| view.member.status()).await.map_err(failed)?;
+        let status = context.expensive_query(Consistency::Stale, |view| view.member.status()).await.map_err(failed)?;
         if status.snapshot_index >= wanted {
             let path = context.settings.data_dir.join(format!("snapshot-{:016x}", status.snapshot_index));
             match open_file(&path).await {

@@ -12,16 +12,16 @@ use tenure_api_native::errors::native_auth_error;
 use tenure_api_native::refusal;
 use tenure_http::pages::{CheckFuture, Health, MetricsFuture};
 use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
-use tenure_runtime::Context;
 use tenure_runtime::call::RequestMetadata;
 use tenure_runtime::driver::handle::MemberStats;
 use tenure_runtime::metrics::{Exposition, HistogramSnapshot};
 use tenure_runtime::peers::{LaneStats, PeerStats};
+use tenure_runtime::{Consistency, Context};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-async fn read(context: &Context, serializable: bool) -> Result<(), String> {
-    match tokio::time::timeout(CHECK_TIMEOUT, context.query(serializable, |_| ())).await {
+async fn read(context: &Context, consistency: Consistency) -> Result<(), String> {
+    match tokio::time::timeout(CHECK_TIMEOUT, context.query(consistency, |_| ())).await {
         Ok(read) => read.map_err(|failure| etcd_failure(&failure).message),
         Err(_) => Err("the member did not respond in time".to_owned()),
     }
@@ -32,7 +32,10 @@ async fn read(context: &Context, serializable: bool) -> Result<(), String> {
 /// version. This check is part of `linearizable_read`, because the list of checks must match
 /// etcd's.
 async fn behaviour(context: &Context) -> Result<(), String> {
-    match context.query(true, |view| view.machine.awaits_behaviour(MemberId(view.identity.member()))).await {
+    match context
+        .query(Consistency::Stale, |view| view.machine.awaits_behaviour(MemberId(view.identity.member())))
+        .await
+    {
         Ok(false) => Ok(()),
         Ok(true) => Err("the cluster has not settled on its behaviour version yet".to_owned()),
         Err(failure) => Err(etcd_failure(&failure).message),
@@ -62,9 +65,9 @@ impl Health for MemberHealth {
     fn run(&self, name: &'static str) -> CheckFuture<'_> {
         Box::pin(async move {
             match name {
-                "serializable_read" => read(self, true).await,
+                "serializable_read" => read(self, Consistency::Stale).await,
                 "linearizable_read" => {
-                    read(self, false).await?;
+                    read(self, Consistency::Linearizable).await?;
                     behaviour(self).await
                 }
                 "non_learner" => {
@@ -88,7 +91,7 @@ impl Health for MemberHealth {
             if counts_space && is_out_of_space(&alarms, &stats.memory, self.settings.max_request_bytes) {
                 return Err("ALARM NOSPACE".to_owned());
             }
-            read(self, serializable).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
+            read(self, Consistency::stale_if(serializable)).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
         })
     }
 

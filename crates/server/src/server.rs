@@ -31,7 +31,7 @@ use tenure_runtime::listener::ListenerTls;
 use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
 use tenure_runtime::peers::{PeerLimits, Peers};
 use tenure_runtime::tasks::{checks, missing_peers, quorum_loss, schedules};
-use tenure_runtime::{StartError, advertise, clock};
+use tenure_runtime::{Consistency, StartError, advertise, clock};
 use tenure_wire::tenure::v1;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
@@ -232,14 +232,14 @@ impl Server {
     /// all others: the same condition as for `/readyz`.
     pub async fn ready(&self) {
         let settled = |view: &View<'_>| !view.machine.awaits_behaviour(MemberId(view.identity.member()));
-        while !matches!(self.driver.handle.query(false, settled).await, Ok(true)) {
+        while !matches!(self.driver.handle.query(Consistency::Linearizable, settled).await, Ok(true)) {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
     /// The newest revision that this member knows of.
     pub async fn revision(&self) -> u64 {
-        self.driver.handle.query(true, |view| view.machine.revision().0).await.unwrap_or(0)
+        self.driver.handle.query(Consistency::Stale, |view| view.machine.revision().0).await.unwrap_or(0)
     }
 
     /// Returns when the member has stopped by itself, which happens only after a fault.

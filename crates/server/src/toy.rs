@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use tenure_machine::{Key, NamespaceId, Op, Put, Record, Revision, SessionId, Space, Span, Txn};
+use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::{DriverReply, Handle, Read, ReadResult, Request};
 use tenure_runtime::driver::response_queue::{ResponseReceiver, StreamItem, Tag};
 use tenure_runtime::listener::{AcceptedConnection, Port, Protocol};
@@ -59,7 +60,7 @@ impl Toy {
         let mut words = request.splitn(3, ' ');
         let (word, key) = (words.next()?, Key::new(Space::Keys, NamespaceId::DEFAULT, words.next()?.as_bytes()));
         let request = match word {
-            "get" => Request::Read(Read::Get(key), false),
+            "get" => Request::Read(Read::Get(key), Consistency::Linearizable),
             "set" => {
                 let (value, session) = (words.next()?.as_bytes().into(), SessionId(0));
                 let put = Put { key, value, session, prev: false, keep_value: false, keep_session: false };

@@ -32,7 +32,7 @@ use ring::hmac;
 use tenure_machine::{AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, RuleError, Txn};
 
 use crate::call::RequestMetadata;
-use crate::driver::handle::{RequestError, View};
+use crate::driver::handle::{Consistency, RequestError, View};
 use crate::driver::principal::{AccessView, AuthenticatedUser, CERTIFICATE, Principal};
 use crate::{Config, Context};
 
@@ -230,12 +230,12 @@ impl Context {
         // Calls that bypass the log are authorized only here, so the check needs the newest state.
         // But status and backup calls must also work without a majority.
         let authorized = match required {
-            Some(RequiredAccess::Login) => self.query(true, authorize).await,
-            Some(RequiredAccess::Read(_)) => match self.query(false, authorize).await {
-                Err(RequestError::Refused(_)) => self.query(true, authorize).await,
+            Some(RequiredAccess::Login) => self.query(Consistency::Stale, authorize).await,
+            Some(RequiredAccess::Read(_)) => match self.query(Consistency::Linearizable, authorize).await {
+                Err(RequestError::Refused(_)) => self.query(Consistency::Stale, authorize).await,
                 authorized => authorized,
             },
-            _ => self.query(false, authorize).await,
+            _ => self.query(Consistency::Linearizable, authorize).await,
         };
         authorized.map_err(AuthError::Failed)?.map_err(AuthError::Refused)
     }
@@ -252,7 +252,9 @@ impl Context {
         let may_see_all = |view: &View<'_>| {
             view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Members, tenure_machine::NameSet::Prefix(b""))
         };
-        let Err(refusal) = caller.query(true, may_see_all).await.map_err(AuthError::Failed)? else { return Ok(None) };
+        let Err(refusal) = caller.query(Consistency::Stale, may_see_all).await.map_err(AuthError::Failed)? else {
+            return Ok(None);
+        };
         let visible = access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
         let visible: Vec<_> = visible.map(|(name, _)| name.clone()).collect();
         if visible.is_empty() { Err(AuthError::Refused(refusal)) } else { Ok(Some(visible)) }
@@ -308,21 +310,22 @@ impl Context {
 
     /// Waits until this member has applied everything that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), AuthError> {
-        self.query(false, |_| ()).await.map_err(AuthError::Failed)
+        self.query(Consistency::Linearizable, |_| ()).await.map_err(AuthError::Failed)
     }
 
     /// Checks a password, and returns the revision that set it.
     pub async fn check_password(&self, name: &str, password: &str) -> Result<u64, AuthError> {
         let claim = LoginAttempt { peer: self.peer, name };
         let user_name = name.to_owned();
-        let found = self.query(false, move |view: &View<'_>| view.machine.user(&user_name).cloned());
+        let found =
+            self.query(Consistency::Linearizable, move |view: &View<'_>| view.machine.user(&user_name).cloned());
         let user = found.await.map_err(AuthError::Failed)?;
         self.settings.logins.passwords.check(claim, user, password).await
     }
 
     /// Hashes a new password, if the caller may change users. Hashing takes as long as a login.
     pub async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
-        let authorized = self.query(false, |view: &View<'_>| view.machine.require_root(view.asker));
+        let authorized = self.query(Consistency::Linearizable, |view: &View<'_>| view.machine.require_root(view.asker));
         authorized.await.map_err(AuthError::Failed)?.map_err(AuthError::Refused)?;
         self.settings.logins.passwords.hash(password, seed).await
     }

@@ -34,8 +34,8 @@ use crate::driver::disk_fs::FsDisk;
 use crate::driver::executor::{self, EventLoop, EventQueue, IterationResult, LoopSender, NextIteration};
 use crate::driver::expensive_requests::{EXPENSIVE_KEYS_MIN, ExpensiveWrites};
 use crate::driver::handle::{
-    DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals, RenewedSession, Request,
-    RequestError, SessionRef, SliceRequest, View, WriteResult,
+    Consistency, DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals, RenewedSession,
+    Request, RequestError, SessionRef, SliceRequest, View, WriteResult,
 };
 use crate::driver::identity::Identity;
 use crate::driver::peer_rtt::PeerRtt;
@@ -71,12 +71,12 @@ pub enum DriverEvent {
     Query {
         query: QueryFn,
         is_expensive: bool,
-        serializable: bool,
+        consistency: Consistency,
         principal: Principal,
     },
     Slices {
         request: SliceRequest,
-        serializable: bool,
+        consistency: Consistency,
         principal: Principal,
     },
     Watch(Vec<WatchRequest>),
@@ -274,10 +274,12 @@ impl Driver {
     pub async fn begin_stop(&self) {
         let limit = tokio::time::Instant::now() + Duration::from_millis(LEADERSHIP_TRANSFER_MS);
         let leads = |view: &View<'_>| view.member.is_leader();
-        if self.handle.query(true, leads).await != Ok(true) || self.handle.transfer_leadership(None).await.is_err() {
+        if self.handle.query(Consistency::Stale, leads).await != Ok(true)
+            || self.handle.transfer_leadership(None).await.is_err()
+        {
             return;
         }
-        while tokio::time::Instant::now() < limit && self.handle.query(true, leads).await == Ok(true) {
+        while tokio::time::Instant::now() < limit && self.handle.query(Consistency::Stale, leads).await == Ok(true) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -653,12 +655,12 @@ impl DriverLoop {
                     self.request(request, &principal, ReplyTo::Stream(response_queue.clone(), tag));
                 }
             }
-            DriverEvent::Query { query, is_expensive, serializable, principal } => {
+            DriverEvent::Query { query, is_expensive, consistency, principal } => {
                 let reader = if is_expensive { ReadTask::ExpensiveQuery(query) } else { ReadTask::Query(query) };
-                self.read(reader, serializable, principal);
+                self.read(reader, consistency, principal);
             }
-            DriverEvent::Slices { request, serializable, principal } => {
-                self.read(ReadTask::Slices(request), serializable, principal)
+            DriverEvent::Slices { request, consistency, principal } => {
+                self.read(ReadTask::Slices(request), consistency, principal)
             }
             DriverEvent::Watch(watches) => {
                 for watch in watches {
@@ -683,17 +685,16 @@ impl DriverLoop {
     fn request(&mut self, request: Request, principal: &Principal, caller: ReplyTo) {
         match request {
             Request::Write(txn) => self.write(txn, caller),
-            Request::Read(read, stale) => self.read(ReadTask::Read(read, caller), stale, principal.clone()),
+            Request::Read(read, consistency) => self.read(ReadTask::Read(read, caller), consistency, principal.clone()),
             Request::Renew(renewals) => self.renew(renewals, principal, caller),
         }
     }
 
     /// Serves a stale read at once. A linearizable read waits for the read barrier.
-    fn read(&mut self, reader: ReadTask, stale: bool, principal: Principal) {
-        if stale {
-            self.serve(PendingRead::Read(reader), principal)
-        } else {
-            self.waiting.push((PendingRead::Read(reader), principal))
+    fn read(&mut self, reader: ReadTask, consistency: Consistency, principal: Principal) {
+        match consistency {
+            Consistency::Stale => self.serve(PendingRead::Read(reader), principal),
+            Consistency::Linearizable => self.waiting.push((PendingRead::Read(reader), principal)),
         }
     }
 

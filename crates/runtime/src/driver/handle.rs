@@ -70,12 +70,32 @@ impl std::fmt::Display for RequestError {
     }
 }
 
+/// How current the state that a read sees must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// The read sees every write that completed before it began. It waits for a read barrier, so it
+    /// needs a leader with a majority.
+    Linearizable,
+    /// The read is served at once from this member's state, which may be behind. etcd calls this
+    /// "serializable".
+    Stale,
+}
+
+impl Consistency {
+    /// Converts the `stale` or `consistency` flag of a request.
+    pub fn stale_if(is_stale: bool) -> Self {
+        if is_stale { Self::Stale } else { Self::Linearizable }
+    }
+
+    pub fn is_stale(self) -> bool {
+        self == Self::Stale
+    }
+}
+
 /// A request from a protocol to the driver.
 pub enum Request {
     Write(Txn),
-    /// A read. If the flag is true, this member may serve it from its local state, which may be
-    /// stale.
-    Read(Read, bool),
+    Read(Read, Consistency),
     Renew(Renewals),
 }
 
@@ -401,15 +421,15 @@ impl Handle {
         });
     }
 
-    pub async fn read(&self, read: Read, stale: bool) -> ReadReply<ReadResult> {
-        match self.request(Request::Read(read, stale)).await? {
+    pub async fn read(&self, read: Read, consistency: Consistency) -> ReadReply<ReadResult> {
+        match self.request(Request::Read(read, consistency)).await? {
             DriverReply::Read(found, revision) => Ok((found, revision)),
             _ => Err(RequestError::Unknown),
         }
     }
 
-    pub async fn range(&self, range: Range, serializable: bool) -> ReadReply<RangeReply> {
-        match self.read(Read::Range(Box::new(range)), serializable).await? {
+    pub async fn range(&self, range: Range, consistency: Consistency) -> ReadReply<RangeReply> {
+        match self.read(Read::Range(Box::new(range)), consistency).await? {
             (Ok(ReadResult::Range(RangeResult { reply, unfinished: None })), revision) => Ok((Ok(reply), revision)),
             (Ok(ReadResult::Range(ranged)), revision) => {
                 // Sorting very many records would block this thread for its other callers.
@@ -421,8 +441,8 @@ impl Handle {
         }
     }
 
-    pub async fn read_txn(&self, txn: Txn, serializable: bool) -> ReadReply<TxnReply> {
-        match self.read(Read::Txn(txn), serializable).await? {
+    pub async fn read_txn(&self, txn: Txn, consistency: Consistency) -> ReadReply<TxnReply> {
+        match self.read(Read::Txn(txn), consistency).await? {
             (Ok(ReadResult::Txn(reply)), revision) => Ok((Ok(reply), revision)),
             (Ok(_), _) => Err(RequestError::Unknown),
             (Err(rejection), revision) => Ok((Err(rejection), revision)),
@@ -465,30 +485,30 @@ impl Handle {
         self.send_low_priority(DriverEvent::Unwatch { response_queue: queue.clone(), tag, at }).await
     }
 
-    /// Runs `query` on the driver's thread, after a read barrier unless `serializable`.
+    /// Runs `query` on the driver's thread, after a read barrier if it is linearizable.
     pub async fn query<T: Send + 'static>(
         &self,
-        serializable: bool,
+        consistency: Consistency,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        self.run(query, false, serializable).await
+        self.run(query, false, consistency).await
     }
 
     /// Like `query`, but for queries whose cost depends on the request. They are scheduled round
     /// robin with other expensive reads.
     pub async fn expensive_query<T: Send + 'static>(
         &self,
-        serializable: bool,
+        consistency: Consistency,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        self.run(query, true, serializable).await
+        self.run(query, true, consistency).await
     }
 
     async fn run<T: Send + 'static>(
         &self,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
         is_expensive: bool,
-        serializable: bool,
+        consistency: Consistency,
     ) -> Result<T, RequestError> {
         let (reply, receiver) = oneshot::channel();
         let query: QueryFn = Box::new(move |view| {
@@ -497,15 +517,15 @@ impl Handle {
                 let _ = reply.send(view.map(query));
             }
         });
-        self.send(DriverEvent::Query { query, is_expensive, serializable, principal: self.principal.clone() })?;
+        self.send(DriverEvent::Query { query, is_expensive, consistency, principal: self.principal.clone() })?;
         receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
     /// Starts a long (streamed) range read, and returns the receiver for its chunks.
-    pub fn slices(&self, span: Span, revision: i64, serializable: bool) -> Result<Slices, RequestError> {
+    pub fn slices(&self, span: Span, revision: i64, consistency: Consistency) -> Result<Slices, RequestError> {
         let (pieces, receiver) = tokio::sync::mpsc::channel(4);
         let request = SliceRequest { span, revision, pieces };
-        self.send(DriverEvent::Slices { request, serializable, principal: self.principal.clone() })?;
+        self.send(DriverEvent::Slices { request, consistency, principal: self.principal.clone() })?;
         Ok(Slices { receiver, events: self.events.clone() })
     }
 
@@ -572,7 +592,7 @@ mod tests {
         let (handle, queue) = Handle::without_driver(1);
         assert_eq!(handle.send(DriverEvent::Wake), Ok(()));
         assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Overloaded));
-        assert_eq!(handle.query(true, |_| ()).await, Err(RequestError::Overloaded));
+        assert_eq!(handle.query(Consistency::Stale, |_| ()).await, Err(RequestError::Overloaded));
         assert_eq!(handle.metrics.overloaded.load(Ordering::Relaxed), 2);
         drop(queue);
         assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Stopping));

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use super::probes::{Probe, ProbeOutcome};
 use crate::Context;
-use crate::driver::handle::View;
+use crate::driver::handle::{Consistency, View};
 use crate::limits::probe_targets::ProbePolicy;
 
 /// How often a member looks for new and removed checks.
@@ -246,7 +246,7 @@ async fn run_instance_checks(context: &Context) {
         let query = |View { machine, member, .. }: &View<'_>| {
             member.is_leader().then(|| (member.leader().1, is_multi_host(machine), machine.probes_version()))
         };
-        let now = context.query(true, query).await.unwrap_or(seen);
+        let now = context.query(Consistency::Stale, query).await.unwrap_or(seen);
         if now != seen {
             let checks = match now {
                 Some((term, is_multi_host, _)) => read_instances(context, term, is_multi_host).await,
@@ -266,7 +266,7 @@ async fn read_instances(context: &Context, term: u64, is_multi_host: bool) -> Op
     let (mut checks, mut after) = (Vec::new(), None);
     loop {
         let query = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
-        let page = context.query(true, query).await.ok()?;
+        let page = context.query(Consistency::Stale, query).await.ok()?;
         after = page.get(PAGE - 1).cloned();
         checks.extend(page.into_iter().map(|ProbedInstance { namespace, service, id, instance }| InstanceCheck {
             key: InstanceKey { namespace, service, instance: id, token: instance.token, term, is_multi_host },
@@ -352,7 +352,7 @@ async fn run_consul_checks(context: &Context) {
             };
             (now != seen).then(|| (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>()))
         };
-        if let Ok(Some((now, checks))) = context.expensive_query(true, query).await {
+        if let Ok(Some((now, checks))) = context.expensive_query(Consistency::Stale, query).await {
             seen = now;
             let probed = |it: &Arc<CatalogCheck>| {
                 let (id, details) = (it.spec.id.clone(), it.spec.details.clone());

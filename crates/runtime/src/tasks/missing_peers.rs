@@ -10,7 +10,7 @@ use std::time::Duration;
 use tenure_machine::MemberId;
 use tenure_replica::Status;
 
-use crate::driver::handle::Handle;
+use crate::driver::handle::{Consistency, Handle};
 use crate::peers::{LinkStats, Peers};
 use crate::tasks::quorum_loss::has_majority;
 
@@ -24,7 +24,7 @@ pub async fn watch(handle: Handle, peers: Arc<OnceLock<Peers>>) {
     let mut next_warning: Option<(tokio::time::Instant, Duration)> = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Ok(status) = handle.query(true, |view| view.member.status()).await else { return };
+        let Ok(status) = handle.query(Consistency::Stale, |view| view.member.status()).await else { return };
         if has_majority(&status) {
             next_warning = None;
             continue;

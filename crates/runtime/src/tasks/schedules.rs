@@ -21,7 +21,7 @@ use tenure_wire::tenure::v1::MissedTicks;
 use tokio::time::Instant;
 
 use crate::Context;
-use crate::driver::handle::{RequestError, View};
+use crate::driver::handle::{Consistency, RequestError, View};
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// How often to check for schedules whose last tick is ahead of the clock.
@@ -72,7 +72,7 @@ impl Scheduler {
                 let due = || machine.due_schedules(now, after.as_ref(), PAGE);
                 view.member.is_leader().then(|| (due(), machine.next_schedule(now), ahead, now))
             };
-            let Ok(Some((page, next, ahead, now))) = self.context.query(true, query).await else {
+            let Ok(Some((page, next, ahead, now))) = self.context.query(Consistency::Stale, query).await else {
                 self.backoff.clear();
                 return CHECK_EVERY;
             };

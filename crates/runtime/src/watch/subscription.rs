@@ -16,7 +16,7 @@ use std::time::Duration;
 use tenure_machine::{Change, Key, NamespaceId, Revision, Space, Span};
 use tokio::time::Instant;
 
-use crate::driver::handle::{Handle, RequestError};
+use crate::driver::handle::{Consistency, Handle, RequestError};
 use crate::driver::response_queue::{ResponseReceiver, StreamItem};
 use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit};
 use crate::tasks::quorum_loss::Interruption;
@@ -71,7 +71,7 @@ pub async fn check_resume_position(
     revision: Revision,
     suffix: Option<&str>,
 ) -> Result<Result<(), Revision>, RequestError> {
-    let newest = handle.query(false, |view| view.machine.revision()).await?;
+    let newest = handle.query(Consistency::Linearizable, |view| view.machine.revision()).await?;
     let is_other = suffix.is_some_and(|its| its != cluster_suffix(handle));
     Ok(if is_other || revision > newest { Err(newest) } else { Ok(()) })
 }
