@@ -122,12 +122,6 @@ pub enum Space {
     System = 0,
     /// etcd's keys, which are also the native keys of the namespace `default`. Keeps history.
     Keys = 1,
-    /// Reserved for ZooKeeper's tree.
-    Tree = 2,
-    /// Reserved for Consul's keys.
-    ConsulKeys = 3,
-    /// Reserved for the service catalog.
-    Catalog = 4,
     /// Locks, sessions and the other native primitives. Keeps only recent changes.
     Native = 5,
 }
