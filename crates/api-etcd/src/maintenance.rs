@@ -133,7 +133,7 @@ async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result
         return Err(errors::BAD_LEADER_TRANSFEREE.into());
     }
     match context.transfer_leadership(Some(to)).await {
-        Ok(_) => {}
+        Ok(()) => {}
         // The intended new leader is a voter, but it is not connected.
         Err(RequestError::Refused(AdmissionError::NoQuorum)) => return Err(UNHEALTHY.into()),
         Err(failure) => return Err(failed(failure)),

@@ -63,6 +63,8 @@ const TEXT_MAX: usize = 1 << 10;
 /// How many renewals and members a message may list.
 pub(crate) const RENEWALS_MAX: usize = 10_000;
 pub(crate) const MEMBERS_MAX: usize = 256;
+/// As the target of a leadership transfer, lets the leader choose. No member has this id.
+pub(crate) const ANY_MEMBER: MemberId = MemberId(0);
 
 impl Hello {
     pub fn encode(&self) -> Vec<u8> {
@@ -209,7 +211,7 @@ messages! {
     /// The sender of this message cannot fetch the offered snapshot now.
     11 CannotFetch { index: u64 }
     12 Stats { stats: PeerStats }
-    /// Asks the leader of this term to transfer leadership to a member.
+    /// Asks the leader of this term to transfer leadership to a member, or to `ANY_MEMBER`.
     13 TransferLeadership { term: u64, to: MemberId }
 }
 

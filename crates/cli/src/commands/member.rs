@@ -84,7 +84,7 @@ pub(crate) enum MemberCommand {
     /// Write it to a file that only its owner can read, and give the file to each member: `tenure
     /// serve --cluster-secret-file FILE`.
     Secret,
-    /// Transfer leadership to a member, or to any other voter
+    /// Transfer leadership to a member, or to the most up-to-date voter
     MoveLeader {
         #[arg(value_name = "ID|NAME")]
         member: Option<String>,

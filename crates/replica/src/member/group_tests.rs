@@ -488,6 +488,34 @@ fn a_leadership_transfer_loses_nothing() {
 }
 
 #[test]
+fn the_leader_chooses_its_successor_when_a_follower_names_none() {
+    let mut group = Group::new(3);
+    let first = group.leader();
+    group.until("three are registered", |g| g.is_registered(3));
+    group.agree();
+    // Among voters with equal logs, the leader chooses the highest id.
+    let others = group.others(first);
+    let (asked, best) = (others[0].min(others[1]), others[0].max(others[1]));
+    group.member(asked).request_leadership_transfer(None).unwrap();
+    group.until("another member leads", |g| others.iter().any(|id| g.member(*id).is_leader()));
+    assert_eq!(group.leader(), best);
+}
+
+/// A stopping member calls `transfer_leadership`, and may have lost the lead just before.
+#[test]
+fn a_former_leader_does_not_ask_for_the_lead_back() {
+    let mut group = Group::new(3);
+    let first = group.leader();
+    group.until("three are registered", |g| g.is_registered(3));
+    let second = group.member(first).transfer_leadership(None).unwrap();
+    group.until("it follows", |g| g.member(first).leader().0 == Some(second));
+    let before = group.member(first).leader();
+    assert_eq!(group.member(first).transfer_leadership(None), Err(AdmissionError::NoQuorum));
+    group.pass(1_000);
+    assert_eq!(group.member(first).leader(), before);
+}
+
+#[test]
 fn a_cluster_grows_to_three_and_replaces_a_dead_member() {
     let mut group = Group::new(1);
     group.leader();

@@ -29,7 +29,7 @@ use crate::config::Sabotage;
 use crate::disk::Disk;
 use crate::effects::AdmissionError;
 use crate::fault::Fault;
-use crate::peer::{Lane, PeerMessage};
+use crate::peer::{ANY_MEMBER, Lane, PeerMessage};
 use crate::store::all_members;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2};
@@ -325,17 +325,19 @@ impl<D: Disk> Member<D> {
         Ok(id)
     }
 
-    /// Like [`Self::transfer_leadership`], but works on any member: a follower sends the request to
-    /// the leader. If `to` is `None`, a follower that is a voter nominates itself.
-    pub fn request_leadership_transfer(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
-        let own = self.config.member;
-        let Some((leader, _)) = self.connected_leader() else { return self.transfer_leadership(to) };
-        let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
-        let eligible = voters.filter(|id| *id != leader && (*id == own || self.links.connected.contains_key(id)));
-        let chosen = eligible.filter(|id| to.is_none_or(|to| to == *id)).max_by_key(|id| *id == own);
-        let to = chosen.ok_or(AdmissionError::NoQuorum)?;
-        self.outbox.enqueue(leader, Lane::Messages, &PeerMessage::TransferLeadership { term: self.raft.term(), to });
-        Ok(to)
+    /// Like [`Self::transfer_leadership`], but works on any member: a follower forwards the request
+    /// to the leader. If `to` is `None`, the leader chooses, and may choose this member.
+    pub fn request_leadership_transfer(&mut self, to: Option<MemberId>) -> Result<(), AdmissionError> {
+        let Some((leader, _)) = self.connected_leader() else { return self.transfer_leadership(to).map(drop) };
+        // The leader does not reply, so refuse here what it could not do.
+        let is_reachable = |id| id == self.config.member || self.links.connected.contains_key(&id);
+        let mut voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
+        if !voters.any(|id| id != leader && to.is_none_or(|to| to == id) && is_reachable(id)) {
+            return Err(AdmissionError::NoQuorum);
+        }
+        let message = PeerMessage::TransferLeadership { term: self.raft.term(), to: to.unwrap_or(ANY_MEMBER) };
+        self.outbox.enqueue(leader, Lane::Messages, &message);
+        Ok(())
     }
 
     pub fn is_transferring_leadership(&self) -> bool {

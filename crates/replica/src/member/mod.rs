@@ -56,7 +56,7 @@ use crate::free_space::FreeSpace;
 use crate::identity::{self, Identity};
 use crate::job::{Job, JobOutput, JobResult};
 use crate::log::{Log, log_bytes};
-use crate::peer::{ForwardRefusal, Lane, PeerMessage, RenewalReply};
+use crate::peer::{ANY_MEMBER, ForwardRefusal, Lane, PeerMessage, RenewalReply};
 use crate::sessions::SessionDeadlines;
 use crate::skipped_entries::SkippedEntries;
 use crate::snapshot;
@@ -385,7 +385,7 @@ impl<D: Disk> Member<D> {
             // Errors are ignored: the sender detects a failed leadership transfer by seeing that
             // the leader has not changed.
             PeerMessage::TransferLeadership { term, to } if term == self.raft.term() => {
-                drop(self.transfer_leadership(Some(to)))
+                drop(self.transfer_leadership((to != ANY_MEMBER).then_some(to)))
             }
             // Ignore a message that is addressed to an earlier run or term of this member, or that
             // comes from a former leader.

@@ -89,7 +89,10 @@ pub enum DriverEvent {
     Peer(PeerEvent),
     TransferLeadership {
         to: Option<MemberId>,
-        reply: oneshot::Sender<Result<MemberId, RequestError>>,
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    Resign {
+        reply: oneshot::Sender<bool>,
     },
     WantSnapshot {
         reply: oneshot::Sender<u64>,
@@ -274,9 +277,7 @@ impl Driver {
     pub async fn begin_stop(&self) {
         let limit = tokio::time::Instant::now() + Duration::from_millis(LEADERSHIP_TRANSFER_MS);
         let leads = |view: &View<'_>| view.member.is_leader();
-        if self.handle.query(Consistency::Stale, leads).await != Ok(true)
-            || self.handle.transfer_leadership(None).await.is_err()
-        {
+        if !self.handle.resign().await {
             return;
         }
         while tokio::time::Instant::now() < limit && self.handle.query(Consistency::Stale, leads).await == Ok(true) {
@@ -672,6 +673,9 @@ impl DriverLoop {
             DriverEvent::Peer(event) => self.peer_event(event),
             DriverEvent::TransferLeadership { to, reply } => {
                 let _ = reply.send(self.member.request_leadership_transfer(to).map_err(RequestError::Refused));
+            }
+            DriverEvent::Resign { reply } => {
+                let _ = reply.send(self.member.transfer_leadership(None).is_ok());
             }
             DriverEvent::WantSnapshot { reply } => {
                 let _ = reply.send(self.member.request_snapshot());

@@ -529,12 +529,19 @@ impl Handle {
         Ok(Slices { receiver, events: self.events.clone() })
     }
 
-    /// Starts a leadership transfer, and returns the target member. Poll `status` to see when the
-    /// transfer has finished.
-    pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, RequestError> {
+    /// Starts a leadership transfer, from any member. If `to` is `None`, the leader chooses. Poll
+    /// `status` for the end of the transfer.
+    pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<(), RequestError> {
         let (reply, receiver) = oneshot::channel();
         self.send(DriverEvent::TransferLeadership { to, reply })?;
         receiver.await.unwrap_or(Err(RequestError::Stopping))
+    }
+
+    /// Starts a transfer to another voter if this member leads, and returns whether it did. Unlike
+    /// `transfer_leadership`, it never asks another leader, which might choose this member.
+    pub(crate) async fn resign(&self) -> bool {
+        let (reply, receiver) = oneshot::channel();
+        self.send(DriverEvent::Resign { reply }).is_ok() && receiver.await.unwrap_or(false)
     }
 
     /// Requests a snapshot, and returns a lower bound for its log index. Poll `status` to see when

@@ -3182,7 +3182,7 @@ pub struct MemberUpdateReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveLeaderRequest {
-    /// Absent: any other voter.
+    /// Absent: the leader chooses the most up-to-date voter.
     #[prost(uint64, optional, tag = "1")]
     pub id: ::core::option::Option<u64>,
 }
