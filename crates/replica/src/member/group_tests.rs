@@ -681,17 +681,20 @@ fn a_follower_with_a_full_disk_does_not_stop_the_cluster() {
     group.agree();
 }
 
-#[test]
-fn full_disks_let_members_change() {
+/// Three registered members whose disks are all full.
+fn group_with_full_disks() -> Group {
     let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
     group.leader();
     group.until("three are registered", |g| g.is_registered(3));
-    for node in &mut group.nodes {
-        node.disk.set_capacity(32 << 20);
-    }
-    // Leadership may have moved to another member before that member's disk was known to be full
-    // too.
+    group.nodes.iter_mut().for_each(|node| node.disk.set_capacity(32 << 20));
+    // Leadership may move to another member before that member's disk is known to be full too.
     group.pass(5 * REFRESH_MS);
+    group
+}
+
+#[test]
+fn full_disks_let_members_change() {
+    let mut group = group_with_full_disks();
     let leader = group.leader();
     assert_eq!(group.member(leader).submit(put("k", b"v")), Err(AdmissionError::DiskFull));
     let dead = group.others(leader)[0];
@@ -708,11 +711,7 @@ fn full_disks_let_members_change() {
 
 #[test]
 fn a_new_leader_with_a_full_disk_refuses_requests_it_queued_as_a_follower() {
-    let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
-    group.leader();
-    group.until("three are registered", |g| g.is_registered(3));
-    group.nodes.iter_mut().for_each(|node| node.disk.set_capacity(32 << 20));
-    group.pass(5 * REFRESH_MS);
+    let mut group = group_with_full_disks();
     let dead = group.leader();
     group.crash(dead);
     let others = group.others(dead);
@@ -725,11 +724,7 @@ fn a_new_leader_with_a_full_disk_refuses_requests_it_queued_as_a_follower() {
 
 #[test]
 fn a_new_leader_with_a_full_disk_refuses_requests_the_old_leader_returns() {
-    let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
-    group.leader();
-    group.until("three are registered", |g| g.is_registered(3));
-    group.nodes.iter_mut().for_each(|node| node.disk.set_capacity(32 << 20));
-    group.pass(5 * REFRESH_MS);
+    let mut group = group_with_full_disks();
     let old = group.leader();
     let (new, now, mut late) = (group.others(old)[0], Millis(group.now), Vec::new());
     let ticket = group.member(new).submit(put("k", b"v")).unwrap();
@@ -738,7 +733,8 @@ fn a_new_leader_with_a_full_disk_refuses_requests_the_old_leader_returns() {
     group.until("the other leads", |g| g.member(new).is_leader());
     late.iter().for_each(|bytes| group.member(old).receive(MemberId(new), bytes));
     group.until("it has completed", |g| g.completions.contains_key(&ticket));
-    assert_eq!(group.completions[&ticket], Completion::Refused(AdmissionError::DiskFull));
+    assert_eq!(group.completions[&ticket], Completion::Refused(AdmissionError::NoQuorum));
+    assert_eq!(group.member(new).submit(put("k", b"v")), Err(AdmissionError::DiskFull));
 }
 
 #[test]

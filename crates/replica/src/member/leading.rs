@@ -50,6 +50,8 @@ pub(super) struct LeaderState {
     /// `Clock::missed` at that moment.
     away_ms: u64,
     missed: u64,
+    /// The first ticket number that this member issued as leader of this term.
+    first_number: u64,
     /// The newest timestamp that this leader has proposed.
     stamped: LogTime,
     /// Whether an entry of this term has been applied, which means that the state is current.
@@ -63,13 +65,14 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    pub(super) fn new(term: u64, base: LogTime, away_ms: u64, clock: &Clock) -> Self {
+    pub(super) fn new(term: u64, base: LogTime, away_ms: u64, first_number: u64, clock: &Clock) -> Self {
         Self {
             term,
             base,
             since: clock.elapsed,
             away_ms,
             missed: clock.missed,
+            first_number,
             stamped: base,
             serving: false,
             genesis: false,
@@ -152,12 +155,9 @@ impl<D: Disk> Member<D> {
         if wall.0 > 0 {
             away_ms = away_ms.saturating_add(self.clock.wall.0.saturating_sub(wall.0));
         }
-        let mut lead = LeaderState::new(term, stamp, away_ms, &self.clock);
+        let mut lead = LeaderState::new(term, stamp, away_ms, self.requests.next_origin().first, &self.clock);
         batches.iter().for_each(|batch| lead.record_registrations(batch));
         self.lead = Some(lead);
-        if self.disk_full() {
-            self.requests.refuse_growth(&mut self.outbox);
-        }
         // Record how far the previous leader's log reached; all those entries will be committed. If
         // that member reconnects with a shorter log, its data directory was rolled back.
         let (old, index) = self.leader_tracker.leader_end;
@@ -234,6 +234,11 @@ impl<D: Disk> Member<D> {
         };
         if self.raft.is_transferring_leadership() {
             return Ok(());
+        }
+        // A follower accepts requests without checking its disk. They may still be queued when it
+        // becomes the leader, or the old leader may return them later.
+        if self.disk_full() {
+            self.requests.refuse_unchecked_growth(lead.first_number, &mut self.outbox);
         }
         if lead.serving && !lead.genesis && self.machine.cluster() == 0 {
             self.genesis()?;

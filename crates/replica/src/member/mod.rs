@@ -438,12 +438,7 @@ impl<D: Disk> Member<D> {
     /// Handles a leader's refusal of a request that this member forwarded.
     fn handle_forward_refused(&mut self, from: MemberId, number: u64, reason: ForwardRefusal) {
         let machine = &self.machine;
-        // This member may have become the leader meanwhile, and must then check its own disk space.
-        let is_full = self.lead.is_some() && self.disk_full();
         let refusal = |txn: &Txn| match reason {
-            ForwardRefusal::NotLeader | ForwardRefusal::Stopping if is_full && !allowed_on_full_disk(txn) => {
-                Some(AdmissionError::DiskFull)
-            }
             ForwardRefusal::NotLeader | ForwardRefusal::Stopping => None,
             ForwardRefusal::Memory => {
                 Some(machine.admit(txn).map_or_else(AdmissionError::Memory, |()| AdmissionError::Overloaded))

@@ -335,11 +335,12 @@ impl Requests {
         }
     }
 
-    /// Refuses queued requests that need disk space, when a member with a full disk becomes leader.
-    /// It accepted them as a follower, without checking its disk. Their callers get `NoQuorum` and
-    /// retry.
-    pub(super) fn refuse_growth(&mut self, outbox: &mut Outbox) {
-        for q in self.take_queued(|q| q.requester == Requester::Caller && !allowed_on_full_disk(&q.txn)) {
+    /// Refuses the queued requests of local callers that need disk space and have a ticket number
+    /// below `checked_from`. The error is `NoQuorum`, not `DiskFull`, so that the caller retries: a
+    /// request that repeats an applied one then gets its original reply.
+    pub(super) fn refuse_unchecked_growth(&mut self, checked_from: u64, outbox: &mut Outbox) {
+        let is_unchecked = |q: &QueuedTxn| q.requester == Requester::Caller && q.number < checked_from;
+        for q in self.take_queued(|q| is_unchecked(q) && !allowed_on_full_disk(&q.txn)) {
             self.refuse(q.number, AdmissionError::NoQuorum, outbox);
         }
     }
