@@ -10,7 +10,6 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use tenure_machine::{
     NamespaceId, OnExpire, Op, Rejection, RuleError, SessionApi, SessionCreate, SessionId, Span, Txn,
 };
-use tenure_replica::TTL_QUERY;
 use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::{Consistency, Context};
@@ -88,11 +87,7 @@ async fn time_to_live(
     };
     let remaining_ms = match remaining_ms {
         Some(remaining_ms) => remaining_ms,
-        // Only the leader knows the remaining time.
-        None => {
-            let (responses, _) = context.renew(vec![(id, TTL_QUERY)].into()).await.map_err(failed)?;
-            responses.into_iter().flatten().next().map_or(ttl_ms, |reply| reply.renewal.ttl_ms)
-        }
+        None => context.remaining_ms_at_leader([id]).await.map_err(failed)?.remove(&id).unwrap_or(ttl_ms),
     };
     Ok(pb::LeaseTimeToLiveResponse {
         header,

@@ -266,12 +266,11 @@ pub(crate) async fn fill_remaining_from_leader(
     if consistency.is_stale() || times.is_empty() {
         return;
     }
-    let ids: BTreeSet<u64> = times.iter().map(|(id, _)| *id).collect();
-    let queries: Vec<_> = ids.iter().take(RENEWALS_MAX).map(|id| (SessionId(*id), TTL_QUERY)).collect();
-    let Ok(Ok((replies, _))) = tokio::time::timeout(LEADER_WAIT, context.renew(queries.into())).await else { return };
-    let known: BTreeMap<_, _> = replies.iter().flatten().map(|it| (it.renewal.session.0, it.renewal.ttl_ms)).collect();
+    let ids: BTreeSet<_> = times.iter().map(|(id, _)| SessionId(*id)).collect();
+    let query = context.remaining_ms_at_leader(ids.into_iter().take(RENEWALS_MAX));
+    let Ok(Ok(known)) = tokio::time::timeout(LEADER_WAIT, query).await else { return };
     for (id, remaining_ms) in times {
-        *remaining_ms = known.get(&id).copied().unwrap_or(0);
+        *remaining_ms = known.get(&SessionId(id)).copied().unwrap_or(0);
     }
 }
 

@@ -3,6 +3,7 @@
 //! A protocol sends a [`Request`] and receives a [`DriverReply`]. It reads any other information
 //! about the member with a query: a function that runs on the driver's thread.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tenure_machine::{
     Counts, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NamespaceId, PrincipalRef, Range,
     RangeReply, Record, Rejection, Reply, Revision, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
 };
-use tenure_replica::{AdmissionError, Member, Millis, Renewal, Status};
+use tenure_replica::{AdmissionError, Member, Millis, Renewal, Status, TTL_QUERY};
 use tokio::sync::oneshot;
 
 use crate::driver::disk_fs::FsDisk;
@@ -456,6 +457,17 @@ impl Handle {
             DriverReply::Renewed(replies, revision) => Ok((replies, revision)),
             _ => Err(RequestError::Unknown),
         }
+    }
+
+    /// Asks the leader for the remaining times of sessions, in milliseconds, without renewing them.
+    /// Only the leader tracks deadlines. Sessions that have ended are missing from the result.
+    pub async fn remaining_ms_at_leader(
+        &self,
+        sessions: impl IntoIterator<Item = SessionId>,
+    ) -> Result<BTreeMap<SessionId, u64>, RequestError> {
+        let queries: Vec<_> = sessions.into_iter().map(|session| (session, TTL_QUERY)).collect();
+        let (replies, _) = self.renew(queries.into()).await?;
+        Ok(replies.iter().flatten().map(|it| (it.renewal.session, it.renewal.ttl_ms)).collect())
     }
 
     /// Sends requests of a stream. The replies arrive in the stream's response queue.
