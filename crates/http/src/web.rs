@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use base64::Engine as _;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY};
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
 use crate::body::{Body, full, plain};
@@ -92,13 +92,17 @@ fn kind_of(name: &str) -> &'static str {
 
 fn file_response(kind: &'static str, body: impl Into<Bytes>, cache: &'static str) -> Response<Body> {
     let mut response = Response::new(full(body));
-    let headers = response.headers_mut();
+    set_page_headers(response.headers_mut(), kind, cache, site().policy.clone());
+    response
+}
+
+/// Sets the content type, the caching and the security headers of a page or one of its files.
+pub fn set_page_headers(headers: &mut HeaderMap, kind: &'static str, cache: &'static str, policy: HeaderValue) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
-    headers.insert(CONTENT_SECURITY_POLICY, site().policy.clone());
+    headers.insert(CONTENT_SECURITY_POLICY, policy);
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
-    response
 }
 
 #[cfg(test)]

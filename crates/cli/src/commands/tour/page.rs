@@ -21,6 +21,7 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tenure_http::origin_check::OriginCheck;
+use tenure_http::web::set_page_headers;
 use tenure_server::TourBody;
 use tenure_tour::book::{self, DEFAULT_ADDRESS, with_endpoint};
 use tenure_tour::{ActRun, GROUPS, Progress, Scene, Story, svg};
@@ -109,17 +110,9 @@ pub(crate) fn handle(method: &Method, path: &str, may_run: bool) -> Response<Tou
 
 fn response_with(kind: &'static str, body: TourBody) -> Response<TourBody> {
     let mut response = Response::new(body);
-    for (name, value) in [
-        ("content-type", kind),
-        ("cache-control", "no-cache"),
-        ("content-security-policy", POLICY),
-        ("referrer-policy", "no-referrer"),
-        ("x-content-type-options", "nosniff"),
-        // Without this header, nginx buffers the events until the story has ended.
-        ("x-accel-buffering", "no"),
-    ] {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
+    set_page_headers(response.headers_mut(), kind, "no-cache", HeaderValue::from_static(POLICY));
+    // Without this header, nginx buffers the events until the story has ended.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 
