@@ -89,7 +89,7 @@ fn commands(block: &'static str) -> Vec<&'static str> {
 }
 
 /// Wraps text at word boundaries.
-pub(crate) fn wrapped(text: &str, columns: usize) -> String {
+pub fn wrapped(text: &str, columns: usize) -> String {
     let mut lines = vec![String::new()];
     for word in text.split_whitespace() {
         match lines.last_mut() {

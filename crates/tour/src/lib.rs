@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 
 pub use chapter::Chapter;
+pub use chapter::wrapped;
 pub use scene::{Scene, Tone};
 pub use stage::{Lane, Listener, Signal, Stage};
 pub use stories::GROUPS;

@@ -358,18 +358,7 @@ pub(crate) fn print_fields<N: AsRef<str>>(entries: &[(N, String)]) {
 /// Wraps a paragraph to 80 columns, and prefixes each line with `indent`.
 pub(crate) fn wrapped(indent: &str, text: &str) -> String {
     const WIDTH: usize = 80;
-    let (mut all, mut line) = (String::new(), indent.to_owned());
-    for word in text.split_whitespace() {
-        if line.width() + 1 + word.width() > WIDTH && line != indent {
-            all += &format!("{line}\n");
-            indent.clone_into(&mut line);
-        }
-        if line != indent {
-            line.push(' ');
-        }
-        line.push_str(word);
-    }
-    all + &line
+    indent.to_owned() + &tenure_tour::wrapped(text, WIDTH - indent.len()).replace('\n', &format!("\n{indent}"))
 }
 
 /// The text on one line: line breaks and control characters are escaped.
