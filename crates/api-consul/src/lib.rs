@@ -41,7 +41,7 @@ use std::time::Duration;
 use tenure_http::body::{Body, percent_decode, plain, read_whole};
 use tenure_http::server::{HttpApi, HttpServer};
 use tenure_runtime::auth::AuthError;
-use tenure_runtime::call::Encoding;
+use tenure_runtime::call::{Encoding, RequestMetadata};
 use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::listener::ListenerTls;
 
@@ -227,17 +227,8 @@ async fn read_call(
     if let Some(entry) = audit_entry.as_ref().filter(|entry| entry.must_be_refused()) {
         return Err(ConsulError::internal(format!("the audit log {} cannot be written", entry.file())));
     }
-    let (address, certified, budget) = (Some(peer.address), peer.certified, peer.budget);
     let metadata = credentials(&head.headers, &params);
-    let caller = tenure_runtime::call::RequestMetadata {
-        encoding: Encoding::Grpc,
-        metadata,
-        peer: address,
-        client_cn: certified,
-        budget,
-        audit_entry,
-        deadline: None,
-    };
+    let caller = RequestMetadata { audit_entry, ..RequestMetadata::from_client(peer, Encoding::Grpc, metadata) };
     // As in Consul, anyone may read the `status/` endpoints.
     let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
     let context = api.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {

@@ -134,11 +134,8 @@ impl ZooKeeperApi {
     async fn admit(&self, peer: &ClientInfo) -> Result<Context, CloseReason> {
         let audit = self.context.settings.audit.as_ref();
         let call = RequestMetadata {
-            peer: Some(peer.address),
-            client_cn: peer.certified.clone(),
-            budget: peer.budget.clone(),
             audit_entry: audit.map(|audit| Arc::new(audit.new_entry("/zookeeper/Connect", Some(peer.address), None))),
-            ..RequestMetadata::local(Encoding::Grpc)
+            ..RequestMetadata::from_client(peer.clone(), Encoding::Grpc, Default::default())
         };
         // With access control on, a ZooKeeper connection needs an authenticated user, like creating
         // a native session.

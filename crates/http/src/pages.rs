@@ -132,12 +132,7 @@ fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Bod
 }
 
 async fn metrics(app: &ServerState, metadata: http::HeaderMap, peer: ClientInfo) -> Response<Body> {
-    let caller = RequestMetadata {
-        metadata,
-        peer: Some(peer.address),
-        client_cn: peer.certified,
-        ..RequestMetadata::local(Encoding::NativeJson)
-    };
+    let caller = RequestMetadata::from_client(peer, Encoding::NativeJson, metadata);
     // The dedicated monitoring port is for operators, who may see all metrics.
     let limited = if app.is_for_pages() { Ok(None) } else { app.health.metrics_for(&caller).await };
     match limited {

@@ -29,6 +29,7 @@ use tenure_wire::tenure::v1;
 use crate::audit::AuditEntry;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use crate::limits::send_backlog::ResponsePermitError;
+use crate::listener::ClientInfo;
 use crate::lock;
 
 /// The protocol of a call. A service only needs it where the protocols differ in behaviour.
@@ -62,6 +63,20 @@ pub struct RequestMetadata {
 }
 
 impl RequestMetadata {
+    /// A call from a connected client, without a deadline or an audit log entry.
+    pub fn from_client(client: ClientInfo, encoding: Encoding, metadata: http::HeaderMap) -> Self {
+        let ClientInfo { address, certified, budget, .. } = client;
+        Self {
+            encoding,
+            metadata,
+            peer: Some(address),
+            client_cn: certified,
+            budget,
+            audit_entry: None,
+            deadline: None,
+        }
+    }
+
     /// A call without a peer or headers, for tests and for calls made in process.
     pub fn local(encoding: Encoding) -> Self {
         Self {

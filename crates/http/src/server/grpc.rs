@@ -84,15 +84,7 @@ pub(super) async fn call(
     };
     let metrics = app.calls.get(path).map(|metrics| (metrics, metrics.start()));
     let message_bytes_max = app.config.message_bytes_max_of(path);
-    let call = RequestMetadata {
-        encoding: Encoding::Grpc,
-        metadata: head.headers,
-        peer: Some(peer.address),
-        client_cn: peer.certified,
-        budget: peer.budget,
-        audit_entry: None,
-        deadline,
-    };
+    let call = RequestMetadata { deadline, ..RequestMetadata::from_client(peer, Encoding::Grpc, head.headers) };
     let is_unary = matches!(method, Method::Unary(_));
     let _recv_backlog = (!is_unary).then(|| RecvBacklog::add(&call.budget, &mut body));
     let timeout = app.config.request_timeout;

@@ -419,16 +419,7 @@ async fn run_in_batch(
 
 fn request_metadata(encoding: Encoding, metadata: HeaderMap, peer: ClientInfo) -> Result<RequestMetadata, Status> {
     let deadline = crate::server::deadline(&metadata)?;
-    let ClientInfo { address, certified, budget, .. } = peer;
-    Ok(RequestMetadata {
-        encoding,
-        metadata,
-        peer: Some(address),
-        client_cn: certified,
-        budget,
-        audit_entry: None,
-        deadline,
-    })
+    Ok(RequestMetadata { deadline, ..RequestMetadata::from_client(peer, encoding, metadata) })
 }
 
 /// Reads a request body. Returns `None` if it did not arrive in time.
