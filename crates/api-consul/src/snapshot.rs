@@ -44,10 +44,8 @@ const BATCH_BYTES: usize = 256 << 10;
 
 /// Collects the snapshot contents: the live keys, and the external nodes (nodes without an agent).
 fn contents(machine: &Machine) -> (Vec<Arc<ConsulKey>>, Vec<NodeEntry>) {
-    let external = machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_none()).map(|node| {
-        let (services, checks) = (machine.on_node(&node.spec.name).cloned(), machine.on_node(&node.spec.name).cloned());
-        NodeEntry { node: node.clone(), services: services.collect(), checks: checks.collect() }
-    });
+    let external = machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_none());
+    let external = external.map(|node| machine.stored_node_entry(node));
     (machine.consul_keys("").filter(|pair| !pair.is_deleted).cloned().collect(), external.collect())
 }
 

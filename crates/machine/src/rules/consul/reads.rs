@@ -62,6 +62,13 @@ impl Machine {
         })
     }
 
+    /// A node with the services and checks that the catalog stores, without native instances.
+    pub fn stored_node_entry(&self, node: &Arc<CatalogNode>) -> NodeEntry {
+        let name = &node.spec.name;
+        let (services, checks) = (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
+        NodeEntry { node: node.clone(), services, checks }
+    }
+
     /// All nodes in name order, or just the node named by `only`.
     pub fn node_entries(&self, only: Option<&str>) -> Vec<NodeEntry> {
         let stored: Vec<_> = match only {
@@ -70,9 +77,7 @@ impl Machine {
         };
         let mut nodes = BTreeMap::new();
         for node in stored {
-            let name = &node.spec.name;
-            let (services, checks) = (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
-            nodes.insert(name.to_ascii_lowercase(), NodeEntry { node: node.clone(), services, checks });
+            nodes.insert(node.spec.name.to_ascii_lowercase(), self.stored_node_entry(node));
         }
         let objects = &self.objects;
         let instances: Vec<_> = match only {
