@@ -53,6 +53,11 @@ pub const AGENT_HEADER: &str = "x-tenure-agent";
 /// retry a write on a closed connection. The Go client closes its idle connections after 90 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The largest request body that any endpoint accepts, except for a snapshot.
+pub const BODY_MAX: usize = 4 << 20;
+/// The largest snapshot file that can be restored.
+pub const SNAPSHOT_MAX: usize = 128 << 20;
+
 type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, HandlerResult>;
 
 struct Endpoint {
@@ -79,7 +84,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "kv/" => kv::get;
     PUT "kv/", kv::VALUE_MAX => kv::put;
     DELETE "kv/" => kv::delete;
-    PUT "txn", 4 << 20 => kv::txn;
+    PUT "txn", BODY_MAX => kv::txn;
     PUT "session/create" => sessions::create;
     PUT "session/renew/" => sessions::renew;
     PUT "session/destroy/" => sessions::destroy;
@@ -92,7 +97,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "status/leader" => agent::leader;
     GET "status/peers" => agent::peers;
     GET "snapshot" => snapshot::save;
-    PUT "snapshot", snapshot::FILE_MAX => snapshot::restore;
+    PUT "snapshot", SNAPSHOT_MAX => snapshot::restore;
     PUT "catalog/register", 512 << 10 => catalog::register;
     PUT "catalog/deregister" => catalog::deregister;
     GET "catalog/datacenters" => catalog::datacenters;

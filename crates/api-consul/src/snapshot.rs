@@ -33,8 +33,7 @@ use crate::catalog_json;
 use crate::fields::{Fields, duration};
 use crate::kv::key_op;
 
-/// The size limits of a snapshot file, compressed and uncompressed.
-pub(crate) const FILE_MAX: usize = 128 << 20;
+/// The size limit of a snapshot file after decompression.
 const STATE_MAX: u64 = 512 << 20;
 /// The record types in `state.bin`.
 const REGISTRATION: u8 = 0;

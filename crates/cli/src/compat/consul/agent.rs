@@ -17,10 +17,12 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tenure_api_consul::dns::{DnsListener, Transport};
+use tenure_api_consul::{BODY_MAX, SNAPSHOT_MAX};
 use tenure_client::units::duration;
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
 use tenure_runtime::advertise::{listen, resolve, source_for};
+use tenure_runtime::strip_scheme;
 use tenure_runtime::tasks::checks::{ConsulCheck, Scheduler};
 use tenure_wire::tenure::v1::Health;
 use tokio::net::TcpListener;
@@ -38,12 +40,10 @@ use crate::error::{CommandResult, Failure};
 /// How often the agent renews the node's session, which lasts 20 s.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
-/// Limits on the number of open connections, and on the duration and size of a request.
+/// Limits on the number of open connections, and on the duration of a request.
 const CONNECTIONS_MAX: usize = 20_000;
 const IDLE: Duration = Duration::from_secs(600);
 const BODY_TIME: Duration = Duration::from_secs(30);
-const BODY_MAX: usize = 4 << 20;
-const SNAPSHOT_MAX: usize = 128 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -134,7 +134,7 @@ impl Agent {
     }
 
     async fn attach(&self, name: &str, address: &mut Option<IpAddr>, args: &AgentArgs) -> Result<(), String> {
-        for member in args.join.iter().map(|member| member.rsplit("://").next().unwrap_or(member)) {
+        for member in args.join.iter().map(|member| strip_scheme(member)) {
             if address.is_none() {
                 let found: Option<SocketAddr> =
                     tokio::net::lookup_host(member).await.ok().and_then(|mut all| all.next());
@@ -147,8 +147,7 @@ impl Agent {
         let urls = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
         // Skip the loopback addresses of remote members: here they would reach some other local
         // program.
-        let is_reachable =
-            |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(url.rsplit("://").next().unwrap_or(url));
+        let is_reachable = |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
         let urls = urls.as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);
         urls.for_each(|url| drop(self.members.add(url)));
         Ok(())
