@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::tls::{self, PeerIdentity, PeerTls, host_of};
+use super::tls::{self, PeerIdentity, PeerTls, server_name_of};
 use super::{BoxStream, DisconnectReason, PeerEvent, PeersShared, frame, join};
 use crate::clock::unix_ms;
 use crate::driver::disk_fs::FsDisk;
@@ -155,7 +155,7 @@ async fn request_token_from(
     let mut stream: BoxStream = match tls {
         None => Box::new(stream),
         Some((config, name)) => {
-            let name = ServerName::try_from(name.unwrap_or(host_of(address)).to_owned());
+            let name = ServerName::try_from(name.unwrap_or(server_name_of(address)).to_owned());
             let name = name.map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
             let stream = TlsConnector::from(config.clone()).connect(name, stream).await;
             Box::new(stream.map_err(|error| DisconnectReason::Tls(error.to_string()))?)

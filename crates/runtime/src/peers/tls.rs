@@ -35,6 +35,7 @@ use tokio_rustls::rustls::{
     AlertDescription as Alert, CertificateError, ClientConfig, Error, RootCertStore, ServerConfig,
 };
 
+use crate::advertise::host_of;
 use crate::clock::unix_ms;
 use crate::config::TlsFiles;
 use crate::lock;
@@ -182,7 +183,7 @@ impl PeerTls {
     /// The name that the certificate of a member at this address must have.
     pub(super) fn name_at(&self, address: &str) -> Option<ServerName<'static>> {
         let host = match self.source {
-            CertSource::Files(_) => host_of(address),
+            CertSource::Files(_) => server_name_of(address),
             CertSource::Secret { .. } => authority::MEMBER_NAME,
         };
         ServerName::try_from(host.to_owned()).ok()
@@ -289,9 +290,9 @@ fn since_1970() -> Duration {
     Duration::from_millis(unix_ms())
 }
 
-/// The host of `host:port`, without the brackets of IPv6.
-pub(super) fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+/// The TLS server name for `host:port`: the host, without the brackets of an IPv6 address.
+pub(super) fn server_name_of(address: &str) -> &str {
+    host_of(address).trim_matches(['[', ']'])
 }
 
 /// Builds the TLS configurations. With `allows_anonymous`, connections without a certificate are
