@@ -125,7 +125,9 @@ impl OpenBytes {
     }
 
     fn remove(&self, bytes: usize) {
-        let now = self.now.fetch_sub(bytes, Ordering::Relaxed) - bytes;
+        let before = self.now.fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(bytes <= before, "a pipeline released {bytes} bytes, but held only {before}");
+        let now = before - bytes;
         if self.counted.load(Ordering::Relaxed) > 4 * (now + BYTES_STEP) {
             // Shrinking cannot fail.
             let _ = self.count(now);

@@ -127,6 +127,18 @@ enum TicketWaiter {
     Ready(oneshot::Sender<()>),
 }
 
+impl TicketWaiter {
+    /// Whether this kind of request can have this completion.
+    fn expects(&self, completion: &Completion) -> bool {
+        match completion {
+            Completion::Done(_) => matches!(self, Self::Write(_)),
+            Completion::ReadReady => matches!(self, Self::Barrier(_) | Self::Ready(_)),
+            Completion::Renewed(_) => matches!(self, Self::Renew { .. }),
+            Completion::Refused(_) | Completion::Unknown => true,
+        }
+    }
+}
+
 /// A request that waits at the read barrier until the state is up to date.
 enum PendingRead {
     Read(ReadTask),
@@ -484,6 +496,12 @@ impl DriverLoop {
     }
 
     fn publish(&mut self, effects: &mut Effects) {
+        let revision = self.member.machine().revision();
+        debug_assert!(revision >= self.published, "the revision went back from {} to {}", self.published.0, revision.0);
+        debug_assert!(
+            effects.changes.is_sorted_by_key(|change| change.record.mod_revision()),
+            "changes must reach the dispatcher in revision order"
+        );
         let mut replaced = None;
         if std::mem::take(&mut effects.restored) {
             // A snapshot has replaced the state, leaving a gap in the change history. Find the last
@@ -493,7 +511,7 @@ impl DriverLoop {
             replaced = Some(self.published.max(last));
         }
         self.dispatcher.publish(&effects.changes, replaced, self.member.machine(), &mut self.responses);
-        self.published = self.member.machine().revision();
+        self.published = revision;
         effects.changes.clear();
     }
 
@@ -572,7 +590,7 @@ impl DriverLoop {
     fn check_readiness(&mut self) {
         let Some(reply) = self.ready.take() else { return };
         match self.member.read() {
-            Ok(ticket) => drop(self.waiters.insert(ticket.number, TicketWaiter::Ready(reply))),
+            Ok(ticket) => self.add_waiter(ticket, TicketWaiter::Ready(reply)),
             Err(_) => self.ready = Some(reply),
         }
     }
@@ -722,7 +740,7 @@ impl DriverLoop {
         }
         match self.member.submit(txn) {
             Ok(ticket) => {
-                self.waiters.insert(ticket.number, TicketWaiter::Write(caller));
+                self.add_waiter(ticket, TicketWaiter::Write(caller));
                 Some(ticket)
             }
             Err(refusal) => {
@@ -776,11 +794,14 @@ impl DriverLoop {
                 continue;
             }
             let ticket = self.member.renew(session, token);
-            self.waiters.insert(ticket.number, TicketWaiter::Renew { batch: number, index });
+            self.add_waiter(ticket, TicketWaiter::Renew { batch: number, index });
         }
     }
 
     fn finish_renewals(&mut self, batch: RenewBatch) {
+        // Callers match replies to sessions by position.
+        let is_complete = batch.failed.is_some() || batch.replies.iter().all(Option::is_some);
+        assert!(is_complete, "a batch of renewals finished without a reply for each session");
         let outcome = match batch.failed {
             Some(failure) => Err(failure),
             None => Ok(DriverReply::Renewed(batch.replies.into_iter().flatten().collect(), batch.revision)),
@@ -800,7 +821,7 @@ impl DriverLoop {
             return waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal));
         }
         match self.member.read() {
-            Ok(ticket) => drop(self.waiters.insert(ticket.number, TicketWaiter::Barrier(waiting))),
+            Ok(ticket) => self.add_waiter(ticket, TicketWaiter::Barrier(waiting)),
             Err(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
         }
     }
@@ -823,9 +844,16 @@ impl DriverLoop {
         }
     }
 
+    fn add_waiter(&mut self, ticket: Ticket, waiter: TicketWaiter) {
+        let replaced = self.waiters.insert(ticket.number, waiter);
+        assert!(replaced.is_none(), "ticket {} was issued for two requests", ticket.number);
+    }
+
     fn handle_completion(&mut self, ticket: Ticket, completion: Completion) {
         self.expensive.completed(ticket.number);
+        // A write has no waiter after `fail_pending_writes`.
         let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
+        debug_assert!(waiter.expects(&completion), "ticket {} completed as another kind of request", ticket.number);
         match waiter {
             TicketWaiter::Write(caller) => {
                 let outcome = self.write_result(completion).map(DriverReply::Write);
@@ -880,7 +908,8 @@ impl DriverLoop {
     }
 
     fn complete_renewal(&mut self, number: u64, index: usize, completion: Completion) {
-        let Some(batch) = self.renewals.get_mut(&number) else { return };
+        let batch = self.renewals.get_mut(&number).expect("a batch stays until its last renewal has completed");
+        assert!(batch.replies[index].is_none(), "renewal {index} of batch {number} completed twice");
         match completion {
             Completion::Renewed(renewal) => {
                 let machine = self.member.machine();

@@ -407,7 +407,7 @@ impl Handle {
     pub(crate) async fn write_with_ttl(&self, txn: Txn) -> Result<WriteResult, RequestError> {
         match self.request(Request::Write(txn)).await? {
             DriverReply::Write(written) => Ok(written),
-            _ => Err(RequestError::Unknown),
+            _ => unreachable!("a write got the reply of another kind of request"),
         }
     }
 
@@ -425,7 +425,7 @@ impl Handle {
     pub async fn read(&self, read: Read, consistency: Consistency) -> ReadReply<ReadResult> {
         match self.request(Request::Read(read, consistency)).await? {
             DriverReply::Read(found, revision) => Ok((found, revision)),
-            _ => Err(RequestError::Unknown),
+            _ => unreachable!("a read got the reply of another kind of request"),
         }
     }
 
@@ -437,7 +437,7 @@ impl Handle {
                 let reply = offload(move || ranged.finish()).await.ok_or(RequestError::Stopping)?;
                 Ok((Ok(reply), revision))
             }
-            (Ok(_), _) => Err(RequestError::Unknown),
+            (Ok(_), _) => unreachable!("a range got the result of another kind of read"),
             (Err(rejection), revision) => Ok((Err(rejection), revision)),
         }
     }
@@ -445,7 +445,7 @@ impl Handle {
     pub async fn read_txn(&self, txn: Txn, consistency: Consistency) -> ReadReply<TxnReply> {
         match self.read(Read::Txn(txn), consistency).await? {
             (Ok(ReadResult::Txn(reply)), revision) => Ok((Ok(reply), revision)),
-            (Ok(_), _) => Err(RequestError::Unknown),
+            (Ok(_), _) => unreachable!("a transaction got the result of another kind of read"),
             (Err(rejection), revision) => Ok((Err(rejection), revision)),
         }
     }
@@ -455,7 +455,7 @@ impl Handle {
     pub async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), RequestError> {
         match self.request(Request::Renew(renewals)).await? {
             DriverReply::Renewed(replies, revision) => Ok((replies, revision)),
-            _ => Err(RequestError::Unknown),
+            _ => unreachable!("a renewal got the reply of another kind of request"),
         }
     }
 

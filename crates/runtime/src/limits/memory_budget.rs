@@ -155,8 +155,9 @@ impl ConnectionBudget {
     }
 
     pub fn release(&self, usage: MemoryUse, bytes: usize) {
-        self.used.fetch_sub(bytes, Ordering::Relaxed);
-        self.global.used[usage as usize].fetch_sub(bytes, Ordering::Relaxed);
+        let own = self.used.fetch_sub(bytes, Ordering::Relaxed);
+        let all = self.global.used[usage as usize].fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(bytes <= own.min(all), "{bytes} bytes for {usage:?} were released, but never charged");
     }
 }
 
