@@ -27,8 +27,7 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
     let services = tenure_http::json::descriptors().services().filter(|it| it.package_name() == "tenure.v1");
     let requests: Vec<_> = services.flat_map(|it| it.methods().map(|call| call.input()).collect::<Vec<_>>()).collect();
     let kinds = requests.iter().filter_map(|request| Some(request.name().strip_suffix("ListRequest")?.to_lowercase()));
-    let mut kinds: Vec<String> =
-        kinds.map(|kind| kind.replace("idempotency", "once")).collect();
+    let mut kinds: Vec<String> = kinds.map(|kind| kind.replace("idempotency", "once")).collect();
     assert!(kinds.len() >= 16, "{kinds:?}");
     kinds.extend(["kv", "elect", "reserve", "gate", "context"].map(String::from));
     let cli = tenure::command_line();

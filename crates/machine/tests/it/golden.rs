@@ -212,7 +212,10 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("session exists", Err(Rejection::SessionExists { session: SessionId(7) })),
         ("session expired", Err(Rejection::SessionExpired { session: SessionId(7) })),
         ("quota, waiters", Err(Rejection::Quota { subject: "waiters of one lock", limit: 9 })),
-        ("quota, session resources", Err(Rejection::Quota { subject: "keys, locks and waits of one session", limit: 9 })),
+        (
+            "quota, session resources",
+            Err(Rejection::Quota { subject: "keys, locks and waits of one session", limit: 9 }),
+        ),
         ("rate limited, session", Err(Rejection::RateLimited { subject: "open requests of one session", limit: 9 })),
         ("rate limited, one-shot", Err(Rejection::RateLimited { subject: "remembered requests", limit: 9 })),
         ("mismatch", Err(Rejection::Mismatch)),
