@@ -34,10 +34,12 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, RequestMetadata};
 use tenure_runtime::listener::{AcceptedConnection, ClientInfo, Port, Protocol};
 use tenure_runtime::{Config, Context, lock};
+use tokio::net::TcpListener;
 use tokio::time::timeout_at;
 
 use self::balance::Rebalancer;
@@ -90,6 +92,17 @@ impl ZooKeeperApi {
             balance: Mutex::default(),
             logged: Mutex::default(),
         }
+    }
+
+    /// Serves connections until `stop` is ready.
+    ///
+    /// The futures are boxed so that the protocol is compiled in this crate, not in the caller's.
+    pub fn listen(
+        self: Arc<Self>,
+        listener: TcpListener,
+        stop: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, std::io::Result<()>> {
+        Box::pin(async move { tenure_runtime::listener::serve(&self, listener, stop).await })
     }
 
     /// Detects members that return to the cluster and plans the rebalancing of clients, until the

@@ -220,9 +220,12 @@ fn measure(stack: &'static str, mode: &str, threads: &str, hold: Duration, conne
         }
         let http_server = HttpServer::new(router, Arc::new(NoHealth), config);
         http_server
-            .serve(listener, async {
-                let _ = stopped.await;
-            })
+            .serve(
+                listener,
+                Box::pin(async {
+                    let _ = stopped.await;
+                }),
+            )
             .await
             .unwrap();
     };

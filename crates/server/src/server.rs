@@ -194,8 +194,7 @@ impl Server {
         let stopped = async { drop(stopped.await) }.boxed().shared();
         let mut serving: Vec<BoxFuture<'static, io::Result<()>>> = Vec::new();
         for (http, listener) in all {
-            let stopped = stopped.clone();
-            serving.push(async move { http.serve(listener, stopped).await }.boxed());
+            serving.push(http.serve(listener, stopped.clone().boxed()));
         }
         if let Some((address, listener)) = zookeeper {
             // The ZooKeeper port's own address decides whether it accepts plain text.
@@ -203,7 +202,7 @@ impl Server {
             let zookeeper_tls = listener_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
             let protocol = Arc::new(ZooKeeperApi::new(pages.port(zookeeper_tls), address, context.clone(), &config));
             tasks.push(tokio::spawn(protocol.clone().run_rebalancer()));
-            serving.push(async move { tenure_runtime::listener::serve(&protocol, listener, stopped).await }.boxed());
+            serving.push(protocol.listen(listener, stopped.boxed()));
         }
         let listeners = tokio::spawn(async move { try_join_all(serving).await.map(drop) });
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));

@@ -244,9 +244,12 @@ async fn start_with(config: HttpConfig, ready: bool) -> TestServer {
     let (stop, stopped) = oneshot::channel();
     let served = tokio::spawn(async move {
         http_server
-            .serve(listener, async {
-                let _ = stopped.await;
-            })
+            .serve(
+                listener,
+                Box::pin(async {
+                    let _ = stopped.await;
+                }),
+            )
             .await
     });
     TestServer { address, seen, stop: Some(stop), served }

@@ -163,8 +163,12 @@ impl HttpServer {
     }
 
     /// Serves connections until `stop` is ready, then gives open calls the grace period to finish.
-    pub async fn serve(&self, listener: TcpListener, stop: impl Future<Output = ()>) -> io::Result<()> {
-        tenure_runtime::listener::serve(&self.app, listener, stop).await
+    ///
+    /// The futures are boxed so that the server's code is compiled in this crate, not in the
+    /// caller's.
+    pub fn serve(&self, listener: TcpListener, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, io::Result<()>> {
+        let app = self.app.clone();
+        Box::pin(async move { tenure_runtime::listener::serve(&app, listener, stop).await })
     }
 }
 
