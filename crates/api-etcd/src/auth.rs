@@ -20,7 +20,7 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use crate::errors::{self, EtcdError, etcd_auth_error, etcd_rejection};
 use crate::{encode, failed, unary};
 
-pub fn mount(router: &mut Router, context: &Context) {
+pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Auth/AuthStatus", auth_status);
     unary(router, context, "/etcdserverpb.Auth/AuthEnable", auth_enable);
     unary(router, context, "/etcdserverpb.Auth/AuthDisable", auth_disable);

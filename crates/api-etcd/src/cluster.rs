@@ -26,7 +26,7 @@ const LEARNER_NOT_READY: EtcdError =
 const NOT_ENOUGH_STARTED: EtcdError =
     EtcdError(Code::Unknown, "etcdserver: re-configuration failed due to not enough started members");
 
-pub fn mount(router: &mut Router, context: &Context) {
+pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Cluster/MemberList", member_list);
     unary(router, context, "/etcdserverpb.Cluster/MemberAdd", member_add);
     unary(router, context, "/etcdserverpb.Cluster/MemberRemove", member_remove);

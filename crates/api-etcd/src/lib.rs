@@ -46,7 +46,7 @@ pub(crate) fn encoded(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-pub fn failed(failure: RequestError) -> Status {
+pub(crate) fn failed(failure: RequestError) -> Status {
     errors::etcd_failure(&failure)
 }
 
@@ -91,7 +91,7 @@ where
 }
 
 /// Registers the handler for a unary method whose request and response are protobuf structs.
-pub fn unary<Q, A, F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
+pub(crate) fn unary<Q, A, F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
 where
     Q: Message + Default + 'static,
     A: Message + 'static,

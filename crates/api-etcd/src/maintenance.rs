@@ -23,7 +23,7 @@ const INVALID_DOWNGRADE_TARGET_VERSION: EtcdError =
 const TIMEOUT_LEADER_TRANSFER: EtcdError =
     EtcdError(Code::Unknown, "etcdserver: request timed out, leader transfer took too long");
 
-pub fn mount(router: &mut Router, context: &Context) {
+pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Maintenance/Status", member_status);
     unary(router, context, "/etcdserverpb.Maintenance/Alarm", alarm);
     unary(router, context, "/etcdserverpb.Maintenance/Defragment", defragment);

@@ -55,7 +55,7 @@ const WATCHER_BYTES: usize = 4 << 10;
 /// The memory charged for a watcher that the server has cancelled, until its client cancels it too.
 const CANCELLED_BYTES: usize = 64;
 
-pub fn mount(router: &mut Router, context: &Context) {
+pub(crate) fn mount(router: &mut Router, context: &Context) {
     let metrics = Arc::new(WatchMetrics::default());
     context.register_metrics(metrics.clone());
     crate::stream(router, context, "/etcdserverpb.Watch/Watch", move |context, incoming, outgoing| {

@@ -290,7 +290,7 @@ fn cursor(delivered: u64, last: &[u8]) -> Bytes {
 }
 
 impl RangePage {
-    pub fn response(&self, range: &RangeReply, header: v1::Header) -> v1::RangeReply {
+    pub(crate) fn response(&self, range: &RangeReply, header: v1::Header) -> v1::RangeReply {
         let mut records = Vec::with_capacity(range.records.len());
         let mut bytes = 0;
         for found in &range.records {

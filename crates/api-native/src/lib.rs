@@ -224,7 +224,7 @@ pub(crate) struct Caller {
     /// The `Idempotency-Key` header of an HTTP call.
     pub(crate) idempotency_key: Option<String>,
     pub(crate) deadline: Option<tokio::time::Instant>,
-    pub address: Option<IpAddr>,
+    pub(crate) address: Option<IpAddr>,
 }
 
 impl Caller {
@@ -273,12 +273,12 @@ pub fn refusal(error: ApiError) -> Status {
 }
 
 /// The status for a stream that ends because a request to the driver failed.
-pub fn failed(failure: RequestError) -> Status {
+pub(crate) fn failed(failure: RequestError) -> Status {
     refusal(Box::new(errors::native_failure(&failure, CallKind::Read)))
 }
 
 /// Runs the plan of a single call.
-pub async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> {
+pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> {
     check_plan_rate_limit(context, &plan).map_err(refusal)?;
     let (request, encoder) = match plan {
         Plan::Ready(request, encoder) => (request, encoder),
@@ -480,7 +480,7 @@ pub(crate) fn header_of(view: &View<'_>, consistency: Consistency) -> Option<v1:
 
 /// Looks up a namespace. A caller without permissions in it gets the same error as for an unknown
 /// namespace.
-pub fn namespace(context: &Context, name: &str) -> Result<NamespaceId, ApiError> {
+pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, ApiError> {
     let missing = || errors::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())]);
     context.namespace_id(name).ok_or_else(|| Box::new(missing()))
 }
@@ -514,7 +514,7 @@ pub(crate) fn either<'a>(field: &str, text: &'a str, bytes: &'a [u8]) -> Result<
     tenure_machine::text_or_bytes_field(field, text, bytes).map_err(to_error)
 }
 
-pub fn key(namespace: NamespaceId, name: &[u8]) -> Key {
+pub(crate) fn key(namespace: NamespaceId, name: &[u8]) -> Key {
     Key::new(Space::Keys, namespace, name)
 }
 
@@ -539,7 +539,7 @@ pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
 
 /// Converts a record to its native API message, using text fields wherever the bytes are valid
 /// UTF-8.
-pub fn record(record: &Record) -> v1::Record {
+pub(crate) fn record(record: &Record) -> v1::Record {
     let (meta, _, value) = record.parts();
     let (key, key_bytes) = text_or_bytes(record.name());
     let (value, value_bytes) = text_or_bytes(value);

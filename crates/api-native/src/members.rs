@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const NEW_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub fn mount(router: &mut Routes<'_>, context: &Context) {
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Members/List", list);
     native_unary(router, context, "/tenure.v1.Members/Add", add);
     native_unary(router, context, "/tenure.v1.Members/Promote", promote);

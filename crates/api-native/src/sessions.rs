@@ -35,7 +35,7 @@ const OWNED_MAX: usize = 1_000;
 /// How long a read waits for the leader to report the remaining times of sessions.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 
-pub fn mount(router: &mut Routes<'_>, context: &Context) {
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     planned(router, context, "/tenure.v1.Sessions/Create", create);
     planned(router, context, "/tenure.v1.Sessions/Renew", |context, _, request| renew(context, &request));
     planned(router, context, "/tenure.v1.Sessions/End", |context, caller, request| end(context, caller, &request));
@@ -274,7 +274,7 @@ pub(crate) async fn fill_remaining_from_leader(
     }
 }
 
-pub async fn query<T: Send + 'static>(
+pub(crate) async fn query<T: Send + 'static>(
     context: &Context,
     consistency: Consistency,
     read: impl FnOnce(&View<'_>) -> T + Send + 'static,

@@ -16,7 +16,7 @@ use crate::{ApiError, Routes, decode_request, errors, members, refusal, refuse};
 /// A status stream sends a response at least this often, even if nothing has changed.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-pub fn mount(router: &mut Routes<'_>, context: &Context) {
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Status/Get", |context, _: v1::StatusGetRequest| get(context));
     crate::stream(router, context, "/tenure.v1.Status/Watch", watch);
 }

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use crate::json;
 use crate::transcode::{HttpRule, Transcoder, batch};
 
-pub fn document(transcoder: &Transcoder) -> String {
+pub(crate) fn document(transcoder: &Transcoder) -> String {
     let descriptions: Descriptions =
         tenure_wire::DESCRIPTIONS.lines().filter_map(|line| line.split_once('\t')).collect();
     let mut schemas = Schemas::new(&descriptions, transcoder);

@@ -72,7 +72,7 @@ pub trait Health: Send + Sync + 'static {
     fn metrics(&self, out: &mut Exposition);
 }
 
-pub async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> Response<Body> {
+pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> Response<Body> {
     let (verb, uri) = (&head.method, &head.uri);
     let path = uri.path();
     if path.starts_with("//") {

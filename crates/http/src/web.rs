@@ -70,7 +70,7 @@ fn without_comments(text: &str) -> String {
 }
 
 /// Serves a file under `/ui/`, or the page itself at `/`.
-pub fn serve(path: &str) -> Response<Body> {
+pub(crate) fn serve(path: &str) -> Response<Body> {
     let site = site();
     let Some(path) = path.strip_prefix("/ui/") else {
         return file_response("text/html; charset=utf-8", site.index.as_bytes().to_vec(), "no-cache");

@@ -36,7 +36,7 @@ use tenure_runtime::descriptors;
 pub use tenure_runtime::descriptors::{MessageLayout, descriptors};
 
 /// The name of the protobuf error message, which is rendered as problem+json.
-pub const ERROR: &str = "tenure.v1.Error";
+pub(crate) const ERROR: &str = "tenure.v1.Error";
 
 /// Like [`write()`], but returns a value.
 pub fn to_value(layout: &MessageLayout, message: &[u8]) -> Option<serde_json::Value> {

@@ -115,7 +115,7 @@ fn check_headers(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
 }
 
 /// The deadline in `grpc-timeout`, for all APIs.
-pub fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
+pub(crate) fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
     let Some(timeout) = headers.get("grpc-timeout") else { return Ok(None) };
     let timeout = timeout.to_str().ok().and_then(parse_timeout);
     let timeout = timeout.ok_or_else(|| Status::internal("malformed grpc-timeout"))?;

@@ -31,7 +31,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
 
-pub use self::grpc::deadline;
+pub(crate) use self::grpc::deadline;
 use self::route::TowerCall;
 use self::send::SendError;
 use self::socket::{HttpVersion, Socket};
@@ -65,16 +65,16 @@ pub struct HttpServer {
 /// The state that all connections of an HTTP server share.
 pub struct ServerState {
     port: Port,
-    pub router: Router,
-    pub calls: HashMap<&'static str, MethodMetrics>,
+    pub(crate) router: Router,
+    pub(crate) calls: HashMap<&'static str, MethodMetrics>,
     /// The JSON transcoder. Like `tower` and `openapi`, it is created on first use: a member that
     /// serves only gRPC does not need the decoded descriptors, which take megabytes.
     transcoder: OnceLock<Transcoder>,
     tower: OnceLock<HashMap<&'static str, TowerCall>>,
-    pub openapi: OnceLock<bytes::Bytes>,
-    pub health: Arc<dyn Health>,
-    pub stats: HttpMetrics,
-    pub origin_check: OriginCheck,
+    pub(crate) openapi: OnceLock<bytes::Bytes>,
+    pub(crate) health: Arc<dyn Health>,
+    pub(crate) stats: HttpMetrics,
+    pub(crate) origin_check: OriginCheck,
     /// The server whose metrics this one exposes. `None` if it exposes its own.
     metrics_source: Option<Arc<ServerState>>,
     /// An additional API with its own HTTP routes. It serves every request if `is_dedicated` is
@@ -204,8 +204,8 @@ const SERVER_STREAMS: [&str; 3] = ["Snapshot", "RangeStream", "Observe"];
 /// Counters of all connections.
 #[derive(Default)]
 pub struct HttpMetrics {
-    pub received_bytes: Counter,
-    pub sent_bytes: Counter,
+    pub(crate) received_bytes: Counter,
+    pub(crate) sent_bytes: Counter,
     /// Streams and connections that ended because their callers did not read.
     unread_streams: Counter,
     unread_connections: Counter,
@@ -228,12 +228,12 @@ impl Default for MethodMetrics {
 }
 
 impl MethodMetrics {
-    pub fn start(&self) -> Instant {
+    pub(crate) fn start(&self) -> Instant {
         self.started.add(1);
         Instant::now()
     }
 
-    pub fn end(&self, started_at: Instant, code: Code) {
+    pub(crate) fn end(&self, started_at: Instant, code: Code) {
         self.handled[usize::from(code.number())].add(1);
         self.times.record(started_at.elapsed());
     }
@@ -270,7 +270,7 @@ impl ServerState {
     }
 
     /// Renders the metrics page.
-    pub fn metrics(&self) -> String {
+    pub(crate) fn metrics(&self) -> String {
         if let Some(other) = &self.metrics_source {
             return other.metrics();
         }

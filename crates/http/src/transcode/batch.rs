@@ -23,7 +23,7 @@ use super::problem::{invalid_body, problem_response};
 use crate::body::Body;
 use crate::json::MessageLayout;
 
-pub const PATH: &str = "/v1/batch";
+pub(crate) const PATH: &str = "/v1/batch";
 pub(crate) const CALLS_MAX: usize = 128;
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
 /// Once the responses of a batch exceed this size, further large reads are rejected and must be

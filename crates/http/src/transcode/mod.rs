@@ -73,11 +73,11 @@ pub struct Transcoder {
 
 /// One HTTP binding of one method.
 pub(crate) struct HttpRule {
-    pub verb: Verb,
-    pub template: PathTemplate,
+    pub(crate) verb: Verb,
+    pub(crate) template: PathTemplate,
     /// True if the body is the request message. Otherwise its fields are in the query.
     pub(crate) has_body: bool,
-    pub method: MethodDescriptor,
+    pub(crate) method: MethodDescriptor,
     input: &'static MessageLayout,
     output: &'static MessageLayout,
     /// The path of the method in the router.
@@ -100,7 +100,7 @@ enum RouteMatch<'t> {
 }
 
 impl Transcoder {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (pool, mut transcoder) = (json::descriptors(), Self::default());
         let http = pool.get_extension_by_name("google.api.http").expect("the proto files import it");
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
@@ -181,7 +181,7 @@ pub(crate) fn is_json_path(path: &str) -> bool {
 /// `**` the rest of the path.
 #[derive(Debug)]
 pub(crate) struct PathTemplate {
-    pub text: String,
+    pub(crate) text: String,
     segments: Vec<Segment>,
 }
 
@@ -256,11 +256,11 @@ fn encoding_of(path: &str) -> Encoding {
 }
 
 /// The JSON error response for a request that the HTTP server rejects.
-pub fn refuse(path: &str, status: &Status) -> Response<Body> {
+pub(crate) fn refuse(path: &str, status: &Status) -> Response<Body> {
     error_response(encoding_of(path), status)
 }
 
-pub async fn serve(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+pub(crate) async fn serve(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let path = match request.uri().path().strip_prefix(BETA) {
         Some(rest) => Cow::Owned(format!("/v3/{rest}")),
         None => Cow::Borrowed(request.uri().path()),

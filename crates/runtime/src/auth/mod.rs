@@ -46,7 +46,7 @@ pub(crate) use tokens::Tokens;
 #[derive(Debug)]
 pub struct Logins {
     pub tokens: Tokens,
-    pub passwords: Passwords,
+    pub(crate) passwords: Passwords,
     /// The digest of the token in [`ADMIN_FILE`].
     admin: Vec<u8>,
 }

@@ -48,13 +48,13 @@ type HashJob = Box<dyn FnOnce() + Send>;
 
 /// The sender of a password: its connection, and the user that it claims to be.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LoginAttempt<'a> {
-    pub peer: Option<SocketAddr>,
-    pub name: &'a str,
+pub(crate) struct LoginAttempt<'a> {
+    pub(crate) peer: Option<SocketAddr>,
+    pub(crate) name: &'a str,
 }
 
 #[derive(Debug)]
-pub struct Passwords {
+pub(crate) struct Passwords {
     cost: u32,
     /// The channel that wakes the password thread for each check. The thread starts with the first
     /// check.
@@ -69,7 +69,7 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    pub fn new(cost: u32) -> Self {
+    pub(crate) fn new(cost: u32) -> Self {
         let mut key = [0; 32];
         // If random numbers are unavailable, the member fails to start anyway.
         let _ = getrandom::fill(&mut key);
@@ -88,13 +88,18 @@ impl Passwords {
     }
 
     /// The revision that set this password, if the password is in the cache of verified ones.
-    pub fn verified(&self, name: &str, password: &str) -> Option<u64> {
+    pub(crate) fn verified(&self, name: &str, password: &str) -> Option<u64> {
         let digest = self.digest(name, password);
         lock(&self.verified).get(&digest).copied()
     }
 
     /// Checks a password, and returns the revision that set it.
-    pub async fn check(&self, attempt: LoginAttempt<'_>, user: Option<User>, password: &str) -> Result<u64, AuthError> {
+    pub(crate) async fn check(
+        &self,
+        attempt: LoginAttempt<'_>,
+        user: Option<User>,
+        password: &str,
+    ) -> Result<u64, AuthError> {
         let name = attempt.name;
         let since = user.as_ref().map_or(0, |user| user.since);
         if user.is_some() && self.verified(name, password) == Some(since) {
@@ -138,7 +143,7 @@ impl Passwords {
 
     /// Hashes a password in etcd's format. The same `seed` gives the same hash, so that a retried
     /// request is identical to the original.
-    pub async fn hash(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
+    pub(crate) async fn hash(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
         let cost = self.cost;
         let hashed = self.run(LoginAttempt::default(), move || bcrypt::hash_with_salt(&password, cost, seed)).await?;
         hashed.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).map_err(|_| AuthError::Password)

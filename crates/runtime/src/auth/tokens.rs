@@ -83,11 +83,11 @@ pub struct Tokens {
     uses: Mutex<HashMap<Vec<u8>, TokenUse>>,
 }
 
-pub struct LoginToken {
-    pub name: String,
+pub(crate) struct LoginToken {
+    pub(crate) name: String,
     /// The access control revision when the token was issued.
-    pub since: u64,
-    pub login: Login,
+    pub(crate) since: u64,
+    pub(crate) login: Login,
 }
 
 impl LoginToken {
@@ -97,11 +97,11 @@ impl LoginToken {
 }
 
 impl Tokens {
-    pub fn new(ttl: Duration, jwt: Option<Jwt>) -> Self {
+    pub(crate) fn new(ttl: Duration, jwt: Option<Jwt>) -> Self {
         Self { ttl: jwt.as_ref().map_or(ttl, |jwt| jwt.ttl), jwt, uses: Mutex::default() }
     }
 
-    pub fn jwt(&self) -> Option<&Jwt> {
+    pub(crate) fn jwt(&self) -> Option<&Jwt> {
         self.jwt.as_ref()
     }
 
@@ -117,7 +117,7 @@ impl Tokens {
         login.remaining_ms.max(longest).saturating_add(TTL_MAX.as_millis() as u64)
     }
 
-    pub fn issue(&self, name: &str, since: u64, login: u64, ttl: Duration, key: &hmac::Key) -> String {
+    pub(crate) fn issue(&self, name: &str, since: u64, login: u64, ttl: Duration, key: &hmac::Key) -> String {
         let payload = format!("{}.{since:x}.{:x}.{:x}.{login:x}", BASE64.encode(name), unix_ms(), ttl.as_millis());
         let signature = hmac::sign(key, payload.as_bytes());
         format!("{payload}.{}", BASE64.encode(signature))
@@ -125,7 +125,7 @@ impl Tokens {
 
     /// Parses a token if it is valid, has not expired and passes `is_accepted`. A refused token
     /// does not count as used.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         token: &str,
         keys: &[hmac::Key],

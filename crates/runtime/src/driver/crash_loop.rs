@@ -46,7 +46,7 @@ pub struct CrashRecord {
     /// How many consecutive processes crashed at this entry.
     crashes: u64,
     /// The panic message, if applying the entry panicked.
-    pub panic_message: Option<String>,
+    pub(crate) panic_message: Option<String>,
 }
 
 impl CrashRecord {
@@ -96,9 +96,9 @@ fn one_line(text: &str) -> String {
      `tenure log skip {index} --data-dir {directory}` leaves it out"
 )]
 pub struct CrashLoopError {
-    pub index: u64,
-    pub reason: String,
-    pub directory: String,
+    pub(crate) index: u64,
+    pub(crate) reason: String,
+    pub(crate) directory: String,
 }
 
 /// Times each applied entry, and records the entry at which the process crashes.

@@ -172,7 +172,7 @@ impl FsDisk {
     }
 
     /// A histogram of sync durations.
-    pub fn syncs(&self) -> Arc<DurationHistogram> {
+    pub(crate) fn syncs(&self) -> Arc<DurationHistogram> {
         self.shared.syncs.clone()
     }
 

@@ -48,10 +48,10 @@ pub trait EventLoop: Send + 'static {
 /// The result of one iteration of the event loop.
 pub struct IterationResult {
     /// The number of requests that the iteration handled.
-    pub requests: usize,
+    pub(crate) requests: usize,
     /// Whether a caller's thread may run the next iteration.
     pub(crate) allows_inline: bool,
-    pub next: NextIteration,
+    pub(crate) next: NextIteration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -147,14 +147,14 @@ pub enum EnqueueError<E> {
 
 impl<C: EventLoop> LoopSender<C> {
     /// Queues an event for the loop's own thread. Never runs an iteration inline.
-    pub fn try_send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
+    pub(crate) fn try_send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.queue(event)?;
         self.shared.wake();
         Ok(())
     }
 
     /// Queues an event even if the queue is full. For senders that have their own flow control.
-    pub fn send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
+    pub(crate) fn send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.shared.waiting.fetch_add(1, Ordering::AcqRel);
         self.sender.send(event).map_err(|_| EnqueueError::Disconnected)?;
         self.shared.wake();
@@ -163,7 +163,7 @@ impl<C: EventLoop> LoopSender<C> {
 
     /// Queues a request. If inline execution is allowed, runs the iteration at once, so the reply
     /// is ready when this returns.
-    pub fn request(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
+    pub(crate) fn request(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.queue(event)?;
         if !self.try_run_inline() {
             self.shared.wake();
@@ -173,7 +173,7 @@ impl<C: EventLoop> LoopSender<C> {
 
     /// Like `request`, but the returned future starts the iteration, after the tasks of this thread
     /// have queued their other requests.
-    pub fn gather(&self, event: C::Event) -> Result<impl Future<Output = ()>, EnqueueError<C::Event>> {
+    pub(crate) fn gather(&self, event: C::Event) -> Result<impl Future<Output = ()>, EnqueueError<C::Event>> {
         self.queue(event)?;
         let task = tokio::task::try_id();
         if std::mem::replace(&mut *lock(&self.shared.gatherer), task) == task && task.is_some() {

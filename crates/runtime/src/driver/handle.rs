@@ -121,7 +121,7 @@ pub enum Read {
 
 impl Read {
     /// The keys that the read covers. `None` if its permissions are checked elsewhere.
-    pub fn span(&self) -> Option<Span> {
+    pub(crate) fn span(&self) -> Option<Span> {
         match self {
             Self::Get(key) => Some(Span::one(key.clone())),
             Self::Range(range) => Some(range.span.clone()),
@@ -163,9 +163,9 @@ pub enum ReadResult {
 
 /// The result of a range read.
 pub struct RangeResult {
-    pub reply: RangeReply,
+    pub(crate) reply: RangeReply,
     /// The range, if its records still have to be sorted or filtered.
-    pub unfinished: Option<Box<Range>>,
+    pub(crate) unfinished: Option<Box<Range>>,
 }
 
 impl RangeResult {
@@ -228,10 +228,10 @@ pub trait CustomRead: std::any::Any + Send + Sync {
 
 /// A request for a long read: a key range at one revision, delivered in chunks.
 pub struct SliceRequest {
-    pub span: Span,
+    pub(crate) span: Span,
     /// The revision to read at; 0 means the newest.
-    pub revision: i64,
-    pub pieces: tokio::sync::mpsc::Sender<Result<Slice, Rejection>>,
+    pub(crate) revision: i64,
+    pub(crate) pieces: tokio::sync::mpsc::Sender<Result<Slice, Rejection>>,
 }
 
 /// One chunk of a long (streamed) range read.
@@ -264,7 +264,7 @@ impl Slices {
 pub struct DriverMetrics {
     pub requests: AtomicU64,
     pub overloaded: AtomicU64,
-    pub failed: AtomicU64,
+    pub(crate) failed: AtomicU64,
     pub schedules: ScheduleMetrics,
 }
 
@@ -304,7 +304,7 @@ impl std::ops::Deref for Handle {
 
 /// What all handles share with the driver. Each call clones a handle, so this is behind one `Arc`.
 pub struct DriverShared {
-    pub events: LoopSender<DriverLoop>,
+    pub(crate) events: LoopSender<DriverLoop>,
     /// This member's current view of users and namespaces.
     pub access: Arc<tokio::sync::watch::Sender<Arc<AccessView>>>,
     pub identity: Arc<Identity>,
@@ -315,8 +315,8 @@ pub struct DriverShared {
     pub service: Arc<tokio::sync::watch::Sender<ServiceState>>,
     pub syncs: Arc<DurationHistogram>,
     pub peer_rtt: Arc<PeerRtt>,
-    pub stats: Arc<Mutex<MemberStats>>,
-    pub stopping: Arc<AtomicBool>,
+    pub(crate) stats: Arc<Mutex<MemberStats>>,
+    pub(crate) stopping: Arc<AtomicBool>,
 }
 
 #[cfg(test)]
@@ -341,7 +341,7 @@ impl Handle {
 }
 
 impl Handle {
-    pub fn new(shared: DriverShared) -> Self {
+    pub(crate) fn new(shared: DriverShared) -> Self {
         Self { shared: Arc::new(shared), principal: Principal::default() }
     }
 
@@ -422,7 +422,7 @@ impl Handle {
         });
     }
 
-    pub async fn read(&self, read: Read, consistency: Consistency) -> ReadReply<ReadResult> {
+    pub(crate) async fn read(&self, read: Read, consistency: Consistency) -> ReadReply<ReadResult> {
         match self.request(Request::Read(read, consistency)).await? {
             DriverReply::Read(found, revision) => Ok((found, revision)),
             _ => unreachable!("a read got the reply of another kind of request"),

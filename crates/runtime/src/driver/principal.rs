@@ -21,12 +21,12 @@ pub enum Principal {
 
 #[derive(Debug)]
 pub struct AuthenticatedUser {
-    pub name: Box<str>,
+    pub(crate) name: Box<str>,
     /// Ties the identity to the password or login that authenticated it. `None` for a client
     /// certificate, which has its own expiry.
-    pub proof: Option<LoginProof>,
+    pub(crate) proof: Option<LoginProof>,
     /// The login that the user's token belongs to.
-    pub login: Option<Login>,
+    pub(crate) login: Option<Login>,
     /// The authentication method, as the audit log names it.
     pub(crate) auth_method: &'static str,
 }
@@ -39,7 +39,7 @@ impl Principal {
         Self::User(Arc::new(AuthenticatedUser { name: name.into(), proof, login: None, auth_method: "password" }))
     }
 
-    pub fn certified(name: &str) -> Self {
+    pub(crate) fn certified(name: &str) -> Self {
         Self::User(Arc::new(AuthenticatedUser {
             name: name.into(),
             proof: None,
@@ -53,7 +53,7 @@ impl Principal {
     }
 
     /// The user name, if any, and the authentication method. `None` for an anonymous caller.
-    pub fn identity(&self) -> Option<(Option<&str>, &'static str)> {
+    pub(crate) fn identity(&self) -> Option<(Option<&str>, &'static str)> {
         match self {
             Self::Anonymous => None,
             Self::Member => Some((None, "data directory")),
@@ -98,17 +98,17 @@ impl Principal {
 #[derive(Clone, Debug, Default)]
 pub struct AccessView {
     pub mode: AccessMode,
-    pub revision: u64,
+    pub(crate) revision: u64,
     pub(crate) token_key: Box<[u8]>,
-    pub users: BTreeMap<Box<str>, UserAuth>,
+    pub(crate) users: BTreeMap<Box<str>, UserAuth>,
     pub(crate) ended_logins: Arc<BTreeSet<u64>>,
-    pub namespaces: BTreeMap<Box<str>, NamespaceId>,
+    pub(crate) namespaces: BTreeMap<Box<str>, NamespaceId>,
     /// The request limit per second, for namespaces that have one.
     pub(crate) rates: BTreeMap<NamespaceId, u64>,
 }
 
 impl AccessView {
-    pub fn of(machine: &Machine) -> Self {
+    pub(crate) fn of(machine: &Machine) -> Self {
         let namespaces = machine.namespaces().iter();
         let rates = namespaces.clone().map(|(id, (_, quota))| (*id, quota.requests_per_second));
         Self {
@@ -151,13 +151,13 @@ impl AccessView {
 /// A login. It starts with a password check, and may span several successive tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Login {
-    pub id: u64,
+    pub(crate) id: u64,
     /// How long this token can still be used, or may stay unused.
-    pub remaining_ms: u64,
+    pub(crate) remaining_ms: u64,
 }
 
 impl Login {
-    pub fn new(id: u64, remaining_ms: u64) -> Self {
+    pub(crate) fn new(id: u64, remaining_ms: u64) -> Self {
         Self { id, remaining_ms }
     }
 }

@@ -88,10 +88,10 @@ struct LongRange {
 
 /// The parts of the driver that a read uses while it is served.
 pub(crate) struct ReadContext<'a> {
-    pub member: &'a Member<FsDisk>,
-    pub identity: &'a Identity,
-    pub responses: &'a mut ResponseBatch,
-    pub dispatcher: &'a mut Dispatcher,
+    pub(crate) member: &'a Member<FsDisk>,
+    pub(crate) identity: &'a Identity,
+    pub(crate) responses: &'a mut ResponseBatch,
+    pub(crate) dispatcher: &'a mut Dispatcher,
 }
 
 #[derive(Default)]

@@ -79,7 +79,7 @@ pub enum StreamItem {
 #[derive(Default)]
 pub struct ResponseQueue {
     /// The queue's id: unique within the process, and never 0.
-    pub id: u64,
+    pub(crate) id: u64,
     state: Mutex<QueueState>,
     wake: Notify,
     /// The connection's memory budget. Without one, only a few changes may be queued.

@@ -133,7 +133,7 @@ impl ConnectionBudget {
     }
 
     /// True if this many more bytes can be reserved now.
-    pub fn has_capacity(&self, more: usize) -> bool {
+    pub(crate) fn has_capacity(&self, more: usize) -> bool {
         let free = self.global.limit.saturating_sub(self.global.used());
         self.used.load(Ordering::Relaxed).saturating_add(more) <= free.saturating_sub(more)
     }
@@ -154,7 +154,7 @@ impl ConnectionBudget {
         Ok(())
     }
 
-    pub fn release(&self, usage: MemoryUse, bytes: usize) {
+    pub(crate) fn release(&self, usage: MemoryUse, bytes: usize) {
         let own = self.used.fetch_sub(bytes, Ordering::Relaxed);
         let all = self.global.used[usage as usize].fetch_sub(bytes, Ordering::Relaxed);
         debug_assert!(bytes <= own.min(all), "{bytes} bytes for {usage:?} were released, but never charged");

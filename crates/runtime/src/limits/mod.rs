@@ -13,7 +13,7 @@ pub mod watch_slots;
 use std::net::{IpAddr, Ipv6Addr};
 
 /// The network that one ISP customer controls: a single IPv4 address, or an IPv6 /64.
-pub fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address => address,

@@ -81,7 +81,7 @@ impl ProbePolicy {
 
     /// Resolves and checks the address to probe. `is_multi_host` means that members run on several
     /// machines, so loopback is a different machine for each.
-    pub async fn find(&self, address: &str, port: u16, is_multi_host: bool) -> Result<SocketAddr, String> {
+    pub(crate) async fn find(&self, address: &str, port: u16, is_multi_host: bool) -> Result<SocketAddr, String> {
         let found = match literal(address) {
             Some(target) if target.is_loopback() && is_multi_host && !self.allows(target) => {
                 return Err(

@@ -47,7 +47,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct ClientInfo {
     pub address: SocketAddr,
     /// The common name of the client's certificate, if it presented one.
-    pub certified: Option<Arc<str>>,
+    pub(crate) certified: Option<Arc<str>>,
     /// If set, all calls on this connection are refused for this reason.
     pub rejection: Option<TlsRejection>,
     /// The connection's part of the memory budget.
@@ -58,7 +58,7 @@ pub struct ClientInfo {
 pub struct Port {
     pub config: HttpConfig,
     /// The port's TLS configuration. With `None`, only plain text is accepted.
-    pub tls: Option<Arc<ListenerTls>>,
+    pub(crate) tls: Option<Arc<ListenerTls>>,
     pub memory_budget: Arc<MemoryBudget>,
     pub connections: Counter,
     pub stop: Shutdown,

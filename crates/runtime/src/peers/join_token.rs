@@ -63,7 +63,7 @@ pub(crate) fn expiry_of(secret: &[u8; 16]) -> [u8; 4] {
 }
 
 /// The error message if the token of a member has expired.
-pub fn expired(record: &MemberRecord, secret: &[u8; 16], now_ms: u64) -> Option<String> {
+pub(crate) fn expired(record: &MemberRecord, secret: &[u8; 16], now_ms: u64) -> Option<String> {
     let until = u64::from(u32::from_be_bytes(expiry_of(secret)));
     (!record.has_registered() && until < now_ms / MINUTE_MS).then(|| {
         let name = &record.name;

@@ -103,7 +103,7 @@ pub struct LinkStats {
     /// How long the peer has been connected.
     pub connected_for: Duration,
     /// Why the peer is disconnected; empty while it is connected.
-    pub last_error: String,
+    pub(crate) last_error: String,
     pub messages: LaneStats,
     pub bulk: LaneStats,
 }
@@ -201,7 +201,7 @@ impl Peers {
 
     /// Queues a message. Returns false if it was dropped: the queue is full, or the member is not
     /// connected or unknown.
-    pub fn send(&self, to: MemberId, lane: Lane, message: Vec<u8>) -> bool {
+    pub(crate) fn send(&self, to: MemberId, lane: Lane, message: Vec<u8>) -> bool {
         let links = lock(&self.shared.links);
         let Some(link) = links.get(&to).filter(|_| message.len() <= frame::BODY_MAX) else {
             self.shared.dropped_unknown.fetch_add(1, Ordering::Relaxed);

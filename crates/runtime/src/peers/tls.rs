@@ -112,7 +112,7 @@ impl PeerIdentity {
 
 impl PeerTls {
     /// Loads operator-supplied certificates. The error is a message for the operator.
-    pub fn load(files: TlsFiles) -> Result<Self, String> {
+    pub(crate) fn load(files: TlsFiles) -> Result<Self, String> {
         Self::new(CertSource::Files(files))
     }
 
@@ -134,7 +134,7 @@ impl PeerTls {
     }
 
     /// True if members may also speak plain text.
-    pub fn accepts_plain_text(&self) -> bool {
+    pub(crate) fn accepts_plain_text(&self) -> bool {
         self.migration.as_ref().is_some_and(|(start_file, end_file)| start_file.exists() && !end_file.exists())
     }
 

@@ -98,7 +98,7 @@ struct Prober<C> {
 }
 
 impl<C: Check> Scheduler<C> {
-    pub fn new(policy: ProbePolicy, report: Reporter<C>) -> Self {
+    pub(crate) fn new(policy: ProbePolicy, report: Reporter<C>) -> Self {
         Self { prober: Arc::new(Prober { policy, permits: Semaphore::new(PROBES_MAX), report }), tasks: HashMap::new() }
     }
 
