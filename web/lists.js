@@ -284,7 +284,7 @@ export function namedList(kind, route, { prefix = route.prefix, page = "after", 
 }
 
 /**
- * Renders the remaining time of a lease. 0 means unknown, because there is no leader. A Consul
- * session may have no TTL.
+ * Renders the remaining time of a lease. 0 means unknown, because the cluster has no leader. A
+ * Consul session may have no TTL.
  */
 export const lease = ms => Number(ms) > 0 && (ms > 1e15 ? "no limit" : left(ms));

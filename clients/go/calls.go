@@ -383,7 +383,7 @@ func (c *Client) read(endpoint, call string, got rawResponse, reply any) error {
 // clusterOf returns the cluster that has sent a response, or 0 if it is not known.
 func clusterOf(text []byte) (id uint64, hasHeader bool) {
 	// A reply begins with its header, which has only numbers and flags. So unless a proxy has
-	// rewritten it, there is no need to parse it.
+	// rewritten it, it need not be parsed.
 	if rest, ok := bytes.CutPrefix(text, []byte(`{"header":{`)); ok {
 		header, _, _ := bytes.Cut(rest, []byte("}"))
 		_, rest, _ = bytes.Cut(header, []byte(`"cluster_id":"`))

@@ -13,7 +13,7 @@ const COMMENT_COLUMNS: usize = 100;
 
 /// The maximum total number of [`PHRASES`] occurrences in the repository. This number may only
 /// decrease.
-const ALLOWED_PHRASES: usize = 35;
+const ALLOWED_PHRASES: usize = 32;
 
 /// Discouraged phrases, which obscure the subject or object of a sentence. "is no longer" does not
 /// count.

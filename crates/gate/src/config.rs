@@ -84,7 +84,7 @@ pub struct Route {
     pub pass_key: bool,
     /// How to identify the caller, if not with `Authorization`.
     pub caller: Option<CallerSource>,
-    /// Headers that partition the idempotency keys, such as one that names the organisation: the
+    /// Headers that partition the idempotency keys, such as an organisation header: the
     /// same key with different header values counts as different keys.
     #[serde(deserialize_with = "header_names")]
     pub scope_headers: Vec<HeaderName>,
@@ -416,7 +416,7 @@ impl Pattern {
 }
 
 impl Settings {
-    /// The default settings, used if there is no settings file.
+    /// The default settings, used without a settings file.
     #[must_use]
     pub fn standard() -> Self {
         Self::read("").expect("an empty file is valid")

@@ -46,7 +46,7 @@ number!(
 );
 number!(
     /// Milliseconds of log time. The leader writes it into each entry. It never goes back, and does
-    /// not advance while there is no leader.
+    /// not advance while the cluster has no leader.
     LogTime
 );
 number!(

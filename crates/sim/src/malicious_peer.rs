@@ -141,7 +141,7 @@ impl Group {
             keep_value: false,
             keep_session: false,
         };
-        // The write may be refused while there is no leader, which is acceptable.
+        // The write may be refused during an election, which is acceptable.
         if let Ok(ticket) = self.members[at].submit(Txn::of(Op::Put(put))) {
             self.open.insert((at, ticket), key);
         }

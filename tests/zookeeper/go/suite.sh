@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the tests of go-zookeeper/zk, except those that tests.txt leaves out:
+# Runs the tests of go-zookeeper/zk, except the ones excluded in tests.txt:
 #
 #     suite.sh [FLAGS OF go test]
 #

@@ -494,7 +494,7 @@ impl LockedCommand<'_> {
             (Some((owner_text, held_ms)), _) => {
                 format!("lock `{name}` is {owner_text} for {}", format_duration_ms(held_ms))
             }
-            // There is no holder to report, because the lock has just been released.
+            // No holder can be reported, because the lock has just been released.
             (None, _) => error.to_string(),
         };
         let hint = format!("`{} lock get {}` shows more; {wait}", command_prefix(), quoted(name));

@@ -149,7 +149,7 @@ impl Objects {
     }
 
     /// The log time of the earliest object deadline. Assumes no outage until then, because log time
-    /// stops while there is no leader.
+    /// stops while the cluster has no leader.
     pub(crate) fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
         let ripe = self.ages.first().map(|(age, _)| LogTime(age.0.saturating_sub(leaderless_ms)));
         self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(ripe).min()

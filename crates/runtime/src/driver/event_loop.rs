@@ -1019,7 +1019,7 @@ impl std::fmt::Display for DriverExit {
 mod tests {
     use super::*;
 
-    /// The readiness check is a read, which is refused while there is no leader. The driver must
+    /// The readiness check is a read, which is refused without a leader. The driver must
     /// then retry it.
     #[test]
     fn a_member_becomes_ready_after_a_refused_read() {

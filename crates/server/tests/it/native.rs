@@ -424,7 +424,7 @@ async fn metrics_cover_the_primitives() {
     let nack = v1::NackRequest { id: job.id, token: job.token, delay_ms: Some(0), ..Default::default() };
     queues.call(nack.clone()).await.unwrap();
     queues.call(nack).await.unwrap_err();
-    // Receive the two remaining jobs, including the one that was returned to the queue.
+    // Receive the two remaining jobs, including the job that was returned to the queue.
     for _ in 0..2 {
         queues.call(receive()).await.unwrap();
     }

@@ -188,7 +188,7 @@ impl Guarantees {
         self.leases.get(&id).filter(|l| l.ended.is_none() && !l.end_requested).map(|l| l.guaranteed_us)
     }
 
-    /// Checks a member's sessions. Returns those that are newly found to have ended.
+    /// Checks a member's sessions. Returns the sessions that are newly found to have ended.
     pub(super) fn inspect(&mut self, machine: &Machine, step: u64, now_us: u64) -> Result<Vec<SessionId>, String> {
         let mut over = Vec::new();
         for (&id, lease) in &mut self.leases {

@@ -283,7 +283,7 @@ pub(crate) struct ServeArgs {
 }
 
 /// Adds the settings file's values to the arguments, unless a flag or environment variable already
-/// sets them. Returns `None` if there is no settings file.
+/// sets them. Returns `None` without a settings file.
 pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
     let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
     if serve.get_flag("dev") {
