@@ -20,7 +20,7 @@ const PRIVATE_WORDS: [(&str, &str); 15] = [
     ("handover hand_over hands_over handed_over handing_over", "leadership transfer"),
     ("turn turns", "iteration or round robin"),
     ("told tell tells hear hears heard", "send, receive or report"),
-    ("whoever nobody somebody everybody untaken apart liar liars", "a noun of the field"),
+    ("whoever nobody somebody everybody untaken apart asker barred liar liars", "a noun of the field"),
 ];
 
 /// Pronouns, which may be part of an identifier but not the whole of it.

@@ -142,7 +142,7 @@ async fn local_services(
     is_wanted: impl Fn(&CatalogService) -> bool + Clone + Send + Sync + 'static,
 ) -> Result<Vec<ServiceEntry>, ConsulError> {
     let name = call.node();
-    let read = move |View { machine, asker, .. }: &View<'_>| {
+    let read = move |View { machine, principal, .. }: &View<'_>| {
         let Some(node) = machine.catalog_node(&name) else { return Vec::new() };
         let is_own = |it: &CatalogService| !(node.is_member() && &*it.spec.id == MEMBERS_SERVICE);
         let services = machine.on_node::<CatalogService>(&name).filter(|it| is_own(it) && is_wanted(it));
@@ -151,7 +151,7 @@ async fn local_services(
                 machine.checks_of(node, service).filter(|check| &*check.spec.id != SERF_CHECK).cloned().collect();
             ServiceEntry { node: node.clone(), service: service.clone(), checks }
         };
-        services.filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name)).map(listed).collect()
+        services.filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name)).map(listed).collect()
     };
     call.expensive_query(agent_consistency(call), read).await
 }
@@ -184,9 +184,9 @@ pub(crate) async fn services(call: &Call) -> HandlerResult {
 /// uses the query index instead of a content hash.
 pub(crate) async fn service(call: &Call) -> HandlerResult {
     let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
-    let mut query = call.blocking_query(move |View { machine, asker, .. }| {
+    let mut query = call.blocking_query(move |View { machine, principal, .. }| {
         let service =
-            machine.agent_service(&node, &id).filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name));
+            machine.agent_service(&node, &id).filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name));
         let service = service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
         let mut rendered = render_service(service, &datacenter);
         rendered["ContentHash"] = json!(service.modified.to_string());
@@ -201,9 +201,9 @@ pub(crate) async fn service(call: &Call) -> HandlerResult {
 
 pub(crate) async fn checks(call: &Call) -> HandlerResult {
     let node = call.node();
-    let read = move |View { machine, asker, .. }: &View<'_>| {
+    let read = move |View { machine, principal, .. }: &View<'_>| {
         let is_visible = |it: &CatalogCheck| {
-            it.spec.service.is_empty() || machine.can_list(*asker, Kind::Services, &it.service_name)
+            it.spec.service.is_empty() || machine.can_list(*principal, Kind::Services, &it.service_name)
         };
         let own = machine.on_node::<CatalogCheck>(&node).filter(|it| &*it.spec.id != SERF_CHECK && is_visible(it));
         own.cloned().collect::<Vec<_>>()
@@ -529,9 +529,9 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
 /// The checks that the agent has to run.
 pub(crate) async fn probes(call: &Call) -> HandlerResult {
     let node = call.node();
-    let query = call.blocking_query(move |View { machine, asker, .. }| {
+    let query = call.blocking_query(move |View { machine, principal, .. }| {
         let name = tenure_machine::NameSet::One(node.as_bytes());
-        machine.may_read(*asker, tenure_machine::NamespaceId::DEFAULT, Kind::Services, name)?;
+        machine.may_read(*principal, tenure_machine::NamespaceId::DEFAULT, Kind::Services, name)?;
         let own = machine.on_node::<CatalogCheck>(&node).filter(|check| check.spec.runner == CheckRunner::Agent);
         let own: Vec<_> = own.cloned().collect();
         let rendered = |check: &Arc<CatalogCheck>| {

@@ -102,13 +102,13 @@ type RenderInstances = fn(&Selection, Vec<ServiceEntry>) -> Result<Value, Consul
 /// Responds with the instances of the service in the path, sorted by node and id.
 async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
     let (name, selection) = (call.required_name("service name")?, Selection::of(call)?);
-    let query = call.blocking_query(move |View { machine, asker, .. }| {
+    let query = call.blocking_query(move |View { machine, principal, .. }| {
         let spellings = machine.services_ignoring_case(&name);
         let changes = match &spellings[..] {
             [(only, index)] => (index.0, topic::<Service>(only, false)),
             _ => any_change(machine),
         };
-        let visible = spellings.iter().filter(|(name, _)| machine.can_list(*asker, Kind::Services, name));
+        let visible = spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
         let mut all: Vec<_> = visible.flat_map(|(name, _)| machine.service_entries(name)).collect();
         let (bytes, selection) = (all.iter().map(|it| (2 + it.checks.len()) * ROW_BYTES).sum(), selection.clone());
         Ok(QueryResult::new(changes, bytes, move || {
@@ -154,12 +154,12 @@ async fn by_node(
     render: impl Fn(&Selection, Vec<NodeEntry>) -> Result<Value, ConsulError> + Copy + Send + Sync + 'static,
 ) -> HandlerResult {
     let selection = Selection::of(call)?;
-    let query = call.blocking_query(move |View { machine, asker, .. }| {
+    let query = call.blocking_query(move |View { machine, principal, .. }| {
         let mut all = machine.node_entries(only.as_deref());
         for NodeEntry { services, checks, .. } in &mut all {
-            services.retain(|service| machine.can_list(*asker, Kind::Services, &service.spec.name));
+            services.retain(|service| machine.can_list(*principal, Kind::Services, &service.spec.name));
             checks.retain(|check| {
-                check.spec.service.is_empty() || machine.can_list(*asker, Kind::Services, &check.service_name)
+                check.spec.service.is_empty() || machine.can_list(*principal, Kind::Services, &check.service_name)
             });
         }
         let (bytes, selection) = (all.iter().map(count_rows).sum::<usize>() * ROW_BYTES, selection.clone());

@@ -252,7 +252,7 @@ struct ResolvedHost {
 }
 
 fn targets(
-    View { machine, asker, .. }: &View<'_>,
+    View { machine, principal, .. }: &View<'_>,
     lookup_target: &LookupTarget,
     needs_nodes: bool,
 ) -> Vec<ResolvedHost> {
@@ -266,7 +266,7 @@ fn targets(
         LookupTarget::Inner | LookupTarget::Unknown => return Vec::new(),
     };
     let spellings = machine.services_ignoring_case(name);
-    let visible = spellings.iter().filter(|(name, _)| machine.can_list(*asker, Kind::Services, name));
+    let visible = spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
     let instances = visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name));
     let serving = instances.filter(|(_, it, is_kept)| !it.draining && (it.checked != Health::Critical || *is_kept));
     let specs = serving.map(|(_, instance, _)| &instance.spec);

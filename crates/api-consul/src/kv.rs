@@ -61,10 +61,14 @@ pub(crate) async fn get(call: &Call) -> HandlerResult {
 fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, ConsulError> {
     let (machine, is_one) = (view.machine, matches!(mode, ReadMode::One | ReadMode::Raw));
     let mut pairs: Vec<_> = if is_one {
-        machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Keys, NameSet::One(key.as_bytes()))?;
+        machine.may_read(view.principal, NamespaceId::DEFAULT, Kind::Keys, NameSet::One(key.as_bytes()))?;
         machine.consul_key(&key).into_iter().cloned().collect()
     } else {
-        machine.consul_keys(&key).filter(|pair| machine.can_list(view.asker, Kind::Keys, &pair.key)).cloned().collect()
+        machine
+            .consul_keys(&key)
+            .filter(|pair| machine.can_list(view.principal, Kind::Keys, &pair.key))
+            .cloned()
+            .collect()
     };
     let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
     // The queried range may have had deletions whose tombstones have since been purged.
@@ -215,7 +219,7 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
     let (result, revision) = if only_reads {
         let ops = Arc::new(ops);
         let read_txn =
-            move |view: &View<'_>| (view.machine.read_consul_txn(view.asker, &ops), view.machine.revision().0);
+            move |view: &View<'_>| (view.machine.read_consul_txn(view.principal, &ops), view.machine.revision().0);
         call.expensive_query(consistency, read_txn).await?
     } else {
         call.api.ensure_attached().await?;

@@ -236,10 +236,10 @@ async fn read_call(
     let caller = RequestMetadata { audit_entry, ..RequestMetadata::from_client(peer, Encoding::Grpc, metadata) };
     // As in Consul, anyone may read the `status/` endpoints.
     let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
-    let context = api.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {
+    let context = api.context.clone().admit(&caller, need).await.map_err(|auth_error| match auth_error {
         AuthError::Failed(failure) => ConsulError::from(failure),
-        AuthError::Busy => ConsulError(StatusCode::TOO_MANY_REQUESTS, unknown.message().into()),
-        unknown => ConsulError::denied(unknown.message()),
+        AuthError::Busy => ConsulError(StatusCode::TOO_MANY_REQUESTS, auth_error.message().into()),
+        auth_error => ConsulError::denied(auth_error.message()),
     })?;
     let (mut permit, max) = (None, endpoint.body_max);
     let body = match head.method {

@@ -130,9 +130,10 @@ async fn sessions(
     call: &Call,
     find: impl Fn(&Machine) -> Vec<&Arc<ConsulSession>> + Send + Sync + 'static,
 ) -> HandlerResult {
-    let query = call.blocking_query(move |View { machine, asker, .. }| {
-        let is_visible =
-            |it: &&Arc<ConsulSession>| machine.visible_session(*asker, NamespaceId::DEFAULT, it.id.session()).is_some();
+    let query = call.blocking_query(move |View { machine, principal, .. }| {
+        let is_visible = |it: &&Arc<ConsulSession>| {
+            machine.visible_session(*principal, NamespaceId::DEFAULT, it.id.session()).is_some()
+        };
         let found: Vec<_> = find(machine).into_iter().filter(is_visible).cloned().collect();
         let changes = (machine.table_index(TableIndex::SESSIONS), topic::<TableIndex>(TableIndex::SESSIONS, false));
         Ok(QueryResult::new(changes, 1_000 * found.len(), move || {
@@ -187,10 +188,10 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
 pub(crate) async fn events(call: &Call) -> HandlerResult {
     let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
     let known = call.params.number("index").ok().flatten();
-    let query = call.blocking_query(move |View { machine, asker, .. }| {
+    let query = call.blocking_query(move |View { machine, principal, .. }| {
         let is_listed = |event: &&Arc<Event>| {
             let is_named = name.is_empty() || *event.name == *name;
-            is_named && machine.can_list(*asker, Kind::Keys, &event.name) && targets_node(event, &node, machine)
+            is_named && machine.can_list(*principal, Kind::Keys, &event.name) && targets_node(event, &node, machine)
         };
         let events: Vec<_> = machine.consul_objects::<Event>().filter(is_listed).cloned().collect();
         let id = events.last().map(|last| u128::from_be_bytes(last.id.bytes));

@@ -49,8 +49,8 @@ fn contents(machine: &Machine) -> (Vec<Arc<ConsulKey>>, Vec<NodeEntry>) {
 }
 
 pub(crate) async fn save(call: &Call) -> HandlerResult {
-    let read = |View { machine, asker, .. }: &View<'_>| {
-        let allowed = machine.may_read(*asker, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
+    let read = |View { machine, principal, .. }: &View<'_>| {
+        let allowed = machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
         allowed.map(|()| (contents(machine), machine.revision().0, machine.position().term.0))
     };
     let consistency = call.consistency()?;
@@ -123,7 +123,7 @@ fn sum_line(name: &str, bytes: &[u8]) -> String {
 }
 
 pub(crate) async fn restore(call: &Call) -> HandlerResult {
-    let read = |view: &View<'_>| view.machine.require_root(view.asker).map(|()| contents(view.machine));
+    let read = |view: &View<'_>| view.machine.require_root(view.principal).map(|()| contents(view.machine));
     let (pairs, nodes) = call.expensive_query(Consistency::Linearizable, read).await??;
     let (file, budget) = (call.body.clone(), call.budget.clone());
     let plan = move || {

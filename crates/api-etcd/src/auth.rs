@@ -17,7 +17,7 @@ use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 
-use crate::errors::{self, EtcdError, etcd_auth_error, etcd_rejection};
+use crate::errors::{self, EtcdError, from_auth_error, from_rejection};
 use crate::{encode, failed, unary};
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
@@ -56,7 +56,7 @@ async fn change(
         Ok(_) => Ok(Some(encode::header(&context.identity, reply.revision))),
         Err(rejection) => {
             let known = if let Rejection::Refused(refusal) = &rejection { etcd_error(refusal) } else { None };
-            Err(known.map_or_else(|| etcd_rejection(&rejection), Status::from))
+            Err(known.map_or_else(|| from_rejection(&rejection), Status::from))
         }
     }
 }
@@ -85,7 +85,7 @@ async fn lookup(context: &Context, lookup: Query) -> Result<(QueryReply, Revisio
     };
     let (found, revision) = context.query(Consistency::Linearizable, query).await.map_err(failed)?;
     let refused =
-        |refusal: RuleError| not_found_error(&refusal).map_or_else(|| etcd_rejection(&refusal.into()), Status::from);
+        |refusal: RuleError| not_found_error(&refusal).map_or_else(|| from_rejection(&refusal.into()), Status::from);
     found.map(|found| (found, revision)).map_err(refused)
 }
 
@@ -128,9 +128,9 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
         }
         _ => {}
     }
-    let since = context.check_password(&request.name, &request.password).await.map_err(etcd_auth_error)?;
+    let since = context.check_password(&request.name, &request.password).await.map_err(from_auth_error)?;
     let ttl = context.settings.logins.tokens.ttl(None);
-    let token = context.issue_token(&request.name, since, None, ttl).await.map_err(etcd_auth_error)?;
+    let token = context.issue_token(&request.name, since, None, ttl).await.map_err(from_auth_error)?;
     let revision = context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
     Ok(pb::AuthenticateResponse { header: Some(encode::header(&context.identity, revision)), token })
 }
@@ -142,8 +142,8 @@ async fn hash(context: &Context, password: String) -> Result<String, Status> {
         return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
     }
     let mut salt = [0; 16];
-    getrandom::fill(&mut salt).map_err(|_| etcd_auth_error(AuthError::Busy))?;
-    context.hash_password(password, salt).await.map_err(etcd_auth_error)
+    getrandom::fill(&mut salt).map_err(|_| from_auth_error(AuthError::Busy))?;
+    context.hash_password(password, salt).await.map_err(from_auth_error)
 }
 
 async fn user_add(context: Context, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Status> {
@@ -170,9 +170,9 @@ async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<p
 /// Lists all user or role names at once, because etcd's API has no pagination.
 async fn names(context: &Context, of: fn(&View<'_>) -> Vec<String>) -> Result<(Header, Vec<String>), Status> {
     let read =
-        move |view: &View<'_>| view.machine.require_root(view.asker).map(|()| (of(view), view.machine.revision()));
+        move |view: &View<'_>| view.machine.require_root(view.principal).map(|()| (of(view), view.machine.revision()));
     let found = context.query(Consistency::Linearizable, read).await.map_err(failed)?;
-    let (names, revision) = found.map_err(|refusal| errors::etcd_denied(&refusal))?;
+    let (names, revision) = found.map_err(|refusal| errors::from_denial(&refusal))?;
     Ok((Some(encode::header(&context.identity, revision)), names))
 }
 

@@ -64,7 +64,7 @@ enum Reservation {
 impl Reservation {
     fn permit(&mut self) -> &mut MemoryPermit {
         match self {
-            Self::Memory(held) | Self::Slot(ResponsePermit { memory: held, .. }) => held,
+            Self::Memory(permit) | Self::Slot(ResponsePermit { memory: permit, .. }) => permit,
         }
     }
 }
@@ -129,8 +129,8 @@ impl ChunkedList {
         let mut rest = BytesMut::with_capacity(64);
         encode::put_header(&mut rest, identity, revision.0);
         protobuf::put_number(&mut rest, 2, deleted);
-        let held = Reservation::Memory(budget.reserve(MemoryUse::Response, list_bytes(&prev))?);
-        Self::new(identity, rest.freeze(), (PREV_KVS, KeyFields::All), prev, identity.dropped(), held)
+        let permit = Reservation::Memory(budget.reserve(MemoryUse::Response, list_bytes(&prev))?);
+        Self::new(identity, rest.freeze(), (PREV_KVS, KeyFields::All), prev, identity.dropped(), permit)
     }
 
     fn new(

@@ -14,7 +14,7 @@ use tenure_runtime::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, 
 use tenure_runtime::{Consistency, Context, random_id};
 use tenure_wire::etcd::etcdserverpb as pb;
 
-use crate::errors::{self, EtcdError, etcd_rejection};
+use crate::errors::{self, EtcdError, from_rejection};
 use crate::maintenance::UNHEALTHY;
 use crate::{encode, failed, unary};
 
@@ -117,7 +117,7 @@ async fn live_member(context: &Context, id: u64) -> Result<MemberRecord, Status>
 fn rejected(rejection: &Rejection) -> Status {
     match rejection {
         Rejection::MemberExists { .. } => PEER_URL_EXISTS.into(),
-        other => etcd_rejection(other),
+        other => from_rejection(other),
     }
 }
 

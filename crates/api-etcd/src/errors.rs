@@ -7,7 +7,7 @@ use tenure_replica::AdmissionError;
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Code, Status};
 use tenure_runtime::driver::handle::RequestError;
-use tenure_runtime::error_codes::{code_of, native_code};
+use tenure_runtime::error_codes::{code_of, grpc_code};
 
 /// An etcd error: its gRPC code and message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ etcd_errors! {
 
 /// The etcd error for a state machine rejection. If etcd has no equivalent, uses Tenure's message
 /// and the closest code.
-pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
+pub(crate) fn from_rejection(rejection: &Rejection) -> Status {
     let error = match rejection.cause() {
         Rejection::EmptyKey => EMPTY_KEY,
         Rejection::DuplicateKey => DUPLICATE_KEY,
@@ -82,14 +82,14 @@ pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
         Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. } => LEASE_NOT_FOUND,
         Rejection::SessionExists { .. } => LEASE_EXISTS,
         Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
-        Rejection::Refused(refusal) if is_denial(refusal) => return etcd_denied(refusal),
+        Rejection::Refused(refusal) if is_denial(refusal) => return from_denial(refusal),
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::Quota => NO_SPACE,
         // The transaction is too expensive. etcd has no message for this, but its clients handle
         // the code.
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::TooLarge => {
             return Status::new(Code::ResourceExhausted, format!("etcdserver: {}", refusal.reason));
         }
-        other => return Status::new(native_code(code_of(other)), format!("etcdserver: {other}")),
+        other => return Status::new(grpc_code(code_of(other)), format!("etcdserver: {other}")),
     };
     error.into()
 }
@@ -99,7 +99,7 @@ fn is_denial(refusal: &tenure_machine::RuleError) -> bool {
 }
 
 /// The etcd error for a caller that is not authenticated or lacks a permission.
-pub(crate) fn etcd_denied(refusal: &tenure_machine::RuleError) -> Status {
+pub(crate) fn from_denial(refusal: &tenure_machine::RuleError) -> Status {
     let has = |fact: &str| refusal.facts.iter().any(|(name, _)| **name == *fact);
     if has("login") {
         // This error makes etcd clients log in again.
@@ -108,15 +108,15 @@ pub(crate) fn etcd_denied(refusal: &tenure_machine::RuleError) -> Status {
     if has("user") { PERMISSION_DENIED.into() } else { USER_EMPTY.into() }
 }
 
-/// The error of [`etcd_denied`] as the cancel reason of a watch. etcd sends the error as Go prints
+/// The error of [`from_denial`] as the cancel reason of a watch. etcd sends the error as Go prints
 /// it, and its clients compare the whole text.
-pub(crate) fn etcd_watch_denied(refusal: &tenure_machine::RuleError) -> String {
-    let status = etcd_denied(refusal);
+pub(crate) fn watch_denial_reason(refusal: &tenure_machine::RuleError) -> String {
+    let status = from_denial(refusal);
     format!("rpc error: code = {:?} desc = {}", status.code, status.message)
 }
 
 /// The etcd error for a caller that failed authentication.
-pub(crate) fn etcd_auth_error(auth_error: AuthError) -> Status {
+pub(crate) fn from_auth_error(auth_error: AuthError) -> Status {
     match auth_error {
         AuthError::RemoteCaller => Status::new(Code::Unauthenticated, auth_error.message()),
         AuthError::Token => INVALID_AUTH_TOKEN.into(),
@@ -124,23 +124,23 @@ pub(crate) fn etcd_auth_error(auth_error: AuthError) -> Status {
         AuthError::Busy => TOO_MANY_REQUESTS.into(),
         // etcd returns this error without a gRPC code, so clients see Unknown.
         AuthError::NoSigner => Status::new(Code::Unknown, "auth: token signing attempted with verify-only key"),
-        AuthError::Refused(refusal) => etcd_denied(&refusal),
-        AuthError::Failed(failure) => etcd_failure(&failure),
+        AuthError::Refused(refusal) => from_denial(&refusal),
+        AuthError::Failed(failure) => from_request_error(&failure),
     }
 }
 
 /// Converts a request failure to the matching etcd error.
-pub fn etcd_failure(failure: &RequestError) -> Status {
+pub fn from_request_error(failure: &RequestError) -> Status {
     let error = match failure {
         RequestError::Overloaded => TOO_MANY_REQUESTS,
         RequestError::Unknown => TIMEOUT,
         RequestError::Stopping => STOPPED,
-        RequestError::Denied(refusal) => return etcd_denied(refusal),
+        RequestError::Denied(refusal) => return from_denial(refusal),
         RequestError::Refused(refusal) => match refusal {
             AdmissionError::Overloaded => TOO_MANY_REQUESTS,
             AdmissionError::NoQuorum => NO_LEADER,
             AdmissionError::Memory(_) | AdmissionError::DiskFull => NO_SPACE,
-            AdmissionError::TooExpensive(rejection) => return etcd_rejection(rejection),
+            AdmissionError::TooExpensive(rejection) => return from_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
             // Unreachable in practice: even the oldest state machine behaviour version supports all
             // etcd calls.
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn etcd_texts() {
         let check = |rejection: Rejection, code: Code, text: &str| {
-            let status = etcd_rejection(&rejection);
+            let status = from_rejection(&rejection);
             assert_eq!((status.code, status.message.as_str()), (code, text));
         };
         check(

@@ -21,7 +21,7 @@ use tenure_runtime::{Consistency, Context, lock};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb;
 
-use crate::errors::{self, etcd_rejection};
+use crate::errors::{self, from_rejection};
 use crate::{encode, failed};
 
 /// How many bytes of history are read at a time while computing a hash.
@@ -129,7 +129,7 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
         let slice = match context.expensive_query(Consistency::Stale, read).await.map_err(failed)? {
             Ok(slice) => slice,
             Err(Rejection::Compacted { .. }) => return Ok(None),
-            Err(rejection) => return Err(etcd_rejection(&rejection)),
+            Err(rejection) => return Err(from_rejection(&rejection)),
         };
         let counted = slice.changes.iter().map(|change| &change.record);
         sum = counted.take_while(|record| record.mod_revision().0 <= revision).fold(sum, add);
@@ -146,7 +146,7 @@ async fn live_at(context: &Context, revision: u64) -> Result<Option<Vec<Record>>
         let slice = match slice {
             Ok(slice) => slice,
             Err(Rejection::Compacted { .. }) => return Ok(None),
-            Err(rejection) => return Err(etcd_rejection(&rejection)),
+            Err(rejection) => return Err(from_rejection(&rejection)),
         };
         live.extend(slice.records);
         if slice.is_last {

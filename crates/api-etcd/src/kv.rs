@@ -22,7 +22,7 @@ use tenure_wire::etcd::etcdserverpb as pb;
 
 use crate::chunked::{self, CHUNKED_BYTES_MIN, ChunkedList, list_bytes};
 use crate::encode::{self, KeyFields};
-use crate::errors::{self, EtcdError, etcd_rejection};
+use crate::errors::{self, EtcdError, from_rejection};
 use crate::{admit, decode, encoded, failed, require_leader};
 
 /// A chunk of RangeStream is sent when it reaches this size.
@@ -88,7 +88,7 @@ async fn long_range(
 
 pub(crate) fn read<T>(reply: ReadReply<T>) -> Result<(T, Revision), Status> {
     let (result, revision) = reply.map_err(failed)?;
-    Ok((result.map_err(|rejection| etcd_rejection(&rejection))?, revision))
+    Ok((result.map_err(|rejection| from_rejection(&rejection))?, revision))
 }
 
 async fn put(context: Context, call: RequestMetadata, message: Bytes) -> Result<Bytes, Status> {
@@ -148,7 +148,7 @@ async fn txn(context: Context, call: RequestMetadata, message: Bytes) -> Result<
     let reply = write(&context, txn).await?;
     match reply.result {
         Ok(result) => txn_response(&context, reply.revision, result, request).await,
-        Err(rejection) => Err(etcd_rejection(&rejection)),
+        Err(rejection) => Err(from_rejection(&rejection)),
     }
 }
 
@@ -180,7 +180,7 @@ async fn write(context: &Context, txn: Txn) -> Result<Reply, Status> {
 fn results(reply: &Reply) -> Result<&[OpReply], Status> {
     match &reply.result {
         Ok(result) => Ok(&result.results),
-        Err(rejection) => Err(etcd_rejection(rejection)),
+        Err(rejection) => Err(from_rejection(rejection)),
     }
 }
 
@@ -217,7 +217,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
     let fields = KeyFields::of(request.keys_only, request.sort_target);
     let (mut count, mut sent) = (0u64, 0u64);
     while let Some(slice) = slices.next().await {
-        let mut slice = slice.map_err(|rejection| etcd_rejection(&rejection))?;
+        let mut slice = slice.map_err(|rejection| from_rejection(&rejection))?;
         count += slice.records.len() as u64;
         let wanted = (limit - sent).min(slice.records.len() as u64);
         // etcd reads one record more than it sends, and includes that record in the sort.

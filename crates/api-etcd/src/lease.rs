@@ -15,7 +15,7 @@ use tenure_runtime::driver::handle::View;
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::etcd::etcdserverpb as pb;
 
-use crate::errors::{self, etcd_rejection};
+use crate::errors::{self, from_rejection};
 use crate::{decode, encode, failed, unary};
 
 /// etcd's largest TTL, in seconds.
@@ -50,7 +50,7 @@ pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
         secret: None,
     };
     let reply = context.write(Txn::of(Op::SessionCreate(create))).await.map_err(failed)?;
-    reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
+    reply.result.map_err(|rejection| from_rejection(&rejection))?;
     Ok(pb::LeaseGrantResponse {
         header: Some(encode::header(&context.identity, reply.revision)),
         id: id.0 as i64,
@@ -62,7 +62,7 @@ pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
 async fn revoke(context: Context, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
     let op = Op::SessionEnd { session: SessionId(request.id as u64), token: None };
     let reply = context.write(Txn::of(op)).await.map_err(failed)?;
-    reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
+    reply.result.map_err(|rejection| from_rejection(&rejection))?;
     Ok(pb::LeaseRevokeResponse { header: Some(encode::header(&context.identity, reply.revision)) })
 }
 
@@ -74,13 +74,13 @@ async fn time_to_live(
     let with_keys = request.keys;
     let read = move |view: &View<'_>| {
         let keys = if with_keys { view.machine.session_keys(id) } else { Vec::new() };
-        keys.iter().try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key.clone())))?;
+        keys.iter().try_for_each(|key| view.machine.may_read_span(view.principal, &Span::one(key.clone())))?;
         let lease = view.machine.session(id).filter(|info| info.namespace == NamespaceId::DEFAULT);
         let found = lease.map(|info| (info.ttl_ms, view.member.remaining_ms(id, view.now), keys));
         Ok((found, view.machine.revision()))
     };
     let found = context.expensive_query(Consistency::Linearizable, read).await.map_err(failed)?;
-    let (found, revision) = found.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
+    let (found, revision) = found.map_err(|refusal: RuleError| errors::from_denial(&refusal))?;
     let header = Some(encode::header(&context.identity, revision));
     let Some((ttl_ms, remaining_ms, keys)) = found else {
         return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
@@ -112,14 +112,14 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
                 page.iter().filter(is_lease).map(|info| (remaining(info), info.id.0 as i64)).collect();
             // As in etcd, the caller needs read permission on every key that is attached to a
             // lease.
-            if view.machine.require_root(view.asker).is_err() {
+            if view.machine.require_root(view.principal).is_err() {
                 let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
-                keys.try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key)))?;
+                keys.try_for_each(|key| view.machine.may_read_span(view.principal, &Span::one(key)))?;
             }
             Ok((leases, last, view.machine.revision()))
         };
         let listed = context.expensive_query(Consistency::Stale, read).await.map_err(failed)?;
-        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
+        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| errors::from_denial(&refusal))?;
         found.append(&mut leases);
         match last {
             Some(id) => after = id,
@@ -151,7 +151,7 @@ async fn keep_alive(context: Context, mut incoming: Incoming, outgoing: Outgoing
             let ttl = match renewal {
                 Ok(renewed) => (renewed.renewal.ttl_ms / 1000) as i64,
                 Err(Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. }) => 0,
-                Err(rejection) => return Err(etcd_rejection(rejection)),
+                Err(rejection) => return Err(from_rejection(rejection)),
             };
             let response = encode::keep_alive(&context.identity, revision, id, ttl);
             frames.reserve(FRAME_HEAD + response.len());

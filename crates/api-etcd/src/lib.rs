@@ -47,7 +47,7 @@ pub(crate) fn encoded(message: &impl Message) -> Bytes {
 }
 
 pub(crate) fn failed(failure: RequestError) -> Status {
-    errors::etcd_failure(&failure)
+    errors::from_request_error(&failure)
 }
 
 /// True if the call must fail without a leader. etcd's gateway turns headers that start with
@@ -63,7 +63,7 @@ pub(crate) fn require_leader(context: &Context, call: &RequestMetadata) -> Resul
 
 /// Authenticates the caller. The returned context acts with the caller's permissions.
 pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(errors::etcd_auth_error)
+    context.admit(call, path).await.map_err(errors::from_auth_error)
 }
 
 /// Registers the handler for a streaming method. If the caller requires a leader, the stream ends

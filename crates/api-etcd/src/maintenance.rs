@@ -79,8 +79,9 @@ pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory, max_request_bytes: usi
 async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     use pb::alarm_request::AlarmAction;
     if request.action != AlarmAction::Get as i32 {
-        let may = context.query(Consistency::Stale, |view| view.machine.may_manage(view.asker, Kind::Members)).await;
-        may.map_err(failed)?.map_err(|refusal| errors::etcd_denied(&refusal))?;
+        let may =
+            context.query(Consistency::Stale, |view| view.machine.may_manage(view.principal, Kind::Members)).await;
+        may.map_err(failed)?.map_err(|refusal| errors::from_denial(&refusal))?;
     }
     if request.action == AlarmAction::Activate as i32 && request.alarm != pb::AlarmType::None as i32 {
         return Err(Status::unimplemented(

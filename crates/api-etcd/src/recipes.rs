@@ -19,7 +19,7 @@ use tenure_wire::etcd::mvccpb::KeyValue;
 use tenure_wire::etcd::v3electionpb as election;
 use tenure_wire::etcd::v3lockpb as lock;
 
-use crate::errors::etcd_rejection;
+use crate::errors::from_rejection;
 use crate::kv::{delete_op, key_span, put_op, range_op, read};
 use crate::{decode, encode, encoded, failed, lease, stream, unary};
 
@@ -301,7 +301,7 @@ async fn first_record(context: &Context, range: &pb::RangeRequest) -> Result<(Op
 /// Runs a write transaction. Returns its revision, whether its compares succeeded, and its results.
 async fn write(context: &Context, txn: Txn) -> Result<(Revision, bool, Vec<OpReply>), Status> {
     let reply = context.write(txn).await.map_err(failed)?;
-    let result = reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
+    let result = reply.result.map_err(|rejection| from_rejection(&rejection))?;
     Ok((reply.revision, result.succeeded, result.results))
 }
 

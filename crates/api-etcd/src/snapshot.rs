@@ -265,8 +265,8 @@ impl SnapshotScan {
             SnapshotItem::Session { id, on_expire: OnExpire::Release, .. } => {
                 self.releasing.insert(id);
             }
-            SnapshotItem::Session { id, api: face, ttl_ms, .. } => {
-                if face == SessionApi::Etcd || self.owners.contains(&id) {
+            SnapshotItem::Session { id, api, ttl_ms, .. } => {
+                if api == SessionApi::Etcd || self.owners.contains(&id) {
                     let ttl = ttl_ms.div_ceil(1000).max(1) as i64;
                     self.metadata.leases.push(Lease { id: id.0 as i64, ttl, remaining_ttl: 0 });
                 }

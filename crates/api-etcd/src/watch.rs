@@ -80,7 +80,7 @@ struct WatchStream {
     /// yet charged to the memory budget.
     unsent: VecDeque<(Bytes, usize)>,
     unsent_bytes: usize,
-    held: Option<MemoryPermit>,
+    permit: Option<MemoryPermit>,
     /// Requests that are deferred until all earlier watchers on this stream have started.
     requests: VecDeque<pb::watch_request::RequestUnion>,
     watchers: HashMap<Tag, Watcher>,
@@ -118,7 +118,7 @@ struct Watcher {
     /// Whether the watcher had events since the last periodic progress response. If so, it skips
     /// the next one.
     had_events: bool,
-    held: MemoryPermit,
+    permit: MemoryPermit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ impl WatchStream {
             buffer: BytesMut::new(),
             unsent: VecDeque::new(),
             unsent_bytes: 0,
-            held: None,
+            permit: None,
             requests: VecDeque::new(),
             watchers: HashMap::new(),
             next_tag: 0,
@@ -211,18 +211,18 @@ impl WatchStream {
     /// Reserves memory for the unsent responses. Returns whether more requests may be read.
     fn reserve_for_responses(&mut self) -> bool {
         if self.unsent_bytes <= UNCOUNTED_BYTES {
-            self.held = None;
+            self.permit = None;
             return true;
         }
         let wanted = self.unsent_bytes.next_power_of_two();
         if wanted > UNSENT_BYTES_MAX {
             return false;
         }
-        match &mut self.held {
-            Some(held) => held.bytes() >= wanted || held.resize(wanted).is_ok(),
+        match &mut self.permit {
+            Some(permit) => permit.bytes() >= wanted || permit.resize(wanted).is_ok(),
             None => {
-                self.held = self.outgoing.budget().reserve(MemoryUse::Watch, wanted).ok();
-                self.held.is_some()
+                self.permit = self.outgoing.budget().reserve(MemoryUse::Watch, wanted).ok();
+                self.permit.is_some()
             }
         }
     }
@@ -355,7 +355,7 @@ impl WatchStream {
                     self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
                 }
             }
-            (Some(_), Ok(HistorySlice { changes, next, now, live, memory: held })) => {
+            (Some(_), Ok(HistorySlice { changes, next, now, live, memory: permit })) => {
                 let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else { return Ok(()) };
                 let is_complete = self.send_events(tag, now, changes.iter(), true)?;
                 let (mut is_sent, mut next) = (is_complete, next);
@@ -369,7 +369,7 @@ impl WatchStream {
                     is_sent = self.send_events(tag, now, of_first, true)?;
                     next = first.next();
                 }
-                drop((changes, held));
+                drop((changes, permit));
                 let made_progress = is_sent && (next > from || live.is_some());
                 let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(()) };
                 match live {
@@ -394,10 +394,10 @@ impl WatchStream {
                 }
             }
             (Some(_), Err(WatchError::Compacted(lowest))) => {
-                let Some((id, mut held)) = self.remove(tag) else { return Ok(()) };
+                let Some((id, mut permit)) = self.remove(tag) else { return Ok(()) };
                 // Shrinking a permit never fails.
-                let _ = held.resize(CANCELLED_BYTES);
-                self.ids.insert(id, WatchIdEntry::Cancelled { _permit: held });
+                let _ = permit.resize(CANCELLED_BYTES);
+                self.ids.insert(id, WatchIdEntry::Cancelled { _permit: permit });
                 // etcd sends this compaction response without a revision in its header.
                 self.send_control(0, id, |out| {
                     put_flag(out, 4);
@@ -408,7 +408,7 @@ impl WatchStream {
                 let Some((id, _)) = self.remove(tag) else { return Ok(()) };
                 self.send_control(self.newest().0, id, |out| {
                     put_flag(out, 4);
-                    protobuf::put_bytes(out, 6, errors::etcd_watch_denied(&refusal).as_bytes());
+                    protobuf::put_bytes(out, 6, errors::watch_denial_reason(&refusal).as_bytes());
                 });
             }
         }
@@ -423,10 +423,10 @@ impl WatchStream {
             Err(stopped) => {
                 let Some(watcher) = self.watchers.remove(&tag) else { return };
                 let WatchError::Denied(refusal) = stopped else { return };
-                if let Some(entry) = &self.context.audited {
+                if let Some(entry) = &self.context.audit_entry {
                     entry.log_denied_watch(watcher.span.start.name(), &watcher.range_end);
                 }
-                return self.refuse(&errors::etcd_watch_denied(&refusal));
+                return self.refuse(&errors::watch_denial_reason(&refusal));
             }
         };
         let id = match watcher.id {
@@ -466,7 +466,7 @@ impl WatchStream {
         self.ids.remove(&watcher.id);
         self.behind.remove(&(watcher.next, tag));
         watcher.remove_from_metrics(&self.metrics);
-        Some((watcher.id, watcher.held))
+        Some((watcher.id, watcher.permit))
     }
 
     async fn handle_requests(&mut self) -> Result<(), Status> {
@@ -522,8 +522,8 @@ impl WatchStream {
         let budget = self.outgoing.budget();
         // Charge the key bytes to the memory budget several times: the span, the index and the
         // request each hold a copy.
-        let held = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
-        let held = held.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
+        let permit = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
+        let permit = permit.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
         let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
         self.next_tag += 1;
         let next = Revision(create.start_revision as u64);
@@ -540,7 +540,7 @@ impl WatchStream {
             next,
             state: WatcherState::Starting,
             had_events: false,
-            held,
+            permit,
         };
         Ok((self.watch(self.next_tag, span, next, false), watcher))
     }

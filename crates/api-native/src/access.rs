@@ -8,7 +8,7 @@ use tenure_runtime::auth::AuthError;
 use tenure_runtime::driver::handle::Request;
 
 use crate::sessions::native_unary;
-use crate::{ApiError, Plan, ResponseEncoder, Routes, errors, refuse};
+use crate::{ApiError, Plan, ResponseEncoder, Routes, errors, invalid_field};
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Access/Login", login);
@@ -16,7 +16,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 }
 
 fn auth_error(error: AuthError) -> ApiError {
-    Box::new(errors::native_auth_error(error))
+    Box::new(errors::from_auth_error(error))
 }
 
 async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
@@ -27,7 +27,7 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
         // Certificate users get no token, because it would outlive an expired or revoked
         // certificate.
         "" if context.principal.is_certified() => {
-            return Err(refuse("user", "a certificate needs no token".to_owned()));
+            return Err(invalid_field("user", "a certificate needs no token".to_owned()));
         }
         "" => match context.caller() {
             Some((user, Some(proof))) => (user, proof.since, proof.login),
@@ -36,7 +36,7 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
         user => (user.into(), context.check_password(user, &request.password).await.map_err(auth_error)?, None),
     };
     if request.ttl_ms == Some(0) {
-        return Err(refuse("ttl_ms", "`ttl_ms` must be greater than zero: leave it out for the default"));
+        return Err(invalid_field("ttl_ms", "`ttl_ms` must be greater than zero: leave it out for the default"));
     }
     let ttl = context.settings.logins.tokens.ttl(request.ttl_ms);
     let token = context.issue_token(&user, since, login, ttl).await.map_err(auth_error)?;
@@ -48,7 +48,10 @@ async fn logout(context: Context, _: v1::LogoutRequest) -> Result<v1::LogoutRepl
         return Err(Box::new(errors::no_users()));
     }
     if context.caller().is_some_and(|(_, proof)| proof.is_none_or(|proof| proof.login.is_none())) {
-        return Err(refuse("authorization", "the call has no token: send a token of the login to end".to_owned()));
+        return Err(invalid_field(
+            "authorization",
+            "the call has no token: send a token of the login to end".to_owned(),
+        ));
     }
     context.end_login().await.map_err(auth_error)?;
     Ok(v1::LogoutReply {})
@@ -95,7 +98,7 @@ fn salt(request: Option<&RequestId>, password: &str) -> Result<[u8; 16], ApiErro
             let digest = sha2::Sha256::new().chain_update(id).chain_update(password).finalize();
             salt.copy_from_slice(&digest[..16]);
         }
-        None => getrandom::fill(&mut salt).map_err(|error| refuse("password", error.to_string()))?,
+        None => getrandom::fill(&mut salt).map_err(|error| invalid_field("password", error.to_string()))?,
     }
     Ok(salt)
 }

@@ -41,7 +41,7 @@ impl PipelineAudit {
         }
         drop(open);
         if let Some(mut record) = record {
-            record.end(response.map_err(|error| errors::native_status(*error)).as_deref());
+            record.end(response.map_err(|error| errors::to_status(*error)).as_deref());
         }
     }
 }

@@ -14,13 +14,17 @@ use crate::errors::CallKind;
 use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use crate::{
     ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit, check_rate_limit, header_of,
-    mount_planned, namespace, refusal, refuse, registry, request_id, schedules, to_error,
+    into_status, invalid_field, mount_planned, namespace, registry, request_id, schedules, to_error,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     for &(path, number) in Call::PATHS {
         let planned: PlanFn = std::sync::Arc::new(move |context, caller, message| {
-            plan(context, caller, Call::read(number, message).map_err(|error| refuse("body", error.to_string()))?)
+            plan(
+                context,
+                caller,
+                Call::read(number, message).map_err(|error| invalid_field("body", error.to_string()))?,
+            )
         });
         mount_planned(router, context, path, planned);
     }
@@ -30,7 +34,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
             let context = context.clone();
             async move {
                 let context = admit(context, &call, path).await?;
-                run_query(&context, path, message).await.map_err(refusal)
+                run_query(&context, path, message).await.map_err(into_status)
             }
         });
     }
@@ -40,10 +44,10 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 pub(crate) fn plan(
     context: &Context,
     caller: &Caller,
-    (mut call, frame): (Call, CallEnvelope),
+    (mut call, envelope): (Call, CallEnvelope),
 ) -> Result<Plan, ApiError> {
-    let namespace = namespace(context, &frame.namespace)?;
-    let mut request = request_id(frame.request.as_ref(), caller)?;
+    let namespace = namespace(context, &envelope.namespace)?;
+    let mut request = request_id(envelope.request.as_ref(), caller)?;
     call.prepare().map_err(to_error)?;
     if request.is_none() && call.may_wait() {
         let remaining = |at: tokio::time::Instant| at.saturating_duration_since(tokio::time::Instant::now());
@@ -77,13 +81,13 @@ fn op(
     mut call: Call,
     request: Option<&RequestId>,
 ) -> Result<(Op, PendingState), ApiError> {
-    let (mut pending_state, mut added) = (PendingState::Empty, ServerInput::Nothing);
+    let (mut pending_state, mut server_input) = (PendingState::Empty, ServerInput::Nothing);
     match &mut call {
         Call::LockAcquire(v1::LockAcquireRequest { session: 0, ttl_ms: ttl_ms @ 1.., .. })
         | Call::LockAcquireMany(v1::LockAcquireManyRequest { session: 0, ttl_ms: ttl_ms @ 1.., .. }) => {
             *ttl_ms = granted_ttl(context, Some(*ttl_ms))?;
             let session = id_for(request)?;
-            (pending_state, added) = (PendingState::Session(namespace, session), ServerInput::Session(session));
+            (pending_state, server_input) = (PendingState::Session(namespace, session), ServerInput::Session(session));
         }
         Call::LockForceRelease(it) => {
             tracing::warn!(
@@ -95,14 +99,16 @@ fn op(
         }
         Call::ServiceRegister(it) => registry::check_probe_target(context, caller, it)?,
         Call::SchedulePut(it) => pending_state = PendingState::Ticks(schedules::ticks_of(it)?),
-        Call::IdempotencyComplete(_) if context.identity.is_short_of_memory() => added = ServerInput::WithoutBody,
+        Call::IdempotencyComplete(_) if context.identity.is_short_of_memory() => {
+            server_input = ServerInput::WithoutBody
+        }
         _ => {}
     }
-    Ok((Op::Call(Box::new(LoggedCall { call, server_input: added })), pending_state))
+    Ok((Op::Call(Box::new(LoggedCall { call, server_input })), pending_state))
 }
 
 async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {
-    let request = Query::read(path, message).map_err(|error| refuse("body", error.to_string()))?;
+    let request = Query::read(path, message).map_err(|error| invalid_field("body", error.to_string()))?;
     if let Query::ServiceGet(get) = &request {
         registry::wait(context, get).await?;
     }
@@ -114,8 +120,8 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
         (found, header_of(view, consistency).unwrap_or_default())
     });
     let (found, header): (_, v1::Header) = found.await?;
-    let mut found = found.map_err(|refusal| {
-        let mut refused = to_error(refusal);
+    let mut found = found.map_err(|rule_error| {
+        let mut refused = to_error(rule_error);
         refused.outcome = v1::Outcome::None.into();
         refused
     })?;

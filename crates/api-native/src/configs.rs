@@ -40,7 +40,9 @@ use v1::config_watch_reply::Type;
 
 use crate::errors::{self, CallKind};
 use crate::sessions::query;
-use crate::{ApiError, Plan, ResponseEncoder, Routes, decode_rate_limited, namespace, refusal, refuse, text, to_error};
+use crate::{
+    ApiError, Plan, ResponseEncoder, Routes, decode_rate_limited, into_status, invalid_field, namespace, text, to_error,
+};
 
 const KEYS_PER_PAGE: usize = 50;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -59,7 +61,7 @@ pub(crate) fn planned(context: &Context, mut txn: Txn, encoder: ResponseEncoder)
     }
     let max = context.settings.max_txn_ops;
     if contents.len() > max {
-        return Err(refuse("op", format!("a transaction has at most {max} operations")));
+        return Err(invalid_field("op", format!("a transaction has at most {max} operations")));
     }
     for logged in contents {
         if let Call::ConfigPublish(publish) = &mut logged.call {
@@ -131,9 +133,8 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
         };
         Ok::<Vec<_>, Rejection>(keys.iter().map(one).collect())
     });
-    let refused = |rejection: Rejection| {
-        Box::new(errors::native_rejection(&rejection, CallKind::Change, context.identity.stamp()))
-    };
+    let refused =
+        |rejection: Rejection| Box::new(errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp()));
     for (logged, (config, copied)) in contents.into_iter().zip(found.await?.map_err(refused)?) {
         logged.server_input = ServerInput::check(check_one(&logged.call, config, copied).await?);
     }
@@ -202,7 +203,7 @@ fn check_json(content: &[u8]) -> Result<(), ApiError> {
     json::check(content).map_err(|error| {
         let reason =
             format!("the content is not valid JSON: {error}. If it is another format, set `media_type` to text/plain");
-        let mut refused = refuse("content", reason);
+        let mut refused = invalid_field("content", reason);
         refused.facts.insert("problem".to_owned(), error.to_string());
         refused
     })
@@ -216,7 +217,7 @@ static VALIDATION_PERMITS: Semaphore = Semaphore::const_new(1);
 /// `json-schema/src/lib.rs`). The next validation starts only when the thread has ended, even if
 /// the caller has disconnected.
 async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), ApiError> {
-    let failed = || Box::new(errors::native_failure(&RequestError::Overloaded, CallKind::Change));
+    let failed = || Box::new(errors::from_request_error(&RequestError::Overloaded, CallKind::Change));
     let permit = VALIDATION_PERMITS.acquire().await.map_err(|_| failed())?;
     let (sender, verdict) = oneshot::channel();
     let work = move || {
@@ -230,20 +231,23 @@ async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'stati
 }
 
 fn validate(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), ApiError> {
-    let schema = value(schema).map_err(|error| refuse("schema", format!("the schema is not valid JSON: {error}")))?;
+    let schema =
+        value(schema).map_err(|error| invalid_field("schema", format!("the schema is not valid JSON: {error}")))?;
     let schema = Schema::read(&schema).map_err(|Violation { at, problem }| {
-        let mut refused = refuse("schema", format!("this JSON Schema cannot be used: at `{at}`: {problem}"));
+        let mut refused = invalid_field("schema", format!("this JSON Schema cannot be used: at `{at}`: {problem}"));
         refused.facts.insert("at".to_owned(), at);
         refused.facts.insert("problem".to_owned(), problem);
         refused
     })?;
     let Some(content) = content else { return Ok(()) };
-    let content = value(content)
-        .map_err(|error| refuse(field, format!("the key has a schema, but the content is not valid JSON: {error}")))?;
-    schema.check(&content).map_err(|refusal| match refusal {
-        ValidationError::Schema(endless) => refuse(field, format!("{endless}: make the schema simpler")),
+    let content = value(content).map_err(|error| {
+        invalid_field(field, format!("the key has a schema, but the content is not valid JSON: {error}"))
+    })?;
+    schema.check(&content).map_err(|rule_error| match rule_error {
+        ValidationError::Schema(endless) => invalid_field(field, format!("{endless}: make the schema simpler")),
         ValidationError::Content(Violation { at, problem }) => {
-            let mut refused = refuse(field, format!("the content does not satisfy the schema at `{at}`: {problem}"));
+            let mut refused =
+                invalid_field(field, format!("the content does not satisfy the schema at `{at}`: {problem}"));
             refused.facts.insert("at".to_owned(), at);
             refused.facts.insert("problem".to_owned(), problem);
             refused
@@ -259,12 +263,14 @@ fn value(text: &[u8]) -> Result<Value, serde_json::Error> {
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
-    let _slot =
-        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
-    let mut watcher = ConfigWatcher::read(context, &request, &outgoing).map_err(refusal)?;
+    let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).map_err(into_status)?;
+    let _slot = context
+        .acquire_stream_permit(Some(outgoing.budget()))
+        .map_err(errors::no_stream_permit)
+        .map_err(into_status)?;
+    let mut watcher = ConfigWatcher::read(context, &request, &outgoing).map_err(into_status)?;
     let (resume, cluster_mark) = split_cluster_suffix(&request.resume);
-    let resume = ConfigWatcher::parse_resume(resume).map_err(refusal)?;
+    let resume = ConfigWatcher::parse_resume(resume).map_err(into_status)?;
     tokio::select! {
         ended = watcher.run(resume, cluster_mark) => ended,
         () = outgoing.closed() => Err(Closed.into()),
@@ -310,7 +316,7 @@ impl<'a> ConfigWatcher<'a> {
     fn parse_resume(resume: &str) -> Result<Option<Revision>, ApiError> {
         let resume = Some(resume).filter(|resume| !resume.is_empty());
         let number = resume.map(|resume| resume.parse().ok().filter(|&revision: &u64| revision < u64::MAX));
-        let wrong = || refuse("resume", "this is not the `resume` of a response: send it back unchanged");
+        let wrong = || invalid_field("resume", "this is not the `resume` of a response: send it back unchanged");
         number.map(|number| number.map(Revision).ok_or_else(wrong)).transpose()
     }
 
@@ -346,7 +352,7 @@ impl<'a> ConfigWatcher<'a> {
             let is_first = first.is_none();
             let from = after.take();
             let read = move |view: &View<'_>| {
-                authorize(view.machine, view.asker, &object_span(ns, Config::KIND, key.as_bytes(), prefix))?;
+                authorize(view.machine, view.principal, &object_span(ns, Config::KIND, key.as_bytes(), prefix))?;
                 let page: Vec<(Box<[u8]>, Config)> = if prefix {
                     let page = view.machine.objects::<Config>(ns, key.as_bytes(), from.as_deref(), KEYS_PER_PAGE);
                     page.into_iter().map(|(key, config)| (key, config.clone())).collect()

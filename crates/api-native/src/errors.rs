@@ -13,7 +13,7 @@ use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Code, Status};
 use tenure_runtime::context::StreamPermitError;
 use tenure_runtime::driver::handle::RequestError;
-use tenure_runtime::error_codes::{code_of, native_code};
+use tenure_runtime::error_codes::{code_of, grpc_code};
 use tenure_runtime::limits::memory_budget::BudgetExceeded;
 use tenure_runtime::limits::watch_slots::WatchLimitExceeded;
 use tenure_runtime::protobuf;
@@ -30,7 +30,7 @@ const ERROR_BYTES_MAX: usize = 3 << 10;
 const MESSAGE_ENDS: usize = 400;
 
 /// The native error for a caller that failed authentication.
-pub fn native_auth_error(auth_error: AuthError) -> v1::Error {
+pub fn from_auth_error(auth_error: AuthError) -> v1::Error {
     let with_code = |code| error(code, auth_error.message().to_owned(), CallKind::Change);
     match auth_error {
         AuthError::RemoteCaller | AuthError::Token | AuthError::Password => with_code("UNAUTHENTICATED"),
@@ -38,8 +38,8 @@ pub fn native_auth_error(auth_error: AuthError) -> v1::Error {
         AuthError::NoSigner => with_code("CONFLICT"),
         // The log's clock is only needed to compute ages in error details. This error reports no
         // ages.
-        AuthError::Refused(refusal) => native_rejection(&refusal.into(), CallKind::Change, LogTime(0)),
-        AuthError::Failed(failure) => native_failure(&failure, CallKind::Read),
+        AuthError::Refused(rule_error) => from_rejection(&rule_error.into(), CallKind::Change, LogTime(0)),
+        AuthError::Failed(failure) => from_request_error(&failure, CallKind::Read),
     }
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn with_change_outcome(mut error: v1::Error) -> v1::Error {
 /// Applies [`with_change_outcome`] to a gRPC status.
 pub(crate) fn change_status(status: Status) -> Status {
     match status.problem {
-        Some(problem) if problem.outcome() == v1::Outcome::None => native_status(with_change_outcome(*problem)),
+        Some(problem) if problem.outcome() == v1::Outcome::None => to_status(with_change_outcome(*problem)),
         _ => status,
     }
 }
@@ -119,10 +119,10 @@ pub fn unaudited(log: &str) -> v1::Error {
 }
 
 /// The error for a namespace that has reached its rate limit.
-pub(crate) fn rate_limited((rate, early): (u64, std::time::Duration), kind: CallKind) -> v1::Error {
+pub(crate) fn rate_limited((rate, retry_after): (u64, std::time::Duration), kind: CallKind) -> v1::Error {
     let reason =
         format!("this namespace may send {rate} requests a second to each member: `tenure namespace` can change this");
-    let retry_after_ms = early.as_millis() as u64 + 1;
+    let retry_after_ms = retry_after.as_millis() as u64 + 1;
     let mut e = v1::Error { retry_after_ms, ..error("RATE_LIMITED", reason, kind) };
     add_fact(&mut e, "limit", rate);
     e
@@ -163,11 +163,11 @@ pub(crate) fn budget_exceeded(budget_exceeded: &BudgetExceeded, kind: CallKind) 
 
 /// The native error for a state machine rejection. `stamp` is the log's current time, used to
 /// compute ages in the error details.
-pub(crate) fn native_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTime) -> v1::Error {
+pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTime) -> v1::Error {
     let mut e = error(code_of(rejection), rejection.to_string(), kind);
     match rejection {
         Rejection::At { position, reason } => {
-            e = native_rejection(reason, kind, stamp);
+            e = from_rejection(reason, kind, stamp);
             add_fact(&mut e, "op", position);
         }
         Rejection::KeyConflict { current, value_size } => {
@@ -221,15 +221,15 @@ pub(crate) fn native_rejection(rejection: &Rejection, kind: CallKind, stamp: Log
             add_fact(&mut e, "boots", boots);
             add_fact(&mut e, "recorded", recorded);
         }
-        Rejection::Refused(refusal) => {
-            refusal.facts.iter().for_each(|(name, value)| add_fact(&mut e, name, value));
-            if refusal.retry_after_ms > 0 {
-                e.retry_after_ms = refusal.retry_after_ms;
+        Rejection::Refused(rule_error) => {
+            rule_error.facts.iter().for_each(|(name, value)| add_fact(&mut e, name, value));
+            if rule_error.retry_after_ms > 0 {
+                e.retry_after_ms = rule_error.retry_after_ms;
             }
             if rejection.is_outcome_unknown() && kind == CallKind::Change {
                 e.outcome = v1::Outcome::Unknown.into();
             }
-            if refusal.code == RuleErrorCode::ResultNotRetained {
+            if rule_error.code == RuleErrorCode::ResultNotRetained {
                 e.outcome = v1::Outcome::Applied.into();
                 add_fact(&mut e, "result_not_retained", true);
             }
@@ -253,13 +253,12 @@ fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
 
 /// Converts a request failure to a native error. A write's outcome is unknown only if its response
 /// was lost.
-pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Error {
+pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::Error {
     let (code, flag) = match failure {
-        RequestError::Denied(refusal) => return native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
-        // The log's clock is only needed to compute ages in error details. This error reports no
-        // ages.
+        // These two errors report no ages, so they need no log time.
+        RequestError::Denied(rule_error) => return from_rejection(&(**rule_error).clone().into(), kind, LogTime(0)),
         RequestError::Refused(AdmissionError::TooExpensive(rejection)) => {
-            return native_rejection(rejection, kind, LogTime(0));
+            return from_rejection(rejection, kind, LogTime(0));
         }
         RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => ("RATE_LIMITED", None),
         RequestError::Stopping
@@ -358,8 +357,8 @@ pub(crate) fn response_not_built() -> v1::Error {
 }
 
 /// Builds the gRPC status for a native error, with the error attached as the only status detail.
-pub fn native_status(error: v1::Error) -> Status {
-    let code = native_code(&error.code);
+pub fn to_status(error: v1::Error) -> Status {
+    let code = grpc_code(&error.code);
     let shorter = (error.encoded_len() > ERROR_BYTES_MAX).then(|| shortened(error.clone()));
     let sent = shorter.as_ref().unwrap_or(&error);
     let (message, details) = (sent.message.clone(), details(code, sent));
@@ -395,21 +394,21 @@ fn details(code: Code, error: &v1::Error) -> Bytes {
 mod tests {
     use super::*;
     use tenure_machine::{Revision, SessionId};
-    use tenure_runtime::error_codes::code_of_refusal;
+    use tenure_runtime::error_codes::code_of_rule_error;
 
     #[test]
     fn a_refusal_explains_its_cause() {
         let holder =
             Holder { token: Revision(12), session: SessionId(5), owner: b"me".as_slice().into(), since: LogTime(100) };
         let held = Rejection::Held { name: "büro's".as_bytes().into(), holder, waiters: 2 };
-        let error = native_rejection(&held, CallKind::Change, LogTime(350));
+        let error = from_rejection(&held, CallKind::Change, LogTime(350));
         assert_eq!(error.code, "HELD");
         assert!(error.message.starts_with("lock `büro's` is held"), "{}", error.message);
         assert!(error.retryable);
         assert_eq!(error.outcome, i32::from(v1::Outcome::NotApplied));
         let facts: Vec<_> = error.facts.iter().map(|(k, v)| format!("{k}={v}")).collect();
         assert_eq!(facts.join(" "), "holder=me holder_session=5 name=büro's since_ms=250 token=12 waiters=2");
-        let status = native_status(error);
+        let status = to_status(error);
         assert_eq!(status.code, Code::Aborted);
         assert!(!status.details.is_empty());
     }
@@ -418,10 +417,10 @@ mod tests {
     #[test]
     fn a_status_is_short() {
         let current = v1::Record { value: "v".repeat(100_000), mod_revision: 7, ..Default::default() };
-        let status = native_status(conflict(Some(current)));
+        let status = to_status(conflict(Some(current)));
         assert!(status.details.len() < 1_000);
         assert_eq!(status.problem.unwrap().current.unwrap().value.len(), 100_000);
-        let status = native_status(invalid("name", format!("`{}` is invalid", "ü".repeat(2_000))));
+        let status = to_status(invalid("name", format!("`{}` is invalid", "ü".repeat(2_000))));
         assert!(status.message.ends_with("ü` is invalid") && status.details.len() < 2_000, "{}", status.message);
     }
 
@@ -434,7 +433,7 @@ mod tests {
             let row: Vec<&'static str> = row;
             let [code, grpc, _, later, _, _, retryable] = row[..] else { panic!("a row of the table: {row:?}") };
             let error = error(code, String::new(), CallKind::Change);
-            assert_eq!(native_code(code).name(), grpc, "{code}");
+            assert_eq!(grpc_code(code).name(), grpc, "{code}");
             assert_eq!((error.retryable, error.retry_after_ms > 0), (retryable == "yes", later == "yes"), "{code}");
             codes.push(code);
         }
@@ -461,19 +460,22 @@ mod tests {
             RuleErrorCode::Denied,
             RuleErrorCode::Unauthenticated,
         ];
-        for refusal in refusals {
-            assert!(codes.contains(&code_of_refusal(refusal)), "{refusal:?}");
+        for rule_error in refusals {
+            assert!(codes.contains(&code_of_rule_error(rule_error)), "{rule_error:?}");
         }
         assert_eq!(codes.len(), 21);
     }
 
     #[test]
     fn only_a_lost_response_has_an_unknown_outcome() {
-        assert_eq!(native_failure(&RequestError::Unknown, CallKind::Change).outcome, i32::from(v1::Outcome::Unknown));
         assert_eq!(
-            native_failure(&RequestError::Overloaded, CallKind::Change).outcome,
+            from_request_error(&RequestError::Unknown, CallKind::Change).outcome,
+            i32::from(v1::Outcome::Unknown)
+        );
+        assert_eq!(
+            from_request_error(&RequestError::Overloaded, CallKind::Change).outcome,
             i32::from(v1::Outcome::NotApplied)
         );
-        assert_eq!(native_failure(&RequestError::Unknown, CallKind::Read).outcome, i32::from(v1::Outcome::None));
+        assert_eq!(from_request_error(&RequestError::Unknown, CallKind::Read).outcome, i32::from(v1::Outcome::None));
     }
 }

@@ -13,8 +13,8 @@ use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::{
-    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, either, encoded, errors, key, namespace, planned,
-    record, refuse, request_id, session_id,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, either, encoded, errors, invalid_field, key,
+    namespace, planned, record, request_id, session_id,
 };
 
 /// The number of keys in a page, unless the caller sets `limit`.
@@ -45,14 +45,16 @@ pub(crate) fn get(context: &Context, request: &v1::GetRequest) -> Result<Plan, A
 }
 
 fn non_empty_key(name: &[u8]) -> Result<&[u8], ApiError> {
-    if name.is_empty() { Err(refuse("key", "the key is empty")) } else { Ok(name) }
+    if name.is_empty() { Err(invalid_field("key", "the key is empty")) } else { Ok(name) }
 }
 
 /// Validates the revision to read at. Returns 0 for the newest revision.
 fn revision(revision: Option<u64>) -> Result<i64, ApiError> {
     let Some(revision) = revision else { return Ok(0) };
     let given = i64::try_from(revision).ok().filter(|revision| *revision > 0);
-    given.ok_or_else(|| refuse("revision", "`revision` must be from 1 to below 2^63: leave it out to read the newest"))
+    given.ok_or_else(|| {
+        invalid_field("revision", "`revision` must be from 1 to below 2^63: leave it out to read the newest")
+    })
 }
 
 pub(crate) fn get_response(
@@ -100,11 +102,11 @@ pub(crate) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result
 /// Validates a write's `expect` condition. An empty condition is rejected: it most likely comes
 /// from an unset variable in the caller's code, and was not meant as an unconditional write.
 fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, ApiError> {
-    let empty = || refuse("expect", "set a field of `expect`, or leave it out");
+    let empty = || invalid_field("expect", "set a field of `expect`, or leave it out");
     let fact = expect.map(|expect| expect.fact.as_ref().ok_or_else(empty)).transpose()?;
     match fact {
         Some(v1::expect::Fact::AnyRevision(any)) if !(1..=REVISIONS_MAX).contains(&any.revisions.len()) => {
-            Err(refuse("expect.any_revision", format!("set 1 to {REVISIONS_MAX} revisions")))
+            Err(invalid_field("expect.any_revision", format!("set 1 to {REVISIONS_MAX} revisions")))
         }
         fact => Ok(fact),
     }
@@ -160,7 +162,7 @@ pub(crate) fn requirements(
 fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, ApiError> {
     let one = |lock: &v1::RequireLock| {
         if lock.name.is_empty() {
-            return Err(refuse("require_locks.name", "the name of a lock is empty"));
+            return Err(invalid_field("require_locks.name", "the name of a lock is empty"));
         }
         Ok(RequireLock {
             name: lock.name.as_bytes().into(),
@@ -190,13 +192,13 @@ pub(crate) fn delete_op(namespace: NamespaceId, request: &v1::DeleteRequest) -> 
     let start = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
-        (true, false) => return Err(refuse("prefix", "use `prefix` or `end`, not both")),
+        (true, false) => return Err(invalid_field("prefix", "use `prefix` or `end`, not both")),
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: key(namespace, start), end: Some(key(namespace, end)) },
         (false, true) => Span::one(key(namespace, non_empty_key(start)?)),
     };
     if request.expect.is_some() && span.end.is_some() {
-        return Err(refuse("expect", "`expect` needs a single key, not a range"));
+        return Err(invalid_field("expect", "`expect` needs a single key, not a range"));
     }
     Ok(Delete { span, prev: request.prev })
 }
@@ -234,7 +236,7 @@ pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Pla
     let mut range = range_op(namespace, request)?;
     range.limit = i64::from(request.limit.unwrap_or(PAGE_DEFAULT));
     if range.limit > PAGE_MAX.into() {
-        return Err(refuse("limit", format!("a page has at most {PAGE_MAX} keys")));
+        return Err(invalid_field("limit", format!("a page has at most {PAGE_MAX} keys")));
     }
     let delivered = resume(&mut range, &request.resume, namespace)?;
     let read = Request::Read(Read::Range(Box::new(range)), Consistency::stale_if(request.stale));
@@ -243,12 +245,15 @@ pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Pla
 
 fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range, ApiError> {
     if request.limit == Some(0) {
-        return Err(refuse("limit", "`limit` must be greater than zero: to get only the count, set `count_only`"));
+        return Err(invalid_field(
+            "limit",
+            "`limit` must be greater than zero: to get only the count, set `count_only`",
+        ));
     }
     let start = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
-        (true, false) => return Err(refuse("prefix", "use `prefix` or `end`, not both")),
+        (true, false) => return Err(invalid_field("prefix", "use `prefix` or `end`, not both")),
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: first(namespace, start), end: Some(key(namespace, end)) },
         (false, true) => Span { start: first(namespace, start), end: Some(Key::end_of(Space::Keys, namespace)) },
@@ -271,7 +276,7 @@ fn resume(range: &mut Range, cursor: &[u8], namespace: NamespaceId) -> Result<u6
         return Ok(0);
     }
     let Some((delivered, last)) = cursor.split_first_chunk::<8>() else {
-        return Err(refuse("resume", "this is not the `next` of a page"));
+        return Err(invalid_field("resume", "this is not the `next` of a page"));
     };
     if range.order == Order::Descending {
         range.span.end = Some(key(namespace, last));
@@ -330,7 +335,7 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
     let start = either("compares.key", &request.key, &request.key_bytes)?;
     let end = either("compares.end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
-        (true, false) => return Err(refuse("compares.prefix", "use `prefix` or `end`, not both")),
+        (true, false) => return Err(invalid_field("compares.prefix", "use `prefix` or `end`, not both")),
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: key(namespace, start), end: Some(key(namespace, end)) },
         (false, true) => Span::one(key(namespace, non_empty_key(start)?)),
@@ -340,7 +345,7 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
         Ok(Wire::NotEqual) => Relation::NotEqual,
         Ok(Wire::Greater) => Relation::Greater,
         Ok(Wire::Less) => Relation::Less,
-        Err(_) => return Err(refuse("compares.relation", "unknown relation")),
+        Err(_) => return Err(invalid_field("compares.relation", "unknown relation")),
     };
     let target = match &request.fact {
         Some(Fact::Version(n)) => CompareTarget::Version(signed(*n)),
@@ -349,7 +354,9 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
         Some(Fact::Value(text)) => CompareTarget::Value(text.as_bytes().into()),
         Some(Fact::ValueBytes(bytes)) => CompareTarget::Value(bytes[..].into()),
         Some(Fact::Session(n)) => CompareTarget::Lease(session_id("compares.session", *n)?.0 as i64),
-        None => return Err(refuse("compares.fact", "set the version, revision, value or session to compare with")),
+        None => {
+            return Err(invalid_field("compares.fact", "set the version, revision, value or session to compare with"));
+        }
     };
     Ok(Compare { span, relation, target })
 }

@@ -150,7 +150,7 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
 
 /// Authenticates the caller. The returned context acts with the caller's permissions.
 pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(|unknown| refusal(Box::new(errors::native_auth_error(unknown))))
+    context.admit(call, path).await.map_err(|auth_error| into_status(Box::new(errors::from_auth_error(auth_error))))
 }
 
 /// Registers a streaming method. The stream ends when its caller logs out or the user is deleted.
@@ -167,7 +167,7 @@ where
             let caller = context.clone();
             tokio::select! {
                 ended = method(context, call, incoming, outgoing) => ended,
-                () = caller.invalidated() => Err(refusal(Box::new(errors::native_auth_error(AuthError::Token)))),
+                () = caller.invalidated() => Err(into_status(Box::new(errors::from_auth_error(AuthError::Token)))),
             }
         }
     });
@@ -176,10 +176,10 @@ where
 /// Decodes the request of a call, and checks its namespace first, so that a caller without
 /// permissions there learns nothing else.
 pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
-    if let Some(entry) = &context.audited {
+    if let Some(entry) = &context.audit_entry {
         entry.set_request(&message);
     }
-    let request = Q::from_bytes(message).map_err(|error| refuse("body", error.to_string()))?;
+    let request = Q::from_bytes(message).map_err(|error| invalid_field("body", error.to_string()))?;
     namespace(context, request.namespace())?;
     Ok(request)
 }
@@ -193,14 +193,14 @@ pub(crate) fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) 
 }
 
 pub(crate) fn check_rate_limit(context: &Context, namespace: NamespaceId, kind: CallKind) -> Result<(), ApiError> {
-    context.check_rate(namespace).map_err(|early| Box::new(errors::rate_limited(early, kind)))
+    context.check_rate(namespace).map_err(|retry_after| Box::new(errors::rate_limited(retry_after, kind)))
 }
 
 /// Charges a plan to the rate limit of its namespace. Calls that only release or renew something
 /// are always allowed, because other callers may be waiting for them.
 pub(crate) fn check_plan_rate_limit(context: &Context, plan: &Plan) -> Result<(), ApiError> {
-    let settles = |op: &Op| match op {
-        Op::Call(asked) => asked.call.only_finalizes(),
+    let only_finalizes = |op: &Op| match op {
+        Op::Call(logged) => logged.call.only_finalizes(),
         Op::SessionEnd { .. } => true,
         _ => false,
     };
@@ -209,7 +209,7 @@ pub(crate) fn check_plan_rate_limit(context: &Context, plan: &Plan) -> Result<()
         return Ok(());
     };
     match request {
-        Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).all(settles) => Ok(()),
+        Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).all(only_finalizes) => Ok(()),
         Request::Write(txn) => check_rate_limit(context, txn.namespace, CallKind::Change),
         Request::Read(read, _) => check_rate_limit(context, read.namespace(), CallKind::Read),
         Request::Renew(_) => Ok(()),
@@ -265,31 +265,31 @@ where
 
 pub(crate) fn check_size(context: &Context, len: usize) -> Result<(), Status> {
     let max = context.settings.max_request_bytes;
-    if len > max { Err(refusal(Box::new(errors::too_large(len, max)))) } else { Ok(()) }
+    if len > max { Err(into_status(Box::new(errors::too_large(len, max)))) } else { Ok(()) }
 }
 
-pub fn refusal(error: ApiError) -> Status {
-    errors::native_status(*error)
+pub fn into_status(error: ApiError) -> Status {
+    errors::to_status(*error)
 }
 
 /// The status for a stream that ends because a request to the driver failed.
 pub(crate) fn failed(failure: RequestError) -> Status {
-    refusal(Box::new(errors::native_failure(&failure, CallKind::Read)))
+    into_status(Box::new(errors::from_request_error(&failure, CallKind::Read)))
 }
 
 /// Runs the plan of a single call.
 pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> {
-    check_plan_rate_limit(context, &plan).map_err(refusal)?;
+    check_plan_rate_limit(context, &plan).map_err(into_status)?;
     let (request, encoder) = match plan {
         Plan::Ready(request, encoder) => (request, encoder),
         Plan::Pending(pending) => {
-            let plan = pending.await.map_err(refusal)?;
+            let plan = pending.await.map_err(into_status)?;
             return Box::pin(run(context, plan)).await;
         }
     };
     let stale = contact_of(context, &request);
     let outcome = context.request(request).await;
-    complete(context, encoder, outcome, stale).await.map_err(refusal)
+    complete(context, encoder, outcome, stale).await.map_err(into_status)
 }
 
 /// For a stale read, returns this member's last contact with the leader, so that the response can
@@ -325,7 +325,7 @@ impl ResponseEncoder {
     fn encode(self, context: &Context, outcome: Outcome, stale: Option<LastContact>) -> Result<Bytes, ApiError> {
         let driver_reply = outcome.map_err(|failure| {
             let kind = if matches!(self, Self::Get(_) | Self::Range(_)) { CallKind::Read } else { CallKind::Change };
-            Box::new(errors::native_failure(&failure, kind))
+            Box::new(errors::from_request_error(&failure, kind))
         })?;
         match driver_reply {
             DriverReply::Write(written) => self.encode_write(context, written),
@@ -347,8 +347,8 @@ impl ResponseEncoder {
         found: Result<ReadResult, Rejection>,
         header: v1::Header,
     ) -> Result<Bytes, ApiError> {
-        let found = found
-            .map_err(|rejection| errors::native_rejection(&rejection, CallKind::Read, context.identity.stamp()))?;
+        let found =
+            found.map_err(|rejection| errors::from_rejection(&rejection, CallKind::Read, context.identity.stamp()))?;
         match (self, found) {
             (Self::Get(key), ReadResult::Record(record)) => kv::get_response(&key, record.as_ref(), header),
             (Self::Get(key), ReadResult::Range(range)) => {
@@ -416,7 +416,7 @@ impl ResponseEncoder {
         // request with the same id.
         let has_waited = match &rejection {
             Rejection::TimeoutWaiting { .. } | Rejection::Cancelled { .. } => true,
-            Rejection::Refused(refusal) => refusal.code == tenure_machine::RuleErrorCode::Deadlock,
+            Rejection::Refused(rule_error) => rule_error.code == tenure_machine::RuleErrorCode::Deadlock,
             _ => false,
         };
         if let Self::Change(PendingState::Session(namespace, session)) = self
@@ -425,7 +425,7 @@ impl ResponseEncoder {
             let end = Op::SessionEnd { session: *session, token: None };
             context.write_detached(Txn { namespace: *namespace, ..Txn::of(end) });
         }
-        let mut error = errors::native_rejection(&rejection, CallKind::Change, context.identity.stamp());
+        let mut error = errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp());
         // The session of the caller has ended, so a retry cannot help.
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
@@ -448,7 +448,7 @@ impl ResponseEncoder {
 /// unknown outcome.
 fn wrong_reply_kind() -> ApiError {
     tracing::error!("the state machine returned a reply of the wrong kind");
-    Box::new(errors::native_failure(&RequestError::Unknown, CallKind::Change))
+    Box::new(errors::from_request_error(&RequestError::Unknown, CallKind::Change))
 }
 
 /// Converts bytes to text, replacing invalid UTF-8.
@@ -490,10 +490,10 @@ pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, Ap
 async fn in_namespace<T>(context: &Context, plan: impl Fn() -> Result<T, ApiError>) -> Result<T, Status> {
     match plan() {
         Err(error) if is_unknown_namespace(&error) => {
-            catch_up(context).await.map_err(refusal)?;
-            plan().map_err(refusal)
+            catch_up(context).await.map_err(into_status)?;
+            plan().map_err(into_status)
         }
-        planned => planned.map_err(refusal),
+        planned => planned.map_err(into_status),
     }
 }
 
@@ -502,10 +502,10 @@ fn is_unknown_namespace(error: &v1::Error) -> bool {
 }
 
 async fn catch_up(context: &Context) -> Result<(), ApiError> {
-    context.catch_up().await.map_err(|unknown| Box::new(errors::native_auth_error(unknown)))
+    context.catch_up().await.map_err(|auth_error| Box::new(errors::from_auth_error(auth_error)))
 }
 
-pub(crate) fn refuse(field: &str, reason: impl Into<String>) -> ApiError {
+pub(crate) fn invalid_field(field: &str, reason: impl Into<String>) -> ApiError {
     Box::new(errors::invalid(field, reason))
 }
 
@@ -522,7 +522,7 @@ pub(crate) fn key(namespace: NamespaceId, name: &[u8]) -> Key {
 pub(crate) fn request_id(meta: Option<&v1::RequestMeta>, caller: &Caller) -> Result<Option<RequestId>, ApiError> {
     let from_header = caller.idempotency_key.as_deref().map(tenure_machine::uuid).transpose().map_err(to_error)?;
     match (tenure_machine::request_id(meta).map_err(to_error)?, from_header) {
-        (Some(a), Some(b)) if a != b => Err(refuse("request", "the request id and `Idempotency-Key` differ")),
+        (Some(a), Some(b)) if a != b => Err(invalid_field("request", "the request id and `Idempotency-Key` differ")),
         (a, b) => Ok(a.or(b)),
     }
 }
@@ -532,9 +532,9 @@ pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
 }
 
 /// Turns a refusal of the state machine into an error for the caller.
-pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
+pub(crate) fn to_error(rule_error: tenure_machine::RuleError) -> ApiError {
     // The log's clock is only needed to compute ages in error details. This error reports no ages.
-    Box::new(errors::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
+    Box::new(errors::from_rejection(&rule_error.into(), CallKind::Change, tenure_machine::LogTime(0)))
 }
 
 /// Converts a record to its native API message, using text fields wherever the bytes are valid

@@ -159,11 +159,11 @@ async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
 // ---- Changes ----
 
 fn rejected(context: &Context, rejection: &Rejection) -> ApiError {
-    Box::new(errors::native_rejection(rejection, CallKind::Change, context.identity.stamp()))
+    Box::new(errors::from_rejection(rejection, CallKind::Change, context.identity.stamp()))
 }
 
 fn failed(failure: &RequestError) -> ApiError {
-    Box::new(errors::native_failure(failure, CallKind::Change))
+    Box::new(errors::from_request_error(failure, CallKind::Change))
 }
 
 /// Marks an error from a step that follows a committed change, so that the caller knows that the
@@ -181,14 +181,17 @@ async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, ApiErro
 fn name(text: &str) -> Result<Box<str>, ApiError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > 128 || !text.chars().all(is_plain) {
-        return Err(crate::refuse("name", "a member's name has 1 to 128 letters, digits, `-`, `_` and `.`"));
+        return Err(crate::invalid_field("name", "a member's name has 1 to 128 letters, digits, `-`, `_` and `.`"));
     }
     Ok(text.into())
 }
 
 fn peer_address(text: &str) -> Result<Box<str>, ApiError> {
     host_port(text).map(Into::into).ok_or_else(|| {
-        crate::refuse("peer", format!("`{text}` is not an address that the other members can reach: use host:port"))
+        crate::invalid_field(
+            "peer",
+            format!("`{text}` is not an address that the other members can reach: use host:port"),
+        )
     })
 }
 
@@ -219,7 +222,7 @@ async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) ->
             ),
             _ => continue,
         };
-        return Err(crate::refuse("peer", reason));
+        return Err(crate::invalid_field("peer", reason));
     }
     Ok(())
 }
@@ -235,14 +238,14 @@ fn check_peer_port(context: &Context) -> Result<(), ApiError> {
             "member `{}` cannot listen for other members ({error}), so nothing was changed: restart it with --peer-listen HOST:PORT and a free port",
             settings.name
         );
-        crate::refuse("peer", reason)
+        crate::invalid_field("peer", reason)
     })
 }
 
 /// Generates the secret of a new join token. Its first four bytes are the expiry time.
 fn secret() -> Result<[u8; 16], ApiError> {
     let mut secret = [0; 16];
-    let none = |error| crate::refuse("token", format!("could not get random numbers from the system: {error}"));
+    let none = |error| crate::invalid_field("token", format!("could not get random numbers from the system: {error}"));
     getrandom::fill(&mut secret).map_err(none)?;
     secret[..4].copy_from_slice(&join_token::expiry_from_now(unix_ms()));
     Ok(secret)
@@ -269,7 +272,7 @@ async fn add_member(
     let replaced: Vec<MemberId> = replaces.into_iter().collect();
     check_reachable(context, &peer, &replaced).await?;
     check_peer_port(context)?;
-    let id = random_id().map_err(|status| crate::refuse("id", status.message))?;
+    let id = random_id().map_err(|status| crate::invalid_field("id", status.message))?;
     let secret = secret()?;
     let join = join_digest(&secret);
     let record = apply_change(context, Op::MemberAdd { id: MemberId(id.0), name, peer, role, replaces, join }).await?;
@@ -295,7 +298,9 @@ async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -
     let found = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
     let is_secure = context.settings.peer_urls.iter().any(|url| url.starts_with("https://"));
     let authority = match secrets(context) {
-        Some(secrets) => Some(Authority::of(secrets.first()).map_err(|reason| crate::refuse("token", reason))?.key),
+        Some(secrets) => {
+            Some(Authority::of(secrets.first()).map_err(|reason| crate::invalid_field("token", reason))?.key)
+        }
         None => None,
     };
     let read = move |view: &View<'_>| {
@@ -328,7 +333,10 @@ async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -
 async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::MemberTokenReply, ApiError> {
     let record = record(&context, request.id).await?;
     if record.has_registered() {
-        return Err(crate::refuse("id", format!("member `{}` has come already: it needs no token", record.name)));
+        return Err(crate::invalid_field(
+            "id",
+            format!("member `{}` has come already: it needs no token", record.name),
+        ));
     }
     if record.join != [0; 32] {
         // Only a digest of the previous token is stored, so issue a new token.
@@ -377,7 +385,7 @@ async fn check_quorum_after_removal(context: &Context, leaving: &MemberRecord) -
             others.len(),
             down.join(", ")
         );
-        return Err(crate::refuse("id", reason));
+        return Err(crate::invalid_field("id", reason));
     }
     Ok(())
 }
@@ -404,7 +412,7 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
             "member `{}` is alone, and its address comes from its own flags: restart it with --peer-advertise {peer} or another --peer-listen",
             before.name
         );
-        return Err(crate::refuse("id", reason));
+        return Err(crate::invalid_field("id", reason));
     }
     check_reachable(&context, &peer, &[id]).await?;
     let was_at = connected_address(&context, id);
@@ -420,7 +428,7 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
                     "member `{}` does not respond at {peer} and is still connected at {was_at}, so nothing was changed. A member that moves is found automatically when it starts at its new address",
                     before.name
                 );
-                return Err(crate::refuse("peer", reason));
+                return Err(crate::invalid_field("peer", reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -439,7 +447,9 @@ async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result
         record(&context, id.0).await?;
     }
     context.transfer_leadership(to).await.map_err(|failure| match failure {
-        RequestError::Refused(AdmissionError::NoQuorum) => crate::refuse("id", "that member is not a connected voter"),
+        RequestError::Refused(AdmissionError::NoQuorum) => {
+            crate::invalid_field("id", "that member is not a connected voter")
+        }
         other => failed(&other),
     })?;
     let moved = move |status: &Status| status.leader.is_some() && status.leader != before;

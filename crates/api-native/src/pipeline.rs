@@ -39,8 +39,8 @@ use tokio::task::JoinSet;
 use crate::audit::PipelineAudit;
 use crate::waits::OpenWaits;
 use crate::{
-    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, complete, errors, is_change,
-    is_unknown_namespace, refuse,
+    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, complete, errors, invalid_field,
+    is_change, is_unknown_namespace,
 };
 
 /// The maximum in-flight requests per stream, counted in slots (a large request takes several).
@@ -72,7 +72,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 /// The state needed to build the response to an open request.
 struct OpenRequest {
     id: u64,
-    finish: ResponseEncoder,
+    encoder: ResponseEncoder,
     /// For a stale read, this member's last contact with the leader, so that the response can
     /// report how stale it may be.
     stale: Option<LastContact>,
@@ -97,7 +97,7 @@ struct OpenRequests {
     /// The requests that may be blocked, for example on a lock. They are cancelled when the stream
     /// ends.
     waiting: OpenWaits,
-    audited: Option<PipelineAudit>,
+    audit: Option<PipelineAudit>,
 }
 
 /// The total size of all open requests, and the memory permit that covers it. The permit changes in
@@ -152,7 +152,7 @@ impl OpenRequests {
             bytes: OpenBytes::new(budget)?,
             is_blocked: AtomicBool::new(false),
             waiting: OpenWaits::of(context),
-            audited: context.audited.clone().map(PipelineAudit::new),
+            audit: context.audit_entry.clone().map(PipelineAudit::new),
         })
     }
 
@@ -255,7 +255,7 @@ impl Pipeline {
                 }
             }
             if !refused.is_empty() {
-                self.refuse(std::mem::take(&mut refused)).await?;
+                self.send_errors(std::mem::take(&mut refused)).await?;
             }
             if !requests.is_empty() {
                 self.context.request_all(&self.queue, requests).await.map_err(stopping)?;
@@ -269,7 +269,7 @@ impl Pipeline {
         }
     }
 
-    async fn refuse(&self, refused: Vec<(u64, ApiError)>) -> Result<(), Status> {
+    async fn send_errors(&self, refused: Vec<(u64, ApiError)>) -> Result<(), Status> {
         let mut replies = ResponseFrame::new();
         for (id, error) in refused {
             replies.push(&self.open, id, Err(error));
@@ -291,7 +291,7 @@ impl Pipeline {
             let planned = planned.inspect_err(|_| self.open.bytes.remove(bytes));
             match planned.and_then(|plan| open_request(&self.context, &self.open, id, bytes, plan)) {
                 Ok(request) => self.context.request_all(&self.queue, vec![request]).await.map_err(stopping)?,
-                Err(error) => self.refuse(vec![(id, error)]).await?,
+                Err(error) => self.send_errors(vec![(id, error)]).await?,
             }
             // Release the slot that the request held while it was being planned. By now
             // `open_request` has taken new slots for it, or has rejected it.
@@ -323,7 +323,7 @@ async fn send_ready_responses(
     let (mut replies, mut completed) = (ResponseFrame::new(), [0; 2]);
     while let Some((tag, item)) = receiver.try_next() {
         let StreamItem::Reply(outcome) = item else { continue };
-        let OpenRequest { id, finish: encoder, stale, waits, slots, bytes } = open.take(tag);
+        let OpenRequest { id, encoder, stale, waits, slots, bytes } = open.take(tag);
         completed[usize::from(waits)] += slots;
         open.bytes.remove(bytes);
         open.waiting.complete(id);
@@ -363,8 +363,8 @@ impl ResponseFrame {
     }
 
     fn push(&mut self, open: &OpenRequests, id: u64, response: Result<Bytes, ApiError>) {
-        if let Some(audited) = &open.audited {
-            audited.end(id, response.clone());
+        if let Some(audit) = &open.audit {
+            audit.end(id, response.clone());
         }
         let result = Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
         let reply = v1::Reply { id, result };
@@ -413,9 +413,9 @@ impl RequestBatch {
                 open.bytes.remove(bytes);
                 continue;
             }
-            if let Some(audited) = &open.audited
+            if let Some(audit) = &open.audit
                 && let Some((path, _)) = plans.get_key_value(&request.method[..])
-                && let Err(error) = audited.begin(id, path, request.body.clone())
+                && let Err(error) = audit.begin(id, path, request.body.clone())
             {
                 open.bytes.remove(bytes);
                 self.refused.push((id, error));
@@ -450,13 +450,13 @@ fn open_request(
     let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
     if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
         open.bytes.remove(bytes);
-        return Err(Box::new(errors::native_failure(&RequestError::Overloaded, errors::CallKind::Change)));
+        return Err(Box::new(errors::from_request_error(&RequestError::Overloaded, errors::CallKind::Change)));
     }
     let slots = slots(&request) + bytes / BYTES_PER_SLOT;
     open.counter(waits).fetch_add(slots, Ordering::Relaxed);
     open.waiting.register(id, &request);
     let stale = crate::contact_of(context, &request);
-    let sent = OpenRequest { id, finish: encoder, stale, waits, slots, bytes };
+    let sent = OpenRequest { id, encoder, stale, waits, slots, bytes };
     let tag = lock(&open.sent).insert(sent);
     Ok((tag as Tag, request))
 }
@@ -478,7 +478,7 @@ fn slots(request: &Request) -> usize {
 
 fn plan(context: &Context, plans: &Plans, caller: &Caller, request: v1::Request) -> Result<Plan, ApiError> {
     let Some((path, plan)) = plans.get_key_value(&request.method[..]) else {
-        return Err(refuse("method", format!("`{}` cannot be sent on a pipeline", request.method)));
+        return Err(invalid_field("method", format!("`{}` cannot be sent on a pipeline", request.method)));
     };
     let with_outcome =
         |error: ApiError| if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error };

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::errors::{self, CallKind};
 use crate::sessions::query;
-use crate::{ApiError, Routes, decode_rate_limited, failed, namespace, refusal, refuse, text, to_error};
+use crate::{ApiError, Routes, decode_rate_limited, failed, into_status, invalid_field, namespace, text, to_error};
 
 /// How often a subscription reports progress. Long polls and streams ignore progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub(crate) fn check_probe_target(
             .settings
             .probe_targets
             .admit(&query_request.address, caller)
-            .map_err(|reason| refuse("address", reason)),
+            .map_err(|reason| invalid_field("address", reason)),
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     let (namespace, after) = (namespace(context, &query_request.namespace)?, Revision(query_request.after));
     let service = query_request.service.clone();
     let found = query(context, Consistency::Linearizable, move |view| {
-        authorize(view.machine, view.asker, &service_span(namespace, &service))?;
+        authorize(view.machine, view.principal, &service_span(namespace, &service))?;
         let known = view.machine.service(namespace, &service);
         Ok((known.map_or(0, |service| service.index), view.machine.revision()))
     });
@@ -70,7 +70,7 @@ pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     }
     if after > at {
         let reason = format!("the newest revision of this cluster is {at}, below {after}: ask without `after` first");
-        return Err(refuse("after", reason));
+        return Err(invalid_field("after", reason));
     }
     // Watching the service is enough, because it changes whenever one of its instances does.
     let mut subscription = Subscription::new(
@@ -85,7 +85,7 @@ pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     };
     match tokio::time::timeout_at(deadline, changed).await {
         Err(_) | Ok(Ok(())) => Ok(()),
-        Ok(Err(failure)) => Err(Box::new(errors::native_failure(&failure, CallKind::Read))),
+        Ok(Err(failure)) => Err(Box::new(errors::from_request_error(&failure, CallKind::Read))),
     }
 }
 
@@ -99,16 +99,18 @@ fn instances_span(namespace: NamespaceId, service: &str) -> Span {
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::ServiceWatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
+    let request: v1::ServiceWatchRequest = decode_rate_limited(&context, message?).map_err(into_status)?;
     let v1::ServiceWatchRequest { service, health, tags, all, resume: mut known, namespace } = request;
     let query_request = v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
-    check_get(&query_request).map_err(|wrong| refusal(to_error(wrong)))?;
-    let _slot =
-        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
+    check_get(&query_request).map_err(|wrong| into_status(to_error(wrong)))?;
+    let _slot = context
+        .acquire_stream_permit(Some(outgoing.budget()))
+        .map_err(errors::no_stream_permit)
+        .map_err(into_status)?;
     let run = async {
         loop {
             let (mut followed, first) =
-                ServiceWatch::start(&context, &query_request, outgoing.budget()).await.map_err(refusal)?;
+                ServiceWatch::start(&context, &query_request, outgoing.budget()).await.map_err(into_status)?;
             // Skip the first response if the caller is up to date, for example after this member
             // restarted.
             if std::mem::take(&mut known) != first.resume {
@@ -117,7 +119,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
             while let Some(response) = followed.next().await.map_err(failed)? {
                 followed
                     .recount()
-                    .map_err(|exceeded| refusal(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read))))?;
+                    .map_err(|exceeded| into_status(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read))))?;
                 let resume = resume_after(&context, Revision(response.index));
                 outgoing.send_message(v1::ServiceWatchReply { resume, ..response }, None).await?;
             }
@@ -171,7 +173,8 @@ impl ServiceWatch {
             (namespace(context, &query_request.namespace)?, query_request.service.clone(), budget.clone());
         let found = query(context, Consistency::Linearizable, move |view| {
             let machine = view.machine;
-            authorize(machine, view.asker, &service_span(namespace, &service)).map_err(|denied| to_error(*denied))?;
+            authorize(machine, view.principal, &service_span(namespace, &service))
+                .map_err(|denied| to_error(*denied))?;
             let all = machine.instances(namespace, &service);
             let permit = budget.reserve(MemoryUse::Watch, all.iter().map(|(_, one, _)| instance_bytes(one)).sum());
             let permit = permit.map_err(|exceeded| Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))?;

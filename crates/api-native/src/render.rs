@@ -11,7 +11,7 @@ use tenure_machine::{
     WatchedValue,
 };
 
-use crate::{ApiError, refuse};
+use crate::{ApiError, invalid_field};
 
 /// The kinds that can be watched, each with the byte that prefixes its keys.
 const KINDS: [(&str, u8); 8] = [
@@ -40,11 +40,11 @@ pub(crate) fn kind_byte(kind: &str) -> Result<u8, ApiError> {
         return Ok(*letter);
     }
     match UNWATCHED.iter().find(|(name, _)| *name == kind) {
-        Some((_, instead)) => Err(refuse("kind", format!("kind `{kind}` cannot be watched: {instead}"))),
+        Some((_, instead)) => Err(invalid_field("kind", format!("kind `{kind}` cannot be watched: {instead}"))),
         None => {
             let known: Vec<_> = KINDS.iter().map(|(name, _)| *name).collect();
             let reason = format!("unknown kind `{kind}`: use `key`, `any` or one of {}", known.join(", "));
-            Err(refuse("kind", reason))
+            Err(invalid_field("kind", reason))
         }
     }
 }
@@ -58,10 +58,11 @@ pub(crate) fn stored_name(letter: u8, name: &str, prefix: bool) -> Result<Vec<u8
     match letter {
         SESSIONS if name.is_empty() => Ok(Vec::new()),
         SESSIONS if prefix => {
-            Err(refuse("prefix", "session ids have no prefix: leave out the name to watch all sessions"))
+            Err(invalid_field("prefix", "session ids have no prefix: leave out the name to watch all sessions"))
         }
         SESSIONS => {
-            let id: u64 = name.parse().map_err(|_| refuse("name", "the name of a session must be its id, a number"))?;
+            let id: u64 =
+                name.parse().map_err(|_| invalid_field("name", "the name of a session must be its id, a number"))?;
             Ok(id.to_be_bytes().to_vec())
         }
         Instance::KIND => {

@@ -6,14 +6,15 @@ use tenure_machine::QueryReply;
 use tenure_runtime::clock::unix_ms;
 use tenure_wire::tenure::v1;
 
-use crate::{ApiError, refuse};
+use crate::{ApiError, invalid_field};
 
 /// The number of upcoming run times in the response for a single schedule.
 const TICKS: usize = 5;
 
 /// The upcoming run times of a new schedule. Rejects a calendar that is invalid or never fires.
 pub(crate) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, ApiError> {
-    let calendar = Calendar::read(&put.calendar, &put.time_zone).map_err(|error| refuse(error.field, error.reason))?;
+    let calendar =
+        Calendar::read(&put.calendar, &put.time_zone).map_err(|error| invalid_field(error.field, error.reason))?;
     Ok(calendar.ticks_after(unix_ms(), TICKS).into())
 }
 

@@ -22,7 +22,7 @@ use tenure_wire::tenure::v1;
 use crate::errors::{self, CallKind};
 use crate::{
     ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, decode_rate_limited, decode_request, header_of,
-    namespace, planned, refusal, refuse, request_id, session_id, to_error,
+    into_status, invalid_field, namespace, planned, request_id, session_id, to_error,
 };
 
 const TTL_DEFAULT_MS: u64 = 15_000;
@@ -58,7 +58,7 @@ where
         async move {
             let context = crate::admit(context, &call, path).await?;
             let request = crate::in_namespace(&context, || decode_rate_limited(&context, message.clone())).await?;
-            let response = method(context, request).await.map_err(refusal)?;
+            let response = method(context, request).await.map_err(into_status)?;
             Ok(response.encode_to_vec().into())
         }
     });
@@ -68,7 +68,7 @@ where
 /// that a retry asks for the same session.
 pub(crate) fn id_for(request: Option<&RequestId>) -> Result<SessionId, ApiError> {
     match request {
-        None => random_id().map_err(|status| refuse("id", status.message)),
+        None => random_id().map_err(|status| invalid_field("id", status.message)),
         Some(request) => Ok(SessionId(tenure_machine::derive_id(request))),
     }
 }
@@ -76,7 +76,7 @@ pub(crate) fn id_for(request: Option<&RequestId>) -> Result<SessionId, ApiError>
 pub(crate) fn granted_ttl(context: &Context, requested_ms: Option<u64>) -> Result<u64, ApiError> {
     let requested_ms = requested_ms.unwrap_or(TTL_DEFAULT_MS);
     if !(1..=TTL_MAX_MS).contains(&requested_ms) {
-        return Err(refuse("ttl_ms", format!("`ttl_ms` must be from 1 to {TTL_MAX_MS}")));
+        return Err(invalid_field("ttl_ms", format!("`ttl_ms` must be from 1 to {TTL_MAX_MS}")));
     }
     Ok(requested_ms.max(context.settings.min_session_ttl_ms))
 }
@@ -86,11 +86,11 @@ type Metadata = Vec<(Box<str>, Box<str>)>;
 
 pub(crate) fn check_description(name: &str, metadata: BTreeMap<String, String>) -> Result<Metadata, ApiError> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(refuse("name", format!("a session's name has at most {NAME_BYTES_MAX} bytes")));
+        return Err(invalid_field("name", format!("a session's name has at most {NAME_BYTES_MAX} bytes")));
     }
     let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     if metadata.len() > METADATA_MAX || bytes > METADATA_BYTES_MAX {
-        return Err(refuse(
+        return Err(invalid_field(
             "metadata",
             format!("metadata has at most {METADATA_MAX} entries and {METADATA_BYTES_MAX} bytes"),
         ));
@@ -114,12 +114,14 @@ pub(crate) fn create_op(
     let on_expire = match v1::OnExpire::try_from(request.on_expire) {
         Ok(v1::OnExpire::Delete) => OnExpire::Delete,
         Ok(v1::OnExpire::Release) => OnExpire::Release,
-        Err(_) => return Err(refuse("on_expire", "unknown `on_expire`")),
+        Err(_) => return Err(invalid_field("on_expire", "unknown `on_expire`")),
     };
     Ok(Op::SessionCreate(SessionCreate {
         id: match request.id {
             None => id_for(id)?,
-            Some(0) => return Err(refuse("id", "`id` must be greater than zero: leave it out to get a new one")),
+            Some(0) => {
+                return Err(invalid_field("id", "`id` must be greater than zero: leave it out to get a new one"));
+            }
             Some(id) => session_id("id", id)?,
         },
         api: SessionApi::Native,
@@ -151,7 +153,7 @@ fn renew(context: &Context, request: &v1::SessionRenewRequest) -> Result<Plan, A
 fn renewal_targets(context: &Context, request: &v1::SessionRenewRequest) -> Result<(Renewals, Box<[u64]>), ApiError> {
     let namespace = crate::namespace(context, &request.namespace)?;
     if request.sessions.len() > RENEWALS_MAX {
-        return Err(refuse("sessions", format!("one call renews at most {RENEWALS_MAX} sessions")));
+        return Err(invalid_field("sessions", format!("one call renews at most {RENEWALS_MAX} sessions")));
     }
     request.sessions.iter().try_for_each(|session| check_token("sessions.token", session.token)).map_err(to_error)?;
     let ids = request.sessions.iter().map(|session| session.id).collect();
@@ -178,14 +180,14 @@ pub(crate) fn renew_response(
     ids: &[u64],
     replies: Result<(Vec<RenewReply>, Revision), RequestError>,
 ) -> Result<v1::SessionRenewReply, ApiError> {
-    let (replies, revision) = replies.map_err(|failure| errors::native_failure(&failure, CallKind::Change))?;
+    let (replies, revision) = replies.map_err(|failure| errors::from_request_error(&failure, CallKind::Change))?;
     let one = |(&id, reply): (&u64, _)| match reply {
         Ok(RenewedSession { renewal: tenure_replica::Renewal { session, token, ttl_ms }, yields }) => {
             let should_yield = yields.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
             v1::SessionRenewal { id: session.0, token, ttl_ms, remaining_ms: ttl_ms, error: None, should_yield }
         }
         Err(rejection) => {
-            let error = match errors::native_rejection(&rejection, CallKind::Change, context.identity.stamp()) {
+            let error = match errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp()) {
                 error if error.code == "SESSION_EXPIRED" => errors::session_expired(id),
                 error => error,
             };
@@ -203,11 +205,11 @@ async fn keep_alive(
     outgoing: Outgoing,
 ) -> Result<(), Status> {
     while let Some(message) = incoming.next().await {
-        let request = decode_request(&context, message?).map_err(refusal)?;
-        let (sessions, ids) = renewal_targets(&context, &request).map_err(refusal)?;
+        let request = decode_request(&context, message?).map_err(into_status)?;
+        let (sessions, ids) = renewal_targets(&context, &request).map_err(into_status)?;
         // Report ended sessions in the response, not as an error. An error would close the stream
         // and stop the renewals of other sessions.
-        let response = renew_response(&context, &ids, context.renew(sessions).await).map_err(refusal)?;
+        let response = renew_response(&context, &ids, context.renew(sessions).await).map_err(into_status)?;
         outgoing.send(response.encode_to_vec().into()).await.map_err(|_| Status::cancelled())?;
     }
     Ok(())
@@ -218,7 +220,7 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
     let (owned, consistency) = (request.owned, Consistency::stale_if(request.stale));
     let namespace = namespace(&context, &request.namespace)?;
     let read = move |view: &View<'_>| {
-        let found = view.machine.visible_session(view.asker, namespace, id).map(|info| {
+        let found = view.machine.visible_session(view.principal, namespace, id).map(|info| {
             let mut session = to_session(view, &info);
             if owned {
                 session.owned = owned_objects(view, id);
@@ -242,7 +244,7 @@ async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::S
     let (after, consistency) = (SessionId(request.after), Consistency::stale_if(request.stale));
     let namespace = namespace(&context, &request.namespace)?;
     let read = move |view: &View<'_>| {
-        let page = view.machine.visible_sessions(view.asker, namespace, after, max, |info| to_session(view, info));
+        let page = view.machine.visible_sessions(view.principal, namespace, after, max, |info| to_session(view, info));
         (page, header_of(view, consistency))
     };
     let ((mut sessions, next), header) = query(&context, consistency, read).await?;
@@ -282,7 +284,7 @@ pub(crate) async fn query<T: Send + 'static>(
     context
         .expensive_query(consistency, read)
         .await
-        .map_err(|failure| Box::new(errors::native_failure(&failure, CallKind::Read)))
+        .map_err(|failure| Box::new(errors::from_request_error(&failure, CallKind::Read)))
 }
 
 fn to_session(view: &View<'_>, info: &SessionInfo) -> v1::Session {
@@ -314,8 +316,8 @@ pub(crate) fn metadata(info: &SessionInfo) -> BTreeMap<String, String> {
 fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
     use v1::owned::Kind;
     let machine = view.machine;
-    let is_own = machine.is_own_session(view.asker, id);
-    let is_visible = |key: &Key| is_own || machine.can_read_record(view.asker, key.as_bytes());
+    let is_own = machine.is_own_session(view.principal, id);
+    let is_visible = |key: &Key| is_own || machine.can_read_record(view.principal, key.as_bytes());
     let owned = |kind: Kind, name: &[u8], token: Revision| {
         let (name, name_bytes) = crate::text_or_bytes(name);
         v1::Owned { kind: kind.into(), name, name_bytes, token: token.0 }

@@ -18,7 +18,7 @@ use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::sessions::query;
-use crate::{Routes, failed, refusal};
+use crate::{Routes, failed, into_status};
 
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -31,7 +31,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request = v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
-    query(&context, Consistency::stale_if(request.stale), |_| ()).await.map_err(refusal)?;
+    query(&context, Consistency::stale_if(request.stale), |_| ()).await.map_err(into_status)?;
     let (index, mut file, total_bytes) = take_snapshot(&context, failed).await?;
     let (mut remaining, mut first) = (total_bytes, true);
     while remaining > 0 || first {

@@ -11,7 +11,7 @@ use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::sessions::{native_unary, query};
-use crate::{ApiError, Routes, decode_request, errors, members, refusal, refuse};
+use crate::{ApiError, Routes, decode_request, errors, into_status, invalid_field, members};
 
 /// A status stream sends a response at least this often, even if nothing has changed.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,18 +23,20 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::StatusWatchRequest = decode_request(&context, message?).map_err(refusal)?;
+    let request: v1::StatusWatchRequest = decode_request(&context, message?).map_err(into_status)?;
     let every = match request.every_ms {
         None => Duration::from_secs(1),
         Some(ms @ 250..=60_000) => Duration::from_millis(ms),
-        _ => return Err(refusal(refuse("every_ms", "`every_ms` must be from 250 to 60000"))),
+        _ => return Err(into_status(invalid_field("every_ms", "`every_ms` must be from 250 to 60000"))),
     };
-    let _slot =
-        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
+    let _slot = context
+        .acquire_stream_permit(Some(outgoing.budget()))
+        .map_err(errors::no_stream_permit)
+        .map_err(into_status)?;
     let run = async {
         let (mut last, mut sent_at) = (None, tokio::time::Instant::now());
         loop {
-            let status = get(context.clone()).await.map_err(refusal)?;
+            let status = get(context.clone()).await.map_err(into_status)?;
             let summary = StatusSummary::of(&status);
             if last.as_ref() != Some(&summary) || sent_at.elapsed() >= HEARTBEAT_INTERVAL {
                 (last, sent_at) = (Some(summary), tokio::time::Instant::now());
@@ -87,7 +89,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
         let machine = view.machine;
         let memory = machine.memory();
         // The counts cover all namespaces, so not everyone may see them.
-        let may_see_stats = machine.can_read_all_metrics(view.asker);
+        let may_see_stats = machine.can_read_all_metrics(view.principal);
         let counts = if may_see_stats { machine.counts() } else { tenure_machine::Counts::default() };
         let zookeeper = (address.is_some() || machine.znode_count() > 0).then(|| {
             let stats = if may_see_stats { [connections, watches, machine.znode_count()] } else { [0; 3] };

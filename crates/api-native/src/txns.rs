@@ -21,8 +21,8 @@ use tenure_wire::tenure::v1::txn_op::Op as WireOp;
 use tenure_wire::tenure::v1::txn_op_reply::Reply as WireReply;
 
 use crate::{
-    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, calls, configs, kv, namespace, planned, record,
-    refuse, request_id, session_id, sessions, to_error, wrong_reply_kind,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, calls, configs, invalid_field, kv, namespace,
+    planned, record, request_id, session_id, sessions, to_error, wrong_reply_kind,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -114,7 +114,7 @@ impl Planner<'_> {
         let mut ops = Vec::with_capacity(requested.len());
         for one in requested {
             self.count += 1;
-            let one = one.op.as_ref().ok_or_else(|| refuse("op", "the operation is empty"))?;
+            let one = one.op.as_ref().ok_or_else(|| invalid_field("op", "the operation is empty"))?;
             let (op, step) = self.op(one, depth)?;
             let required = match (one, &op) {
                 (WireOp::Put(it), Op::Put(put)) => kv::requirements(&put.key, it.expect.as_ref(), &it.require_locks)?,
@@ -134,7 +134,7 @@ impl Planner<'_> {
     }
 
     fn op(&mut self, requested: &WireOp, depth: usize) -> Result<(Op, Step), ApiError> {
-        let deeper = || depth.checked_sub(1).ok_or_else(|| refuse("op", "transactions are nested too deeply"));
+        let deeper = || depth.checked_sub(1).ok_or_else(|| invalid_field("op", "transactions are nested too deeply"));
         match requested {
             WireOp::Put(put) => {
                 reject_txn_level_fields(&put.namespace, put.request.is_some())?;
@@ -144,7 +144,7 @@ impl Planner<'_> {
                 reject_txn_level_fields(&delete.namespace, delete.request.is_some())?;
                 Ok((Op::Delete(kv::delete_op(self.namespace, delete)?), Step::Reply(PendingState::Empty)))
             }
-            WireOp::Range(range) if range.stale => Err(refuse("stale", "a transaction cannot read stale data")),
+            WireOp::Range(range) if range.stale => Err(invalid_field("stale", "a transaction cannot read stale data")),
             WireOp::Range(range) => {
                 reject_txn_level_fields(&range.namespace, false)?;
                 Ok((kv::range_step(self.namespace, range)?, Step::Reply(PendingState::Empty)))
@@ -164,7 +164,7 @@ impl Planner<'_> {
             }
             WireOp::Once(once) => self.once(once, deeper()?),
             call => {
-                let cannot = |_| refuse("op", "this operation cannot be part of a transaction");
+                let cannot = |_| invalid_field("op", "this operation cannot be part of a transaction");
                 let (mut call, frame) = Call::of_txn(call.clone()).map_err(cannot)?;
                 reject_txn_level_fields(&frame.namespace, frame.request.is_some())?;
                 if self.request_id.is_none() {
@@ -180,7 +180,7 @@ impl Planner<'_> {
     /// Plans a `once`: its operations become a nested transaction that only runs if the idempotency
     /// record is new.
     fn once(&mut self, once: &v1::TxnOnce, depth: usize) -> Result<(Op, Step), ApiError> {
-        let request = once.record.as_ref().ok_or_else(|| refuse("once.record", "set the record"))?;
+        let request = once.record.as_ref().ok_or_else(|| invalid_field("once.record", "set the record"))?;
         reject_txn_level_fields(&request.namespace, request.request.is_some())?;
         let mut call = Call::IdempotencyOnce(request.clone());
         call.prepare().map_err(to_error)?;
@@ -209,29 +209,29 @@ impl Planner<'_> {
 
     fn required(&self, check: &v1::Check) -> Result<Condition, ApiError> {
         if check.not {
-            return Err(refuse("requires.not", "a requirement cannot be negated: use `compares`"));
+            return Err(invalid_field("requires.not", "a requirement cannot be negated: use `compares`"));
         }
         match self.compare(check)?.target {
             CompareTarget::Condition(condition) => Ok(*condition),
-            _ => Err(refuse("requires.key", "keys cannot be required: use `compares`")),
+            _ => Err(invalid_field("requires.key", "keys cannot be required: use `compares`")),
         }
     }
 
     fn compare(&self, check: &v1::Check) -> Result<Compare, ApiError> {
         use v1::check::Fact;
-        let about = match check.fact.as_ref().ok_or_else(|| refuse("compares.fact", "a check needs a fact"))? {
+        let about = match check.fact.as_ref().ok_or_else(|| invalid_field("compares.fact", "a check needs a fact"))? {
             Fact::Key(_) if check.not => {
-                return Err(refuse("compares.not", "a compare of keys has no `not`: use `relation`"));
+                return Err(invalid_field("compares.not", "a compare of keys has no `not`: use `relation`"));
             }
             Fact::Key(key) => return kv::compare(self.namespace, key),
             Fact::SessionAlive(alive) => {
                 Condition::SessionAlive(match session_id("compares.session_alive.session", alive.session)? {
-                    SessionId(0) => return Err(refuse("compares.session_alive.session", "set the session")),
+                    SessionId(0) => return Err(invalid_field("compares.session_alive.session", "set the session")),
                     id => id,
                 })
             }
             Fact::LockHeld(lock) if lock.name.is_empty() => {
-                return Err(refuse("compares.lock_held.name", "the name of a lock is empty"));
+                return Err(invalid_field("compares.lock_held.name", "the name of a lock is empty"));
             }
             Fact::LockHeld(lock) => {
                 let session = session_id("compares.lock_held.session", lock.session)?;
@@ -248,11 +248,11 @@ impl Planner<'_> {
             }
             Fact::ReceiptValid(of) => {
                 let id = JobId::parse(&of.id);
-                let id = id.ok_or_else(|| refuse("compares.receipt_valid.id", "this is not the id of a job"))?;
+                let id = id.ok_or_else(|| invalid_field("compares.receipt_valid.id", "this is not the id of a job"))?;
                 Condition::ReceiptValid(Receipt { id, token: Revision(of.token) })
             }
             Fact::Counter(range) if range.name.is_empty() => {
-                return Err(refuse("compares.counter.name", "set the name of the counter"));
+                return Err(invalid_field("compares.counter.name", "set the name of the counter"));
             }
             Fact::Counter(range) => Condition::CounterWithin(CounterWithin {
                 name: range.name.as_bytes().into(),
@@ -279,7 +279,7 @@ fn reject_txn_level_fields(namespace: &str, has_request: bool) -> Result<(), Api
     if namespace.is_empty() && !has_request {
         return Ok(());
     }
-    Err(refuse("op", "`namespace` and `request` belong to the whole transaction"))
+    Err(invalid_field("op", "`namespace` and `request` belong to the whole transaction"))
 }
 
 impl Steps {

@@ -29,8 +29,8 @@ use v1::watch_reply::Type;
 
 use crate::errors::{self, CallKind};
 use crate::{
-    ApiError, Routes, decode_rate_limited, either, failed, header, namespace, refusal, refuse, render, sessions,
-    text_or_bytes,
+    ApiError, Routes, decode_rate_limited, either, failed, header, into_status, invalid_field, namespace, render,
+    sessions, text_or_bytes,
 };
 
 const BOOKMARK_DEFAULT_MS: u64 = 5_000;
@@ -112,18 +112,19 @@ impl WatchSpec {
         let is_keys = matches!(request.kind.as_str(), "" | "key");
         let span = if is_keys { keys(namespace, request)? } else { of_kind(namespace, request)? };
         if request.revision == Some(0) {
-            return Err(refuse("revision", "revisions start at 1: leave it out to start with the next change"));
+            return Err(invalid_field("revision", "revisions start at 1: leave it out to start with the next change"));
         }
         if request.snapshot && request.revision.is_some() {
-            return Err(refuse("snapshot", "a snapshot shows the current state: leave out `revision`"));
+            return Err(invalid_field("snapshot", "a snapshot shows the current state: leave out `revision`"));
         }
         let (resume, mark) = split_cluster_suffix(&request.resume);
         let after = match (request.revision, resume) {
             (None, "") => None,
             (Some(revision), "") => Some(Position::end_of(Revision(revision - 1))),
-            (Some(_), _) => return Err(refuse("resume", "use `resume` or `revision`, not both")),
+            (Some(_), _) => return Err(invalid_field("resume", "use `resume` or `revision`, not both")),
             (None, resume) => {
-                let invalid = || refuse("resume", "this is not the `resume` of a response: send it back unchanged");
+                let invalid =
+                    || invalid_field("resume", "this is not the `resume` of a response: send it back unchanged");
                 Some(Position::parse(resume).ok_or_else(invalid)?)
             }
         };
@@ -131,7 +132,7 @@ impl WatchSpec {
         let field = if resume.is_empty() { "revision" } else { "resume" };
         let bookmark_ms = request.bookmark_ms.unwrap_or(BOOKMARK_DEFAULT_MS);
         if !BOOKMARK_MS.contains(&bookmark_ms) {
-            return Err(refuse("bookmark_ms", "`bookmark_ms` must be from 100 to 600000"));
+            return Err(invalid_field("bookmark_ms", "`bookmark_ms` must be from 100 to 600000"));
         }
         let bookmark_interval = Duration::from_millis(bookmark_ms);
         Ok(Self {
@@ -161,26 +162,26 @@ impl WatchSpec {
         let reason = format!(
             "this cluster has never reached that position, its newest revision is {newest}: take a snapshot and continue from there"
         );
-        refusal(refuse(self.field, reason))
+        into_status(invalid_field(self.field, reason))
     }
 }
 
 fn keys(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -> Result<Span, ApiError> {
     if !request.name.is_empty() {
-        return Err(refuse("name", "a watch of keys uses `key`, not `name`"));
+        return Err(invalid_field("name", "a watch of keys uses `key`, not `name`"));
     }
     let key = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     if key.len().max(end.len()) > KEY_BYTES_MAX {
-        return Err(refuse("key", format!("a key has at most {KEY_BYTES_MAX} bytes")));
+        return Err(invalid_field("key", format!("a key has at most {KEY_BYTES_MAX} bytes")));
     }
     let start = Key::new(Space::Keys, namespace, key);
     match (request.prefix, end) {
         (true, []) => Ok(Span { end: Some(prefix_end(&start)), start }),
-        (true, _) => Err(refuse("end", "use `prefix` or `end`, not both")),
-        (false, []) if key.is_empty() => Err(refuse("key", "set `key` or `prefix`")),
+        (true, _) => Err(invalid_field("end", "use `prefix` or `end`, not both")),
+        (false, []) if key.is_empty() => Err(invalid_field("key", "set `key` or `prefix`")),
         (false, []) => Ok(Span::one(start)),
-        (false, end) if end <= key => Err(refuse("end", "the range is empty")),
+        (false, end) if end <= key => Err(invalid_field("end", "the range is empty")),
         (false, end) => Ok(Span { start, end: Some(Key::new(Space::Keys, namespace, end)) }),
     }
 }
@@ -188,21 +189,21 @@ fn keys(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -> R
 fn of_kind(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -> Result<Span, ApiError> {
     let has_key = !request.key.is_empty() || !request.key_bytes.is_empty();
     if has_key || !request.end.is_empty() || !request.end_bytes.is_empty() {
-        return Err(refuse("key", "a watch of this kind uses `name` and `prefix`, not keys"));
+        return Err(invalid_field("key", "a watch of this kind uses `name` and `prefix`, not keys"));
     }
     if request.name.len() > KEY_BYTES_MAX {
-        return Err(refuse("name", format!("a name has at most {KEY_BYTES_MAX} bytes")));
+        return Err(invalid_field("name", format!("a name has at most {KEY_BYTES_MAX} bytes")));
     }
     if request.kind == "any" {
         if !request.name.is_empty() {
-            return Err(refuse("name", "a watch of kind `any` has no name"));
+            return Err(invalid_field("name", "a watch of kind `any` has no name"));
         }
         let start = Key::new(Space::Native, namespace, b"");
         return Ok(Span { end: Some(Key::end_of(Space::Native, namespace)), start });
     }
     let letter = render::kind_byte(&request.kind)?;
     if request.name.is_empty() && !request.prefix {
-        return Err(refuse("name", "set `name` or `prefix`"));
+        return Err(invalid_field("name", "set `name` or `prefix`"));
     }
     let name = render::stored_name(letter, &request.name, request.prefix)?;
     Ok(object_span(namespace, letter, &name, request.prefix))
@@ -210,10 +211,12 @@ fn of_kind(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::WatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
-    let spec = WatchSpec::read(&context, &request).map_err(refusal)?;
-    let _slot =
-        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
+    let request: v1::WatchRequest = decode_rate_limited(&context, message?).map_err(into_status)?;
+    let spec = WatchSpec::read(&context, &request).map_err(into_status)?;
+    let _slot = context
+        .acquire_stream_permit(Some(outgoing.budget()))
+        .map_err(errors::no_stream_permit)
+        .map_err(into_status)?;
     outgoing.mark_resumable();
     let run = async {
         let mut sender = EventSender { batcher: MessageBatcher::new(&outgoing), handle: &context.handle };
@@ -431,7 +434,7 @@ async fn page(
     let (span, is_keys, is_first) = (spec.span.clone(), spec.is_keys, on.is_none());
     let page = move |view: &tenure_runtime::driver::handle::View<'_>| {
         let machine = view.machine;
-        authorize(machine, view.asker, &span).map_err(|refusal| failed(RequestError::Denied(refusal)))?;
+        authorize(machine, view.principal, &span).map_err(|rule_error| failed(RequestError::Denied(rule_error)))?;
         let (pinned, after) =
             on.map_or((machine.revision(), None), |(start, key)| (Revision(start.revision), Some(key)));
         let lowest = machine.compacted_for_key(&span.start);
@@ -449,7 +452,7 @@ async fn page(
             };
             bytes += records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
             let is_visible =
-                |record: &Record| !is_of_all_kinds(&span) || machine.can_read_record(view.asker, record.key());
+                |record: &Record| !is_of_all_kinds(&span) || machine.can_read_record(view.principal, record.key());
             page.records.extend(records.into_iter().filter(is_visible));
             page.next = next;
             if page.next.is_none() || page.records.len() >= PAGE || bytes >= bytes_max {
@@ -462,7 +465,7 @@ async fn page(
 
 fn compacted(lowest: Revision) -> Status {
     let rejection = tenure_machine::Rejection::Compacted { lowest };
-    refusal(Box::new(errors::native_rejection(&rejection, CallKind::Read, tenure_machine::LogTime(0))))
+    into_status(Box::new(errors::from_rejection(&rejection, CallKind::Read, tenure_machine::LogTime(0))))
 }
 
 fn resync(lowest: Revision) -> v1::WatchReply {
@@ -523,7 +526,7 @@ fn with_record(mut reply: v1::WatchReply, record: &Record) -> v1::WatchReply {
 async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::WatchPollReply, ApiError> {
     let wait = request.wait_ms.unwrap_or(POLL_MAX_MS);
     if wait > POLL_MAX_MS {
-        return Err(refuse("wait_ms", format!("a poll waits at most {POLL_MAX_MS} ms")));
+        return Err(invalid_field("wait_ms", format!("a poll waits at most {POLL_MAX_MS} ms")));
     }
     let brief = request.brief;
     let request = v1::WatchRequest {
@@ -544,7 +547,7 @@ async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::Wat
     let mut spec = WatchSpec::read(&context, &request)?;
     spec.bookmark_interval = Duration::from_millis(wait);
     let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
-    let refused = |status: Status| status.problem.unwrap_or_else(|| refuse("watch", status.message));
+    let refused = |status: Status| status.problem.unwrap_or_else(|| invalid_field("watch", status.message));
     let (mut events, after) = poll_events(&context, &spec).await.map_err(refused)?;
     let is_change = |event: &v1::WatchReply| matches!(event.r#type(), Type::Put | Type::Delete);
     let changes: Vec<_> = events.iter_mut().filter(|event| is_change(event)).collect();
@@ -637,7 +640,7 @@ async fn poll_snapshot(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::W
             "a snapshot by poll has at most {PAGE} objects and {} MiB: use a longer prefix or a stream",
             POLL_BYTES >> 20
         );
-        return Err(refusal(Box::new(errors::too_many(reason, PAGE))));
+        return Err(into_status(Box::new(errors::too_many(reason, PAGE))));
     }
     let events = page.records.iter().map(|record| snapshot_event(record, page.revision)).collect();
     Ok((events, Position::end_of(page.revision)))

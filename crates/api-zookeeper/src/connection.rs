@@ -124,7 +124,7 @@ impl<'a> ClientConnection<'a> {
             metrics,
             socket,
             address: peer.address,
-            reads: Some(Box::new(ReadBatch::new(session.id, identities.clone(), context.audited.clone()))),
+            reads: Some(Box::new(ReadBatch::new(session.id, identities.clone(), context.audit_entry.clone()))),
             context,
             zxid: session.seen.0,
             session,
@@ -366,7 +366,7 @@ impl<'a> ClientConnection<'a> {
 
     /// The paths of a write, if the audit log is enabled. Fails if the write could not be recorded.
     fn audited_paths(&self, changes: &[TreeChange], kind: &WriteKind) -> Result<Vec<Box<str>>, CloseReason> {
-        let Some(entry) = &self.context.audited else { return Ok(Vec::new()) };
+        let Some(entry) = &self.context.audit_entry else { return Ok(Vec::new()) };
         if entry.for_request(kind.call(), Default::default()).must_be_refused() {
             return Err(CloseReason::Refused(format!("the audit log {} cannot be written", entry.file())));
         }
@@ -374,7 +374,7 @@ impl<'a> ClientConnection<'a> {
     }
 
     fn audit(&self, kind: &WriteKind, paths: &[Box<str>], code: &str, revision: Option<u64>) {
-        if let Some(entry) = &self.context.audited {
+        if let Some(entry) = &self.context.audit_entry {
             let entry = entry.for_request(kind.call(), Default::default());
             entry.end_with_paths(code, code == "PermissionDenied", revision, paths);
         }
@@ -413,7 +413,7 @@ impl<'a> ClientConnection<'a> {
             DriverReply::Renewed(..) if tag == RENEWAL => return Ok(()),
             DriverReply::Read(Ok(ReadResult::Custom(reads)), _) => {
                 let reads: Box<dyn std::any::Any> = reads;
-                self.finish_reads(reads.downcast().expect("the core returns what it was given"));
+                self.finish_reads(reads.downcast().expect("the driver returns what it was given"));
                 return Ok(());
             }
             reply => reply,

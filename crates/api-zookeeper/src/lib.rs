@@ -128,8 +128,8 @@ impl ZooKeeperApi {
         let _counted = self.count_address(peer.address.ip().to_canonical())?;
         // Load balancers connect and send nothing, which is not worth logging.
         let head = timeout_at(deadline, socket.head()).await.map_err(|_| CloseReason::Normal)??;
-        if let Some(barred) = peer.rejection.filter(|_| head != *b"ruok") {
-            return Err(CloseReason::Refused(barred.status().message));
+        if let Some(rejection) = peer.rejection.filter(|_| head != *b"ruok") {
+            return Err(CloseReason::Refused(rejection.status().message));
         }
         if let Some(word) = four_letter_words::parse(head) {
             socket.out.extend_from_slice(four_letter_words::respond(word, self).await?.as_bytes());
@@ -153,9 +153,9 @@ impl ZooKeeperApi {
         // With access control on, a ZooKeeper connection needs an authenticated user, like creating
         // a native session.
         let admitted = self.context.clone().admit(&call, "/tenure.v1.Sessions/Create").await;
-        let admitted = admitted.map_err(|unknown| match unknown {
+        let admitted = admitted.map_err(|auth_error| match auth_error {
             AuthError::Failed(failure) => CloseReason::Failed(failure),
-            unknown => CloseReason::Refused(unknown.message().to_owned()),
+            auth_error => CloseReason::Refused(auth_error.message().to_owned()),
         });
         if let Some(entry) = &call.audit_entry {
             let is_refused = matches!(admitted, Err(CloseReason::Refused(_)));

@@ -18,8 +18,9 @@ pub(crate) struct ZooKeeperMetrics {
     pub(crate) received: Counter,
     /// Responses and watch events sent.
     pub(crate) sent: Counter,
-    /// The sum of all request latencies in microseconds, followed by their maximum.
+    /// The sum of all request latencies in microseconds.
     pub(crate) latency: Counter,
+    /// The longest request latency in microseconds.
     pub(crate) latency_max: AtomicU64,
 }
 

@@ -27,7 +27,7 @@ const MULTI_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct ReadBatch {
     session: SessionId,
     pub(crate) identities: Arc<[Identity]>,
-    audited: Option<Arc<AuditEntry>>,
+    audit_entry: Option<Arc<AuditEntry>>,
     /// The reads that have not run yet, each with its xid.
     pub(crate) waiting: VecDeque<(i32, ReadRequest)>,
     /// Encoded frames: responses, and events that the client has missed.
@@ -77,9 +77,9 @@ impl CustomRead for ReadBatch {
 }
 
 impl ReadBatch {
-    pub(crate) fn new(session: SessionId, identities: Arc<[Identity]>, audited: Option<Arc<AuditEntry>>) -> Self {
+    pub(crate) fn new(session: SessionId, identities: Arc<[Identity]>, audit_entry: Option<Arc<AuditEntry>>) -> Self {
         let (waiting, out) = Default::default();
-        Self { session, identities, audited, waiting, out, zxid: 0, watch_bytes: 0, longest: None }
+        Self { session, identities, audit_entry, waiting, out, zxid: 0, watch_bytes: 0, longest: None }
     }
 
     /// Appends the body of a successful response, or returns a ZooKeeper error code.
@@ -143,7 +143,7 @@ impl ReadBatch {
 
     fn read_node(&self, view: &View<'_>, number: i32, path: &str, out: &mut Vec<u8>) -> Result<(), ZnodeError> {
         let node = self.node(view, path, if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ });
-        if let Some(entry) = &self.audited {
+        if let Some(entry) = &self.audit_entry {
             let is_refused = node == Err(ZnodeError::NoAuth);
             let code = if is_refused { "PermissionDenied" } else { node.map_or("NotFound", |_| "OK") };
             let entry = entry.for_request("/zookeeper/Get", Default::default());
@@ -167,7 +167,9 @@ impl ReadBatch {
     /// Looks up a znode, and checks both its ACL and the permissions of the Tenure user.
     fn node<'a>(&self, view: &View<'a>, path: &str, permissions: u32) -> Result<&'a Znode, ZnodeError> {
         let name = NameSet::One(path.as_bytes());
-        view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Znodes, name).map_err(|_| ZnodeError::NoAuth)?;
+        view.machine
+            .may_read(view.principal, NamespaceId::DEFAULT, Kind::Znodes, name)
+            .map_err(|_| ZnodeError::NoAuth)?;
         view.machine.znode(path, &self.identities, permissions).map(|node| &**node)
     }
 

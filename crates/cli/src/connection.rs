@@ -400,7 +400,7 @@ impl CommonArgs {
 
     /// The credentials of this command, for calls to one particular member.
     pub(crate) async fn credentials(&self) -> Result<AuthToken, Failure> {
-        Ok(self.client()?.proof().await?)
+        Ok(self.client()?.auth_token().await?)
     }
 
     /// Connects to the first member that accepts a connection. `wait` is added to the command

@@ -406,14 +406,14 @@ impl Client {
     async fn call_member(&self, channel: Channel, path: &'static str, request: Bytes) -> Result<Bytes, Error> {
         let credentials = &self.inner.credentials;
         let login = credentials.current();
-        let refused = match grpc::call_encoded(channel.clone(), &login.proof, path, request.clone()).await {
+        let refused = match grpc::call_encoded(channel.clone(), &login.auth_token, path, request.clone()).await {
             Ok(response) => return Ok(response),
             Err(status) => read_error(&status),
         };
         if refused.code() != Some(Code::Unauthenticated) || !credentials.renew(&login).await? {
             return Err(refused);
         }
-        let response = grpc::call_encoded(channel, &credentials.current().proof, path, request).await;
+        let response = grpc::call_encoded(channel, &credentials.current().auth_token, path, request).await;
         response.map_err(|status| read_error(&status))
     }
 
@@ -424,8 +424,8 @@ impl Client {
         if ours == 0 {
             return None;
         }
-        let proof = self.inner.credentials.current().proof;
-        let status = grpc::call(channel, &proof, v1::StatusGetRequest {}).await.ok()?;
+        let auth_token = self.inner.credentials.current().auth_token;
+        let status = grpc::call(channel, &auth_token, v1::StatusGetRequest {}).await.ok()?;
         wrong_cluster(status.cluster_id, ours)
     }
 
@@ -439,7 +439,7 @@ impl Client {
             let late = |_| Err(Error::Unavailable { reason: "no response to a login in time".to_owned() });
             timeout_at(until, self.inner.credentials.ensure_login()).await.unwrap_or_else(late)
         };
-        Ok(self.while_unavailable(until, log_in).await?.proof)
+        Ok(self.while_unavailable(until, log_in).await?.auth_token)
     }
 
     /// The value of the header `authorization`, for calls that do not use this library.
@@ -447,7 +447,7 @@ impl Client {
     /// # Errors
     /// If no member can be reached, or none accepts the login.
     #[doc(hidden)]
-    pub async fn proof(&self) -> Result<AuthToken, Error> {
+    pub async fn auth_token(&self) -> Result<AuthToken, Error> {
         self.log_in(Instant::now() + self.timeout()).await
     }
 

@@ -75,7 +75,7 @@ impl fmt::Debug for LoginOptions {
 /// The current login.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Login {
-    pub(crate) proof: AuthToken,
+    pub(crate) auth_token: AuthToken,
     /// Identifies this login: the number of login attempts before it.
     number: u64,
 }
@@ -104,12 +104,12 @@ struct LoginState {
 impl Credentials {
     pub(crate) fn new(login: &LoginOptions, members: Vec<(Remote, Channel)>) -> Result<Self, Error> {
         let LoginOptions { user, token } = login.clone();
-        let proof = token.map(|token| bearer(&token)).transpose()?;
+        let auth_token = token.map(|token| bearer(&token)).transpose()?;
         let state = LoginState {
-            is_ready: proof.is_some() || user.is_none(),
+            is_ready: auth_token.is_some() || user.is_none(),
             // A token from the client options may be of any age.
-            due: proof.is_some().then(|| Instant::now() + RECHECK_INTERVAL),
-            login: Login { proof, number: 0 },
+            due: auth_token.is_some().then(|| Instant::now() + RECHECK_INTERVAL),
+            login: Login { auth_token, number: 0 },
             is_busy: false,
             failed: None,
         };
@@ -148,7 +148,7 @@ impl Credentials {
     /// Logs in again after the login `refused` was rejected. Returns false if this client has no
     /// password, or needs none.
     pub(crate) async fn renew(&self, refused: &Login) -> Result<bool, Error> {
-        Ok(self.can_log_in() && self.0.wait_for_login_after(refused.number).await?.proof.is_some())
+        Ok(self.can_log_in() && self.0.wait_for_login_after(refused.number).await?.auth_token.is_some())
     }
 }
 
@@ -186,18 +186,18 @@ impl CredentialsInner {
 
     /// Returns a token with its TTL, or `None` if access control is off.
     async fn log_in(&self) -> Result<Option<(AsciiMetadataValue, Duration)>, Error> {
-        let (request, proof) = match &self.user {
+        let (request, auth_token) = match &self.user {
             Some((name, password)) => {
                 (v1::LoginRequest { user: name.clone(), password: password.read()?, ..Default::default() }, None)
             }
             // A valid token can be exchanged for a new one.
-            None => (v1::LoginRequest::default(), self.state.borrow().login.proof.clone()),
+            None => (v1::LoginRequest::default(), self.state.borrow().login.auth_token.clone()),
         };
         let until = Instant::now() + LOGIN_MAX;
         loop {
             let (mut last, mut pause) = (Error::Unavailable { reason: "no endpoint".to_owned() }, None);
             for (remote, channel) in &self.members {
-                last = match timeout(TRY_TIMEOUT, grpc::call(channel.clone(), &proof, request.clone())).await {
+                last = match timeout(TRY_TIMEOUT, grpc::call(channel.clone(), &auth_token, request.clone())).await {
                     Ok(Ok(reply)) => return Ok(Some((bearer(&reply.token)?, Duration::from_millis(reply.ttl_ms)))),
                     Ok(Err(status)) => read_error(&status),
                     Err(_) => Error::Unavailable { reason: "no response to a login in time".to_owned() },
@@ -238,12 +238,12 @@ impl LoginState {
         self.is_busy = false;
         let now = Instant::now();
         match outcome {
-            Ok(Some((proof, ttl))) => {
-                (self.login.proof, self.is_ready, self.failed) = (Some(proof), true, None);
+            Ok(Some((auth_token, ttl))) => {
+                (self.login.auth_token, self.is_ready, self.failed) = (Some(auth_token), true, None);
                 self.due = Some(now + ttl / 2);
             }
             Ok(None) => {
-                self.login.proof = None;
+                self.login.auth_token = None;
                 (self.is_ready, self.failed, self.due) = (true, None, Some(now + RECHECK_INTERVAL));
             }
             Err(error) => {
@@ -281,6 +281,6 @@ mod tests {
         let mut state = LoginState { login: Login::default(), is_ready: false, due: None, is_busy: true, failed: None };
         state.record_result(Ok(Some((bearer("t").unwrap(), Duration::from_secs(60)))));
         state.record_result(Err(Error::Unavailable { reason: "gone".to_owned() }));
-        assert!(state.is_ready && state.login.proof.is_some() && state.due.is_some() && state.login.number == 2);
+        assert!(state.is_ready && state.login.auth_token.is_some() && state.due.is_some() && state.login.number == 2);
     }
 }

@@ -52,8 +52,8 @@ impl<N: Into<String>> From<(N, u64, u64)> for LockProof {
 }
 
 impl From<LockProof> for v1::RequireLock {
-    fn from(proof: LockProof) -> Self {
-        Self { name: proof.name, token: proof.token, session: proof.session }
+    fn from(auth_token: LockProof) -> Self {
+        Self { name: auth_token.name, token: auth_token.token, session: auth_token.session }
     }
 }
 
@@ -195,7 +195,7 @@ setters! { impl Put<'_>;
 
     /// Writes only if this lock is held under this token. Otherwise, the call is refused with
     /// [`Code::Fenced`](crate::Code::Fenced).
-    fn require_lock(it, proof: impl Into<LockProof>) { it.request.require_locks.push(proof.into().into()) }
+    fn require_lock(it, auth_token: impl Into<LockProof>) { it.request.require_locks.push(auth_token.into().into()) }
 
     /// Writes only if the key does not exist. Otherwise, the call is refused with
     /// [`Code::Conflict`](crate::Code::Conflict) and the current record.
@@ -254,7 +254,7 @@ setters! { impl Delete<'_>;
 
     /// Deletes only if this lock is held under this token. Otherwise, the call is refused with
     /// [`Code::Fenced`](crate::Code::Fenced).
-    fn require_lock(it, proof: impl Into<LockProof>) { it.request.require_locks.push(proof.into().into()) }
+    fn require_lock(it, auth_token: impl Into<LockProof>) { it.request.require_locks.push(auth_token.into().into()) }
 
     /// Deletes only if the key has this version. Not for ranges.
     fn expect_version(it, version: u64) { it.request.expect = expect(Fact::Version(version)) }

@@ -336,7 +336,7 @@ impl Dispatcher {
             // The client may have logged in after this connection was opened. If no request is in
             // flight, reconnect with the token.
             let needs_login = !link.is_authenticated && state.open.is_empty() && !waiting.is_empty();
-            if needs_login && self.credentials.current().proof.is_some() {
+            if needs_login && self.credentials.current().auth_token.is_some() {
                 return;
             }
             if let Err(reason) = state.handle_commands(waiting) {
@@ -530,16 +530,16 @@ async fn choose_cluster(remotes: &[Remote], credentials: &Credentials, limit: Du
 async fn open(remote: &Remote, credentials: &Credentials) -> Result<Link, Error> {
     let channel = remote.connect().await.map_err(|reason| Error::Unavailable { reason })?;
     let (requests, outgoing) = mpsc::channel(4);
-    let proof = credentials.current().proof;
+    let auth_token = credentials.current().auth_token;
     // Open the stream and fetch the status concurrently, to avoid an extra round trip.
     let (opened, status) = tokio::join!(
-        grpc::exchange(channel.clone(), &proof, ReceiverStream::new(outgoing)),
-        grpc::call(channel, &proof, v1::StatusGetRequest {}),
+        grpc::exchange(channel.clone(), &auth_token, ReceiverStream::new(outgoing)),
+        grpc::call(channel, &auth_token, v1::StatusGetRequest {}),
     );
     let unavailable = |status: &tonic::Status| Error::Unavailable { reason: remote.explain(status_message(status)) };
     let replies = opened.map_err(|status| grpc::denial(&status).unwrap_or_else(|| unavailable(&status)))?;
     let v1::StatusGetReply { cluster_id: cluster, issuer_id: issuer, .. } = status.unwrap_or_default();
-    Ok(Link { requests, replies, is_authenticated: proof.is_some(), cluster, issuer })
+    Ok(Link { requests, replies, is_authenticated: auth_token.is_some(), cluster, issuer })
 }
 
 fn status_message(status: &tonic::Status) -> String {

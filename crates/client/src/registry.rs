@@ -378,7 +378,7 @@ struct RegistrationCore {
 
 impl fmt::Debug for Registration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Registered")
+        f.debug_struct("Registration")
             .field("service", &self.core.request.service)
             .field("instance", &self.core.request.instance)
             .field("token", &self.token())

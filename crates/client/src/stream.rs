@@ -161,9 +161,9 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
         let offset = self.tries.saturating_sub(1) as usize % members.len();
         members.rotate_left(offset);
         for (number, (remote, channel)) in members {
-            let (request, proof) = (self.request.clone(), self.login.proof.clone());
+            let (request, auth_token) = (self.request.clone(), self.login.auth_token.clone());
             let opening = async {
-                let mut responses = grpc::stream(channel.clone(), &proof, request).await?;
+                let mut responses = grpc::stream(channel.clone(), &auth_token, request).await?;
                 let first = if Q::RESPONDS_IMMEDIATELY { responses.message().await? } else { None };
                 Ok::<_, tonic::Status>((responses, first))
             };

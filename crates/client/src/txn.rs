@@ -104,8 +104,8 @@ impl Check {
 
     /// Checks that the lock is held under this token.
     #[must_use]
-    pub fn lock_held(proof: impl Into<LockProof>) -> Self {
-        Fact::LockHeld(proof.into().into()).into()
+    pub fn lock_held(auth_token: impl Into<LockProof>) -> Self {
+        Fact::LockHeld(auth_token.into().into()).into()
     }
 
     /// Checks that the delivery is its job's newest one, and has not ended.

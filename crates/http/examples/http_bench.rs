@@ -262,10 +262,10 @@ fn main() {
     let seconds = arguments.first().map_or("3", String::as_str);
     // Repeats one configuration, for a profiler. The arguments are: seconds, stack, mode, threads,
     // PING delay in us, connections.
-    if let [_, stack, mode, threads, held, connections] = &arguments[..] {
+    if let [_, stack, mode, threads, permit, connections] = &arguments[..] {
         let stack = if stack == "hyper" { "hyper" } else { "tenure" };
-        let held = Duration::from_micros(held.parse().unwrap());
-        measure(stack, mode, threads, held, connections.parse().unwrap(), seconds);
+        let permit = Duration::from_micros(permit.parse().unwrap());
+        measure(stack, mode, threads, permit, connections.parse().unwrap(), seconds);
         return;
     }
     println!("| stack | behind | threads | PING held us | connections | server us/call | calls | p50 us | p99 us |");

@@ -72,7 +72,7 @@ pub trait Health: Send + Sync + 'static {
     fn metrics(&self, out: &mut Exposition);
 }
 
-pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> Response<Body> {
+pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) -> Response<Body> {
     let (verb, uri) = (&head.method, &head.uri);
     let path = uri.path();
     if path.starts_with("//") {
@@ -85,7 +85,7 @@ pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> R
         }
         return response;
     }
-    if let Some(tour) = app.config.tour.filter(|_| !app.is_for_pages()) {
+    if let Some(tour) = state.config.tour.filter(|_| !state.is_for_pages()) {
         if path == "/tour" {
             let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
             response.headers_mut().insert(LOCATION, HeaderValue::from_static("tour/"));
@@ -94,7 +94,7 @@ pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> R
         if let Some(below) = path.strip_prefix("/tour/") {
             // The scenarios of the interactive tour start processes, so only a local caller of a
             // member without access control may run one. Such a caller can already change all data.
-            let may_run = is_from_this_machine(peer.address, &head.headers) && !app.health.has_access_control();
+            let may_run = is_from_this_machine(peer.address, &head.headers) && !state.health.has_access_control();
             return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
         }
     }
@@ -118,10 +118,10 @@ pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> R
     match path {
         path if is_web_page => crate::web::serve(path),
         "/version" => with_content_type("application/json", version()),
-        "/health" => health(app, query).await,
-        "/metrics" => metrics(app, head.headers, peer).await,
-        "/openapi.json" => with_content_type("application/json", openapi(app)),
-        _ => checks(app, path.starts_with("/livez"), subpath, query).await,
+        "/health" => health(state, query).await,
+        "/metrics" => metrics(state, head.headers, peer).await,
+        "/openapi.json" => with_content_type("application/json", openapi(state)),
+        _ => checks(state, path.starts_with("/livez"), subpath, query).await,
     }
 }
 
@@ -131,20 +131,20 @@ fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Bod
     response
 }
 
-async fn metrics(app: &ServerState, metadata: http::HeaderMap, peer: ClientInfo) -> Response<Body> {
+async fn metrics(state: &ServerState, metadata: http::HeaderMap, peer: ClientInfo) -> Response<Body> {
     let caller = RequestMetadata::from_client(peer, Encoding::NativeJson, metadata);
     // The dedicated monitoring port is for operators, who may see all metrics.
-    let limited = if app.is_for_pages() { Ok(None) } else { app.health.metrics_for(&caller).await };
+    let limited = if state.is_for_pages() { Ok(None) } else { state.health.metrics_for(&caller).await };
     match limited {
         Ok(text) => {
-            with_content_type("text/plain; version=0.0.4; charset=utf-8", text.unwrap_or_else(|| app.metrics()))
+            with_content_type("text/plain; version=0.0.4; charset=utf-8", text.unwrap_or_else(|| state.metrics()))
         }
         Err(status) => plain(status.code.http(), status.message + "\n"),
     }
 }
 
-fn openapi(app: &ServerState) -> Bytes {
-    app.openapi.get_or_init(|| crate::openapi::document(app.transcoder()).into()).clone()
+fn openapi(state: &ServerState) -> Bytes {
+    state.openapi.get_or_init(|| crate::openapi::document(state.transcoder()).into()).clone()
 }
 
 fn version() -> String {
@@ -152,10 +152,10 @@ fn version() -> String {
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#)
 }
 
-async fn health(app: &ServerState, query: &str) -> Response<Body> {
+async fn health(state: &ServerState, query: &str) -> Response<Body> {
     let serializable = parameter(query, "serializable").next().is_some_and(|value| value == "true");
     let excluded: Vec<String> = parameter(query, "exclude").map(Cow::into_owned).collect();
-    match with_timeout(app.health.health(serializable, &excluded)).await {
+    match with_timeout(state.health.health(serializable, &excluded)).await {
         Ok(()) => plain(StatusCode::OK, r#"{"health":"true","reason":""}"#),
         Err(reason) => {
             let reason = serde_json::Value::String(reason);
@@ -166,7 +166,7 @@ async fn health(app: &ServerState, query: &str) -> Response<Body> {
 }
 
 /// Serves `/livez`, `/readyz`, and individual checks such as `/readyz/non_learner`.
-async fn checks(app: &ServerState, live: bool, only: Option<&str>, query: &str) -> Response<Body> {
+async fn checks(state: &ServerState, live: bool, only: Option<&str>, query: &str) -> Response<Body> {
     let mut wanted = CHECKS.to_vec();
     wanted.retain(|name| !live || *name == LIVE_CHECK);
     match only {
@@ -180,7 +180,7 @@ async fn checks(app: &ServerState, live: bool, only: Option<&str>, query: &str) 
     let mut is_healthy = true;
     for name in wanted {
         // Writing to a `String` cannot fail.
-        let _ = match with_timeout(app.health.run(name)).await {
+        let _ = match with_timeout(state.health.run(name)).await {
             Ok(()) => writeln!(report, "[+]{name} ok"),
             Err(reason) => {
                 is_healthy = false;

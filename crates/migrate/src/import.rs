@@ -105,7 +105,7 @@ pub struct ImportedState {
     /// The newest change: its revision, and its position within the revision.
     newest: RevisionId,
     /// The users and roles that were skipped because Tenure does not allow their names.
-    pub left_out: Vec<String>,
+    pub skipped: Vec<String>,
     /// The number of keys whose lease does not exist. Such keys never expire, as in etcd.
     pub orphans: u64,
 }
@@ -232,13 +232,13 @@ impl ImportedState {
         for user in &access.users {
             match name_of(&user.name) {
                 Ok(name) => drop(self.state.users.insert(name, user_of(user))),
-                Err(name) => self.left_out.push(format!("user {name}")),
+                Err(name) => self.skipped.push(format!("user {name}")),
             }
         }
         for role in &access.roles {
             match name_of(&role.name) {
                 Ok(name) => drop(self.state.roles.insert(name, role_of(role))),
-                Err(name) => self.left_out.push(format!("role {name}")),
+                Err(name) => self.skipped.push(format!("role {name}")),
             }
         }
     }

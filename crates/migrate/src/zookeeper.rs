@@ -133,7 +133,7 @@ pub struct Tree {
     pub ephemeral: u64,
     /// Descriptions of what was not copied: quotas, and znodes that clients have put below
     /// `/zookeeper`.
-    pub left_out: Vec<String>,
+    pub skipped: Vec<String>,
     /// The number of ACL entries for each auth scheme that Tenure does not support.
     pub unknown_schemes: BTreeMap<Box<str>, u64>,
 }
@@ -285,7 +285,7 @@ impl Mirror {
     pub async fn take_tree(&mut self) -> Result<Tree, SourceError> {
         let mut tree = Tree { zxid: self.zxid(), ..Tree::default() };
         let own = self.connection.system_znodes().await?;
-        tree.left_out = own.iter().filter_map(|path| describe_skipped(path, &self.address.root)).collect();
+        tree.skipped = own.iter().filter_map(|path| describe_skipped(path, &self.address.root)).collect();
         let mut nodes = take(&mut self.ancestors);
         for (path, entry) in take(&mut self.nodes) {
             if is_ephemeral(&entry.node) {

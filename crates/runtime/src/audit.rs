@@ -597,10 +597,10 @@ struct LoggedNames {
 impl LoggedNames {
     /// Collects the key and object names in an encoded message. If the message is invalid, keeps
     /// the names before the error.
-    fn collect(&mut self, shape: &MessageLayout, mut message: &[u8], depth: usize) {
+    fn collect(&mut self, layout: &MessageLayout, mut message: &[u8], depth: usize) {
         while let Some((number, raw)) = next_field(&mut message) {
             // Skip map fields: their keys are chosen by callers, and are not object names.
-            let field = shape.fields.iter().find(|field| field.number == number && field.form != Cardinality::Map);
+            let field = layout.fields.iter().find(|field| field.number == number && field.form != Cardinality::Map);
             let Some(field) = field else { continue };
             match (&field.kind, raw) {
                 (FieldType::Message(inner), RawValue::Bytes(content)) if depth > 0 => {

@@ -32,7 +32,7 @@ use crate::limits::send_backlog::ResponsePermitError;
 use crate::listener::ClientInfo;
 use crate::lock;
 
-/// The protocol of a call. A service only needs it where the protocols differ in behaviour.
+/// How a call arrived: as gRPC or as JSON. A service only needs it where their behaviour differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     /// gRPC, for both the etcd API and the native API.
@@ -321,7 +321,7 @@ impl From<Bytes> for UnaryResponse {
 
 impl UnaryResponse {
     /// The length of the encoded message, in bytes.
-    pub fn len(&self) -> usize {
+    pub fn message_len(&self) -> usize {
         match self {
             Self::Whole(message) => message.len(),
             Self::Chunked(response) => response.message_len(),
@@ -493,7 +493,7 @@ impl Deframer {
     }
 
     /// The next complete message, if there is one.
-    pub fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         let head: &[u8] = if self.chunk.is_empty() { &self.buffer } else { &self.chunk };
         let Some(len) = self.message_len(head)? else { return Ok(None) };
         // Do not reserve `len` bytes here: the caller may never send them.
@@ -635,7 +635,7 @@ impl Incoming {
 impl H2Reader {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            match self.deframer.next() {
+            match self.deframer.next_message() {
                 Ok(Some(message)) => {
                     if message.len() > 2 * FIELDS_MAX && !has_fields_at_most(&message, FIELDS_MAX) {
                         let text = format!("grpc: received message with more than {FIELDS_MAX} fields");

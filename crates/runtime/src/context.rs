@@ -31,7 +31,7 @@ pub struct Context {
     pub handle: Handle,
     pub settings: Arc<Settings>,
     /// The current call's audit log entry, if it has one.
-    pub audited: Option<Arc<AuditEntry>>,
+    pub audit_entry: Option<Arc<AuditEntry>>,
     /// The caller's network address.
     pub peer: Option<SocketAddr>,
 }

@@ -30,12 +30,12 @@ pub fn code_of(rejection: &Rejection) -> &'static str {
         Rejection::MemberExists { .. } | Rejection::OtherStorage { .. } | Rejection::RolledBack { .. } => "CONFLICT",
         Rejection::KeyConflict { .. } => "CONFLICT",
         Rejection::MemberRemoved { .. } => "NOT_FOUND",
-        Rejection::Refused(refusal) => code_of_refusal(refusal.code),
+        Rejection::Refused(refusal) => code_of_rule_error(refusal.code),
         Rejection::At { reason, .. } => code_of(reason),
     }
 }
 
-pub fn code_of_refusal(code: RuleErrorCode) -> &'static str {
+pub fn code_of_rule_error(code: RuleErrorCode) -> &'static str {
     match code {
         RuleErrorCode::Conflict => "CONFLICT",
         RuleErrorCode::Held => "HELD",
@@ -61,7 +61,7 @@ pub fn code_of_refusal(code: RuleErrorCode) -> &'static str {
 }
 
 /// Maps a native API error code to its gRPC code, following the table in `errors.proto`.
-pub fn native_code(code: &str) -> Code {
+pub fn grpc_code(code: &str) -> Code {
     match code {
         "CONFLICT" | "FENCED" | "NEEDS_RECONCILE" | "RESULT_NOT_RETAINED" => Code::FailedPrecondition,
         "HELD" | "DEADLOCK" | "IN_FLIGHT" => Code::Aborted,

@@ -1,7 +1,7 @@
 //! Everything that runs one member and that all APIs share: the driver with its disk and clock,
 //! watches, listeners, authentication, limits, and the connections to other members.
 //!
-//! This crate knows no client protocol. An API gets connections from `listener` or calls from a
+//! This crate parses no client protocol. An API gets connections from `listener` or calls from a
 //! `call::Router`, and turns them into requests for the `driver`. `docs/adding-a-protocol.md`
 //! walks through an example.
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tenure_api_etcd::errors::is_login_failure;
-use tenure_api_native::errors::{native_status, unaudited};
+use tenure_api_native::errors::{to_status, unaudited};
 use tenure_runtime::audit::{Audit, AuditEntry, OpenRecord};
 use tenure_runtime::call::{Method, RequestMetadata, Router, Status, UnaryResponse};
 
@@ -44,7 +44,7 @@ pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
 fn unaudited_status(path: &str, entry: &AuditEntry) -> Status {
     let error = unaudited(&entry.file().to_string());
     match path.starts_with("/tenure.") {
-        true => native_status(error),
+        true => to_status(error),
         false => Status::unavailable(format!("etcdserver: {}", error.message)),
     }
 }

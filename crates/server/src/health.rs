@@ -6,10 +6,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tenure_api_etcd::errors::etcd_failure;
 use tenure_api_etcd::maintenance::is_out_of_space;
-use tenure_api_native::errors::native_auth_error;
-use tenure_api_native::refusal;
+use tenure_api_native::errors::from_auth_error;
+use tenure_api_native::into_status;
 use tenure_http::pages::{CheckFuture, Health, MetricsFuture};
 use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
 use tenure_runtime::call::RequestMetadata;
@@ -22,7 +21,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 async fn read(context: &Context, consistency: Consistency) -> Result<(), String> {
     match tokio::time::timeout(CHECK_TIMEOUT, context.query(consistency, |_| ())).await {
-        Ok(read) => read.map_err(|failure| etcd_failure(&failure).message),
+        Ok(read) => read.map_err(|failure| tenure_api_etcd::errors::from_request_error(&failure).message),
         Err(_) => Err("the member did not respond in time".to_owned()),
     }
 }
@@ -38,7 +37,7 @@ async fn behaviour(context: &Context) -> Result<(), String> {
     {
         Ok(false) => Ok(()),
         Ok(true) => Err("the cluster has not settled on its behaviour version yet".to_owned()),
-        Err(failure) => Err(etcd_failure(&failure).message),
+        Err(failure) => Err(tenure_api_etcd::errors::from_request_error(&failure).message),
     }
 }
 
@@ -98,7 +97,7 @@ impl Health for MemberHealth {
     fn metrics_for<'a>(&'a self, caller: &'a RequestMetadata) -> MetricsFuture<'a> {
         Box::pin(async move {
             let visible = self.visible_namespaces(caller).await;
-            let visible = visible.map_err(|unknown| refusal(Box::new(native_auth_error(unknown))))?;
+            let visible = visible.map_err(|auth_error| into_status(Box::new(from_auth_error(auth_error))))?;
             Ok(visible.map(|visible| {
                 let mut out = Exposition::new();
                 namespaces(&mut out, &self.stats(), |name| visible.iter().any(|known| **known == *name));

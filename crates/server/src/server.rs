@@ -124,7 +124,7 @@ impl Server {
         let driver = Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?;
         let driver = Arc::new(driver);
         let context =
-            Context { peers: peers.clone(), handle: driver.handle.clone(), settings, audited: None, peer: None };
+            Context { peers: peers.clone(), handle: driver.handle.clone(), settings, audit_entry: None, peer: None };
         // `internal` is the context for the member's own requests. The APIs authenticate each
         // caller separately.
         let (context, internal) = (context.clone(), context.into_member());

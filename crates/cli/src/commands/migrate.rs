@@ -145,7 +145,7 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
 /// it was compared.
 fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Option<Checksum>) -> CommandResult {
     let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
-    let (orphans, users, left_out) = (copy.orphans, copy.users(), copy.left_out.clone());
+    let (orphans, users, skipped) = (copy.orphans, copy.users(), copy.skipped.clone());
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let made = copy.create_cluster(data_dir, name, cluster_token).map_err(import_failure)?;
     let NewCluster { member, cluster, issuer, sum } = made;
@@ -155,7 +155,7 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
         "revision": revision.to_string(), "compact_revision": compacted.to_string(), "keys": sum.keys.to_string(),
         "revisions_kept": versions.to_string(), "leases": leases.to_string(), "sha256": sha256,
         "compared_with_source": source_sum.is_some(), "keys_without_their_lease": orphans.to_string(),
-        "users": users.to_string(), "skipped": left_out,
+        "users": users.to_string(), "skipped": skipped,
         "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
     });
     show_document(name, document, || {
@@ -171,8 +171,8 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
         if users > 0 {
             out!("{users} users with their passwords and roles");
         }
-        if !left_out.is_empty() {
-            out!("not copied, because these names are not allowed in Tenure: {}", left_out.join(", "));
+        if !skipped.is_empty() {
+            out!("not copied, because these names are not allowed in Tenure: {}", skipped.join(", "));
         }
         args.member.print_next_steps();
         out!("leases start to run when the member serves; later changes in the etcd are not copied");
@@ -689,7 +689,7 @@ async fn cut_over_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
 
 /// Writes the directory and prints a summary.
 async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> CommandResult {
-    let Tree { nodes, zxid, ephemeral, left_out, unknown_schemes } = tree;
+    let Tree { nodes, zxid, ephemeral, skipped, unknown_schemes } = tree;
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let (count, directory) = (nodes.len(), data_dir.display());
     err!("all nodes are compared; writing the directory");
@@ -716,7 +716,7 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
     let document = json!({
         "source": args.source, "data_dir": directory.to_string(), "name": name, "revision": zxid.to_string(),
         "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
-        "ephemeral_znodes_skipped": ephemeral.to_string(), "skipped": left_out,
+        "ephemeral_znodes_skipped": ephemeral.to_string(), "skipped": skipped,
         "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(), "changed_after_the_copy": changed,
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
     });
@@ -728,7 +728,7 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
         if ephemeral > 0 {
             out!("not copied: ephemeral nodes ({ephemeral}); their clients create them again");
         }
-        for item in &left_out {
+        for item in &skipped {
             out!("not copied: {item}");
         }
         out!("any containers and TTL nodes are now persistent: ZooKeeper hides their type");

@@ -222,22 +222,22 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
                 err!("warning: callers get `{address}` without a port: set --port");
             }
             let register = async || {
-                let registering = registry.register(&service, &instance, &address, spec.port);
-                spec.describe(registering.with(check.clone(), RegisterInstance::check)).await
+                let register = registry.register(&service, &instance, &address, spec.port);
+                spec.describe(register.with(check.clone(), RegisterInstance::check)).await
             };
             let mut signals = Signals::catch()?;
-            let registered = match register().await {
+            let registration = match register().await {
                 Err(error) if is_outage(&error) => {
                     err!("warning: {error}; the command starts, and is registered as soon as a server responds");
                     None
                 }
-                registered => Some(registered.map_err(|error| service_failure(&service, error))?),
+                registration => Some(registration.map_err(|error| service_failure(&service, error))?),
             };
             // Check for a signal only after the response. Otherwise, the instance could be
             // registered and never removed.
             if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
-                if let Some(registered) = registered {
-                    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registered)).await;
+                if let Some(registration) = registration {
+                    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registration)).await;
                 }
                 return Err(stopped);
             }
@@ -245,13 +245,13 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
                 .env("TENURE_SERVICE", &service)
                 .env("TENURE_INSTANCE", &instance);
             let (token, issuer) = supervise::Grant::Instance.variables();
-            let command = match &registered {
-                Some(registered) => command.token(supervise::Grant::Instance, registered.token(), &client),
+            let command = match &registration {
+                Some(registration) => command.token(supervise::Grant::Instance, registration.token(), &client),
                 // Clear the token environment variables, so that the command does not inherit the
                 // token of an outer `service run`.
                 None => command.env(token, "").env(issuer, ""),
             };
-            run_registered(common, &registry, registered, register, command, &mut signals).await
+            run_registered(common, &registry, registration, register, command, &mut signals).await
         }
     }
 }
@@ -320,11 +320,11 @@ impl InstanceArgs {
         Some(check)
     }
 
-    fn describe<'a>(&self, registering: RegisterInstance<'a>) -> RegisterInstance<'a> {
-        let registering = registering.with(&self.tags, |it, tag| it.tag(tag));
-        let registering = registering.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
-        let registering = registering.deregister_critical_after(self.deregister_after);
-        registering.set_if(self.replace > 0, |it| it.replace(self.replace))
+    fn describe<'a>(&self, register: RegisterInstance<'a>) -> RegisterInstance<'a> {
+        let register = register.with(&self.tags, |it, tag| it.tag(tag));
+        let register = register.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
+        let register = register.deregister_critical_after(self.deregister_after);
+        register.set_if(self.replace > 0, |it| it.replace(self.replace))
     }
 }
 
@@ -353,15 +353,15 @@ async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
 async fn run_registered(
     common: &CommonArgs,
     registry: &Registry,
-    mut registered: Option<Registration>,
+    mut registration: Option<Registration>,
     register: impl AsyncFn() -> Result<Registration, Error>,
     command: supervise::Command,
     signals: &mut Signals,
 ) -> CommandResult {
     let mut running = std::pin::pin!(command.run());
     let is_in_flight = Cell::new(false);
-    let mut registering = std::pin::pin!(register_later(register, &is_in_flight));
-    let (mut is_missing, mut deregistration) = (registered.is_none(), None);
+    let mut register = std::pin::pin!(register_later(register, &is_in_flight));
+    let (mut is_missing, mut deregistration) = (registration.is_none(), None);
     let ended = loop {
         tokio::select! {
             biased;
@@ -372,21 +372,21 @@ async fn run_registered(
                 // cannot delay the stop.
                 if [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
                     is_missing = false;
-                    deregistration = deregistration.or(registered.take().map(spawn_deregister));
+                    deregistration = deregistration.or(registration.take().map(spawn_deregister));
                 }
             }
-            done = &mut registering, if is_missing => {
+            done = &mut register, if is_missing => {
                 is_missing = false;
                 match done {
                     Ok(done) => {
                         supervise::print_nonblocking(format!("registered instance `{}`", done.instance()));
-                        registered = Some(done);
+                        registration = Some(done);
                     }
                     Err(error) => supervise::print_nonblocking(format!("warning: the command is not registered: {error}")),
                 }
             }
-            () = replaced(registered.as_ref()) => {
-                if let Some(it) = registered.take() {
+            () = replaced(registration.as_ref()) => {
+                if let Some(it) = registration.take() {
                     warn_replaced(registry, &it).await;
                 }
             }
@@ -395,15 +395,15 @@ async fn run_registered(
     let removal = async {
         // Wait for a registration that is in flight, because the server may already have applied
         // it.
-        let response = |cx: &mut Context<'_>| match registering.as_mut().poll(cx) {
+        let response = |cx: &mut Context<'_>| match register.as_mut().poll(cx) {
             Poll::Pending if is_in_flight.get() => Poll::Pending,
             Poll::Pending => Poll::Ready(None),
             Poll::Ready(done) => Poll::Ready(done.ok()),
         };
         if is_in_flight.get() {
-            registered = std::future::poll_fn(response).await;
+            registration = std::future::poll_fn(response).await;
         }
-        if let Some(deregistration) = deregistration.or(registered.map(spawn_deregister)) {
+        if let Some(deregistration) = deregistration.or(registration.map(spawn_deregister)) {
             let _ = deregistration.await;
         }
     };
@@ -435,25 +435,25 @@ async fn register_later(
 }
 
 /// Waits until another registration has replaced this process's instance.
-async fn replaced(registered: Option<&Registration>) {
-    match registered {
-        Some(registered) => registered.replaced().await,
+async fn replaced(registration: Option<&Registration>) {
+    match registration {
+        Some(registration) => registration.replaced().await,
         None => std::future::pending().await,
     }
 }
 
 /// Warns that callers now get another instance. The command continues.
-async fn warn_replaced(registry: &Registry, registered: &Registration) {
-    let (service, instance) = (registered.service(), registered.instance());
+async fn warn_replaced(registry: &Registry, registration: &Registration) {
+    let (service, instance) = (registration.service(), registration.instance());
     let found = registry.find(service).all().await.ok();
     let other = found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
     let by = other.map_or_else(String::new, |one| format!(": by host `{}`, at {}", one.host, one.authority()));
     err!("warning: another process has registered instance `{instance}` of service `{service}`{by}");
 }
 
-fn spawn_deregister(registered: Registration) -> tokio::task::JoinHandle<()> {
+fn spawn_deregister(registration: Registration) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
-        if let Err(error) = registered.deregister().await {
+        if let Err(error) = registration.deregister().await {
             err!("warning: the registration was not removed ({error}); it ends with its check or its ttl");
         }
     })

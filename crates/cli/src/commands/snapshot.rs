@@ -79,8 +79,8 @@ pub(crate) async fn run(common: &CommonArgs, command: SnapshotCommand) -> Comman
 /// The pattern for the names of the backups that `--rotate` writes and deletes. It has the id of
 /// the cluster, because other clusters may save into the same directory in the same second.
 async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String, Failure> {
-    let (channel, proof) = connect_to_etcd(common).await?;
-    let status = with_timeout(grpc::call(channel, &proof, StatusRequest {})).await?;
+    let (channel, auth_token) = connect_to_etcd(common).await?;
+    let status = with_timeout(grpc::call(channel, &auth_token, StatusRequest {})).await?;
     let cluster = status.header.unwrap_or_default().cluster_id;
     let format = if format == Format::Etcd { "etcd" } else { "tenure" };
     Ok(format!("{format}-{cluster:016x}-%Y%m%dT%H%M%SZ"))
@@ -108,9 +108,9 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
     let unwritable = |error| Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()));
     let (new, bytes) = match format {
         Format::Tenure => {
-            let (proof, (remote, channel)) = (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
+            let (auth_token, (remote, channel)) = (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
             let mut new = NewFile::create(file).map_err(unwritable)?;
-            let bytes = fetch(channel, &proof, &mut new, stale, unwritable).await;
+            let bytes = fetch(channel, &auth_token, &mut new, stale, unwritable).await;
             (new, bytes.map_err(|failure| explain_tls_failure(&remote, failure))?)
         }
         // With `--format etcd`, the server may be a real etcd instead of Tenure.
@@ -157,10 +157,10 @@ pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, Aut
     let password = common.identity.password(&name)?;
     match grpc::call(channel.clone(), &None, AuthenticateRequest { name, password }).await {
         Ok(AuthenticateResponse { token, .. }) => {
-            let mut proof: AsciiMetadataValue =
+            let mut auth_token: AsciiMetadataValue =
                 token.parse().map_err(|_| Failure::new(exit::FAILURE, "the server sent no usable token"))?;
-            proof.set_sensitive(true);
-            Ok((channel, Some(proof)))
+            auth_token.set_sensitive(true);
+            Ok((channel, Some(auth_token)))
         }
         // The server has authentication disabled, so no token is needed.
         Err(status) if status.code() == Code::FailedPrecondition => Ok((channel, None)),
@@ -172,12 +172,12 @@ pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, Aut
 /// Fetches a snapshot over etcd's API, with the hash at its end. `progress` gets the number of
 /// bytes received so far, and the total.
 pub(crate) async fn fetch_for_etcd(
-    (channel, proof): (Channel, AuthToken),
+    (channel, auth_token): (Channel, AuthToken),
     file: &mut impl std::io::Write,
     unwritable: impl Fn(std::io::Error) -> Failure,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<u64, Failure> {
-    let mut chunks = with_timeout(grpc::stream(channel, &proof, SnapshotRequest {})).await?;
+    let mut chunks = with_timeout(grpc::stream(channel, &auth_token, SnapshotRequest {})).await?;
     let mut received = 0;
     while let Some(chunk) = with_timeout(chunks.message()).await? {
         received += chunk.blob.len() as u64;
@@ -194,12 +194,12 @@ pub(crate) async fn fetch_for_etcd(
 
 async fn fetch(
     channel: Channel,
-    proof: &AuthToken,
+    auth_token: &AuthToken,
     file: &mut NewFile,
     stale: bool,
     unwritable: impl Fn(std::io::Error) -> Failure,
 ) -> Result<u64, Failure> {
-    let mut chunks = with_timeout(grpc::stream(channel, proof, SnapshotSaveRequest { stale })).await?;
+    let mut chunks = with_timeout(grpc::stream(channel, auth_token, SnapshotSaveRequest { stale })).await?;
     let (mut total, mut received) = (None, 0);
     while let Some(chunk) = with_timeout(chunks.message()).await? {
         total.get_or_insert(chunk.total_bytes);

@@ -164,7 +164,7 @@ fn status_and_sessions_show_the_clients_of_zookeeper() {
     let has_row = |row: &str| {
         ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
     };
-    wait_for("the figures in the status", || has_row(&format!("n0 {address} 1 2 5")));
+    wait_for("the counts in the status", || has_row(&format!("n0 {address} 1 2 5")));
     server.stop();
     server.start_again(&[]);
     wait_for("the status without the port", || has_row("n0 no port 0 0 5"));

@@ -53,7 +53,7 @@ pub(super) fn service_of(path: &str) -> &str {
 }
 
 pub(super) async fn call(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     peer: ClientInfo,
     request: Request<RecvStream>,
     mut respond: SendResponse<Payload>,
@@ -67,12 +67,12 @@ pub(super) async fn call(
         return;
     }
     let path = head.uri.path();
-    if let Some(barred) = peer.rejection {
-        refuse(&mut respond, &barred.status());
+    if let Some(rejection) = peer.rejection {
+        refuse(&mut respond, &rejection.status());
         return;
     }
-    let Some(method) = app.router.find(path) else {
-        refuse(&mut respond, &app.router.unknown(path));
+    let Some(method) = state.router.find(path) else {
+        refuse(&mut respond, &state.router.unknown(path));
         return;
     };
     let deadline = match check_headers(&head.headers) {
@@ -82,21 +82,21 @@ pub(super) async fn call(
             return;
         }
     };
-    let metrics = app.calls.get(path).map(|metrics| (metrics, metrics.start()));
-    let message_bytes_max = app.config.message_bytes_max_of(path);
+    let metrics = state.calls.get(path).map(|metrics| (metrics, metrics.start()));
+    let message_bytes_max = state.config.message_bytes_max_of(path);
     let call = RequestMetadata { deadline, ..RequestMetadata::from_client(peer, Encoding::Grpc, head.headers) };
     let is_unary = matches!(method, Method::Unary(_));
     let _recv_backlog = (!is_unary).then(|| RecvBacklog::add(&call.budget, &mut body));
-    let timeout = app.config.request_timeout;
+    let timeout = state.config.request_timeout;
     let incoming = Incoming::from_h2(body, message_bytes_max, call.budget.clone(), timeout, is_unary);
     let code = match method {
-        Method::Unary(method) => unary(app, method, call, incoming, &mut respond).await,
+        Method::Unary(method) => unary(state, method, call, incoming, &mut respond).await,
         Method::Stream(method) => {
             let budget = call.budget.clone();
-            let (outgoing, reader) = Outgoing::new(app.config.outgoing_bytes_max, budget.clone());
+            let (outgoing, reader) = Outgoing::new(state.config.outgoing_bytes_max, budget.clone());
             let service = method(call, incoming, outgoing);
             // Boxed, so that the future of a unary call stays small.
-            Box::pin(stream(app, service, reader, deadline, respond, budget)).await
+            Box::pin(stream(state, service, reader, deadline, respond, budget)).await
         }
     };
     if let Some((metrics, started_at)) = metrics {
@@ -143,7 +143,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 /// Receives one message and sends one. If the caller resets the call, or the deadline passes, the
 /// future is dropped.
 async fn unary(
-    app: &ServerState,
+    state: &ServerState,
     method: &UnaryFn,
     call: RequestMetadata,
     mut incoming: Incoming,
@@ -186,7 +186,7 @@ async fn unary(
             Code::Ok
         }
         // Boxed, so that the future of a call with a small response stays small.
-        Some(Ok(response)) => Box::pin(send_with_backpressure(app, respond, response, budget)).await,
+        Some(Ok(response)) => Box::pin(send_with_backpressure(state, respond, response, budget)).await,
         Some(Err(status)) => {
             refuse(respond, &status);
             status.code
@@ -229,18 +229,19 @@ fn success() -> HeaderMap {
 
 /// Sends a response as fast as its caller reads.
 async fn send_with_backpressure(
-    app: &ServerState,
+    state: &ServerState,
     respond: &mut SendResponse<Payload>,
     response: UnaryResponse,
     budget: Arc<ConnectionBudget>,
 ) -> Code {
-    if response.len() > u32::MAX as usize {
-        let text = format!("grpc: trying to send message larger than max ({} vs. {})", response.len(), u32::MAX);
+    if response.message_len() > u32::MAX as usize {
+        let text =
+            format!("grpc: trying to send message larger than max ({} vs. {})", response.message_len(), u32::MAX);
         refuse(respond, &Status::new(Code::ResourceExhausted, text));
         return Code::ResourceExhausted;
     }
     let Ok(mut send) = respond.send_response(head(), false) else { return Code::Cancelled };
-    let mut outlet = ResponseSender::new(&mut send, &budget, app.config.unread_timeout);
+    let mut outlet = ResponseSender::new(&mut send, &budget, state.config.unread_timeout);
     // A write that has taken effect must not be reported as rejected.
     let code = if response.is_range() { Code::ResourceExhausted } else { Code::Unknown };
     let sent = outlet.send_message(response).await;
@@ -249,7 +250,7 @@ async fn send_with_backpressure(
         let _ = send.send_trailers(success());
         return Code::Ok;
     };
-    let reason = app.record_unsent(&error);
+    let reason = state.record_unsent(&error);
     if let SendError::Closed = error {
         return Code::Cancelled;
     }
@@ -304,20 +305,27 @@ fn message_header(message: &str) -> Option<HeaderValue> {
 
 /// Runs the service of a stream, and sends its messages as fast as the caller reads.
 async fn stream(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     service: StreamFuture,
     reader: OutgoingReader,
     deadline: Option<Instant>,
     respond: SendResponse<Payload>,
     budget: Arc<ConnectionBudget>,
 ) -> Code {
-    let mut shutdown = app.stop.signal();
+    let mut shutdown = state.stop.signal();
     let mut timer = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
-    let state = ResponseState::HeadersPending(respond);
-    let stall_timer = StallTimer::new(app.config.unread_timeout);
-    let mut pump = StreamPump { service, reader, ended: None, unsent: VecDeque::new(), state, budget, stall_timer };
+    let stall_timer = StallTimer::new(state.config.unread_timeout);
+    let mut pump = StreamPump {
+        service,
+        reader,
+        ended: None,
+        unsent: VecDeque::new(),
+        state: ResponseState::HeadersPending(respond),
+        budget,
+        stall_timer,
+    };
     std::future::poll_fn(|cx| {
-        let is_stopping = shutdown.is_triggered(&app.stop, cx);
+        let is_stopping = shutdown.is_triggered(&state.stop, cx);
         let late = timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready());
         if is_stopping && pump.ended.is_none() {
             pump.ended = Some(Err(Status::unavailable("etcdserver: server stopped")));
@@ -329,7 +337,7 @@ async fn stream(
             Poll::Ready(Some(result)) => Poll::Ready(pump.finish(result)),
             Poll::Ready(None) => Poll::Ready(Code::Cancelled),
             Poll::Pending if pump.is_stalled(cx) => {
-                app.record_unsent(&SendError::Stalled);
+                state.record_unsent(&SendError::Stalled);
                 let mut message = SendError::Stalled.to_string();
                 if pump.reader.is_resumable() {
                     message += ": watch again, starting after the last revision that you received";

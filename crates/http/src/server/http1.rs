@@ -26,19 +26,19 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// How long a client may continue to send a request that was refused.
 const LINGER: Duration = Duration::from_secs(30);
 
-pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
+pub(super) async fn serve(state: Arc<ServerState>, mut socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
     socket.charge_headers(usage.clone());
-    let (shared, address) = (app.clone(), peer.address);
+    let (shared, address) = (state.clone(), peer.address);
     // Whether the last request had a body and was rejected, possibly before the body was fully
     // read.
     let refused_body = Arc::new(AtomicBool::new(false));
     let flag = refused_body.clone();
     let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (app, peer, open, refused_body) = (shared.clone(), peer.clone(), usage.call(), flag.clone());
+        let (state, peer, open, refused_body) = (shared.clone(), peer.clone(), usage.call(), flag.clone());
         async move {
             let has_body = !request.body().is_end_stream();
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-            let response = handle_request(&app, request, peer).await;
+            let response = handle_request(&state, request, peer).await;
             refused_body.store(has_body && !response.status().is_success(), Ordering::Relaxed);
             Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
                 Some(len) if len <= SMALL as u64 => body,
@@ -50,16 +50,16 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
     });
     let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(app.config.header_timeout)
+        .header_read_timeout(state.config.header_timeout)
         // Use title-case header names on a dedicated port. Only the Consul API has such a port, and
         // scripts written for Consul rely on that capitalization.
-        .title_case_headers(app.is_dedicated)
+        .title_case_headers(state.is_dedicated)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
-    let mut shutdown = app.stop.signal();
+    let mut shutdown = state.stop.signal();
     let mut stopping = false;
     let served = std::future::poll_fn(|cx| {
-        if !stopping && shutdown.is_triggered(&app.stop, cx) {
+        if !stopping && shutdown.is_triggered(&state.stop, cx) {
             stopping = true;
             Pin::new(&mut connection).graceful_shutdown();
         }
@@ -74,7 +74,7 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
         let socket = connection.into_parts().io.into_inner();
         tokio::select! {
             () = socket.discard_input(LINGER) => {}
-            () = shutdown.wait(&app.stop) => {}
+            () = shutdown.wait(&state.stop) => {}
         }
     }
 }

@@ -68,8 +68,8 @@ const HEADER_BYTES: usize = 96;
 /// The receive backlog is measured again each time this many more bytes have been read.
 const RECV_BACKLOG_STEP: u64 = 256 << 10;
 
-pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
-    let config = &app.config;
+pub(super) async fn serve(state: Arc<ServerState>, socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
+    let config = &state.config;
     let (read, read_until) = (socket.read_counter(), socket.read_until());
     let handshake = h2::server::Builder::new()
         .initial_window_size(config.stream_window)
@@ -84,7 +84,7 @@ pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInf
         .handshake::<_, Payload>(socket);
     let Ok(Ok(h2)) = tokio::time::timeout(config.header_timeout, handshake).await else { return };
     let mut connection = Http2Connection {
-        keepalive: KeepAlive::new(&app, read.clone()),
+        keepalive: KeepAlive::new(&state, read.clone()),
         calls: FuturesUnordered::new(),
         calls_started: 0,
         usage,
@@ -92,13 +92,13 @@ pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInf
         recv_backlog: RecvBacklogCharge { read: read.clone(), read_before: 0, iterations: 0, permit: None },
         stall_timer: None,
         stopping: false,
-        app: app.clone(),
+        state: state.clone(),
         peer,
         h2,
     };
-    let mut shutdown = app.stop.signal();
+    let mut shutdown = state.stop.signal();
     let iterations = tenure_poll_loop::poll_loop(|cx| {
-        if !connection.stopping && shutdown.is_triggered(&app.stop, cx) {
+        if !connection.stopping && shutdown.is_triggered(&state.stop, cx) {
             connection.stop();
         }
         connection.iterate(cx, call)
@@ -112,7 +112,7 @@ pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInf
 }
 
 struct Http2Connection<F> {
-    app: Arc<ServerState>,
+    state: Arc<ServerState>,
     peer: ClientInfo,
     h2: h2::server::Connection<Socket, Payload>,
     calls: FuturesUnordered<F>,
@@ -144,7 +144,7 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
                         reject_call(&self.peer.budget, &request, respond, &exceeded.into());
                         continue;
                     }
-                    self.calls.push(call(self.app.clone(), self.peer.clone(), request, respond));
+                    self.calls.push(call(self.state.clone(), self.peer.clone(), request, respond));
                     // `FuturesUnordered` checks new futures only when it is polled, and nothing
                     // else wakes the task for them.
                     cx.waker().wake_by_ref();
@@ -231,7 +231,7 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
     /// writable, the client is not opening its flow control window.
     fn check_stalled(&mut self, cx: &mut Context<'_>) {
         let unread = &self.peer.budget.send_backlog;
-        let until = || Instant::now() + self.app.config.unread_timeout;
+        let until = || Instant::now() + self.state.config.unread_timeout;
         let timer = self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until())));
         if unread.was_drained() || unread.is_blocked() {
             timer.as_mut().reset(until());
@@ -245,7 +245,7 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
                 return;
             }
             tracing::debug!(peer = %self.peer.address, "a connection ends: its peer did not read the responses");
-            self.app.stats.unread_connections.add(1);
+            self.state.stats.unread_connections.add(1);
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
         }
@@ -322,11 +322,11 @@ struct KeepAlive {
 }
 
 impl KeepAlive {
-    fn new(app: &ServerState, read: Arc<Counter>) -> Self {
-        let interval = app.config.keepalive_interval;
+    fn new(state: &ServerState, read: Arc<Counter>) -> Self {
+        let interval = state.config.keepalive_interval;
         Self {
             interval,
-            timeout: app.config.keepalive_timeout,
+            timeout: state.config.keepalive_timeout,
             timer: Box::pin(tokio::time::sleep(interval)),
             pings: None,
             read_before: read.get(),
@@ -365,19 +365,19 @@ impl KeepAlive {
     }
 }
 
-async fn call(app: Arc<ServerState>, peer: ClientInfo, request: Request<RecvStream>, respond: SendResponse<Payload>) {
+async fn call(state: Arc<ServerState>, peer: ClientInfo, request: Request<RecvStream>, respond: SendResponse<Payload>) {
     if grpc::is_grpc(&request) && !is_generated(request.uri().path()) {
-        grpc::call(&app, peer, request, respond).await;
+        grpc::call(&state, peer, request, respond).await;
     } else {
         // These calls are rare and large. Boxed, so that the future of a frequent call stays small.
-        Box::pin(http(app, peer, request, respond)).await;
+        Box::pin(http(state, peer, request, respond)).await;
     }
 }
 
 /// Serves a request that is not a hand-written gRPC method: JSON, a page, or a generated gRPC
 /// service.
 async fn http(
-    app: Arc<ServerState>,
+    state: Arc<ServerState>,
     peer: ClientInfo,
     request: Request<RecvStream>,
     mut respond: SendResponse<Payload>,
@@ -386,7 +386,7 @@ async fn http(
     let _permit = request.extensions().get::<Arc<MemoryPermit>>().cloned();
     let request = request.map(|body| H2Body::new(body, &budget).boxed_unsync());
     let response = {
-        let mut routing = std::pin::pin!(handle_request(&app, request, peer));
+        let mut routing = std::pin::pin!(handle_request(&state, request, peer));
         let finished = std::future::poll_fn(|cx| {
             if respond.poll_reset(cx).is_ready() {
                 return Poll::Ready(None);
@@ -403,16 +403,16 @@ async fn http(
     if is_empty {
         return;
     }
-    let mut shutdown = app.stop.signal();
-    let mut outlet = ResponseSender::new(&mut send, &budget, app.config.unread_timeout);
+    let mut shutdown = state.stop.signal();
+    let mut outlet = ResponseSender::new(&mut send, &budget, state.config.unread_timeout);
     let sent = tokio::select! {
         biased;
         sent = send_body(&mut outlet, body) => sent,
         // An endless response must not delay shutdown.
-        () = shutdown.wait(&app.stop) => Err(SendError::Closed),
+        () = shutdown.wait(&state.stop) => Err(SendError::Closed),
     };
     if let Err(error) = sent {
-        send.send_reset(app.record_unsent(&error));
+        send.send_reset(state.record_unsent(&error));
     }
 }
 

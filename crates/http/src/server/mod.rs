@@ -59,7 +59,7 @@ pub trait HttpApi: Send + Sync {
 /// An HTTP server with its services, ready to serve on listeners.
 #[derive(Clone)]
 pub struct HttpServer {
-    app: Arc<ServerState>,
+    state: Arc<ServerState>,
 }
 
 /// The state that all connections of an HTTP server share.
@@ -95,7 +95,7 @@ impl HttpServer {
         tls: Option<Arc<ListenerTls>>,
     ) -> Self {
         let calls = router.paths().map(|path| (path, MethodMetrics::default())).collect();
-        let app = ServerState {
+        let state = ServerState {
             transcoder: OnceLock::new(),
             tower: OnceLock::new(),
             openapi: OnceLock::new(),
@@ -109,26 +109,26 @@ impl HttpServer {
             mounted: OnceLock::new(),
             is_dedicated: false,
         };
-        Self { app: Arc::new(app) }
+        Self { state: Arc::new(state) }
     }
 
     /// Serves only the plain pages, such as health and metrics, for a separate monitoring port.
     pub fn pages(&self) -> Self {
-        Self { app: Arc::new(self.sibling(None)) }
+        Self { state: Arc::new(self.sibling(None)) }
     }
 
     /// Passes the requests that `api` claims to it. A server has at most one such API.
     pub fn mount(&self, api: Arc<dyn HttpApi>) {
-        self.app.mounted.get_or_init(|| api);
+        self.state.mounted.get_or_init(|| api);
     }
 
     /// Serves only the mounted API, for a port of its own. That port also accepts `host` in the
     /// `Host` header, and closes connections that are idle for `idle_timeout`.
     pub fn dedicated(&self, tls: Option<Arc<ListenerTls>>, host: &str, idle_timeout: Duration) -> Self {
-        let mut app = ServerState { mounted: self.app.mounted.clone(), is_dedicated: true, ..self.sibling(tls) };
-        app.origin_check = OriginCheck::new(&[&app.config.allowed_hosts[..], &[host.to_owned()]].concat());
-        app.port.config.header_timeout = idle_timeout;
-        Self { app: Arc::new(app) }
+        let mut state = ServerState { mounted: self.state.mounted.clone(), is_dedicated: true, ..self.sibling(tls) };
+        state.origin_check = OriginCheck::new(&[&state.config.allowed_hosts[..], &[host.to_owned()]].concat());
+        state.port.config.header_timeout = idle_timeout;
+        Self { state: Arc::new(state) }
     }
 
     /// The state for another listener, with the same limits but no services.
@@ -138,12 +138,12 @@ impl HttpServer {
             tower: OnceLock::from(HashMap::new()),
             openapi: OnceLock::new(),
             stats: HttpMetrics::default(),
-            origin_check: OriginCheck::new(&self.app.config.allowed_hosts),
-            port: self.app.port.sibling(tls),
+            origin_check: OriginCheck::new(&self.state.config.allowed_hosts),
+            port: self.state.port.sibling(tls),
             router: Router::new(),
             calls: HashMap::new(),
-            health: self.app.health.clone(),
-            metrics_source: Some(self.app.clone()),
+            health: self.state.health.clone(),
+            metrics_source: Some(self.state.clone()),
             mounted: OnceLock::new(),
             is_dedicated: false,
         }
@@ -151,15 +151,15 @@ impl HttpServer {
 
     /// Starts an in-process unary call.
     pub fn unary(&self, path: &str, call: RequestMetadata, message: bytes::Bytes) -> UnaryFuture {
-        match self.app.router.find(path) {
+        match self.state.router.find(path) {
             Some(Method::Unary(method)) => method(call, message),
-            _ => Box::pin(std::future::ready(Err(self.app.router.unknown(path)))),
+            _ => Box::pin(std::future::ready(Err(self.state.router.unknown(path)))),
         }
     }
 
     /// A listener for another protocol, which shares this server's limits and memory budget.
     pub fn port(&self, tls: Option<Arc<ListenerTls>>) -> Port {
-        self.app.port.sibling(tls)
+        self.state.port.sibling(tls)
     }
 
     /// Serves connections until `stop` is ready, then gives open calls the grace period to finish.
@@ -167,8 +167,8 @@ impl HttpServer {
     /// The futures are boxed so that the server's code is compiled in this crate, not in the
     /// caller's.
     pub fn serve(&self, listener: TcpListener, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, io::Result<()>> {
-        let app = self.app.clone();
-        Box::pin(async move { tenure_runtime::listener::serve(&app, listener, stop).await })
+        let state = self.state.clone();
+        Box::pin(async move { tenure_runtime::listener::serve(&state, listener, stop).await })
     }
 }
 

@@ -78,7 +78,7 @@ where
 /// Handles a request that is not a hand-written gRPC method. A large response is charged to the
 /// memory budget until its last byte has been sent.
 pub(super) async fn handle_request(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     mut request: Request<Body>,
     peer: ClientInfo,
 ) -> Response<Body> {
@@ -87,17 +87,17 @@ pub(super) async fn handle_request(
     if is_head {
         *request.method_mut() = Method::GET;
     }
-    let mounted = app.mounted.get().filter(|api| app.is_dedicated || api.claims(request.headers()));
+    let mounted = state.mounted.get().filter(|api| state.is_dedicated || api.claims(request.headers()));
     let uri = mounted.is_none().then(|| request.uri().clone());
     // Both are boxed, so that a connection keeps no memory for the branch it does not take.
     let response = match mounted {
         Some(api) => {
-            match peer.rejection.map_or_else(|| app.origin_check.check(&request), |it| Err(it.status().message)) {
+            match peer.rejection.map_or_else(|| state.origin_check.check(&request), |it| Err(it.status().message)) {
                 Ok(()) => api.clone().serve(request, peer).await,
                 Err(reason) => plain(StatusCode::FORBIDDEN, reason),
             }
         }
-        None => dispatch(app, request, peer).boxed().await,
+        None => dispatch(state, request, peer).boxed().await,
     };
     if is_head {
         return without_body(response);
@@ -148,10 +148,12 @@ impl AsRef<[u8]> for BudgetedBody {
     }
 }
 
-async fn dispatch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let path = request.uri().path();
-    if let Some(barred) = peer.rejection.filter(|barred| *barred != TlsRejection::NoCertificate || !is_health(path)) {
-        let status = barred.status();
+    if let Some(rejection) =
+        peer.rejection.filter(|rejection| *rejection != TlsRejection::NoCertificate || !is_health(path))
+    {
+        let status = rejection.status();
         return match (grpc::is_grpc(&request), crate::transcode::is_json_path(path)) {
             (true, _) => trailers_only(&status),
             (false, true) => crate::transcode::refuse(path, &status),
@@ -160,19 +162,19 @@ async fn dispatch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientIn
     }
     if grpc::is_grpc(&request) {
         // Hand-written gRPC methods over HTTP/2 are handled earlier, in `http2.rs`.
-        return match app.tower().get(grpc::service_of(path)) {
+        return match state.tower().get(grpc::service_of(path)) {
             Some(service) if request.version() == http::Version::HTTP_2 => service(request).await,
-            None if request.version() == http::Version::HTTP_2 => trailers_only(&app.router.unknown(path)),
+            None if request.version() == http::Version::HTTP_2 => trailers_only(&state.router.unknown(path)),
             _ => plain(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "gRPC requires HTTP/2\n"),
         };
     }
-    if let Err(reason) = app.origin_check.check(&request) {
+    if let Err(reason) = state.origin_check.check(&request) {
         return match crate::transcode::is_json_path(path) {
             true => crate::transcode::refuse(path, &Status::new(Code::PermissionDenied, reason)),
             false => plain(StatusCode::FORBIDDEN, reason + "\n"),
         };
     }
-    if app.router.find(path).is_some() {
+    if state.router.find(path).is_some() {
         let kind = request
             .headers()
             .get(header::CONTENT_TYPE)
@@ -180,10 +182,10 @@ async fn dispatch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientIn
         return plain(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("invalid gRPC request content-type {kind:?}\n"));
     }
     if crate::transcode::is_json_path(path) {
-        return crate::transcode::serve(app, request, peer).await;
+        return crate::transcode::serve(state, request, peer).await;
     }
     let (head, _) = request.into_parts();
-    crate::pages::serve(app, head, peer).await
+    crate::pages::serve(state, head, peer).await
 }
 
 /// The response for a rejected gRPC call: headers only, without a message.

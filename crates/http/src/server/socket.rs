@@ -37,7 +37,7 @@ pub(super) struct Socket {
     stream: MaybeTlsStream,
     /// Bytes that were read to detect the version. The first read returns them.
     sniffed: Bytes,
-    app: Arc<ServerState>,
+    state: Arc<ServerState>,
     /// Counts the bytes read, to detect a silent client.
     read: Arc<Counter>,
     /// Reading pauses when the `read` counter reaches this value, so that other connections get to
@@ -80,10 +80,10 @@ struct DelayedAck {
 }
 
 impl Socket {
-    pub(super) fn new(stream: MaybeTlsStream, app: Arc<ServerState>, budget: Arc<ConnectionBudget>) -> Self {
+    pub(super) fn new(stream: MaybeTlsStream, state: Arc<ServerState>, budget: Arc<ConnectionBudget>) -> Self {
         let delayed = DelayedAck { ack: Bytes::new(), timer: None };
         let read_until = Arc::new(AtomicU64::new(u64::MAX));
-        Self { read_until, stream, sniffed: Bytes::new(), app, read: Arc::default(), delayed, budget, headers: None }
+        Self { read_until, stream, sniffed: Bytes::new(), state, read: Arc::default(), delayed, budget, headers: None }
     }
 
     /// Reads until the HTTP version is clear.
@@ -152,7 +152,7 @@ impl Socket {
 
     /// Delays the write if it is only a PING acknowledgement. Returns whether it was delayed.
     fn delay_ack(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> bool {
-        let hold = self.app.config.ping_hold;
+        let hold = self.state.config.ping_hold;
         let Some(ack) = lone_ping_ack(parts).filter(|_| !hold.is_zero() && self.delayed.ack.is_empty()) else {
             return false;
         };
@@ -181,13 +181,13 @@ impl Socket {
     /// or write reports that error.
     fn record_error(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::TimedOut && self.budget.send_backlog.is_blocked() {
-            self.app.stats.unread_connections.add(1);
+            self.state.stats.unread_connections.add(1);
         }
     }
 
     fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match &written {
-            Poll::Ready(Ok(written)) => self.app.stats.sent_bytes.add(*written as u64),
+            Poll::Ready(Ok(written)) => self.state.stats.sent_bytes.add(*written as u64),
             Poll::Ready(Err(error)) => self.record_error(error),
             Poll::Pending => {}
         }
@@ -224,7 +224,7 @@ impl AsyncRead for Socket {
         }
         let read = (buf.filled().len() - before) as u64;
         this.read.add(read);
-        this.app.stats.received_bytes.add(read);
+        this.state.stats.received_bytes.add(read);
         if let Some(headers) = &mut this.headers {
             headers.add(read as usize, &this.budget)?;
         }

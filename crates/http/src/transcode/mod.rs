@@ -260,7 +260,7 @@ pub(crate) fn refuse(path: &str, status: &Status) -> Response<Body> {
     error_response(encoding_of(path), status)
 }
 
-pub(crate) async fn serve(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+pub(crate) async fn serve(state: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let path = match request.uri().path().strip_prefix(BETA) {
         Some(rest) => Cow::Owned(format!("/v3/{rest}")),
         None => Cow::Borrowed(request.uri().path()),
@@ -272,13 +272,13 @@ pub(crate) async fn serve(app: &Arc<ServerState>, request: Request<Body>, peer: 
     }
     if path == batch::PATH {
         // Boxed, so that the future of a single call stays small.
-        let served = Box::pin(run_batch(app, request, peer)).await;
-        return served.unwrap_or_else(|status| problem_response(&status, app.health.cluster()));
+        let served = Box::pin(run_batch(state, request, peer)).await;
+        return served.unwrap_or_else(|status| problem_response(&status, state.health.cluster()));
     }
-    match app.transcoder().find(&verb, &path) {
-        RouteMatch::HttpRule(rule, variables) => match run(app, rule, variables, request, peer).await {
+    match state.transcoder().find(&verb, &path) {
+        RouteMatch::HttpRule(rule, variables) => match run(state, rule, variables, request, peer).await {
             Ok(response) => response,
-            Err(status) if encoding == Encoding::NativeJson => problem_response(&status, app.health.cluster()),
+            Err(status) if encoding == Encoding::NativeJson => problem_response(&status, state.health.cluster()),
             Err(status) => error_response(encoding, &status),
         },
         RouteMatch::NoMatch => error_response(encoding, &Status::not_found("Not Found")),
@@ -320,13 +320,13 @@ fn wrong_verb(verbs: &[&Verb]) -> Response<Body> {
 }
 
 async fn run(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     rule: &HttpRule,
     variables: Vec<(String, String)>,
     request: Request<Body>,
     peer: ClientInfo,
 ) -> Result<Response<Body>, Status> {
-    let Some(method) = app.router.find(&rule.grpc_path) else { return Err(app.router.unknown(&rule.grpc_path)) };
+    let Some(method) = state.router.find(&rule.grpc_path) else { return Err(state.router.unknown(&rule.grpc_path)) };
     let (head, body) = request.into_parts();
     let wants_events = head
         .headers
@@ -336,13 +336,13 @@ async fn run(
     if let Method::Stream(method) = method
         && rule.encoding == Encoding::EtcdJson
     {
-        let requests = StreamRequests::of_body(app, rule, body, &call.budget);
-        return Ok(stream_response(app, rule, method, call, requests, wants_events).await);
+        let requests = StreamRequests::of_body(state, rule, body, &call.budget);
+        return Ok(stream_response(state, rule, method, call, requests, wants_events).await);
     }
-    let max = app.config.message_bytes_max_of(&rule.grpc_path);
+    let max = state.config.message_bytes_max_of(&rule.grpc_path);
     let mut permit = None;
-    let Some(body) = read_body(app, body, max * JSON_FACTOR, &call.budget, &mut permit).await? else {
-        return Ok(request_timeout(app, rule.encoding));
+    let Some(body) = read_body(state, body, max * JSON_FACTOR, &call.budget, &mut permit).await? else {
+        return Ok(request_timeout(state, rule.encoding));
     };
     let read = || request_message(rule, &variables, head.uri.query(), &call.metadata, &body);
     let message = if body.len() > LARGE_REQUEST_BYTES { offload::run_blocking_exclusive(read).await? } else { read()? };
@@ -352,18 +352,22 @@ async fn run(
     reserve_for_request(&mut permit, &call.budget, message.len())?;
     match method {
         Method::Stream(method) => {
-            Ok(stream_response(app, rule, method, call, StreamRequests::one(message), wants_events).await)
+            Ok(stream_response(state, rule, method, call, StreamRequests::one(message), wants_events).await)
         }
         Method::Unary(method) => match permit {
             Some(permit) => {
-                Box::pin(memory_budget::with_call_permit(permit, unary(app, rule, method, call, message))).await
+                Box::pin(memory_budget::with_call_permit(permit, unary(state, rule, method, call, message))).await
             }
-            None => unary(app, rule, method, call, message).await,
+            None => unary(state, rule, method, call, message).await,
         },
     }
 }
 
-async fn run_batch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Result<Response<Body>, Status> {
+async fn run_batch(
+    state: &Arc<ServerState>,
+    request: Request<Body>,
+    peer: ClientInfo,
+) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     if head.method != Verb::POST {
         return Ok(wrong_verb(&[&Verb::POST]));
@@ -375,14 +379,15 @@ async fn run_batch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientI
     }
     let call = request_metadata(Encoding::NativeJson, head.headers, peer)?;
     let mut permit = None;
-    let Some(text) = read_body(app, body, batch::BODY_BYTES_MAX, &call.budget, &mut permit).await? else {
-        return Ok(request_timeout(app, Encoding::NativeJson));
+    let Some(text) = read_body(state, body, batch::BODY_BYTES_MAX, &call.budget, &mut permit).await? else {
+        return Ok(request_timeout(state, Encoding::NativeJson));
     };
     reserve_for_request(&mut permit, &call.budget, text.len())?;
     let parse = || batch::parse(&text);
     let calls = if text.len() > LARGE_REQUEST_BYTES { offload::run_blocking_exclusive(parse).await? } else { parse()? };
-    let calls = calls.into_iter().map(|one| run_in_batch(app, one, call.clone())).collect();
-    let responding = offload::run_call(Box::pin(batch::run_all(calls, &call.budget, app.health.cluster())), text.len());
+    let calls = calls.into_iter().map(|one| run_in_batch(state, one, call.clone())).collect();
+    let responding =
+        offload::run_call(Box::pin(batch::run_all(calls, &call.budget, state.health.cluster())), text.len());
     Ok(json_response(match permit {
         Some(permit) => memory_budget::with_call_permit(permit, responding).await,
         None => responding.await,
@@ -391,14 +396,14 @@ async fn run_batch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientI
 
 /// Runs one call of a batch. Returns its response, and whether the call only reads.
 async fn run_in_batch(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     one: BatchCall<'_>,
     mut call: RequestMetadata,
 ) -> Result<(Response<Body>, bool), Status> {
     let verb = one.method.as_deref().map_or(Ok(Verb::POST), str::parse);
     let verb = verb.map_err(|_| Status::invalid_argument("`method` must be GET, POST, PUT or DELETE"))?;
     let (path, query) = one.path.split_once('?').map_or((&*one.path, None), |(path, query)| (path, Some(query)));
-    let (rule, variables) = match app.transcoder().find(&verb, path) {
+    let (rule, variables) = match state.transcoder().find(&verb, path) {
         RouteMatch::HttpRule(rule, variables) if rule.encoding == Encoding::NativeJson => (rule, variables),
         RouteMatch::OtherVerbs(verbs) => return Ok((wrong_verb(&verbs), false)),
         _ => return Err(Status::not_found("Not Found")),
@@ -410,11 +415,11 @@ async fn run_in_batch(
     let body = one.body.map_or("", |body| body.get());
     let message = native_request(rule, &variables, query, &call.metadata, body.as_bytes())?;
     let may_wait = batch::may_wait(rule.input, &message);
-    let Some(Method::Unary(method)) = app.router.find(&rule.grpc_path).filter(|_| !may_wait) else {
+    let Some(Method::Unary(method)) = state.router.find(&rule.grpc_path).filter(|_| !may_wait) else {
         return Err(Status::invalid_argument("a batch cannot have a stream or a call that may wait: send it alone"));
     };
-    check_size(message.len(), app.config.message_bytes_max_of(&rule.grpc_path))?;
-    Ok((unary(app, rule, method, call, message).await?, rule.is_read()))
+    check_size(message.len(), state.config.message_bytes_max_of(&rule.grpc_path))?;
+    Ok((unary(state, rule, method, call, message).await?, rule.is_read()))
 }
 
 fn request_metadata(encoding: Encoding, metadata: HeaderMap, peer: ClientInfo) -> Result<RequestMetadata, Status> {
@@ -424,21 +429,21 @@ fn request_metadata(encoding: Encoding, metadata: HeaderMap, peer: ClientInfo) -
 
 /// Reads a request body. Returns `None` if it did not arrive in time.
 async fn read_body(
-    app: &ServerState,
+    state: &ServerState,
     body: Body,
     max: usize,
     budget: &Arc<ConnectionBudget>,
     permit: &mut Option<MemoryPermit>,
 ) -> Result<Option<Bytes>, Status> {
-    match tokio::time::timeout(app.config.request_timeout, read_whole(body, max, budget, permit)).await {
+    match tokio::time::timeout(state.config.request_timeout, read_whole(body, max, budget, permit)).await {
         Ok(body) => body?.map(Some).map_err(|len| too_large(len, max)),
         Err(_) => Ok(None),
     }
 }
 
 /// The response to a request that did not arrive in time.
-fn request_timeout(app: &ServerState, encoding: Encoding) -> Response<Body> {
-    let timeout = app.config.request_timeout;
+fn request_timeout(state: &ServerState, encoding: Encoding) -> Response<Body> {
+    let timeout = state.config.request_timeout;
     let mut response = match encoding {
         Encoding::NativeJson => problem_response_as(&too_slow(timeout), 0, Some(StatusCode::REQUEST_TIMEOUT)),
         _ => error_response(encoding, &too_slow(timeout)),
@@ -563,13 +568,13 @@ fn last_event_id(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<()
 }
 
 async fn unary(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     rule: &HttpRule,
     method: &UnaryFn,
     call: RequestMetadata,
     message: Bytes,
 ) -> Result<Response<Body>, Status> {
-    let metrics = app.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
+    let metrics = state.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
     let conditional = call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
     let bytes = message.len();
     let result = with_deadline(call.deadline, offload::run_call(method(call, message), bytes)).await;

@@ -46,7 +46,7 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) async fn stream_response(
-    app: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     rule: &HttpRule,
     method: &StreamFn,
     call: RequestMetadata,
@@ -54,8 +54,8 @@ pub(super) async fn stream_response(
     events: bool,
 ) -> Response<Body> {
     let (encoding, deadline, peer) = (call.encoding, call.deadline, call.peer);
-    let (outgoing, reader) = Outgoing::new(app.config.outgoing_bytes_max, call.budget.clone());
-    let started_at = match app.calls.get(rule.grpc_path.as_str()) {
+    let (outgoing, reader) = Outgoing::new(state.config.outgoing_bytes_max, call.budget.clone());
+    let started_at = match state.calls.get(rule.grpc_path.as_str()) {
         Some(metrics) => metrics.start(),
         None => tokio::time::Instant::now(),
     };
@@ -70,8 +70,8 @@ pub(super) async fn stream_response(
         heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
         phase: Phase::Running,
         timer: deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline))),
-        shutdown: app.stop.signal(),
-        end: CallEnd { app: app.clone(), path: rule.grpc_path.clone(), peer, code: Code::Cancelled, started_at },
+        shutdown: state.stop.signal(),
+        end: CallEnd { state: state.clone(), path: rule.grpc_path.clone(), peer, code: Code::Cancelled, started_at },
     };
     // Delay the HTTP status until the first message, so that a rejected call gets its error status.
     // For event streams, wait only briefly, because their clients want to know that they are
@@ -87,7 +87,7 @@ pub(super) async fn stream_response(
         Ok(first) => (StatusCode::OK, first.unwrap_or_default()),
         Err(status) if events && status.code == Code::Unavailable => (StatusCode::OK, responses.error_line(&status)),
         Err(status) if encoding == Encoding::NativeJson => {
-            return problem::problem_response(&status, app.health.cluster());
+            return problem::problem_response(&status, state.health.cluster());
         }
         Err(status) => (status.code.http(), responses.error_line(&status)),
     };
@@ -115,16 +115,21 @@ impl StreamRequests {
         Self(Incoming::from_stream(tokio_stream::once(Ok(message)).chain(tokio_stream::pending())))
     }
 
-    pub(super) fn of_body(app: &Arc<ServerState>, rule: &HttpRule, body: Body, budget: &Arc<ConnectionBudget>) -> Self {
+    pub(super) fn of_body(
+        state: &Arc<ServerState>,
+        rule: &HttpRule,
+        body: Body,
+        budget: &Arc<ConnectionBudget>,
+    ) -> Self {
         Self(Incoming::from_stream(JsonMessages {
             body,
             decoder: StreamingDecoder::default(),
             budget: budget.clone(),
             permit: None,
-            timeout: app.config.request_timeout,
+            timeout: state.config.request_timeout,
             timer: None,
             layout: rule.input,
-            message_bytes_max: app.config.message_bytes_max_of(&rule.grpc_path),
+            message_bytes_max: state.config.message_bytes_max_of(&rule.grpc_path),
             count: 0,
             ended: false,
             // A watch continues after the end of the request body.
@@ -251,7 +256,7 @@ enum Phase {
 
 /// Records the call in the metrics when dropped, however the call ended.
 struct CallEnd {
-    app: Arc<ServerState>,
+    state: Arc<ServerState>,
     path: String,
     peer: Option<SocketAddr>,
     code: Code,
@@ -260,7 +265,7 @@ struct CallEnd {
 
 impl Drop for CallEnd {
     fn drop(&mut self) {
-        if let Some(metrics) = self.app.calls.get(self.path.as_str()) {
+        if let Some(metrics) = self.state.calls.get(self.path.as_str()) {
             metrics.end(self.started_at, self.code);
         }
         tracing::trace!(peer = ?self.peer, path = self.path, code = self.code.name(), "a JSON stream ended");
@@ -273,7 +278,7 @@ impl JsonResponses {
         if matches!(self.phase, Phase::Running) {
             if let Poll::Ready(result) = self.service.as_mut().poll(cx) {
                 self.phase = Phase::Draining(result);
-            } else if self.shutdown.is_triggered(&self.end.app.stop, cx) {
+            } else if self.shutdown.is_triggered(&self.end.state.stop, cx) {
                 self.phase = Phase::Draining(Err(Status::unavailable("etcdserver: server stopped")));
             } else if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
                 self.phase = Phase::Draining(Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded")));
@@ -291,7 +296,7 @@ impl JsonResponses {
                 self.line(&text, &message, &mut chunk);
                 continue;
             }
-            if let Some(message) = self.deframer.next()? {
+            if let Some(message) = self.deframer.next_message()? {
                 if message.len() >= LARGE_BYTES {
                     self.rendering = Some(Box::pin(render_large(self.reader.budget().clone(), self.layout, message)));
                     continue;

@@ -292,7 +292,7 @@ fn queues_are_made_by_the_thousand() {
             }
         })
     });
-    check("figures", 1, |world, n| {
+    check("stats", 1, |world, n| {
         for i in 0..n {
             world.run(v1::QueueConfigureRequest { queue: format!("q{i}"), ..Default::default() });
         }

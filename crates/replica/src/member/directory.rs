@@ -157,9 +157,9 @@ fn blame_snapshot(alarms: &[Alarm], error: OpenError) -> OpenError {
     match (alarms.first(), error) {
         (
             Some(Alarm::SnapshotDamaged { file, offset, reason }),
-            OpenError::Damaged { file: log, reason: log_why, .. },
+            OpenError::Damaged { file: log, reason: log_reason, .. },
         ) => {
-            let reason = format!("{reason}; no older snapshot is whole, and {log} cannot replace it ({log_why})");
+            let reason = format!("{reason}; no older snapshot is whole, and {log} cannot replace it ({log_reason})");
             OpenError::Damaged { file: file.clone(), offset: *offset, reason }
         }
         (_, error) => error,

@@ -172,7 +172,7 @@ impl Context {
     /// Authenticates and authorizes the caller of a call, and returns this context with the caller
     /// as the principal.
     pub async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
-        self.audited.clone_from(&call.audit_entry);
+        self.audit_entry.clone_from(&call.audit_entry);
         self.peer = call.peer;
         // The caller may have logged in at a member that has already enabled access control. If
         // this lagging member treated the caller as anonymous, the caller would be refused once the
@@ -186,7 +186,7 @@ impl Context {
             return Err(AuthError::RemoteCaller);
         }
         if mode == AccessMode::Off {
-            if let Some(entry) = &self.audited {
+            if let Some(entry) = &self.audit_entry {
                 entry.set_identity(call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)), true);
             }
             return Ok(self);
@@ -199,7 +199,7 @@ impl Context {
             Err(_) if is_lenient => Principal::Anonymous,
             identified => identified?,
         };
-        if let Some(entry) = &self.audited {
+        if let Some(entry) = &self.audit_entry {
             let identity = self.principal.identity();
             entry.set_identity(identity, mode == AccessMode::Observe || identity.is_some());
         }
@@ -220,12 +220,12 @@ impl Context {
         }
         let authorize = move |view: &View<'_>| match required {
             Some(RequiredAccess::Nothing) => Ok(()),
-            Some(RequiredAccess::Login) => view.machine.require_login(view.asker),
-            Some(RequiredAccess::Manage(kind)) => view.machine.may_manage(view.asker, kind),
+            Some(RequiredAccess::Login) => view.machine.require_login(view.principal),
+            Some(RequiredAccess::Manage(kind)) => view.machine.may_manage(view.principal, kind),
             Some(RequiredAccess::Read(kind)) => {
-                view.machine.may_read(view.asker, NamespaceId::DEFAULT, kind, tenure_machine::NameSet::Prefix(b""))
+                view.machine.may_read(view.principal, NamespaceId::DEFAULT, kind, tenure_machine::NameSet::Prefix(b""))
             }
-            None => view.machine.require_root(view.asker),
+            None => view.machine.require_root(view.principal),
         };
         // Calls that bypass the log are authorized only here, so the check needs the newest state.
         // But status and backup calls must also work without a majority.
@@ -250,7 +250,12 @@ impl Context {
         let mut caller = Self { peer: call.peer, ..self.clone() };
         caller.handle.principal = caller.identify(call).await?;
         let may_see_all = |view: &View<'_>| {
-            view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Members, tenure_machine::NameSet::Prefix(b""))
+            view.machine.may_read(
+                view.principal,
+                NamespaceId::DEFAULT,
+                Kind::Members,
+                tenure_machine::NameSet::Prefix(b""),
+            )
         };
         let Err(refusal) = caller.query(Consistency::Stale, may_see_all).await.map_err(AuthError::Failed)? else {
             return Ok(None);
@@ -269,7 +274,7 @@ impl Context {
         let (scheme, rest) = sent.split_once(' ').unwrap_or(("", sent));
         if scheme.eq_ignore_ascii_case("basic") {
             let (name, password) = passwords::read_basic(rest).ok_or(AuthError::Password)?;
-            if let Some(entry) = &self.audited {
+            if let Some(entry) = &self.audit_entry {
                 entry.set_claimed_name(&name);
             }
             let known = self.settings.logins.passwords.verified(&name, &password);
@@ -325,7 +330,8 @@ impl Context {
 
     /// Hashes a new password, if the caller may change users. Hashing takes as long as a login.
     pub async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
-        let authorized = self.query(Consistency::Linearizable, |view: &View<'_>| view.machine.require_root(view.asker));
+        let authorized =
+            self.query(Consistency::Linearizable, |view: &View<'_>| view.machine.require_root(view.principal));
         authorized.await.map_err(AuthError::Failed)?.map_err(AuthError::Refused)?;
         self.settings.logins.passwords.hash(password, seed).await
     }

@@ -879,11 +879,12 @@ impl DriverLoop {
                 if let Ok(result) = &mut reply.result {
                     self.fill_in_times(&mut result.results);
                 }
-                let held = reply.result.as_ref().ok().and_then(|result| match result.results.first() {
+                let created_session = reply.result.as_ref().ok().and_then(|result| match result.results.first() {
                     Some(OpReply::SessionCreated { id, .. }) => Some(*id),
                     _ => None,
                 });
-                let remaining_ms = held.and_then(|session| self.member.remaining_ms(session, now())).unwrap_or(0);
+                let remaining_ms =
+                    created_session.and_then(|session| self.member.remaining_ms(session, now())).unwrap_or(0);
                 Ok(WriteResult { reply, remaining_ms })
             }
             Completion::Refused(refusal) => Err(RequestError::Refused(refusal)),

@@ -452,7 +452,7 @@ mod tests {
         assert!(request_until(&events, me) > INLINE_AFTER as usize);
         assert!(
             request_until(&events, owner) <= INLINE_MAX as usize,
-            "the core's own thread must check for other callers"
+            "the driver's own thread must check for other callers"
         );
         assert!(events.request(TestEvent::End).is_ok());
         own.join().unwrap();

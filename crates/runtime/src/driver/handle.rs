@@ -215,7 +215,7 @@ pub struct View<'a> {
     pub now: Millis,
     /// The caller's identity. A query that returns object names must check that the caller may see
     /// them.
-    pub asker: PrincipalRef<'a>,
+    pub principal: PrincipalRef<'a>,
 }
 
 pub(crate) type QueryFn = Box<dyn FnOnce(Result<&View<'_>, RequestError>) + Send>;
@@ -597,9 +597,9 @@ impl Handle {
 /// Calls `read` with a query context: this member's state and the current times.
 pub fn with_query_context<T>(view: &View<'_>, namespace: NamespaceId, read: impl FnOnce(&QueryContext<'_>) -> T) -> T {
     let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
-    let (machine, wall, asker) = (view.machine, view.member.wall(), view.asker);
+    let (machine, wall, principal) = (view.machine, view.member.wall(), view.principal);
     let idle_ms = view.member.idle_ms(view.now);
-    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal: asker })
+    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal })
 }
 
 #[cfg(test)]

@@ -149,7 +149,7 @@ impl ReadScheduler {
         let machine = member.machine();
         let (revision, principal_ref) = (machine.revision(), principal.principal_ref_in(machine));
         let authorize = |span: &Span| machine.may_read_span(principal_ref, span).map_err(Rejection::from);
-        let view = || View { machine, member, identity, now: now(), asker: principal_ref };
+        let view = || View { machine, member, identity, now: now(), principal: principal_ref };
         match task {
             ReadTask::Read(read, caller) => {
                 if let Some(Err(denied)) = read.span().map(|span| authorize(&span)) {

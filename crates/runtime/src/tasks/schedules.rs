@@ -44,20 +44,20 @@ struct TickBackoff {
 
 /// Proposes ticks while this member is the leader, until the server stops.
 pub async fn run(context: Context) {
-    let mut runner = Scheduler { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
+    let mut runner = ScheduleRunner { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
     while !runner.context.is_stopping() {
         let next = runner.propose_due().await;
         tokio::time::sleep(next.clamp(CHECK_PAUSE, CHECK_EVERY)).await;
     }
 }
 
-struct Scheduler {
+struct ScheduleRunner {
     context: Context,
     backoff: HashMap<ScheduleKey, TickBackoff>,
     check_ahead_at: Instant,
 }
 
-impl Scheduler {
+impl ScheduleRunner {
     /// Proposes all due schedule ticks, and returns the time until the next one. Refused queries
     /// are retried.
     async fn propose_due(&mut self) -> Duration {

@@ -389,12 +389,12 @@ pub fn is_of_all_kinds(span: &Span) -> bool {
 /// Refuses callers who may not read the span.
 pub fn authorize(
     machine: &Machine,
-    asker: PrincipalRef<'_>,
+    principal: PrincipalRef<'_>,
     span: &Span,
 ) -> Result<(), Box<tenure_machine::RuleError>> {
     match is_of_all_kinds(span) {
-        true => machine.require_login(asker).map_err(Box::new),
-        false => machine.may_read_span(asker, span).map_err(Box::new),
+        true => machine.require_login(principal).map_err(Box::new),
+        false => machine.may_read_span(principal, span).map_err(Box::new),
     }
 }
 

@@ -167,9 +167,9 @@ async fn refusals_cannot_fill_the_log() {
     let of_strangers: Vec<&Value> = logged.iter().filter(|line| line["user"].is_null()).collect();
     let (summaries, lines): (Vec<&Value>, Vec<&Value>) =
         of_strangers.into_iter().partition(|line| line["refusals_omitted"].is_u64());
-    let left_out: u64 = summaries.iter().map(|line| line["refusals_omitted"].as_u64().unwrap()).sum();
-    assert_eq!(lines.len() as u64 + left_out, 100);
-    assert!(lines.len() as u64 <= lines_max, "{left_out} were left out");
+    let skipped: u64 = summaries.iter().map(|line| line["refusals_omitted"].as_u64().unwrap()).sum();
+    assert_eq!(lines.len() as u64 + skipped, 100);
+    assert!(lines.len() as u64 <= lines_max, "{skipped} were left out");
     assert!(summaries.iter().all(|line| line["address"] == "127.0.0.1"), "{summaries:?}");
     let longest = lines.iter().map(|line| line.to_string().len()).max();
     assert!(longest < Some(2_000), "{longest:?}");

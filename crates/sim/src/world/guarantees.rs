@@ -24,7 +24,7 @@ fn guaranteed_us(ttl_ms: u64) -> u64 {
 struct Lease {
     token: SessionToken,
     ttl_ms: u64,
-    face: SessionApi,
+    api: SessionApi,
     /// The simulated time until which the client can rely on the session.
     guaranteed_us: u64,
     /// The simulated time before which the session must not end. It can be later than
@@ -127,7 +127,7 @@ impl Guarantees {
         self.leases.entry(create.id).or_insert(Lease {
             token,
             ttl_ms,
-            face: create.api,
+            api: create.api,
             guaranteed_us: sent_us + guaranteed_us(ttl_ms),
             due_us: sent_us + guaranteed_us(ttl_ms),
             end_requested: false,
@@ -196,7 +196,7 @@ impl Guarantees {
             if exists || lease.ended.is_some() {
                 continue;
             }
-            let reached = match lease.face {
+            let reached = match lease.api {
                 SessionApi::Native => machine.revision().0,
                 SessionApi::Etcd => machine.position().index.0,
             };

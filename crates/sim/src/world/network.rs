@@ -1,9 +1,10 @@
 //! The network between members.
 //!
 //! Each member dials the peers listed by `Member::peers`. A connection carries the messages of the
-//! dialling side, and begins with a `Hello` in both directions. `Member::hung_up` is called when no
-//! connection to that incarnation of the peer remains. Messages are lost, delayed, duplicated and
-//! reordered according to the seed. That is worse than TCP, but members must tolerate it.
+//! dialling side, and begins with a `Hello` in both directions. `Member::handle_disconnect` is
+//! called when no connection to that incarnation of the peer remains. Messages are lost, delayed,
+//! duplicated and reordered according to the seed. That is worse than TCP, but members must
+//! tolerate it.
 
 use super::World;
 use crate::random::Random;

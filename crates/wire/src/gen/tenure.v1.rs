@@ -2620,8 +2620,8 @@ pub struct LockAcquireReply {
     pub session_token: u64,
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
-    /// Remaining time of the session. If this call created the session, count its TTL from when
-    /// you sent the call.
+    /// Remaining time of the session, or 0 if a follower responds. If this call created the session,
+    /// count its TTL from when you sent the call.
     #[prost(uint64, tag = "6")]
     pub remaining_ms: u64,
     /// From the arrival of the call to its grant.

@@ -81,8 +81,8 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromCons
     let extra: Vec<_> = copy.keys.keys().filter(|key| !now.keys.contains_key(*key)).cloned().collect();
     let (keys, nodes) = (now.keys.len(), now.nodes.len());
     let (services, checks) = now.nodes.values().fold((0, 0), |sum, node| (sum.0 + node.1.len(), sum.1 + node.2.len()));
-    let left_out = json!({"sessions": sessions, "lock_holders": held, "services_of_agents": now.agent_services});
-    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": left_out, "only_in_tenure": extra});
+    let skipped = json!({"sessions": sessions, "lock_holders": held, "services_of_agents": now.agent_services});
+    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": skipped, "only_in_tenure": extra});
     show_document(source, report, || {
         out!(
             "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: {services}, checks: {checks}"
