@@ -18,7 +18,7 @@ import { idempotent, type IdempotentOptions, type Middleware } from "./middlewar
 import { Counter, Pool, type Reservation, reserved, type ReserveOptions } from "./numbers.js";
 import { once, type Once, type OnceOptions } from "./once.js";
 import type { IdempotencyKey } from "./once-keys.js";
-import { enqueue, type EnqueueOptions, type Job, work, type WorkDone, type WorkerOptions } from "./queue.js";
+import { enqueue, type EnqueueOptions, type Job, work, type WorkerOptions, type WorkStats } from "./queue.js";
 import { Session, type SessionOptions } from "./session.js";
 import { Settings, type SettingsOptions } from "./settings.js";
 import { sleep } from "./signals.js";
@@ -177,9 +177,9 @@ export class Client {
    * when the running ones have ended. If the handler throws, the job is retried later; see
    * `JobError`.
    */
-  worker(queue: string, options: WorkerOptions, handler: (job: Job) => unknown): Promise<WorkDone>;
-  worker(queue: string, handler: (job: Job) => unknown): Promise<WorkDone>;
-  async worker(queue: string, ...rest: Rest<WorkerOptions, Job, unknown>): Promise<WorkDone> {
+  worker(queue: string, options: WorkerOptions, handler: (job: Job) => unknown): Promise<WorkStats>;
+  worker(queue: string, handler: (job: Job) => unknown): Promise<WorkStats>;
+  async worker(queue: string, ...rest: Rest<WorkerOptions, Job, unknown>): Promise<WorkStats> {
     const [options, handler] = split(rest);
     return work(this.#calls, queue, options, required(handler));
   }

@@ -26,7 +26,7 @@ export { effectKey, type IdempotentOptions, type Middleware, storeAfter } from "
 export { Counter, Pool, Reservation, type ReserveOptions } from "./numbers.js";
 export type { Once, OnceOptions } from "./once.js";
 export type { IdempotencyKey } from "./once-keys.js";
-export { type EnqueueOptions, Job, JobError, type WorkDone, type WorkerOptions } from "./queue.js";
+export { type EnqueueOptions, Job, JobError, type WorkerOptions, type WorkStats } from "./queue.js";
 export { Session, type SessionOptions } from "./session.js";
 export { Settings, type SettingsOptions } from "./settings.js";
 export { stopSignal } from "./signals.js";

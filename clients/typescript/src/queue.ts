@@ -65,7 +65,7 @@ export interface WorkerOptions {
 }
 
 /** The number of jobs that a worker has handled. */
-export interface WorkDone {
+export interface WorkStats {
   done: number;
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
@@ -258,7 +258,7 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
 type Handler = (job: Job) => unknown;
 
 /** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
-export async function work(calls: Calls, queue: string, options: WorkerOptions, handler: Handler): Promise<WorkDone> {
+export async function work(calls: Calls, queue: string, options: WorkerOptions, handler: Handler): Promise<WorkStats> {
   const { concurrency = 1 } = options;
   if (!Number.isInteger(concurrency) || concurrency < 1 || concurrency > 1000) {
     throw new InvalidError("concurrency: give a whole number from 1 to 1000");
@@ -277,7 +277,7 @@ export async function work(calls: Calls, queue: string, options: WorkerOptions, 
 }
 
 class Worker {
-  readonly count: WorkDone = { done: 0, failed: 0, lost: 0, released: 0 };
+  readonly count: WorkStats = { done: 0, failed: 0, lost: 0, released: 0 };
   /** Aborted when no new jobs must be taken. */
   readonly stopping = new AbortController();
   /** Aborted when the worker no longer waits for its handlers. */

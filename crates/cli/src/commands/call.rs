@@ -145,7 +145,7 @@ fn print(reply: &Value, succeeded: bool) {
     let mut rows = Vec::new();
     collect_rows(&mut rows, "", &reply["replies"]);
     if !rows.is_empty() {
-        print_table("OP, WHAT, RESPONSE", rows);
+        print_table("OP, CALL, REPLY", rows);
     }
     if let Some(message) = reply["failed"]["message"].as_str() {
         let index = &reply["failed"]["index"];

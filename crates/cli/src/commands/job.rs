@@ -147,7 +147,7 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
         }
     }
     let has_queue = args.queue.is_none();
-    let headings = format!("JOB, {}STATE, ATTEMPT, AGE, PAYLOAD, WHY", if has_queue { "QUEUE, " } else { "" });
+    let headings = format!("JOB, {}STATE, ATTEMPT, AGE, PAYLOAD, REASON", if has_queue { "QUEUE, " } else { "" });
     let exit_code = output::list::<v1::JobListReply, _>(&jobs, &headings, |it| {
         let error = it.attempts.last().map_or("", |past| &past.error);
         let detail = if error.is_empty() { &it.reason } else { error };

@@ -665,7 +665,7 @@ fn print_lock(info: &v1::Lock) {
     if info.should_yield {
         out!("the holder should yield: a waiter has a higher priority");
     }
-    print_extra_table("TOKEN, HELD, TTL LEFT, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
+    print_extra_table("TOKEN, HELD, REMAINING, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
     let waiters = info.waiters.iter().map(|it| {
         let owner_text = describe_owner(&it.metadata, &it.session_name, it.session);
         row![
@@ -685,7 +685,7 @@ fn print_lock(info: &v1::Lock) {
         let owner_text = known.map(String::as_str).collect::<Vec<_>>().join(", ");
         row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, owner_text, it.detail]
     });
-    print_extra_table("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, WHO, DETAIL", events);
+    print_extra_table("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, ACTOR, DETAIL", events);
 }
 
 /// The user who runs this command, for the history of the lock. Cron only sets `LOGNAME`.

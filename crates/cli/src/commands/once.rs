@@ -38,7 +38,7 @@ use crate::output::{ListArgs, format_duration_ms, preview, print_table, show};
 use crate::supervise::{self, LeaseStatus, Signals};
 
 const WAIT_HINT: &str = "--wait 30s waits for its result";
-const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, LEFT, CHECKPOINTS, NOTE";
+const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKPOINTS, NOTE";
 
 #[derive(Debug, Args)]
 #[command(

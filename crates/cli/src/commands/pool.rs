@@ -101,7 +101,7 @@ async fn get(client: &Client, name: &str) -> CommandResult {
                 if it.state() == v1::hold::State::Held { format_duration_ms(it.remaining_ms) } else { "-".to_owned() };
             row![it.id, it.token, it.quantity, state(it.state()), format_duration_ms(it.age_ms), left, it.owner_id]
         });
-        print_extra_table("HOLD, TOKEN, UNITS, STATE, AGE, LEFT, OWNER", holds);
+        print_extra_table("HOLD, TOKEN, UNITS, STATE, AGE, REMAINING, OWNER", holds);
         let waiters = reply
             .waiters
             .iter()

@@ -63,7 +63,7 @@ pub(crate) async fn run(common: &CommonArgs, command: SessionCommand) -> Command
     }
 }
 
-const HEADINGS: &str = "ID, TOKEN, NAME, HOST, TTL, LEFT, AGE, OWNS, KIND";
+const HEADINGS: &str = "ID, TOKEN, NAME, HOST, TTL, REMAINING, AGE, OWNS, KIND";
 
 fn row(it: &v1::Session) -> Vec<String> {
     let host = it.metadata.get("host").map_or("", String::as_str);
