@@ -1,10 +1,11 @@
 //! Reads etcd's settings files.
 //!
 //! Like etcd, we follow YAML 1.1, where `yes` is true and `010` is 8. The last of two equal keys
-//! wins, and only the first document of a file counts.
+//! wins, and the settings are those of the first document.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use serde_saphyr::DuplicateKeyPolicy;
+use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
 /// One setting. `group` is empty outside of groups, and the items of a list are joined with commas.
 #[derive(Debug, PartialEq)]
@@ -14,18 +15,37 @@ pub(super) struct YamlSetting {
     pub(super) value: String,
 }
 
-/// An error names its line.
-pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
+/// The settings that identify a member. They keep their exact text: `name: 007` must not become
+/// member `7`, which would start with another, empty data directory.
+#[derive(Default, serde::Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct MemberNames {
+    name: Option<String>,
+    data_dir: Option<String>,
+    initial_cluster_token: Option<String>,
+}
+
+fn first_document<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         legacy_octal_numbers: true,
+        non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         with_snippet: false,
     };
-    let documents: Vec<Map<String, Value>> =
-        serde_saphyr::from_multiple_with_options(text, options).map_err(|error| error.to_string())?;
+    let documents = serde_saphyr::from_multiple_with_options(text, options).map_err(|error| error.to_string())?;
+    Ok(documents.into_iter().next().unwrap_or_default())
+}
+
+/// An error names its line.
+pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
+    let mut document: Map<String, Value> = first_document(text)?;
+    let MemberNames { name, data_dir, initial_cluster_token } = first_document(text)?;
+    for (key, exact) in [("name", name), ("data-dir", data_dir), ("initial-cluster-token", initial_cluster_token)] {
+        document.extend(exact.map(|exact| (key.to_owned(), Value::String(exact))));
+    }
     let setting = |group: &str, key, value| YamlSetting { group: group.to_owned(), key, value: flag_value(value) };
     let mut settings = Vec::new();
-    for (name, value) in documents.into_iter().next().unwrap_or_default() {
+    for (name, value) in document {
         match value {
             // This may be a group whose settings are all commented out.
             Value::Null => {}
@@ -85,6 +105,14 @@ mod tests {
         assert_eq!(settings("a: &tls {b: c}\nd: *tls\ne: >-\n  f\n  g\n---\nh: i"), ["/e=f g", "a/b=c", "d/b=c"]);
         assert_eq!(settings(r#"{"a": 9223372036854775807}"#), ["/a=9223372036854775807"]);
         assert!(settings("").is_empty() && settings("# a comment\n").is_empty());
+    }
+
+    #[test]
+    fn names_that_resemble_other_values_keep_their_text() {
+        for name in ["007", "1.10", "no", "12e3", "0x1f", "1_0", "12e45678"] {
+            let text = format!("name: other\nname: {name}\ninitial-cluster-token: {name}\ndata-dir:");
+            assert_eq!(settings(&text), [format!("/initial-cluster-token={name}"), format!("/name={name}")]);
+        }
     }
 
     #[test]
