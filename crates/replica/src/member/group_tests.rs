@@ -501,6 +501,19 @@ fn the_leader_chooses_its_successor_when_a_follower_names_none() {
     assert_eq!(group.leader(), best);
 }
 
+#[test]
+fn a_frozen_voter_is_not_chosen_as_successor() {
+    let mut group = Group::new(3);
+    let first = group.leader();
+    group.until("three are registered", |g| g.is_registered(3));
+    group.agree();
+    let others = group.others(first);
+    let (running, frozen) = (others[0].min(others[1]), others[0].max(others[1]));
+    group.cut.insert(frozen);
+    group.pass(300);
+    assert_eq!(group.member(first).transfer_leadership(None), Ok(MemberId(running)));
+}
+
 /// A stopping member calls `transfer_leadership`, and may have lost the lead just before.
 #[test]
 fn a_former_leader_does_not_ask_for_the_lead_back() {

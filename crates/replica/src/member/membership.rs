@@ -317,10 +317,13 @@ impl<D: Disk> Member<D> {
         let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
         let best = voters
             .filter(|id| *id != self.config.member && to.is_none_or(|to| to == *id) && !self.is_removed(*id))
-            .filter(|id| self.links.connected.contains_key(id))
-            .filter_map(|id| self.raft.progress(id).map(|p| (p.matched, id)))
+            // In an idle cluster, a frozen voter has a complete log too, but it has stopped
+            // responding.
+            .filter_map(|id| {
+                Some((self.raft.progress(id)?.matched, self.links.connected.get(&id)?.last_response_at, id))
+            })
             .max();
-        let Some((_, id)) = best else { return Err(AdmissionError::NoQuorum) };
+        let Some((.., id)) = best else { return Err(AdmissionError::NoQuorum) };
         self.raft.transfer_to(id);
         Ok(id)
     }
