@@ -67,7 +67,8 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
         Some(Kind::Tcp(_)) => {}
     }
     if let Some(v1::ProbeTls { server_name, .. }) = &check.tls {
-        let is_host = server_name.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_:".contains(&it));
+        let is_name = server_name.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it));
+        let is_host = is_name || server_name.parse::<std::net::Ipv6Addr>().is_ok();
         let reason = "the server name must be a host name or an IP address of at most 253 bytes";
         ensure(is_host && server_name.len() <= 253, "check.tls.server_name", reason)?;
     }
