@@ -73,7 +73,8 @@ def test_a_failed_command_is_an_error(
 
 def test_a_later_call_extends_the_retention(client: tenure.Client, name: str) -> None:
     def days_left() -> float:
-        return int(client.read("idempotency:get", {"key": name})["record"]["remaining_ms"]) / 86_400_000
+        record = client.read("idempotency:get", {"key": name})["record"]
+        return int(record["remaining_ms"]) / 86_400_000
 
     client.once(name, lambda _: None, retention=86_400)
     client.once(name, twice)
