@@ -223,7 +223,7 @@ def test_a_team_is_in_its_own_namespace(guarded, browser):
 
 
 @pytest.mark.parametrize(
-    "look", [{"color_scheme": "dark"}, {"viewport": {"width": 390, "height": 844}, "is_mobile": True}]
+    "appearance", [{"color_scheme": "dark"}, {"viewport": {"width": 390, "height": 844}, "is_mobile": True}]
 )
 def test_the_login_is_accessible(appearance, guarded, browser, shot):
     page = browser.context(**appearance).new_page()
