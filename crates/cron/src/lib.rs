@@ -2,7 +2,7 @@
 //!
 //! A calendar means the same as in a crontab, by the rules of cron(8) in Vixie's cron and cronie.
 //! It can also use what other schedulers have added, such as Quartz and Kubernetes: `?`, steps
-//! without an end (`5/10`), ranges that wrap around (`22-2`), and the days of [`DayRule`]. The days
+//! without an end (`5/10`), ranges that wrap around (`22-2`), and the days of `DayRule`. The days
 //! of the week always have the numbers of cron(8), although Quartz counts from Sunday = 1.
 //!
 //! - An accepted calendar has a tick within the next century. An error names the field and the

@@ -5,7 +5,7 @@
 //! counts its steps and stops at a limit. It also builds in a tenth of the time that `jsonschema`
 //! and its 35 crates took.
 //!
-//! - A check ends after [`STEPS_MAX`] steps, for any schema and content. So it takes a fraction of
+//! - A check ends after `STEPS_MAX` steps, for any schema and content. So it takes a fraction of
 //!   a second at most, and has the same result on every machine.
 //! - Nothing is fetched or read. A `$ref` can only point into the schema itself.
 //! - Patterns run in linear time. Their steps are counted too, and the work of compiling them is
@@ -32,7 +32,7 @@ pub use self::read::Schema;
 /// at most 256 KiB, or about 100,000 values, so each value may take dozens of steps.
 const STEPS_MAX: u64 = 5_000_000;
 
-/// The stack that a check needs: [`run::DEPTH_MAX`] levels of a few KiB each.
+/// The stack that a check needs: `run::DEPTH_MAX` levels of a few KiB each.
 pub const STACK_BYTES: usize = 16 << 20;
 
 /// A problem and its location: a JSON pointer into the schema or into the content.

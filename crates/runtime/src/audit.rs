@@ -2,7 +2,7 @@
 //!
 //! When a call ends, it becomes one line of JSON at the member that received it. A line contains
 //! the names that the call is about, and never a value, payload, password or token: only the fields
-//! in [`NAMES`] are read from a message.
+//! in `NAMES` are read from a message.
 //!
 //! # How it works
 //!
@@ -18,7 +18,7 @@
 //!   and renewals continue.
 //! - The file may be renamed or truncated while it is written. No line is split between two files.
 //! - Refused callers cannot fill the log. Their lines are short. After a few of them, further
-//!   refusals are only counted, with one line for each [`WINDOW`].
+//!   refusals are only counted, with one line for each `WINDOW`.
 //!
 //! A line is written after the response, so the last lines are lost if the process is killed.
 
@@ -150,7 +150,7 @@ struct LineQueue {
 /// The key by which refusals are counted: a user, or the network of unauthenticated callers.
 type RefusedCaller = (Option<Arc<str>>, Option<IpAddr>);
 
-/// The refusals of one caller in one [`WINDOW`].
+/// The refusals of one caller in one `WINDOW`.
 #[derive(Debug)]
 struct RefusalWindow {
     started: Instant,

@@ -2,7 +2,7 @@
 //!
 //! A computer's clock can be wrong for a while: a person sets it, or a time server fails. A job
 //! that ran too early cannot be undone. So after a jump, the new time is used only once the clock
-//! has kept it for [`JUMP_ACCEPTED_AFTER`]. Until then, the time continues from its old value.
+//! has kept it for `JUMP_ACCEPTED_AFTER`. Until then, the time continues from its old value.
 //!
 //! A clock that was wrong when the server started, or stays wrong for longer, is not detected.
 

@@ -5,7 +5,7 @@
 //! it chooses, and keeps whatever it needs to build the response. So the driver is independent of
 //! any protocol.
 //!
-//! During an iteration, the driver collects everything in a [`ResponseBatch`]. Callers see the
+//! During an iteration, the driver collects everything in a `ResponseBatch`. Callers see the
 //! batch when the iteration is complete: first changes, then replies, and never a part of a
 //! revision.
 //!

@@ -183,7 +183,7 @@ tokio::task_local! {
 }
 
 /// Runs a call with the memory permit for its request message. Code that hands the message off must
-/// keep the permit ([`call_permit`]) with it, because the message may outlive a cancelled call.
+/// keep the permit (`call_permit`) with it, because the message may outlive a cancelled call.
 pub fn with_call_permit<F: Future>(permit: MemoryPermit, call: F) -> impl Future<Output = F::Output> {
     CALL_PERMIT.scope(Arc::new(permit), call)
 }

@@ -1,8 +1,8 @@
 //! Tracks each connection's send backlog: the responses that its callers have not read yet.
 //!
-//! `h2` buffers at most about [`BUFFERED_MAX`] bytes of a connection's responses that the socket
+//! `h2` buffers at most about `BUFFERED_MAX` bytes of a connection's responses that the socket
 //! has not accepted; further data waits in its call. The record lists behind large responses may
-//! use [`LARGE_RESPONSES_BYTES`] for each connection. A further range waits for a permit without
+//! use `LARGE_RESPONSES_BYTES` for each connection. A further range waits for a permit without
 //! its list, and is then read again. A small response costs two additions here, no lock and no
 //! allocation.
 //!

@@ -17,12 +17,12 @@
 //! Some callers also want progress notifications when there are no changes, so that their clients
 //! can resume from that revision even if everything before it is compacted. They receive a
 //! `StreamItem::Progress` after a thousand revisions, and when the history is compacted, but at
-//! most once per [`PROGRESS_INTERVAL`].
+//! most once per `PROGRESS_INTERVAL`.
 //!
 //! Znode watches work differently: they usually fire once, carry no value and have no history. See
 //! `znode_watches.rs`.
 //!
-//! [`Dispatcher::publish`] must be called with every change, in order, before anything newer is
+//! `Dispatcher::publish` must be called with every change, in order, before anything newer is
 //! read from the machine.
 
 use std::collections::{HashMap, VecDeque};
