@@ -14,6 +14,7 @@ package launch
 
 import (
 	"crypto/tls"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -91,6 +92,7 @@ type Member struct {
 	Log        io.Writer    // gets a copy of the output, if it is set
 	Enter      func() error // moves the calling thread into the member's namespace, if it is set
 
+	isEtcd  bool
 	mu      sync.Mutex
 	process *os.Process
 	done    chan struct{}
@@ -112,7 +114,7 @@ func New(command, dir string, count int) Cluster {
 	}
 	c := make(Cluster, count)
 	for i := range c {
-		m := &Member{Command: command, Name: "default", Dir: dir, IP: "127.0.0.1", Peer: Reserve(), Cluster: c}
+		m := &Member{Command: command, Name: "default", Dir: dir, IP: "127.0.0.1", Peer: Reserve(), Cluster: c, isEtcd: isEtcd}
 		if count > 1 {
 			m.Name = fmt.Sprint("n", i)
 			m.Dir = filepath.Join(dir, m.Name)
@@ -133,7 +135,7 @@ func Start(command, dir string) (*Member, error) {
 
 // Start starts all members, and waits until each is ready. After an error, none is running.
 func (c Cluster) Start() error {
-	for _, step := range []func(*Member) error{(*Member).Spawn, (*Member).AwaitReady} {
+	for _, step := range []func(*Member) error{(*Member).Spawn, (*Member).AwaitReady, (*Member).awaitStorageVersion} {
 		for _, m := range c {
 			if err := step(m); err != nil {
 				c.Kill()
@@ -288,6 +290,27 @@ func (m *Member) AwaitReady() error {
 			err = fmt.Errorf("/readyz: %d %s", status, body)
 		}
 		return err
+	})
+}
+
+// awaitStorageVersion waits until a real etcd has stored its version. A new etcd does that in the
+// background, up to 8 s after it is ready, and until then its snapshots have no version.
+func (m *Member) awaitStorageVersion() error {
+	if !m.isEtcd {
+		return nil
+	}
+	return m.Await(func() error {
+		_, body, err := m.Get("/version", Timeout)
+		if err != nil {
+			return err
+		}
+		// The stored version has no patch level: etcd 3.7.3 stores 3.7.0.
+		var version struct{ EtcdServer, Storage string }
+		if json.Unmarshal([]byte(body), &version) != nil || !strings.HasSuffix(version.Storage, ".0") ||
+			!strings.HasPrefix(version.EtcdServer, strings.TrimSuffix(version.Storage, "0")) {
+			return fmt.Errorf("/version: %s", body)
+		}
+		return nil
 	})
 }
 
