@@ -279,11 +279,7 @@ impl ClientPortAuthority {
 
 /// The current Unix time.
 fn now() -> Duration {
-    Duration::from_millis(unix_ms())
-}
-
-fn unix_ms() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 #[cfg(test)]
