@@ -409,8 +409,9 @@ var hidden = []struct {
 	pattern *regexp.Regexp
 	with    string
 }{
-	{regexp.MustCompile(`"(cluster_id|member_id|raft_term|lease)":\d+`), `"$1":0`},
+	{regexp.MustCompile(`"(cluster_id|member_id|raft_term|lease|ID|leader)":\d+`), `"$1":0`},
 	{regexp.MustCompile(`"(ClusterID|MemberID|RaftTerm|Lease)" : \d+`), `"$1" : 0`},
+	{regexp.MustCompile(`TTL\((\d+)s\)`), "TTL($1)"}, // a granted TTL is compared, unlike other times
 	{regexp.MustCompile(`\d+(\.\d+)?(ms|µs|s)\b`), "TIME"},
 	{regexp.MustCompile(`\{"level".*\n?`), ""},       // the client's own log, with the time and source line
 	{regexp.MustCompile(` *[0-9a-f]{12,16}`), " ID"}, // padded to 16 characters
