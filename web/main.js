@@ -289,7 +289,7 @@ function onStatus() {
   title();
   const members = status?.members.map(member => [member.name, member.connected, member.leader]);
   const before = renderedMembers;
-  renderedMembers = JSON.stringify([live, status?.has_majority, members]);
+  renderedMembers = JSON.stringify([live, status?.has_majority, status?.health, members]);
   if (renderedMembers !== before) panes.forEach(pane => pane.draw());
   for (const pane of panes) pane.tick();
   menu();

@@ -22,12 +22,11 @@ const PARTS = [
   ["users", "Users and namespaces"],
 ];
 
-const health = (member, own) =>
-  member.id === own || member.connected
-    ? member.alarms.length
-      ? state("wrong", member.alarms.join(". "))
-      : state("done", "up")
-    : state("wrong", "down");
+function health(member, status) {
+  if (member.id !== status.member_id && !member.connected && !member.synced) return state("wrong", "down");
+  const texts = status.health.problems.filter(problem => problem.member === member.name).map(problem => problem.text);
+  return texts.length ? state("wrong", texts.join(". ")) : state("done", "up");
+}
 
 export function draw({ of, sessions }, route) {
   const links = PARTS.map(([part, text]) =>
@@ -58,7 +57,7 @@ function drawMembers(sessions, route) {
       key: member => member.id,
       columns: [
         ["Member", member => [h("strong", {}, member.name), " ", member.leader ? state("held", "leader") : ""]],
-        ["State", member => health(member, status.member_id)],
+        ["State", member => health(member, status)],
         ["Address", member => member.client_urls[0]],
         ["Behind by", member => member.lag !== undefined && `${count(member.lag)} entries`],
         ["Memory", member => member.memory_used_bytes && size(member.memory_used_bytes)],

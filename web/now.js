@@ -17,7 +17,6 @@ export const title = "Now";
  */
 const LONG_HELD = 10 * 60_000;
 const HISTORIES_MAX = 20;
-const DISK_LOW = 1 << 30;
 const NAMESPACES_MAX = 100;
 /**
  * A queue without a worker is checked again after this delay, because workers are briefly absent
@@ -94,7 +93,7 @@ let badges = {};
 
 export function badge(section) {
   if (section !== "cluster" || !cluster.status) return badges[section] ?? [0];
-  const number = alarms().length + voters().filter(member => !isUp(member)).length;
+  const number = alarms().length + ofKinds("DOWN").length;
   return [number, condition()[0] === "lost" ? "wrong" : "waiting"];
 }
 
@@ -129,7 +128,8 @@ export function trouble() {
 export const dataAge = () =>
   cluster.status && ["This data is old", cluster.readAt ? [": last updated ", ago(now() - cluster.readAt)] : "", "."];
 
-const voters = () => cluster.status.members.filter(member => member.role === "VOTER");
+/** The problems of these kinds. The server judges the cluster's health; the page only shows it. */
+const ofKinds = (...kinds) => cluster.status.health.problems.filter(problem => kinds.includes(problem.kind));
 
 /** The state of the cluster: its colour and its name. */
 export function condition() {
@@ -137,8 +137,9 @@ export function condition() {
   if (isLoggedOut) return ["lost", "logged out"];
   if (!live) return ["lost", "no response"];
   if (!status.has_majority) return ["lost", "no majority"];
-  if (status.alarms.includes("NOSPACE")) return ["lost", "no space left"];
-  return alarms().length || !voters().every(isUp) ? ["weak", "degraded"] : ["", "healthy"];
+  const { level } = status.health;
+  if (level === "unavailable") return ["lost", "writes refused"];
+  return [level === "healthy" ? "" : "weak", level];
 }
 
 const WELL = "All is well.";
@@ -147,29 +148,31 @@ const WELL = "All is well.";
 function headline(problems, { failed, cut }) {
   const { status } = cluster;
   if (trouble()) return null;
-  const all = voters();
-  const down = all.filter(member => !isUp(member)).map(member => member.name);
+  const { level, summary, voters, synced_voters: synced, tolerated_failures: spare } = status.health;
+  const isWeakened = ofKinds("DOWN", "BEHIND").length > 0;
   const leader = status.members.find(member => member.id === status.leader)?.name;
-  const members =
-    all.length > 1 ? `${all.length - down.length} of ${all.length} members are up, ${leader} leads. ` : "";
+  const members = voters > 1 ? `${synced} of ${voters} members are up, ${leader} leads. ` : "";
   const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
   const callers = `${plural(status.waiters, "caller")} ${verb(status.waiters, "wait")}`;
   // The lock and waiter counts cover all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks}, ${callers}.` : "";
-  const full = status.alarms.includes("NOSPACE") && `${status.name} has no space left, and refuses most writes.`;
-  const message = full || (down.length ? loss(down, all.length) : verdict(problems, failed, cut));
+  const refused = level === "unavailable" && `${summary}.`;
+  const message = refused || (isWeakened ? loss(spare) : verdict(problems, failed, cut));
   return [
-    h("h1", { class: down.length || problems ? "wrong" : message === WELL && "done" }, message),
+    h("h1", { class: isWeakened || problems ? "wrong" : message === WELL && "done" }, message),
     h("p", { class: "quiet" }, members, counts),
     cut.length ? h("p", { class: "quiet" }, `There are too many ${cut.join(" and ")} to check all of them.`) : null,
   ];
 }
 
-function loss(down, voters) {
-  const spare = voters - down.length - Math.floor(voters / 2) - 1;
+function loss(spare) {
+  const sentence = kind => {
+    const names = ofKinds(kind).map(problem => problem.member);
+    return names.length ? `${names.join(" and ")} ${verb(names.length, "are", "is")} ${kind.toLowerCase()}. ` : "";
+  };
   const then =
     spare > 0 ? `The cluster can lose ${plural(spare, "more member")}.` : "Losing one more member stops writes.";
-  return `${down.join(" and ")} ${verb(down.length, "are", "is")} down. ${then}`;
+  return sentence("DOWN") + sentence("BEHIND") + then;
 }
 
 function verdict(problems, failed, cut) {
@@ -206,25 +209,14 @@ const wrong = text => state("wrong", text);
 function alarms() {
   const { status } = cluster;
   if (!status) return [];
-  const { memory_used_bytes: used, memory_hard_limit_bytes: limit } = status;
-  const others = status.members.filter(member => member.id !== status.member_id);
-  const down = status.members.filter(member => !isUp(member)).map(member => `member \`${member.name}\``);
-  const texts = [
-    ...status.alarm_texts.map(text => `${status.name}: ${text}`),
-    ...others.flatMap(member => member.alarms.map(text => `${member.name}: ${text}`)),
-  ];
+  const down = ofKinds("DOWN").map(problem => `member \`${problem.member}\``);
+  // The headline already names the members that are down.
+  const isNamed = ({ kind, text }) => ["NO_MAJORITY", "DOWN"].includes(kind) || down.some(name => text.includes(name));
   return [
-    ...(Number(limit) && Number(used) >= Number(limit)
-      ? ["The memory is full: changes that need more are refused"]
-      : []),
-    ...others.filter(member => member.role !== "VOTER" && !isUp(member)).map(member => `${member.name} is down`),
-    // Skip alarms about members that are down: the lines above and the headline already name them.
-    ...texts.filter(text => !down.some(name => text.includes(name))),
+    ...status.health.problems
+      .filter(problem => !isNamed(problem))
+      .map(({ member, text }) => (member ? `${member}: ${text}` : text)),
     ...access.full.map(name => `The namespace ${name} is full: changes that need more are refused`),
-    ...status.members
-      .filter(member => Number(member.disk_free_bytes ?? DISK_LOW) < DISK_LOW)
-      .filter(member => !texts.some(text => text.startsWith(`${member.name}: the disk`)))
-      .map(member => `${member.name}: the disk is nearly full`),
   ];
 }
 

@@ -126,7 +126,8 @@ export async function loadAccess() {
     const reply = await send("namespaces?limit=1000&stale=true", {}, false).catch(() => null);
     if (generation !== accessRequested) return;
     if (reply) {
-      const isFull = ({ bytes, quota }) => Number(quota?.bytes) && Number(bytes) >= Number(quota.bytes);
+      // New data is refused at 85% of a quota, and usage stops a little below that.
+      const isFull = ({ bytes, quota }) => Number(quota?.bytes) && Number(bytes) >= 0.83 * Number(quota.bytes);
       access.namespaces = reply.namespaces.map(({ name }) => name);
       access.full = reply.namespaces.filter(isFull).map(({ name }) => name);
     }

@@ -65,7 +65,7 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	}
 	whole, err := os.ReadFile(file)
 	check(t, err)
-	for _, damaged := range [][]byte{nil, whole[:len(whole)/2], bytes.Replace(whole, []byte("100"), []byte("900"), 1)} {
+	for _, damaged := range [][]byte{nil, whole[:len(whole)/2], bytes.Replace(whole, []byte("100}"), []byte("900}"), 1)} {
 		check(t, os.WriteFile(file, damaged, 0o600))
 		before, _ := os.ReadFile(log.Name())
 		rate := start("outage/limits")

@@ -9,6 +9,7 @@ as long as promised, so a busy machine makes them slower but does not fail them.
 import base64
 import collections
 import contextlib
+import gzip
 import http.client
 import http.server
 import json
@@ -19,6 +20,7 @@ import signal
 import socket
 import struct
 import subprocess
+import tarfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +28,8 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster import Response, Cluster, Consul, request, send
+from cluster import Agent, Response, Cluster, Consul, request, send
+import launch
 from launch import TENURE, WAIT, reserve_port, until
 
 SLOW = os.environ.get("SLOW") == "1"
@@ -369,7 +372,8 @@ def test_status_names_a_node_that_leaks_sessions_and_one_request_ends_them(clust
     count = 100_000 if SLOW else 1000
     external(member, "leaky-node", "app")
     kept = session(member), session(member, Node="leaky-node", NodeChecks=[], TTL="1h")
-    assert "leaky-node" not in cluster.tenure("status").stdout
+    status = cluster.tenure("status", check=False)
+    assert status.returncode in (0, 22) and "leaky-node" not in status.stdout
 
     def leak(_):
         with contextlib.closing(http.client.HTTPConnection(member.http, timeout=WAIT)) as it:
@@ -1025,6 +1029,168 @@ def test_a_key_with_a_ttl_vanishes_without_a_session(member):
     until(lambda: entry(member, "short") is None)
     assert since(started) >= 3
     assert entry(member, "day")
+
+
+# ---- No request harms other clients
+
+
+SMALL_BUFFER = "--memory-buffer-limit", "8MiB", "--max-request-bytes", "512KiB"
+
+
+def assert_no_memory(response):
+    assert response.status == 500 and "no memory" in response.text, response
+
+
+def test_the_api_cannot_be_reached_unless_it_is_turned_on():
+    with launch.Member("--dns", "127.0.0.1:0") as member:
+        for method, path in ("PUT", "kv/a"), ("GET", "catalog/nodes"), ("PUT", "tenure/dns"):
+            response = request(member.endpoint, method, f"/v1/{path}", headers={"X-Tenure-Agent": ""})
+            assert response.status == 501 and "--consul" in response.text, response
+
+
+def test_an_agent_skips_a_member_whose_api_is_turned_off(cluster, member):
+    with launch.Member() as other:
+        agent = cluster.agent("web", join=[other.endpoint, member.endpoint])
+        assert put(agent, "/v1/kv/a", b"1")
+        with contextlib.closing(Agent("--join", other.endpoint, name="lost").start(wait=False)) as lost:
+            until(lambda: "--consul" in lost.get("/v1/kv/a").text)
+
+
+def test_a_response_that_repeats_small_records_is_charged_in_full(start):
+    cluster = start(1, *SMALL_BUFFER)
+    member = cluster.members[0]
+    for n in range(8):
+        register(member, "web", ID=f"web-{n}")
+    assert len(member.get("/v1/health/service/web?pretty").json) == 8
+    for n in range(16):
+        put(member, "/v1/agent/check/register", {"Name": f"c{n}", "TTL": "1h", "Notes": "n" * 40_000})
+    for path in "health/service/web", "agent/health/service/name/web":
+        assert_no_memory(member.get(f"/v1/{path}"))
+    assert len(member.get("/v1/catalog/service/web").json) == 8
+    until(lambda: 'tenure_buffer_bytes{kind="response"} 0\n' in member.read("metrics"))
+
+
+def test_a_body_is_charged_as_the_tree_that_it_becomes(start):
+    member = start(1, *SMALL_BUFFER).members[0]
+    node = {"Node": "a", "Address": "10.0.0.1"}
+    assert put(member, "/v1/catalog/register", {**node, "Ignored": "x" * 200_000})
+    assert_no_memory(member.put("/v1/catalog/register", {**node, "Ignored": [{"": 0}] * 20_000}))
+
+
+def test_the_native_api_charges_the_instances_before_it_copies_them(start):
+    member = start(1, *SMALL_BUFFER).members[0]
+    for n in range(8):
+        external(member, f"n{n}x", "web", Tags=[""] * 10_000)
+    response = request(member.endpoint, "GET", "/v1/services/web")
+    assert response.status == 429 and "no memory" in response.text, response
+
+
+def test_an_agent_has_a_memory_limit(cluster, member):
+    agent = cluster.agent("web", "--memory-buffer-limit", "2MiB")
+    for n in range(4):
+        assert put(agent, f"/v1/kv/large/{n}", bytes(LIMIT))
+    assert_no_memory(agent.get("/v1/kv/large?recurse"))
+    assert_no_memory(agent.put("/v1/txn", b"[" + b" " * 1_100_000 + b"]"))
+    assert agent.get("/v1/kv/large/0?raw").body == bytes(LIMIT)
+
+
+def test_an_event_with_a_slow_filter_does_not_hide_other_events(member):
+    register(member, "web", Tags=["a" * 250] * 100 + ["b"])
+    for name, tag in ("slow", "(a?){250}b"), ("fast", "^b"), ("other", "^c"):
+        put(member, f"/v1/event/fire/{name}?service=web&tag={quote(tag)}")
+    assert [it["Name"] for it in member.get("/v1/event/list").json] == ["fast"]
+
+
+def test_dns_finds_the_one_address_of_a_family_among_many(member):
+    for n in range(40):
+        external(member, f"web-{n}", "web", f"10.0.0.{n + 1}")
+    external(member, "six", "web", "2001:db8::1")
+    external(member, "named", "web", "web.example.com")
+    external(member, "odd", "web", "no address..")
+    for _ in range(5):
+        assert dig(member, "web.service.consul", AAAA).data == ["2001:db8::1"]
+        assert len(set(dig(member, "web.service.consul").data)) == 3
+    reply = dig(member, "web.service.consul", edns=512)
+    assert reply.truncated and len(reply.message) <= 512 and len(reply.responses) > 20
+    assert len(dig(member, "web.service.consul", SRV, tcp=True).responses) == 42
+
+
+def test_a_registration_cannot_take_the_ids_of_a_member(member):
+    ops = [
+        {"Service": {"Verb": "delete", "Node": member.name, "Service": {"ID": "consul"}}},
+        {"Node": {"Verb": "set", "Node": {"Node": "z", "Address": "10.0.0.1"}}},
+        *(
+            {"Service": {"Verb": "set", "Node": "z", "Service": {"ID": it, "Service": "consul"}}}
+            for it in ("consul", f"consul@{member.name}")
+        ),
+    ]
+    put(member, "/v1/txn", ops)
+    member.kill()
+    assert put(member.start(), "/v1/kv/a", b"1")
+    listed = member.get("/v1/catalog/service/consul").json
+    assert [(it["Node"], it["ServiceID"]) for it in listed][0] == (member.name, "consul")
+    put(member, "/v1/catalog/deregister", {"Node": member.name})
+    assert member.get("/v1/agent/self").json["Config"]["NodeName"] == member.name
+
+
+def test_a_registration_that_would_break_the_readers_of_the_catalog_is_refused(member):
+    deep = json.loads("[" * 20 + "1" + "]" * 20)
+    for wanted, fields in [
+        (413, {"Service": {"Service": "web", "Tags": ["t" * 250] * 600}}),
+        (413, {"NodeMeta": {"a": "x" * 200_000}}),
+        (400, {"Service": {"Service": "web", "Proxy": {"Config": {"a": deep}}}}),
+        (400, {"Service": {"Service": "web", "Proxy": {"upstreams": [{"LocalBindPort": "80"}]}}}),
+        (400, {"Service": {"Service": "web", "Locality": {"Region": 1}}}),
+        (400, {"Check": {"Name": "c", "Definition": {"HTTP": 1}}}),
+        (400, {"Check": {"Name": "c", "Definition": {"Header": {"a": "b"}}}}),
+    ]:
+        response = member.put("/v1/catalog/register", {"Node": "a", "Address": "10.0.0.1", **fields})
+        assert response.status == wanted, f"{fields!r:.100}: {response}"
+    assert member.get("/v1/catalog/node/a").json is None
+
+
+def test_every_snapshot_that_is_written_can_be_restored(start):
+    old, new = start().members[0], start(1, "--max-request-bytes", "64KiB").members[0]
+    config = {"name": -1, "deep": json.loads("[" * 14 + '"x"' + "]" * 14)}
+    put(old, "/v1/catalog/register", {"Node": "no-address", "SkipNodeUpdate": True})
+    external(old, "z", "web", ID="x", Proxy={"Config": config})
+    for it in "x", "x@z":
+        external(old, "a", "web", ID=it)
+    put(old, "/v1/catalog/register", {"Node": "a", "SkipNodeUpdate": True, "Check": {"CheckID": "serfHealth"}})
+    long = {"Name": "s" * 255, "Check": {"TTL": "1h"}}
+    put(old, "/v1/agent/service/register", long, headers={"X-Tenure-Agent": "z"})
+    for n in range(10):
+        put(old, f"/v1/kv/{n}", bytes(30_000))
+    put(new, "/v1/snapshot", old.get("/v1/snapshot").body)
+
+    def contents(it):
+        nodes = [node["Node"] for node in it.get("/v1/catalog/nodes").json]
+        services = [it.get(f"/v1/catalog/node-services/{node}").json["Services"] for node in nodes]
+        checks = [(check["Node"], check["CheckID"]) for check in it.get("/v1/health/state/any").json]
+        return nodes, [(one["ID"], one["Proxy"]) for one in sum(services, [])], checks, it.get("/v1/kv/?keys").json
+
+    assert contents(new) == contents(old)
+
+
+def test_a_snapshot_that_could_not_be_restored_is_not_written(start):
+    member = start(1, *SMALL_BUFFER).members[0]
+    for n in range(20):
+        put(member, f"/v1/kv/{n}", random.Random(n).randbytes(200_000))
+        if n % 4 == 3:
+            saved = member.get("/v1/snapshot")
+            if saved.status != 200:
+                break
+            put(member, "/v1/snapshot", saved.body)
+    assert_no_memory(saved)
+    assert n > 3 and "tenure snapshot save" in saved.text
+
+
+def test_a_small_snapshot_file_cannot_fill_the_memory(start):
+    member = start(1, *SMALL_BUFFER).members[0]
+    # The header of the state is a string of 16 MiB.
+    state, head = b"\xdb\x01\0\0\0" + bytes(16 << 20), tarfile.TarInfo("state.bin")
+    head.size = len(state)
+    assert_no_memory(member.put("/v1/snapshot", gzip.compress(head.tobuf() + state + bytes(2048))))
 
 
 # ---- Bad input

@@ -1,6 +1,9 @@
 """The unmodified python-consul 1.1.0. Its own tests start Consul with flags that are long gone."""
 
 import base64
+import functools
+import http.server
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import consul
@@ -80,11 +83,21 @@ def test_services_and_their_health(client):
     until(lambda: client.catalog.service("web")[1] == [])
 
 
-def test_http_and_tcp_checks(client, lone):
-    host, port = lone.http.split(":")
+@pytest.fixture
+def web(tmp_path):
+    """The host and port of a web server, because a member never probes itself."""
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server.server_address
+        server.shutdown()
+
+
+def test_http_and_tcp_checks(client, web):
+    host, port = web
     checks = {
-        "http": consul.Check.http(f"http://{lone.http}/v1/status/leader", "1s"),
-        "tcp": consul.Check.tcp(host, int(port), "1s"),
+        "http": consul.Check.http(f"http://{host}:{port}/", "1s"),
+        "tcp": consul.Check.tcp(host, port, "1s"),
     }
     for name, check in checks.items():
         assert client.agent.check.register(name, check)

@@ -74,7 +74,7 @@ def test_the_requested_view_opens_after_login(guarded, browser, shot):
     enter(page, *ANN)
     expect(page.locator("#open h2").first).to_have_text("shop/order")
     expect(page.locator("#locks")).to_contain_text("shop/order")
-    expect(page.locator("#health")).to_have_text(re.compile("healthy|degraded"))
+    expect(page.locator("#health")).to_have_text(re.compile("healthy|warning|degraded"))
     expect(page.locator("#who")).to_contain_text("ann")
     shot(page, "logged-in")
     page.reload()

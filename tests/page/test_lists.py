@@ -116,23 +116,6 @@ def test_badges_have_the_colour_of_the_worst_state(member, browser):
         expect(nav.get_by_role("link", name=name).locator("strong")).to_have_class(tone)
 
 
-def test_a_full_disk_is_the_headline(shop, reader):
-    page = reader.at(shop.url, "now")
-    expect(page.locator("#headline h1")).to_be_visible()
-    rendered = page.evaluate("""async () => {
-      const load = name => import(document.querySelector(`link[href$="${name}"]`).href);
-      const [now, { cluster }] = await Promise.all([load("now.js"), load("server.js")]);
-      const data = await now.load();
-      const { status } = cluster;
-      const members = [{ ...status.members[0], disk_free_bytes: "0" }];
-      cluster.status = { ...status, members, alarms: ["NOSPACE"], alarm_texts: ["the disk is full"] };
-      const drawn = now.draw(data).flat().map(part => part?.textContent);
-      cluster.status = status;
-      return drawn.join();
-    }""")
-    assert rendered.startswith("n0 has no space left") and "nearly full" not in rendered, rendered
-
-
 def test_a_chart_has_times_and_gaps(shop, reader):
     page = reader.at(shop.url, "services")
     chart = page.evaluate("""async () => {

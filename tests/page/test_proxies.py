@@ -16,7 +16,7 @@ from test_actions import details_url
 from test_meaning import closed, submit
 
 # The disk of this machine may be nearly full.
-WORKS = re.compile("(healthy|degraded)$")
+WORKS = re.compile("(healthy|warning|degraded)$")
 FRAGMENTS = [
     "now",
     "locks",
@@ -64,7 +64,8 @@ def test_ten_tabs_of_one_browser(shop, browser):
     page.bring_to_front()
     page.goto(f"{member.url}#{details_url('locks', 'lock', 'ten/tabs')}")
     release(page, shop, "ten/tabs")
-    assert member.metric("watch_streams") == 1
+    # A browser that has stalled replaces its stream, so for a moment there may be none, or two.
+    until(lambda: member.metric("watch_streams") == 1, "one stream for all tabs")
     for page in pages[1:]:
         page.close()
     expect(pages[0].locator("#health")).to_have_text(WORKS)

@@ -5,12 +5,15 @@ The other machine is a network namespace. If it cannot be created, `cut_off` yie
 """
 
 import contextlib
+import ctypes
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
 
+CLONE_NEWNET = 0x4000_0000
 STREAMS = 500
 OPEN = """
 import socket, sys, time
@@ -43,7 +46,9 @@ def names(worker):
 @contextlib.contextmanager
 def networks(count):
     """Creates a network for each test process. It exists before and after all browsers, because browsers abort their
-    requests when a network appears or disappears."""
+    requests when a network appears or disappears. For the same reason, the tests leave the machine's own network."""
+    if sys.platform == "linux" and shutil.which("ip") and ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0:
+        ip("link set lo up")
     os.environ["PAGE_NETWORK"] = str(os.getpid())
     made = []
     try:

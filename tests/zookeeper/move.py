@@ -434,7 +434,7 @@ def wrong_arguments_get_a_clear_error(address):
             move.ends(code, words)
 
 
-def a_restored_snapshot_has_the_counters_and_loses_dead_sessions(_):
+def a_restored_snapshot_skips_names_and_has_no_sessions(_):
     with contextlib.ExitStack() as running:
         old, new = running.enter_context(Member()), Member()
         running.push(new)
@@ -457,11 +457,14 @@ def a_restored_snapshot_has_the_counters_and_loses_dead_sessions(_):
         restore = [TENURE, "restore", file, "--data-dir", new.data, "--name", "n0", "--clone"]
         subprocess.run(restore, check=True, stdout=subprocess.DEVNULL, env=environment())
         new.start()
-        assert_equal(before, tree(new.address, "/saved"))
         with Client(new.address) as client:
-            until(lambda: not client.children("/locks"), "the end of the holder's session")
-            assert client.create("/locks/lock-", flags=SEQUENTIAL) == "/locks/lock-0000000001"
-            assert client.create("/saved/item-", flags=SEQUENTIAL) == next_item
+            assert not client.children("/locks")
+            gap = int(client.create("/locks/lock-", flags=SEQUENTIAL)[-10:]) - 1
+            assert 10_000_000 <= gap < 20_000_000
+            # Both versions and the number of children that were ever created skip the same gap.
+            skipped = {path: (*node[:-4], *(n + gap for n in node[-4:-1]), node[-1]) for path, node in before.items()}
+            assert_equal(skipped, tree(new.address, "/saved"))
+            assert int(client.create("/saved/item-", flags=SEQUENTIAL)[-10:]) == int(next_item[-10:]) + gap
 
 
 def a_client_that_never_stops_prevents_the_switch(address):
@@ -519,7 +522,7 @@ def main():
         (a_write_after_the_comparison_is_reported,),
         (a_second_ctrl_c_cancels,),
         (wrong_arguments_get_a_clear_error,),
-        (a_restored_snapshot_has_the_counters_and_loses_dead_sessions,),
+        (a_restored_snapshot_skips_names_and_has_no_sessions,),
     ]
     if nodes:
         patience += nodes // 2000

@@ -496,6 +496,13 @@ def test_clients_that_ask_for_much_and_read_nothing_take_little_memory(start):
     assert [greedy[0].response() for _ in range(800)] == [0] * 800
 
 
+def test_a_multi_read_stops_at_the_memory_budget(start):
+    client = Client(start(1, "--memory-buffer-limit", "32MiB")[0])
+    client.must(create("/a", bytes(1_000_000)))
+    assert client.call(multi([get("/a")] * 40, 22)) == -8
+    assert client.call(multi([get("/a")] * 4, 22)) == 0
+
+
 def test_watches_have_a_limit_and_end_with_their_connection(start):
     member = start(1, "--memory-buffer-limit", "32MiB")[0]
     greedy, modest = Client(member), Client(member)
@@ -627,3 +634,42 @@ def test_certificates_users_and_the_audit_log_apply_to_this_port(start, tmp_path
         ("/zookeeper/Get", {"path": ["/secret"]}, "PermissionDenied"),
         ("/zookeeper/SetData", {"path": ["/app"]}, "OK"),
     ]
+
+
+def test_a_session_needs_a_permission_in_the_default_namespace_and_ends_with_its_user(start):
+    member = start(1, "--auto-tls", wait=False)[0]
+    until(lambda: ask(member.port, b"ruok") == b"imok")
+
+    def connect(name, old=None):
+        context = ssl.create_default_context(cafile=f"{member.directory}/ca.crt")
+        context.load_cert_chain(f"{member.directory}/{name}.crt", f"{member.directory}/{name}.key")
+        return Client(member, old, tls=context)
+
+    def manage(*commands):
+        for words in commands:
+            tenure(member, f"{words} --endpoints {member.endpoint} --cacert ca.crt --cert root.crt --key root.key")
+
+    for name in "root", "ann", "bob", "guest":
+        tenure(member, f"certs client {name} --data-dir data")
+    manage(
+        "user add root --no-password",
+        "role add app",
+        "role grant app read,write nodes",
+        "namespace create team --max-sessions 1",
+        "role add team",
+        "role grant team all all -n team",
+        "user add ann --no-password --role app",
+        "user add bob --no-password --role app",
+        "user add guest --no-password --role team",
+        "access enable --observe",
+        "access enable",
+    )
+    with pytest.raises(CLOSED):
+        connect("guest")
+    ann, bob = connect("ann"), connect("bob")
+    ann.must(create("/lock", flags=EPHEMERAL))
+    assert connect("bob", ann).id == 0, "another user has taken the session over"
+    manage("user delete ann", "user add ann --no-password --role app")
+    ann.assert_closed()
+    assert bob.call(exists("/lock")) == -101
+    assert connect("ann", ann).id == 0

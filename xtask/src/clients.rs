@@ -42,7 +42,8 @@ pub(crate) const OWN: &[Suite] = &[
 ];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
-    with_member(t, "tests/page")?.run(&tools::page_tests(t)?, "-q", args)
+    // pytest cuts the reason of a failure to the width of the terminal.
+    with_member(t, "tests/page")?.with("COLUMNS", "300").run(&tools::page_tests(t)?, "-q", args)
 }
 
 fn conformance(t: &Runner, args: &[&str]) -> Result {

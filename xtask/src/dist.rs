@@ -4,10 +4,11 @@
 //! `packaging/build` creates the packages and `packaging/test` installs them. Both are separate
 //! programs, because Python's standard library has archives and checksums, and Rust's does not.
 
-use crate::needs::{GIT, IP, NODE, PYTHON, ROOT, SYSTEMD, XZ};
+use crate::clients::with_member;
+use crate::needs::{GIT, IP, NODE, PROMTOOL, PYTHON, ROOT, SYSTEMD, XZ};
 use crate::run::{Result, Runner, path};
 use crate::suite::{Suite, suite};
-use crate::tools::ours;
+use crate::tools::{self, ours};
 
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 
@@ -30,6 +31,12 @@ pub(crate) const PACKAGES: Suite =
             _ => t.run(&program, "", &[args, &[&ours(t, "tenure")?]].concat()),
         }
     });
+
+/// Evaluates the alert rules and the queries of the dashboard.
+pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], "", |t, args| {
+    // Any environment with pytest will do.
+    with_member(t, "tests/monitoring")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
+});
 
 /// Creates the packages in `target/dist`, from an existing binary or a new one.
 fn make(t: &Runner, args: &[&str]) -> Result {

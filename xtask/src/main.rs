@@ -10,6 +10,7 @@ mod clients;
 mod consul;
 mod dist;
 mod etcd;
+mod fuzz;
 mod layers;
 mod names;
 mod needs;
@@ -39,6 +40,7 @@ Suites:
   rust              the tests in Rust, including the ignored ones; `lock::` selects some
   docs              the examples and links in the documentation
   sim               simulated members: `cluster --seeds 2000`, `cluster --seed 17 --trace`
+  fuzz              a short run of libFuzzer on the decoders and the state machine; a FILE repeats a crash
   page              the web page in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
   diff-etcd         the same random operations against the real etcd and Tenure: `-seed 17`
   e2e               a sample of etcd's own end-to-end tests
@@ -47,6 +49,7 @@ Suites:
   consul            the tests of Consul's client for Go, and what Consul clients can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
   packages          installs each package into an empty system; with the path of a binary, runs all checks on it
+  monitoring        the alert rules and the dashboard, with the metrics of real members
   kill-loop         kill -9 under load by the real Go client: `-rounds 50`
   cluster           three members as real processes, under network, disk and process faults:
                     `-duration 30m`, `-seed N`, `-members 5`, `-faults disk,leader`, `-list`
@@ -66,6 +69,7 @@ Proofs:
   speed             prints the first tables of docs/performance.md: beside nginx, the clients of Redis, and etcd
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
+  fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`
   steps             counts the steps of every call, with 100,000 objects of every kind
   members           2,000 simulated members and 10,000 clusters: an hour or more
   faults            three real members under every fault, for half an hour
@@ -95,14 +99,15 @@ fn tests() -> Vec<Suite> {
         etcd::CLIENTS,
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
-        &[etcd::DIFF, etcd::KILL_LOOP, rust::GENERATED],
+        &[fuzz::TEST, etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::GENERATED],
     ];
     groups.concat()
 }
 
 /// Everything that `cargo xtask NAME` can run.
 fn tasks() -> Vec<Suite> {
-    [&CHECKS[..], &[rust::BUILD], &tests(), &[rust::QUICK, rust::CODEGEN, dist::DIST, bench::BENCH]].concat()
+    let others = [rust::QUICK, rust::CODEGEN, dist::DIST, bench::BENCH];
+    [&CHECKS[..], &[rust::BUILD], &tests(), &others].concat()
 }
 
 fn proofs() -> Vec<Suite> {
@@ -120,7 +125,7 @@ fn proofs() -> Vec<Suite> {
     ];
     let latency = latency.map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));
     let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
-    [rust::PROOFS, &[clients::PAGE_PROOF], &latency, bench::PROOFS, &of_protocols].concat()
+    [rust::PROOFS, &[clients::PAGE_PROOF, fuzz::PROOF], &latency, bench::PROOFS, &of_protocols].concat()
 }
 
 fn main() -> ExitCode {

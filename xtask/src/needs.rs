@@ -28,6 +28,7 @@ pub(crate) const CHROMIUM: Need =
     need("Chromium", "command -v chromium-headless-shell || command -v chromium", "chromium-headless-shell");
 pub(crate) const CLICKHOUSE: Need = need("ClickHouse", "command -v clickhouse-server", "clickhouse-server");
 pub(crate) const CURL: Need = need("curl", "command -v curl", "curl");
+pub(crate) const CXX: Need = need("a C++ compiler", "command -v c++", "g++");
 pub(crate) const DIG: Need = need("dig", "command -v dig", "bind9-dnsutils");
 pub(crate) const FAKETIME: Need = need("libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1", "libfaketime");
 pub(crate) const GIT: Need = need("git", "command -v git", "git");
@@ -42,6 +43,8 @@ pub(crate) const NODE: Need =
     need("Node", "command -v npm && node --version | grep -E '^v[2-9][0-9]'", "npm").at_least("20");
 pub(crate) const POSTGRESQL: Need =
     need("PostgreSQL", "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", "postgresql");
+/// Older releases of Debian have promtool in the package of Prometheus.
+pub(crate) const PROMTOOL: Need = need("promtool", "command -v promtool", "promtool prometheus");
 pub(crate) const PROTOC: Need = need(
     "protoc",
     "command -v protoc && ls /usr/include/google/protobuf/descriptor.proto",

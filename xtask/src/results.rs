@@ -78,9 +78,10 @@ fn failed_test(line: &str) -> Option<FailedTest> {
         let name = rest.split(' ').next()?;
         return test(name, format!("-run {}", quoted(&format!("^{name}$"))));
     }
-    let by_pytest = line.strip_prefix("FAILED ").or_else(|| line.strip_prefix("ERROR ")).map(pytest_id);
-    if let Some(name) = by_pytest.filter(|name| name.contains(".py::") || name.ends_with(".py")) {
-        return test(name, quoted(name));
+    let by_pytest = line.strip_prefix("FAILED ").or_else(|| line.strip_prefix("ERROR "));
+    let is_test = |id: &str| id.contains(".py::") || id.ends_with(".py");
+    if let Some(with_reason) = by_pytest.filter(|text| is_test(pytest_id(text))) {
+        return test(with_reason, quoted(pytest_id(with_reason)));
     }
     test(line.trim_start().strip_prefix("FAIL ")?, String::new())
 }

@@ -1,6 +1,6 @@
 //! The checks and tests of the Rust code.
 
-use crate::needs::{self, GIT, GO, OF_RUST_TESTS, PYTHON};
+use crate::needs::{self, CXX, GIT, GO, OF_RUST_TESTS, PYTHON};
 use crate::run::{Result, Runner, path, root};
 use crate::suite::{Suite, suite};
 use crate::tidy;
@@ -10,7 +10,7 @@ use std::process::Command;
 
 pub(crate) const FORMAT: Suite = suite("format", &[], "", |t, _| t.cargo("fmt --all --check", &[]));
 pub(crate) const TIDY: Suite = suite("tidy", &[GIT], "", |t, _| tidy::check(t, &root()));
-pub(crate) const BUILD: Suite = suite("build", &[], "", |t, _| tools::build(t));
+pub(crate) const BUILD: Suite = suite("build", &[CXX], "", |t, _| tools::build(t));
 pub(crate) const GENERATED: Suite =
     suite("generated", &[], "", |t, _| t.run(&ours(t, "tenure-codegen")?, "--check", &[]));
 /// Builds only the generator, because the workspace may need its output to compile.
@@ -46,6 +46,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     }),
     SIM.named("members/alone").with_args("member --seeds 2000"),
     SIM.named("members/cluster").with_args("cluster --seeds 10000"),
+    SIM.named("members/divergence").with_args("divergence --seeds 2000"),
 ];
 
 /// Runs the property tests with the seeds in `args`, or with twenty new ones.

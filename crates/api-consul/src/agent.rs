@@ -1,6 +1,6 @@
 //! `/v1/agent` and `/v1/status`, for this member's node or for that of a `tenure agent`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,18 +12,22 @@ use tenure_machine::consul::{
     MEMBERS_SERVICE, SERF_CHECK,
 };
 use tenure_machine::{Health, Kind, MemberRole, Revision, ServiceEntry};
-use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
-use tenure_runtime::limits::probe_targets::is_loopback_host;
+use tenure_runtime::limits::probe_targets::{cluster_ports, is_loopback_host};
+use tenure_runtime::limits::request_budget::{Computed, RequestBudget};
 use tenure_runtime::tasks::checks::is_multi_host;
 use tenure_runtime::tasks::probes::{Probe, ProbeProtocol};
+use tenure_runtime::{Consistency, Context};
 
 use crate::api::{self, CONSUL_VERSION, ConsulError, agent_node, new_uuid};
 use crate::blocking::{QueryResult, topic};
-use crate::call::{Call, HandlerResult, Payload, TEXT};
-use crate::catalog::{any_change, by_field, removal};
+use crate::call::{Call, HandlerResult, JSON, Payload, TEXT};
+use crate::catalog::{any_change, charge_entry, removal};
 use crate::catalog_json::{self, millis};
-use crate::fields::{Fields, check_name, duration_text, is_blank};
+use crate::fields::{CHECK_ID_BYTES_MAX, Fields, check_name, duration_text, is_blank};
+use crate::filter::Filter;
+use crate::kv::UNKNOWN_SESSION;
+use crate::render::{self, collect};
 
 /// Consul's limits and defaults for the timing of health checks.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -53,40 +57,56 @@ pub(crate) async fn peers(call: &Call) -> HandlerResult {
 
 pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
     let name = call.node();
-    let read = move |view: &View<'_>| {
-        (view.machine.catalog_node(&name).cloned(), view.member.is_leader(), leader_address(view))
+    let own = call.agent.is_none().then(|| {
+        let agent =
+            Some(Agent { session: UNKNOWN_SESSION, is_member: true, remove_after_ms: 0, listeners: Vec::new() });
+        Arc::new(CatalogNode { spec: call.api.node.clone(), agent, is_attached: true, ..CatalogNode::default() })
+    });
+    let read = move |view: &View<'_>, _: &mut RequestBudget| {
+        // A member knows its own node, even if a client has just removed it from the catalog.
+        let node = view.machine.catalog_node(&name).or(own.as_ref());
+        let node = node.map(|node| view.machine.visible_node(view.principal, node));
+        Ok((node, view.member.is_leader(), leader_address(view)))
     };
     // As in Consul, an agent describes itself from its local state.
-    let (node, leads, leader) = call.expensive_query(Consistency::Stale, read).await?;
+    let ((node, leads, leader), _) = call.expensive_query(Consistency::Stale, read).await?;
     let node = node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
-    let datacenter = &*call.api.datacenter;
+    let (datacenter, leads) = (call.api.datacenter.clone(), leads && call.agent.is_none());
+    call.render(move |budget| render::row(&node, budget, || describe_agent(&node, &datacenter, leads, &leader))).await
+}
+
+fn describe_agent(node: &CatalogNode, datacenter: &str, leads: bool, leader: &str) -> Value {
     let config = json!({
         "Datacenter": datacenter, "PrimaryDatacenter": datacenter, "NodeName": node.spec.name, "NodeID": node.spec.id,
         "Server": node.is_member(), "Version": CONSUL_VERSION, "Revision": format!("tenure-{}", env!("CARGO_PKG_VERSION")),
     });
     let debug = json!({"NodeName": node.spec.name, "Datacenter": datacenter, "AdvertiseAddrLAN": node.spec.address});
-    let (server, leads) = (node.is_member().to_string(), (leads && call.agent.is_none()).to_string());
-    call.reply(&json!({
-        "Config": config, "DebugConfig": debug, "Member": member(&node, datacenter), "Meta": catalog_json::node(&node, "")["Meta"],
+    let (server, leads) = (node.is_member().to_string(), leads.to_string());
+    json!({
+        "Config": config, "DebugConfig": debug, "Member": member(node, datacenter), "Meta": catalog_json::node(node, "")["Meta"],
         "Stats": {"consul": {"server": server, "leader": leads, "leader_addr": leader}}, "Coord": null, "xDS": null,
-    }))
+    })
 }
 
 pub(crate) async fn members(call: &Call) -> HandlerResult {
-    let agents = |view: &View<'_>| {
-        view.machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_some()).cloned().collect::<Vec<_>>()
+    let (is_wan, filter, datacenter) = (call.params.flag("wan")?, call.filter(), call.api.datacenter.clone());
+    let agents = move |view: &View<'_>, budget: &mut RequestBudget| {
+        let is_listed = |node: &CatalogNode| {
+            node.agent.is_some() && (node.is_member() || !is_wan) && view.machine.can_read_node(view.principal, node)
+        };
+        Ok(collect(view.machine.consul_objects::<CatalogNode>(), budget, is_listed)?)
     };
-    let (mut nodes, is_wan) = (call.expensive_query(Consistency::Stale, agents).await?, call.params.flag("wan")?);
-    nodes.retain(|node| node.is_member() || !is_wan);
-    let datacenter = &*call.api.datacenter;
-    let rendered = nodes.iter().map(|node| {
-        let mut rendered = member(node, datacenter);
-        if is_wan {
-            rendered["Name"] = json!(format!("{}.{datacenter}", node.spec.name));
-        }
-        rendered
-    });
-    call.reply(&call.filter()?.apply(rendered)?.into())
+    let (nodes, _permit) = call.expensive_query(Consistency::Stale, agents).await?;
+    call.render(move |budget| {
+        render::rows(&nodes, (&Filter::parse(&filter, budget)?, None), budget, |node| {
+            let mut rendered = member(node, &datacenter);
+            if is_wan {
+                rendered["Name"] = json!(format!("{}.{datacenter}", node.spec.name));
+            }
+            rendered
+        })
+    })
+    .await
 }
 
 /// Renders a node as a member of Consul's gossip pool.
@@ -105,8 +125,10 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
 /// Removes a node whose agent has stopped. As in Consul, a live node is not removed.
 pub(crate) async fn force_leave(call: &Call) -> HandlerResult {
     let name = call.required_name("node name")?;
-    let node = call.query(Consistency::Linearizable, move |view| view.machine.catalog_node(&name).cloned()).await?;
-    let node = node.filter(|node| node.agent.is_some());
+    let read = move |View { machine, principal, .. }: &View<'_>| {
+        machine.may_write_node(*principal, &name).map(|()| machine.catalog_node(&name).cloned())
+    };
+    let node = call.query(Consistency::Linearizable, read).await??.filter(|node| node.agent.is_some());
     let node = node.ok_or_else(|| ConsulError::internal(format!("agent: No node found with name '{}'", call.name)))?;
     if !node.is_attached {
         call.write(removal(node.spec.name.clone(), Box::default(), Box::default())).await?;
@@ -127,9 +149,9 @@ pub(crate) async fn roots(call: &Call) -> HandlerResult {
         "NotBefore": "1975-01-01T00:00:00Z", "NotAfter": "4096-01-01T00:00:00Z",
     });
     let roots = json!({"ActiveRootID": id, "TrustDomain": format!("{id}.consul"), "Roots": [root]});
-    let query = call.blocking_query(move |_| {
-        let page = Payload::json(&roots);
-        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), 0, move || Ok(page)))
+    let query = call.blocking_query(move |_, _| {
+        let text = roots.to_string();
+        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), move |_| Ok(Payload::new(JSON, text.clone()))))
     });
     call.run_query(query?).await
 }
@@ -140,18 +162,23 @@ pub(crate) async fn roots(call: &Call) -> HandlerResult {
 async fn local_services(
     call: &Call,
     is_wanted: impl Fn(&CatalogService) -> bool + Clone + Send + Sync + 'static,
-) -> Result<Vec<ServiceEntry>, ConsulError> {
+) -> Result<Computed<Vec<ServiceEntry>>, ConsulError> {
     let name = call.node();
-    let read = move |View { machine, principal, .. }: &View<'_>| {
-        let Some(node) = machine.catalog_node(&name) else { return Vec::new() };
-        let is_own = |it: &CatalogService| !(node.is_member() && &*it.spec.id == MEMBERS_SERVICE);
-        let services = machine.on_node::<CatalogService>(&name).filter(|it| is_own(it) && is_wanted(it));
-        let listed = |service: &Arc<CatalogService>| {
-            let checks =
-                machine.checks_of(node, service).filter(|check| &*check.spec.id != SERF_CHECK).cloned().collect();
-            ServiceEntry { node: node.clone(), service: service.clone(), checks }
+    let read = move |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
+        let mut all = Vec::new();
+        let Some(node) = machine.catalog_node(&name) else { return Ok(all) };
+        let is_listed = |it: &CatalogService| {
+            let is_own = !(node.is_member() && &*it.spec.id == MEMBERS_SERVICE);
+            is_own && is_wanted(it) && machine.can_list(*principal, Kind::Services, &it.spec.name)
         };
-        services.filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name)).map(listed).collect()
+        for service in collect(machine.on_node::<CatalogService>(&name), budget, is_listed)? {
+            let checks: Vec<_> =
+                machine.checks_of(node, &service).filter(|check| &*check.spec.id != SERF_CHECK).cloned().collect();
+            let entry = machine.visible_instance(*principal, ServiceEntry { node: node.clone(), service, checks });
+            charge_entry(&[], &entry.checks, budget)?;
+            all.push(entry);
+        }
+        Ok(all)
     };
     call.expensive_query(agent_consistency(call), read).await
 }
@@ -175,22 +202,31 @@ fn render_check(check: &CatalogCheck) -> Value {
 }
 
 pub(crate) async fn services(call: &Call) -> HandlerResult {
-    let all = local_services(call, |_| true).await?;
-    let rendered = call.filter()?.apply(all.iter().map(|it| render_service(&it.service, &call.api.datacenter)))?;
-    call.reply(&by_field(rendered, "ID"))
+    let (all, _permit) = local_services(call, |_| true).await?;
+    let (filter, datacenter) = (call.filter(), call.api.datacenter.clone());
+    call.render(move |budget| {
+        let (services, filter) = (all.iter().map(|it| &it.service), Filter::parse(&filter, budget)?);
+        render::rows(services, (&filter, Some("ID")), budget, |service| render_service(service, &datacenter))
+    })
+    .await
 }
 
 /// Returns one service of the agent. Blocking queries pass the `hash` parameter, for which Tenure
 /// uses the query index instead of a content hash.
 pub(crate) async fn service(call: &Call) -> HandlerResult {
     let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
-    let mut query = call.blocking_query(move |View { machine, principal, .. }| {
+    let mut query = call.blocking_query(move |View { machine, principal, .. }, _| {
         let service =
             machine.agent_service(&node, &id).filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name));
         let service = service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
-        let mut rendered = render_service(service, &datacenter);
-        rendered["ContentHash"] = json!(service.modified.to_string());
-        Ok(QueryResult::new((service.modified.0, any_change(machine).1), 0, move || Ok(Payload::json(&rendered))))
+        let (service, datacenter) = (service.clone(), datacenter.clone());
+        Ok(QueryResult::new((service.modified.0, any_change(machine).1), move |budget| {
+            render::row(&service, budget, || {
+                let mut rendered = render_service(&service, &datacenter);
+                rendered["ContentHash"] = json!(service.modified.to_string());
+                rendered
+            })
+        }))
     })?;
     query.client_index = call.params.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0);
     let mut response = call.run_query(query).await?;
@@ -200,31 +236,31 @@ pub(crate) async fn service(call: &Call) -> HandlerResult {
 }
 
 pub(crate) async fn checks(call: &Call) -> HandlerResult {
-    let node = call.node();
-    let read = move |View { machine, principal, .. }: &View<'_>| {
-        let is_visible = |it: &CatalogCheck| {
-            it.spec.service.is_empty() || machine.can_list(*principal, Kind::Services, &it.service_name)
-        };
-        let own = machine.on_node::<CatalogCheck>(&node).filter(|it| &*it.spec.id != SERF_CHECK && is_visible(it));
-        own.cloned().collect::<Vec<_>>()
+    let (node, filter) = (call.node(), call.filter());
+    let read = move |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
+        let is_visible = |it: &CatalogCheck| machine.can_read_check(*principal, it);
+        Ok(collect(machine.on_node::<CatalogCheck>(&node), budget, |it| &*it.spec.id != SERF_CHECK && is_visible(it))?)
     };
-    let checks = call.expensive_query(agent_consistency(call), read).await?;
-    call.reply(&by_field(call.filter()?.apply(checks.iter().map(|check| render_check(check)))?, "CheckID"))
+    let (checks, _permit) = call.expensive_query(agent_consistency(call), read).await?;
+    call.render(move |budget| {
+        render::rows(&checks, (&Filter::parse(&filter, budget)?, Some("CheckID")), budget, |check| render_check(check))
+    })
+    .await
 }
 
 pub(crate) async fn health_by_id(call: &Call) -> HandlerResult {
     let id = call.required_name("service ID")?;
-    health(call, local_services(call, move |service| *service.spec.id == *id).await?, true)
+    health(call, local_services(call, move |service| *service.spec.id == *id).await?, true).await
 }
 
 pub(crate) async fn health_by_name(call: &Call) -> HandlerResult {
     let name = call.required_name("service name")?;
-    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false)
+    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false).await
 }
 
 /// Reports the health of instances. The HTTP status reflects the worst instance, for load
 /// balancers.
-fn health(call: &Call, instances: Vec<ServiceEntry>, is_one: bool) -> HandlerResult {
+async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, is_one: bool) -> HandlerResult {
     let status_of = |it: &ServiceEntry| match it.checks.iter().any(|check| check.is_maintenance()) {
         true => "maintenance",
         false => catalog_json::status_text(it.health()),
@@ -238,16 +274,22 @@ fn health(call: &Call, instances: Vec<ServiceEntry>, is_one: bool) -> HandlerRes
     ];
     let worst = statuses.into_iter().find(has);
     let (worst, status) = worst.ok_or_else(|| ConsulError::not_found(format!("Service {} not found", call.name)))?;
-    let mut rendered = instances.iter().map(|it| {
+    if call.params.get("format") == Some("text") {
+        return Ok(call.respond(Payload { status, ..Payload::new(TEXT, worst) }));
+    }
+    let datacenter = call.api.datacenter.clone();
+    let rendered = move |it: &ServiceEntry| {
         let checks: Vec<_> = it.checks.iter().map(|check| render_check(check)).collect();
-        json!({"AggregatedStatus": status_of(it), "Service": render_service(&it.service, &call.api.datacenter), "Checks": checks})
-    });
-    let page = match call.params.get("format") {
-        Some("text") => Payload::new(TEXT, worst),
-        _ if is_one => Payload::json(&rendered.next().into()),
-        _ => Payload::json(&rendered.collect()),
+        json!({"AggregatedStatus": status_of(it), "Service": render_service(&it.service, &datacenter), "Checks": checks})
     };
-    Ok(call.respond(Payload { status, ..page }))
+    call.render(move |budget| {
+        let page = match is_one {
+            true => render::row(&instances[0], budget, || rendered(&instances[0]))?,
+            false => render::rows(&instances, (&Filter::default(), None), budget, |it| rendered(it))?,
+        };
+        Ok(Payload { status, ..page })
+    })
+    .await
 }
 
 // ---- Changing services and checks ----
@@ -259,9 +301,7 @@ async fn change(call: &Call, request: AgentOp) -> HandlerResult {
 
 fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
     let id = call.required_name(label)?;
-    // A check id may be longer than a name, because the id of a service's check is the service id
-    // plus a prefix and a number.
-    if id.len() > 512 || id.contains('\0') {
+    if id.len() > CHECK_ID_BYTES_MAX || id.contains('\0') {
         Err(ConsulError::bad_request(format!("Invalid {label}")))
     } else {
         Ok((*id).into())
@@ -269,7 +309,7 @@ fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
 }
 
 pub(crate) async fn register_service(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
+    let mut fields = call.fields().await?;
     let (one, more) = (fields.object("Check")?, fields.objects("Checks")?);
     let spec = catalog_json::read_service(&mut fields, catalog_json::ServiceFormat::Agent)?;
     fields.finish(&["Token", "Namespace", "Partition"])?;
@@ -300,7 +340,7 @@ pub(crate) async fn deregister_service(call: &Call) -> HandlerResult {
 }
 
 pub(crate) async fn register_check(call: &Call) -> HandlerResult {
-    let (mut spec, result) = read_check(call, call.fields()?).await?;
+    let (mut spec, result) = read_check(call, call.fields().await?).await?;
     if spec.name.is_empty() {
         return Err(ConsulError::bad_request("Missing check name"));
     }
@@ -328,7 +368,7 @@ pub(crate) async fn fail(call: &Call) -> HandlerResult {
 }
 
 pub(crate) async fn update(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
+    let mut fields = call.fields().await?;
     let status = Some(fields.text("Status")?).filter(|status| !status.is_empty());
     heartbeat(call, &status.ok_or_else(|| ConsulError::bad_request("Missing check status"))?, &fields.text("Output")?)
         .await
@@ -378,7 +418,7 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
     let (ttl, after) = (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
     let deregister_after_ms = if after.is_zero() { 0 } else { millis(after.max(DEREGISTER_MIN)) };
     let result = CheckResult { output: Box::default(), ..catalog_json::read_result(&fields.text("Status")?, "")? };
-    let probe = read_probe(&mut fields, call.context.peer)?;
+    let probe = read_probe(&mut fields, &call.context)?;
     fields.finish(&IGNORED)?;
     let (runner, details) = match probe {
         None if !ttl.is_zero() => (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))])),
@@ -419,7 +459,7 @@ async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulErro
     Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
 }
 
-fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<Probe>, ConsulError> {
+fn read_probe(fields: &mut Fields, caller: &Context) -> Result<Option<Probe>, ConsulError> {
     let invalid = |reason: &str| ConsulError::bad_request(format!("Invalid check: {reason}"));
     let (http, tcp, grpc) = (fields.text("HTTP")?, fields.text("TCP")?, fields.text("GRPC")?);
     let (method, headers, body) = (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
@@ -469,7 +509,8 @@ fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<
         timeout: if timeout.is_zero() { TIMEOUT } else { timeout.min(Duration::from_secs(60)) },
         successes,
         failures: (if warns == 0 { failures } else { warns }, failures),
-        caller: caller.map(|caller| caller.ip().to_canonical()),
+        caller: caller.peer.map(|caller| caller.ip().to_canonical()),
+        user: caller.principal.name().into(),
     }))
 }
 
@@ -501,9 +542,10 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<S
 
 // ---- Internal endpoints for `tenure agent` ----
 
-/// Handles an agent's heartbeat, which keeps its catalog node alive. Returns all member addresses.
+/// Handles an agent's heartbeat, which keeps its catalog node alive. Returns the URLs of all
+/// members, and the ports that the agent must not probe.
 pub(crate) async fn attach(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
+    let mut fields = call.fields().await?;
     let (name, address) = (fields.name("Node")?, fields.name("Address")?);
     if name.is_empty() || address.is_empty() {
         return Err(ConsulError::bad_request("an agent needs a name and an address"));
@@ -512,40 +554,50 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
     // agent.
     let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
-    let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms: fields.number("LeaveAfterMs")? };
+    // Use the address of the connection. If the caller could choose it, it could stop the probes of
+    // any other machine.
+    let source: Box<str> = call.context.peer.map(|it| it.ip().to_canonical().to_string()).unwrap_or_default().into();
+    let ports = [fields.number_u16("ConsulPort")?, fields.number_u16("DnsPort")?];
+    // The ports cannot be verified, and a false one would make another user's service critical.
+    let is_trusted = call.query(Consistency::Stale, |view| view.machine.can_write_all_services(view.principal)).await?;
+    let listeners = ports.into_iter().filter(|_| is_trusted).map(|port| (source.clone(), port)).collect();
+    let remove_after_ms = fields.number("LeaveAfterMs")?;
+    let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms, listeners };
     api::attach(&call.context, agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)), agent, 0)
-        .await?;
-    let urls = |view: &View<'_>| {
-        view.machine
-            .members()
-            .filter(|it| it.is_live())
-            .flat_map(|it| it.clients.first())
-            .map(|url| json!(url))
-            .collect()
+        .await??;
+    let read = move |View { machine, .. }: &View<'_>| {
+        let urls: Vec<_> = machine.members().filter(|it| it.is_live()).flat_map(|it| it.clients.first()).collect();
+        json!({"Members": urls, "Ports": cluster_ports(machine, Some(&source))})
     };
-    call.reply(&call.query(Consistency::Stale, urls).await?)
+    call.reply(&call.query(Consistency::Stale, read).await?)
 }
 
 /// The checks that the agent has to run.
 pub(crate) async fn probes(call: &Call) -> HandlerResult {
     let node = call.node();
-    let query = call.blocking_query(move |View { machine, principal, .. }| {
-        let name = tenure_machine::NameSet::One(node.as_bytes());
-        machine.may_read(*principal, tenure_machine::NamespaceId::DEFAULT, Kind::Services, name)?;
-        let own = machine.on_node::<CatalogCheck>(&node).filter(|check| check.spec.runner == CheckRunner::Agent);
-        let own: Vec<_> = own.cloned().collect();
-        let rendered = |check: &Arc<CatalogCheck>| {
+    let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
+        // The probes contain secrets. A member runs its own, so no caller gets those.
+        machine.may_write_node(*principal, &node)?;
+        let is_member = machine.catalog_node(&node).is_some_and(|node| node.is_member());
+        let is_listed = |it: &CatalogCheck| it.spec.runner == CheckRunner::Agent && !is_member;
+        let own = collect(machine.on_node::<CatalogCheck>(&node), budget, is_listed)?;
+        let rendered = |check: &CatalogCheck| {
             let (status, details) = (check.result.status as i32, &check.spec.details);
-            json!({"ID": check.spec.id, "Token": check.token.0, "Status": status, "Output": check.result.output, "Details": details})
+            json!({
+                "ID": check.spec.id, "Service": check.service_name, "Token": check.token.0, "Status": status,
+                "Output": check.result.output, "Details": details,
+            })
         };
         let changes = (any_change(machine).0, topic::<CatalogCheck>(&format!("{}\0", node.to_ascii_lowercase()), true));
-        Ok(QueryResult::new(changes, 0, move || Ok(Payload::json(&own.iter().map(rendered).collect()))))
+        Ok(QueryResult::new(changes, move |budget| {
+            render::rows(&own, (&Filter::default(), None), budget, |it| rendered(it))
+        }))
     });
     call.run_query(query?).await
 }
 
 pub(crate) async fn report_probe(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
+    let mut fields = call.fields().await?;
     let status = Health::try_from(i32::from(fields.number_u16("Status")?))
         .map_err(|_| ConsulError::bad_request("unknown status"))?;
     let result = catalog_json::read_result(catalog_json::status_text(status), &fields.text("Output")?)?;

@@ -11,12 +11,15 @@ use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use tenure_http::body::{Body, plain};
 use tenure_machine::consul::{
-    Agent, ConsulOp, ConsulReply, ConsulWrite, MEMBERS_SERVICE, NodeSpec, SERF_CHECK, TableIndex, Uuid,
+    Agent, AgentOp, ConsulOp, ConsulReply, ConsulWrite, MEMBERS_SERVICE, NodeSpec, SERF_CHECK, TableIndex, Uuid,
 };
-use tenure_machine::{Health, OpReply, Rejection, RuleErrorCode, Txn};
+use tenure_machine::{Health, OpReply, Rejection, RuleErrorCode, SessionApi, Txn};
 use tenure_replica::{AdmissionError, is_loopback};
+use tenure_runtime::audit::AuditEntry;
 use tenure_runtime::context::{ApiMetrics, ApiStatus};
-use tenure_runtime::driver::handle::{RequestError, View};
+use tenure_runtime::driver::handle::{MemberStats, Renewals, RequestError, View};
+use tenure_runtime::limits::request_budget::LimitExceeded;
+use tenure_runtime::metrics::{Counter, Exposition};
 use tenure_runtime::tasks::quorum_loss::ServiceState;
 use tenure_runtime::{Config, Consistency, Context, lock, strip_scheme};
 use tokio::time::Instant;
@@ -49,9 +52,37 @@ impl ConsulAddresses {
     }
 }
 
-impl ApiMetrics for ConsulAddresses {
+/// The classes of HTTP statuses, as the metrics label them.
+const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
+
+/// The counters of the Consul API and of DNS.
+#[derive(Debug)]
+pub(crate) struct ConsulMetrics {
+    addresses: ConsulAddresses,
+    responses: [Counter; STATUS_CLASSES.len()],
+    pub(crate) dns_queries: Counter,
+}
+
+impl ConsulMetrics {
+    pub(crate) fn count_response(&self, status: StatusCode) {
+        self.responses[usize::from(status.as_u16() / 100).clamp(2, 5) - 2].add(1);
+    }
+}
+
+impl ApiMetrics for ConsulMetrics {
+    fn write(&self, out: &mut Exposition, _: &MemberStats) {
+        if !self.addresses.is_used() {
+            return;
+        }
+        for (class, count) in STATUS_CLASSES.into_iter().zip(&self.responses) {
+            let help = "Requests of Consul clients and agents, by the class of their status.";
+            out.counter("tenure_consul_requests_total", help, &[("code", class)], count.get() as f64);
+        }
+        out.counter("tenure_dns_queries_total", "Queries on the DNS port.", &[], self.dns_queries.get() as f64);
+    }
+
     fn report(&self, status: &mut ApiStatus) {
-        (status.consul_address, status.dns_address) = (self.http, self.dns);
+        (status.consul_address, status.dns_address) = (self.addresses.http, self.addresses.dns);
     }
 }
 
@@ -64,9 +95,10 @@ pub struct ConsulApi {
     pub(crate) request_timeout: Duration,
     /// The catalog node of this member.
     pub(crate) node: NodeSpec,
-    addresses: ConsulAddresses,
-    /// Whether this member has registered its node since it started. Until then its state may be
-    /// very stale.
+    pub(crate) metrics: Arc<ConsulMetrics>,
+    pub(crate) addresses: ConsulAddresses,
+    /// Whether this member has tried to register its node since it started, and has learned the
+    /// result. Until then its state may be very stale.
     is_attached: AtomicBool,
     /// Response digests by query and index, in two generations: the current one, then the previous
     /// one.
@@ -75,7 +107,9 @@ pub struct ConsulApi {
 
 impl ConsulApi {
     pub fn new(context: Context, config: &Config, addresses: ConsulAddresses) -> Self {
-        context.register_metrics(Arc::new(addresses));
+        let metrics =
+            Arc::new(ConsulMetrics { addresses, responses: Default::default(), dns_queries: Counter::default() });
+        context.register_metrics(metrics.clone());
         let settings = &context.settings;
         let listens =
             addresses.http.filter(|address| !address.ip().is_unspecified()).map(|address| address.to_string());
@@ -90,6 +124,7 @@ impl ConsulApi {
             max_wait: config.consul_max_wait,
             request_timeout: config.http.request_timeout,
             node: agent_node(&config.name, &id, host, json!(config.consul_node_meta)),
+            metrics,
             addresses,
             is_attached: AtomicBool::new(false),
             digests: Mutex::default(),
@@ -108,18 +143,25 @@ impl ConsulApi {
     }
 
     async fn attach_self(&self) -> Result<(), ConsulError> {
-        let agent = Agent { session: new_uuid()?, is_member: true, remove_after_ms: LEAVE_AFTER_MS };
+        // The ports of a member are in the table of members.
+        let agent =
+            Agent { session: new_uuid()?, is_member: true, remove_after_ms: LEAVE_AFTER_MS, listeners: Vec::new() };
         let port = self.addresses.http.map_or(0, |address| address.port());
-        attach(&self.context.clone().into_member(), self.node.clone(), agent, port).await?;
-        self.is_attached.store(true, Ordering::Relaxed);
+        let attached = attach(&self.context.clone().into_member(), self.node.clone(), agent, port).await?;
+        // A refusal comes from the log too. Keys, DNS and the requests that could remove its cause
+        // must not depend on what is in the catalog.
+        if !self.is_attached.swap(true, Ordering::Relaxed)
+            && let Err(rejection) = attached
+        {
+            tracing::warn!("the node of this member cannot be registered in Consul's catalog: {rejection}");
+        }
         Ok(())
     }
 
-    /// Returns once this member has registered its node, which proves that it has caught up with
-    /// the log.
+    /// Returns once this member has tried to register its node, which proves that it has caught up
+    /// with the log.
     pub(crate) async fn ensure_attached(&self) -> Result<(), ConsulError> {
-        let has_node = self.addresses.is_used();
-        if self.is_attached.load(Ordering::Relaxed) || !has_node { Ok(()) } else { Box::pin(self.attach_self()).await }
+        if self.is_attached.load(Ordering::Relaxed) { Ok(()) } else { Box::pin(self.attach_self()).await }
     }
 
     pub(crate) fn cache_digest(&self, query_key: u64, digest: u64) {
@@ -147,8 +189,13 @@ pub(crate) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -
 }
 
 /// Renews an agent's session. Registers the agent's node if it has no session or its description
-/// has changed.
-pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port: u16) -> Result<(), ConsulError> {
+/// has changed. The inner error is a rejection by the state machine.
+pub(crate) async fn attach(
+    context: &Context,
+    spec: NodeSpec,
+    agent: Agent,
+    port: u16,
+) -> Result<Result<(), Rejection>, ConsulError> {
     let (wanted, settings) = (spec.clone(), agent.clone());
     let current = move |view: &View<'_>| {
         let (machine, name) = (view.machine, &wanted.name);
@@ -157,7 +204,9 @@ pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port
         // A member also re-registers its node in each new Raft term, which restarts the TTLs of
         // health checks.
         let is_term_recorded = machine.table_index(TableIndex::TERM) == machine.position().term.0;
-        let is_listed = machine.catalog_service(name, MEMBERS_SERVICE).is_some_and(|it| it.spec.port == port);
+        let is_listed = machine
+            .catalog_service(name, MEMBERS_SERVICE)
+            .is_some_and(|it| &*it.spec.name == MEMBERS_SERVICE && it.spec.port == port);
         let is_alive = machine.catalog_check(name, SERF_CHECK).is_some_and(|it| it.result.status == Health::Passing);
         (is_alive && (!known.is_member || (is_term_recorded && is_listed))).then_some(known.session)
     };
@@ -165,15 +214,16 @@ pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port
     if let Some(session) = session
         && renew(context, session).await?
     {
-        return Ok(());
+        return Ok(Ok(()));
     }
-    write(context, ConsulWrite::of(ConsulOp::Attach { spec, agent, port })).await?.map(drop)?;
-    Ok(())
+    Ok(write(context, ConsulWrite::of(ConsulOp::Attach { spec, agent, port })).await?.map(drop))
 }
 
-/// Renews an agent's session. Returns false if the session has ended.
+/// Renews a session. Only a part of the UUID is compared, so the caller must know that it exists.
+/// Returns false if the session has ended.
 pub(crate) async fn renew(context: &Context, session: Uuid) -> Result<bool, ConsulError> {
-    let renew = async || context.renew(vec![(session.session(), 0)].into()).await.map_err(unknown_as_retryable);
+    let renewals = || Renewals::of(SessionApi::Consul, vec![(session.session(), 0)]);
+    let renew = async || context.renew(renewals()).await.map_err(unknown_as_retryable);
     match retry_during_election(context, renew).await?.0.pop() {
         Some(Ok(_)) => Ok(true),
         Some(Err(Rejection::Refused(reason))) => Err((*reason).into()),
@@ -186,6 +236,9 @@ pub(crate) async fn write(
     context: &Context,
     write: ConsulWrite,
 ) -> Result<Result<ConsulReply, Rejection>, ConsulError> {
+    if let Some(entry) = &context.audit_entry {
+        write.ops.iter().filter(|op| !op.only_reads()).for_each(|op| add_names(entry, op));
+    }
     let op = tenure_machine::Op::Consul(write);
     let reply = retry_during_election(context, || context.write(Txn::of(op.clone()))).await?;
     Ok(match reply.result.map(|mut reply| reply.results.pop()) {
@@ -193,6 +246,25 @@ pub(crate) async fn write(
         Ok(_) => return Err(RequestError::Unknown.into()),
         Err(rejection) => Err(rejection),
     })
+}
+
+/// Adds the names of what an operation changes to its audit line, because the URL may have none.
+fn add_names(entry: &AuditEntry, op: &ConsulOp) {
+    let (node, field, name) = match op {
+        ConsulOp::Key(op) => ("", "key", &*op.key),
+        ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. } => (&*spec.name, "", ""),
+        ConsulOp::Service { node, spec, .. } | ConsulOp::Agent { node, request: AgentOp::AddService { spec, .. } } => {
+            (&**node, "service", &*spec.id)
+        }
+        ConsulOp::Check { node, spec, .. } | ConsulOp::Agent { node, request: AgentOp::AddCheck((spec, _)) } => {
+            (&**node, "check", &*spec.id)
+        }
+        ConsulOp::SessionCreate(session) => (&*session.node, "name", &*session.name),
+        ConsulOp::SessionsDestroy { node } | ConsulOp::Agent { node, .. } => (&**node, "", ""),
+        ConsulOp::SessionDestroy(_) | ConsulOp::Fire(_) | ConsulOp::Invalid(_) => return,
+    };
+    entry.add_name("node", node);
+    entry.add_name(field, name);
 }
 
 /// Makes an unknown outcome retryable. Only for requests that are safe to run twice.
@@ -264,10 +336,21 @@ impl From<tenure_machine::RuleError> for ConsulError {
     fn from(refusal: tenure_machine::RuleError) -> Self {
         match refusal.code {
             RuleErrorCode::Denied | RuleErrorCode::Unauthenticated => Self::denied(refusal.reason),
-            RuleErrorCode::Quota => Self::bad_request(refusal.reason),
+            RuleErrorCode::Quota if !refusal.is_memory_full() => Self::bad_request(refusal.reason),
             RuleErrorCode::NotFound => Self::not_found(refusal.reason),
             RuleErrorCode::TooLarge => Self::too_large(refusal.reason),
+            RuleErrorCode::RateLimited => Self(StatusCode::TOO_MANY_REQUESTS, refusal.reason.into()),
             _ => Self::internal(refusal.reason),
+        }
+    }
+}
+
+impl From<LimitExceeded> for ConsulError {
+    fn from(exceeded: LimitExceeded) -> Self {
+        match exceeded {
+            LimitExceeded::Time(_) => Self::too_large(exceeded),
+            // Both may pass, and clients retry after this status.
+            LimitExceeded::Memory(_) | LimitExceeded::Busy => Self::internal(exceeded),
         }
     }
 }

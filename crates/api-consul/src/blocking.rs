@@ -21,8 +21,7 @@ use tenure_runtime::context::StreamPermitError;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::driver::principal::Principal;
 use tenure_runtime::driver::response_queue::{ResponseReceiver, StreamItem};
-use tenure_runtime::limits::memory_budget::MemoryUse;
-use tenure_runtime::limits::offload::{LARGE_BYTES, offload};
+use tenure_runtime::limits::request_budget::RequestBudget;
 use tenure_runtime::tasks::quorum_loss::Interruption;
 use tenure_runtime::watch::dispatcher::WatchRequest;
 use tenure_runtime::watch::subscription::object_span;
@@ -39,26 +38,31 @@ const IGNORED_PARAMS: [&str; 9] =
 
 /// The result of evaluating a query against the state, before it is rendered.
 pub(crate) struct QueryResult {
-    /// The Consul index reported to the client. Results with the same index render the same
-    /// response.
-    pub(crate) index: u64,
-    /// The response has been the same since this revision.
-    pub(crate) changed: u64,
+    /// The response has been the same since this revision. `None` if the index is not a revision.
+    pub(crate) changed: Option<u64>,
     /// The key span to watch: the response can only change if a key in this span changes.
     pub(crate) topic: Span,
-    /// Roughly the size of the response.
-    pub(crate) bytes: usize,
-    /// Renders the response. Runs outside the driver.
-    pub(crate) render: Box<dyn FnOnce() -> Result<Payload, ConsulError> + Send>,
+    /// Returns the Consul index reported to the client, and the response. Results with the same
+    /// index have the same response. Runs outside the driver, and may be called again.
+    pub(crate) render: RenderFn,
 }
+
+type RenderFn = Box<dyn FnMut(&mut RequestBudget) -> Result<(u64, Payload), ConsulError> + Send>;
 
 impl QueryResult {
     pub(crate) fn new(
         (index, topic): (u64, Span),
-        bytes: usize,
-        render: impl FnOnce() -> Result<Payload, ConsulError> + Send + 'static,
+        mut render: impl FnMut(&mut RequestBudget) -> Result<Payload, ConsulError> + Send + 'static,
     ) -> Self {
-        Self { index: index.max(1), changed: index, topic, bytes, render: Box::new(render) }
+        Self { changed: Some(index), ..Self::with_own_index(topic, move |budget| Ok((index.max(1), render(budget)?))) }
+    }
+
+    /// A result whose index is derived from its response.
+    pub(crate) fn with_own_index(
+        topic: Span,
+        render: impl FnMut(&mut RequestBudget) -> Result<(u64, Payload), ConsulError> + Send + 'static,
+    ) -> Self {
+        Self { changed: None, topic, render: Box::new(render) }
     }
 }
 
@@ -67,7 +71,7 @@ pub(crate) fn topic<T: Stored>(name: &str, is_prefix: bool) -> Span {
     object_span(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), is_prefix)
 }
 
-type ReadFn = Arc<dyn Fn(&View<'_>) -> Result<QueryResult, ConsulError> + Send + Sync>;
+type ReadFn = Arc<dyn Fn(&View<'_>, &mut RequestBudget) -> Result<QueryResult, ConsulError> + Send + Sync>;
 
 pub(crate) struct BlockingQuery {
     read: ReadFn,
@@ -85,12 +89,13 @@ struct RenderedResult {
     /// The revision of the state when the query was evaluated.
     revision: u64,
     page: Payload,
+    digest: u64,
 }
 
 impl Call {
     pub(crate) fn blocking_query(
         &self,
-        read: impl Fn(&View<'_>) -> Result<QueryResult, ConsulError> + Send + Sync + 'static,
+        read: impl Fn(&View<'_>, &mut RequestBudget) -> Result<QueryResult, ConsulError> + Send + Sync + 'static,
     ) -> Result<BlockingQuery, ConsulError> {
         let has_index = self.params.get("index").is_some_and(|index| !index.is_empty());
         let client_index = if has_index { self.params.number("index")?.unwrap_or(0) } else { 0 };
@@ -108,7 +113,7 @@ impl Call {
         }
         let is_unchanged = || {
             current.changed <= client_index
-                || self.api.cached_digest(self.query_key(client_index)) == Some(digest(&current.page))
+                || self.api.cached_digest(self.query_key(client_index)) == Some(current.digest)
         };
         if client_index == 0 || !is_unchanged() {
             return Ok(self.with_index(current.index, current, consistency));
@@ -124,14 +129,14 @@ impl Call {
         })?;
         // An index above the current revision comes from another cluster, or from before a restore.
         let is_foreign = client_index > current.revision;
-        let (until, before) = (Instant::now() + self.jittered_wait(wait), digest(&current.page));
+        let (until, before) = (Instant::now() + self.jittered_wait(wait), current.digest);
         let mut watch = None;
         loop {
             let RenderedResult { topic, revision, .. } = { current };
             let timed_out = self.wait(&mut watch, topic, Revision(revision), until, consistency).await?;
             // The state only moves forward, so after the first read a stale read is sufficient.
             current = self.evaluate(&query, Consistency::Stale).await?;
-            let has_changed = digest(&current.page) != before;
+            let has_changed = current.digest != before;
             if has_changed || timed_out {
                 return Ok(self.with_index(
                     if has_changed || is_foreign { current.index } else { client_index },
@@ -208,27 +213,22 @@ impl Call {
 
     async fn evaluate(&self, query: &BlockingQuery, consistency: Consistency) -> Result<RenderedResult, ConsulError> {
         let read = query.read.clone();
-        let read = move |view: &View<'_>| read(view).map(|result| (result, view.machine.revision().0));
-        let (QueryResult { index, changed, topic, bytes, render }, revision) = if query.is_light {
-            self.query(consistency, read).await??
-        } else {
-            self.expensive_query(consistency, read).await??
+        let read = move |view: &View<'_>, budget: &mut RequestBudget| {
+            read(view, budget).map(|result| (result, view.machine.revision().0))
         };
-        Ok(RenderedResult { index, changed, topic, revision, page: self.render(bytes, render).await? })
-    }
-
-    /// Renders a response of about `bytes`. A large response is charged to the memory budget and
-    /// rendered on another thread.
-    pub(crate) async fn render(
-        &self,
-        bytes: usize,
-        render: Box<dyn FnOnce() -> Result<Payload, ConsulError> + Send>,
-    ) -> Result<Payload, ConsulError> {
-        if bytes < LARGE_BYTES {
-            return render();
-        }
-        let _permit = self.budget.reserve(MemoryUse::Response, bytes).map_err(ConsulError::internal)?;
-        Box::pin(offload(render)).await.ok_or_else(|| ConsulError::internal("the response could not be made"))?
+        let ((QueryResult { changed, topic, mut render }, revision), _permit) = if query.is_light {
+            self.query(consistency, self.with_budget(read)).await??
+        } else {
+            self.expensive_query(consistency, read).await?
+        };
+        let is_pretty = self.params.has("pretty");
+        let render = move |budget: &mut RequestBudget| {
+            let (index, page) = render(budget)?;
+            Ok::<_, ConsulError>((index, digest(&page), page.indented_if(is_pretty, budget)?))
+        };
+        let ((index, digest, page), _) = self.context.compute(render).await?;
+        let changed = changed.unwrap_or(if index == query.client_index { 0 } else { u64::MAX });
+        Ok(RenderedResult { index, changed, topic, revision, page, digest })
     }
 
     /// The digest cache key for this request's query at `index`.
@@ -242,7 +242,7 @@ impl Call {
         // A single key's index changes only when its response does, so its digest need not be
         // cached.
         if current.topic.end.is_some() || self.path != "kv/" || current.changed != index {
-            self.api.cache_digest(self.query_key(index), digest(&current.page));
+            self.api.cache_digest(self.query_key(index), current.digest);
         }
         let mut response = self.respond(current.page);
         self.add_meta(&mut response, index, consistency);

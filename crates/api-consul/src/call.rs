@@ -1,6 +1,6 @@
 //! A request to the Consul API: its parameters, and helpers to read, write and respond.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
@@ -9,12 +9,13 @@ use serde_json::Value;
 use tenure_http::body::{Body, full};
 use tenure_machine::consul::{ConsulOp, ConsulReply, ConsulWrite};
 use tenure_runtime::driver::handle::View;
-use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit};
+use tenure_runtime::limits::memory_budget::MemoryPermit;
+use tenure_runtime::limits::request_budget::{Computed, RequestBudget};
 use tenure_runtime::{Consistency, Context};
 
 use crate::api::{self, ConsulApi, ConsulError, retry_during_election, unknown_as_retryable};
 use crate::fields::Fields;
-use crate::filter::Filter;
+use crate::render::{charge_tree, indent};
 
 pub(crate) type HandlerResult = Result<Response<Body>, ConsulError>;
 
@@ -29,7 +30,8 @@ pub(crate) struct Call {
     pub(crate) body: Bytes,
     /// The node of the `tenure agent` that has forwarded the request.
     pub(crate) agent: Option<Box<str>>,
-    pub(crate) budget: Arc<ConnectionBudget>,
+    /// Charges what was decoded from the request body to the memory budget until dropped.
+    pub(crate) decoded: OnceLock<Option<MemoryPermit>>,
     /// Charges the request body to the memory budget until dropped.
     pub(crate) _permit: Option<MemoryPermit>,
 }
@@ -49,21 +51,29 @@ impl Call {
         }
     }
 
-    pub(crate) fn fields(&self) -> Result<Fields, ConsulError> {
-        Fields::of(self.json()?)
+    pub(crate) async fn fields(&self) -> Result<Fields, ConsulError> {
+        self.decode(Fields::of).await
     }
 
-    /// Parses the body as JSON. An empty body is `null`.
-    pub(crate) fn json(&self) -> Result<Value, ConsulError> {
-        if self.body.is_empty() {
-            return Ok(Value::Null);
-        }
-        serde_json::from_slice(&self.body)
-            .map_err(|error| ConsulError::bad_request(format!("Request decode failed: {error}")))
+    /// Parses the body as JSON, and converts it with `read`. An empty body is `null`.
+    pub(crate) async fn decode<T: Send + 'static>(
+        &self,
+        read: impl Fn(Value) -> Result<T, ConsulError> + Send + 'static,
+    ) -> Result<T, ConsulError> {
+        let body = self.body.clone();
+        let decode = move |budget: &mut RequestBudget| {
+            charge_tree(&body, budget)?;
+            let parsed = if body.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&body) };
+            read(parsed.map_err(|error| ConsulError::bad_request(format!("Request decode failed: {error}")))?)
+        };
+        let (decoded, permit) = self.context.compute(decode).await?;
+        self.decoded.get_or_init(|| permit);
+        Ok(decoded)
     }
 
-    pub(crate) fn filter(&self) -> Result<Filter, ConsulError> {
-        Filter::parse(self.params.get("filter").unwrap_or_default())
+    /// The text of the request's filter, which is empty if it has none.
+    pub(crate) fn filter(&self) -> Arc<str> {
+        self.params.get("filter").unwrap_or_default().into()
     }
 
     /// The consistency that the request asks for. A member that is further behind than `max_stale`
@@ -90,16 +100,32 @@ impl Call {
         Ok(retry_during_election(context, attempt).await?)
     }
 
-    /// Like `query`, for a read whose cost grows with the size of the state.
+    /// Like `query`, for a read whose cost grows with the size of the state. Keep the permit as
+    /// long as the result.
     pub(crate) async fn expensive_query<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        read: impl Fn(&View<'_>) -> T + Clone + Send + Sync + 'static,
-    ) -> Result<T, ConsulError> {
+        read: impl Fn(&View<'_>, &mut RequestBudget) -> Result<T, ConsulError> + Clone + Send + Sync + 'static,
+    ) -> Result<Computed<T>, ConsulError> {
         self.api.ensure_attached().await?;
-        let context = &self.context;
+        let (context, read) = (&self.context, self.with_budget(read));
         let attempt = async || context.expensive_query(consistency, read.clone()).await.map_err(unknown_as_retryable);
-        Ok(retry_during_election(context, attempt).await?)
+        retry_during_election(context, attempt).await?
+    }
+
+    /// Gives a read its budget on the driver's thread.
+    pub(crate) fn with_budget<T, F>(
+        &self,
+        read: F,
+    ) -> impl Fn(&View<'_>) -> Result<Computed<T>, ConsulError> + Clone + use<T, F>
+    where
+        F: Fn(&View<'_>, &mut RequestBudget) -> Result<T, ConsulError> + Clone,
+    {
+        let connection = self.context.budget.clone();
+        move |view: &View<'_>| {
+            let mut budget = RequestBudget::on_driver(&connection);
+            Ok((read(view, &mut budget)?, budget.into_permit()))
+        }
     }
 
     pub(crate) async fn write_all(&self, write: ConsulWrite) -> Result<ConsulReply, ConsulError> {
@@ -111,18 +137,23 @@ impl Call {
         self.write_all(ConsulWrite::of(op)).await
     }
 
-    /// Responds with JSON.
+    /// Responds with a small JSON value.
     pub(crate) fn reply(&self, value: &Value) -> HandlerResult {
-        Ok(self.respond(Payload::json(value)))
+        let text = if self.params.has("pretty") { format!("{value:#}\n") } else { value.to_string() };
+        Ok(self.respond(Payload::new(JSON, text)))
     }
 
-    pub(crate) fn respond(&self, Payload { status, content_type, mut body }: Payload) -> Response<Body> {
-        if content_type == Some(JSON)
-            && self.params.has("pretty")
-            && let Ok(value) = serde_json::from_slice::<Value>(&body)
-        {
-            body = format!("{value:#}\n").into();
-        }
+    /// Responds with what `render` builds within the request's budget. It may be called again.
+    pub(crate) async fn render(
+        &self,
+        mut render: impl FnMut(&mut RequestBudget) -> Result<Payload, ConsulError> + Send + 'static,
+    ) -> HandlerResult {
+        let is_pretty = self.params.has("pretty");
+        let render = move |budget: &mut RequestBudget| render(budget)?.indented_if(is_pretty, budget);
+        Ok(self.respond(self.context.compute(render).await?.0))
+    }
+
+    pub(crate) fn respond(&self, Payload { status, content_type, body }: Payload) -> Response<Body> {
         let mut response = Response::new(full(body));
         *response.status_mut() = status;
         let headers = response.headers_mut();
@@ -152,8 +183,11 @@ impl Payload {
         Self { status: StatusCode::OK, content_type: Some(content_type), body: body.into() }
     }
 
-    pub(crate) fn json(value: &Value) -> Self {
-        Self::new(JSON, value.to_string())
+    pub(crate) fn indented_if(self, is_pretty: bool, budget: &mut RequestBudget) -> Result<Self, ConsulError> {
+        if is_pretty && self.content_type == Some(JSON) {
+            return Ok(Self { status: self.status, ..indent(&self.body, budget)? });
+        }
+        Ok(self)
     }
 
     pub(crate) fn empty(status: StatusCode) -> Self {

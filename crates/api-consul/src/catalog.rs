@@ -3,33 +3,47 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tenure_machine::consul::{
-    CatalogCheck, CatalogNode, CatalogVerb, CheckSpec, ConsulOp, ConsulWrite, NodeSpec, ServiceSpec, TableIndex,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckSpec, ConsulOp, ConsulWrite, NodeSpec, ServiceSpec,
+    TableIndex,
 };
 use tenure_machine::{Health, Kind, Machine, NodeEntry, Service, ServiceEntry, Span};
 use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
 
 use crate::api::ConsulError;
 use crate::blocking::{QueryResult, topic};
-use crate::call::{Call, HandlerResult, Payload};
+use crate::call::{Call, HandlerResult, JSON, Payload};
 use crate::catalog_json;
+use crate::fields::Fields;
 use crate::filter::Filter;
+use crate::render::{self, Footprint, JsonWriter, with_row};
 
-/// Roughly the memory needed to render one node, service or check.
-const ROW_BYTES: usize = 2 << 10;
+/// The maximum number of `tag` parameters, and of `node-meta` parameters.
+const CONDITIONS_MAX: usize = 64;
+/// The memory for an entry in a list or a map, without what it refers to.
+const ENTRY_BYTES: usize = 128;
 
 pub(crate) async fn register(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
-    call.api.check_datacenter(&fields.text("Datacenter")?)?;
-    call.write_all(ConsulWrite { ops: catalog_json::read_registration(fields)?, is_txn: false }).await?;
+    let api = call.api.clone();
+    let read = move |body| {
+        let mut fields = Fields::of(body)?;
+        api.check_datacenter(&fields.text("Datacenter")?)?;
+        let ops = catalog_json::read_registration(fields)?;
+        if matches!(&ops[0], ConsulOp::Node { verb: CatalogVerb::Set(_), spec } if spec.address.is_empty()) {
+            return Err(ConsulError::bad_request("Must provide address if SkipNodeUpdate is not set"));
+        }
+        ops.iter().try_for_each(catalog_json::check_size).map(|()| ops)
+    };
+    call.write_all(ConsulWrite { ops: call.decode(read).await?, is_txn: false }).await?;
     call.reply(&json!(true))
 }
 
 pub(crate) async fn deregister(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
+    let mut fields = call.fields().await?;
     call.api.check_datacenter(&fields.text("Datacenter")?)?;
-    let (node, service, check) = (fields.name("Node")?, fields.name("ServiceID")?, fields.name("CheckID")?);
+    let (node, service, check) = (fields.name("Node")?, fields.name("ServiceID")?, fields.check_id()?);
     if node.is_empty() {
         return Err(ConsulError::bad_request("Must provide node"));
     }
@@ -57,7 +71,7 @@ pub(crate) async fn datacenters(call: &Call) -> HandlerResult {
 
 /// The filters of a catalog query, and the datacenter name needed to render its results.
 struct Selection {
-    filter: Filter,
+    filter: Arc<str>,
     node_meta: Vec<(String, String)>,
     tags: Vec<String>,
     datacenter: Arc<str>,
@@ -65,29 +79,63 @@ struct Selection {
 
 impl Selection {
     fn of(call: &Call) -> Result<Arc<Self>, ConsulError> {
+        if ["node-meta", "tag"].iter().any(|name| call.params.all(name).count() > CONDITIONS_MAX) {
+            return Err(ConsulError::bad_request(format!(
+                "?tag and ?node-meta can be given {CONDITIONS_MAX} times each"
+            )));
+        }
         let pair =
             |text: &str| text.split_once(':').map_or((text.into(), String::new()), |(a, b)| (a.into(), b.into()));
         Ok(Arc::new(Self {
-            filter: call.filter()?,
+            filter: call.filter(),
             node_meta: call.params.all("node-meta").map(pair).collect(),
             tags: call.params.all("tag").filter(|tag| !tag.is_empty()).map(Into::into).collect(),
             datacenter: call.api.datacenter.clone(),
         }))
     }
 
-    fn has_node(&self, node: &CatalogNode) -> bool {
+    fn has_node(&self, node: &CatalogNode, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
         let has_all = |rendered: Value| self.node_meta.iter().all(|(key, value)| rendered["Meta"][key] == **value);
-        self.node_meta.is_empty() || has_all(catalog_json::node(node, ""))
+        Ok(self.node_meta.is_empty() || with_row(node, budget, |_| Ok(has_all(catalog_json::node(node, ""))))?)
     }
 
-    fn has_instance(&self, listed: &ServiceEntry) -> bool {
-        let has_tag = |tag: &String| listed.service.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
-        self.tags.iter().all(has_tag) && self.has_node(&listed.node)
+    fn has_instance(&self, listed: &ServiceEntry, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
+        for tag in &self.tags {
+            budget.check_time()?;
+            if !listed.service.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)) {
+                return Ok(false);
+            }
+        }
+        self.has_node(&listed.node, budget)
     }
 
-    fn list(&self, rows: impl Iterator<Item = Value>) -> Result<Value, ConsulError> {
-        self.filter.apply(rows).map(Value::Array)
+    fn list<R: Footprint>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        budget: &mut RequestBudget,
+        render: impl Fn(&R) -> Value,
+    ) -> Rendered {
+        render::rows(rows, (&Filter::parse(&self.filter, budget)?, None), budget, render)
     }
+}
+
+type Rendered = Result<Payload, ConsulError>;
+
+/// Charges an entry that a read has collected. The state shares its services and checks with the
+/// read, except those of native instances and the redacted checks of nodes, which are built for it.
+pub(crate) fn charge_entry(
+    services: &[Arc<CatalogService>],
+    checks: &[Arc<CatalogCheck>],
+    budget: &mut RequestBudget,
+) -> Result<(), LimitExceeded> {
+    let copied = services.first().filter(|service| Arc::strong_count(service) == 1).map_or(0, |service| {
+        let ServiceSpec { tags, meta, .. } = &service.spec;
+        let texts = tags.iter().chain(meta.iter().flat_map(|(key, value)| [key, value]));
+        (1 + checks.len()) * (1_024 + texts.map(|text| 32 + text.len()).sum::<usize>())
+    });
+    let redacted = checks.iter().filter(|check| check.spec.service.is_empty() && Arc::strong_count(check) == 1);
+    let copied = copied + redacted.map(|check| 1_024 + 2 * check.spec.id.len()).sum::<usize>();
+    budget.charge(ENTRY_BYTES + copied + 2 * size_of::<usize>() * (services.len() + checks.len()))
 }
 
 /// The catalog's current index, and the key span to watch for any change in the catalog.
@@ -97,117 +145,179 @@ pub(crate) fn any_change(machine: &Machine) -> (u64, Span) {
 
 // ---- By service ----
 
-type RenderInstances = fn(&Selection, Vec<ServiceEntry>) -> Result<Value, ConsulError>;
+type RenderInstances = fn(&Selection, Vec<&ServiceEntry>, &mut RequestBudget) -> Rendered;
 
 /// Responds with the instances of the service in the path, sorted by node and id.
 async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
     let (name, selection) = (call.required_name("service name")?, Selection::of(call)?);
-    let query = call.blocking_query(move |View { machine, principal, .. }| {
+    let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
         let spellings = machine.services_ignoring_case(&name);
         let changes = match &spellings[..] {
             [(only, index)] => (index.0, topic::<Service>(only, false)),
             _ => any_change(machine),
         };
         let visible = spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
-        let mut all: Vec<_> = visible.flat_map(|(name, _)| machine.service_entries(name)).collect();
-        let (bytes, selection) = (all.iter().map(|it| (2 + it.checks.len()) * ROW_BYTES).sum(), selection.clone());
-        Ok(QueryResult::new(changes, bytes, move || {
-            all.retain(|listed| selection.has_instance(listed));
-            all.sort_by(|a, b| (&a.service.node, &a.service.spec.id).cmp(&(&b.service.node, &b.service.spec.id)));
-            render(&selection, all).map(|rendered| Payload::json(&rendered))
+        let (mut all, selection) = (Vec::new(), selection.clone());
+        for listed in visible.flat_map(|(name, _)| machine.service_entries(name)) {
+            let listed = machine.visible_instance(*principal, listed);
+            charge_entry(std::slice::from_ref(&listed.service), &listed.checks, budget)?;
+            all.push(listed);
+        }
+        Ok(QueryResult::new(changes, move |budget| {
+            // This also moves a long sort off the network thread.
+            budget.charge(ENTRY_BYTES * all.len())?;
+            let mut wanted = Vec::new();
+            for listed in &all {
+                wanted.extend(selection.has_instance(listed, budget)?.then_some(listed));
+            }
+            wanted.sort_by(|a, b| (&a.service.node, &a.service.spec.id).cmp(&(&b.service.node, &b.service.spec.id)));
+            render(&selection, wanted, budget)
         }))
     });
     call.run_query(query?).await
 }
 
 pub(crate) async fn service(call: &Call) -> HandlerResult {
-    by_service(call, |it, all| {
-        it.list(all.iter().map(|one| catalog_json::service_on_node(&one.node, &one.service, &it.datacenter)))
+    by_service(call, |it, all, budget| {
+        let rows = all.iter().map(|one| (&one.node, &one.service));
+        it.list(rows, budget, |(node, service)| catalog_json::service_on_node(node, service, &it.datacenter))
     })
     .await
 }
 
 pub(crate) async fn health_of_service(call: &Call) -> HandlerResult {
-    fn render<const ONLY_PASSING: bool>(it: &Selection, all: Vec<ServiceEntry>) -> Result<Value, ConsulError> {
-        let wanted = all.iter().filter(|one| !ONLY_PASSING || one.health() == Health::Passing);
-        it.list(wanted.map(|one| catalog_json::health(one, &it.datacenter)))
+    fn render<const ONLY_PASSING: bool>(
+        it: &Selection,
+        all: Vec<&ServiceEntry>,
+        budget: &mut RequestBudget,
+    ) -> Rendered {
+        let wanted = all.into_iter().filter(|one| !ONLY_PASSING || one.health() == Health::Passing);
+        it.list(wanted, budget, |one| catalog_json::health(one, &it.datacenter))
     }
     by_service(call, if call.params.flag("passing")? { render::<true> } else { render::<false> }).await
 }
 
 pub(crate) async fn checks_of_service(call: &Call) -> HandlerResult {
-    by_service(call, |it, all| {
+    by_service(call, |it, all, budget| {
         let own = all.iter().flat_map(|one| &one.checks).filter(|check| !check.spec.service.is_empty());
-        it.list(own.map(|check| catalog_json::check(check)))
+        it.list(own, budget, |check| catalog_json::check(check))
     })
     .await
 }
 
 // ---- By node ----
 
-/// Responds with all nodes, or only one. `count_rows` counts the rows that `render` produces for a
-/// node.
+/// What a response describes, which decides how it treats a node that the caller may not read.
+#[derive(Clone, Copy, PartialEq)]
+enum Subject {
+    /// The node is left out.
+    Nodes,
+    /// The node's readable services and checks are included.
+    ServicesOrChecks,
+}
+
+/// Responds with all nodes in name order, or only one.
 async fn by_node(
     call: &Call,
     only: Option<Arc<str>>,
-    count_rows: fn(&NodeEntry) -> usize,
-    render: impl Fn(&Selection, Vec<NodeEntry>) -> Result<Value, ConsulError> + Copy + Send + Sync + 'static,
+    subject: Subject,
+    render: impl Fn(&Selection, Vec<&NodeEntry>, &mut RequestBudget) -> Rendered + Copy + Send + Sync + 'static,
 ) -> HandlerResult {
     let selection = Selection::of(call)?;
-    let query = call.blocking_query(move |View { machine, principal, .. }| {
-        let mut all = machine.node_entries(only.as_deref());
-        for NodeEntry { services, checks, .. } in &mut all {
-            services.retain(|service| machine.can_list(*principal, Kind::Services, &service.spec.name));
-            checks.retain(|check| {
-                check.spec.service.is_empty() || machine.can_list(*principal, Kind::Services, &check.service_name)
-            });
+    let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
+        let (mut all, selection) = (BTreeMap::new(), selection.clone());
+        let is_visible = |name: &str| machine.can_list(*principal, Kind::Services, name);
+        for NodeEntry { node, services, checks } in machine.node_entries(only.as_deref()) {
+            charge_entry(&services, &checks, budget)?;
+            if subject == Subject::Nodes && !machine.can_read_node(*principal, &node) {
+                continue;
+            }
+            let (name, node) = (node.spec.name.to_ascii_lowercase(), machine.visible_node(*principal, &node));
+            let entry = all.entry(name).or_insert(NodeEntry { node, services: Vec::new(), checks: Vec::new() });
+            for service in services {
+                budget.check_time()?;
+                entry.services.extend(is_visible(&service.spec.name).then_some(service));
+            }
+            for check in checks {
+                budget.check_time()?;
+                entry.checks.extend(machine.can_read_check(*principal, &check).then_some(check));
+            }
         }
-        let (bytes, selection) = (all.iter().map(count_rows).sum::<usize>() * ROW_BYTES, selection.clone());
-        Ok(QueryResult::new(any_change(machine), bytes, move || {
-            all.retain(|populated| selection.has_node(&populated.node));
-            render(&selection, all).map(|rendered| Payload::json(&rendered))
+        Ok(QueryResult::new(any_change(machine), move |budget| {
+            budget.charge(ENTRY_BYTES * all.len())?;
+            let mut wanted = Vec::new();
+            for entry in all.values() {
+                wanted.extend(selection.has_node(&entry.node, budget)?.then_some(entry));
+            }
+            render(&selection, wanted, budget)
         }))
     });
     call.run_query(query?).await
 }
 
 pub(crate) async fn nodes(call: &Call) -> HandlerResult {
-    by_node(call, None, |_| 1, |it, all| it.list(all.iter().map(|one| catalog_json::node(&one.node, &it.datacenter))))
-        .await
+    by_node(call, None, Subject::Nodes, |it, all, budget| {
+        it.list(all.iter().map(|one| &one.node), budget, |node| catalog_json::node(node, &it.datacenter))
+    })
+    .await
 }
 
 /// The names of services, each with the tags of all its instances.
 pub(crate) async fn services(call: &Call) -> HandlerResult {
-    let render = |it: &Selection, all: Vec<NodeEntry>| {
-        let mut tags = BTreeMap::<&str, BTreeSet<&str>>::new();
+    by_node(call, None, Subject::ServicesOrChecks, |it, all, budget| {
+        let (filter, mut tags) = (Filter::parse(&it.filter, budget)?, BTreeMap::<&str, BTreeSet<&str>>::new());
         for (node, service) in all.iter().flat_map(|one| one.services.iter().map(|service| (&one.node, service))) {
-            if it.filter.is_empty()
-                || it.filter.matches_row(&catalog_json::service_on_node(node, service, &it.datacenter))?
-            {
-                tags.entry(&service.spec.name).or_default().extend(service.spec.tags.iter().map(|tag| &**tag));
+            let matches = |budget: &mut RequestBudget| {
+                filter.matches(&catalog_json::service_on_node(node, service, &it.datacenter), budget)
+            };
+            if filter.is_empty() || with_row((node, service), budget, matches)? {
+                budget.charge(if tags.contains_key(&*service.spec.name) { 0 } else { 2 * ENTRY_BYTES })?;
+                let known = tags.entry(&service.spec.name).or_default();
+                for tag in &service.spec.tags {
+                    budget.charge(if known.insert(tag) { ENTRY_BYTES / 2 } else { 0 })?;
+                }
             }
         }
-        Ok(json!(tags))
-    };
-    by_node(call, None, |one| one.services.len() / 16, render).await
+        let mut out = JsonWriter::default();
+        out.raw("{", budget)?;
+        for (name, tags) in tags {
+            out.element(budget)?;
+            out.string(name);
+            out.raw(":[", budget)?;
+            for tag in tags {
+                out.element(budget)?;
+                out.string(tag);
+            }
+            out.raw("]", budget)?;
+        }
+        out.raw("}", budget)?;
+        Ok(out.finish())
+    })
+    .await
 }
 
 pub(crate) async fn node(call: &Call) -> HandlerResult {
-    let render = |it: &Selection, all: Vec<NodeEntry>| {
-        let Some(one) = all.first() else { return Ok(Value::Null) };
-        let services = it.filter.apply(one.services.iter().map(|service| catalog_json::service(service)))?;
-        Ok(json!({"Node": catalog_json::node(&one.node, &it.datacenter), "Services": by_field(services, "ID")}))
-    };
-    by_node(call, Some(call.required_name("node name")?), |one| one.services.len(), render).await
+    node_with_services(call, Some("ID"), "null").await
 }
 
 pub(crate) async fn node_services(call: &Call) -> HandlerResult {
-    let render = |it: &Selection, all: Vec<NodeEntry>| {
-        let Some(one) = all.first() else { return Ok(json!({"Node": null, "Services": null})) };
-        let services = it.list(one.services.iter().map(|service| catalog_json::service(service)))?;
-        Ok(json!({"Node": catalog_json::node(&one.node, &it.datacenter), "Services": services}))
-    };
-    by_node(call, Some(call.required_name("node name")?), |one| one.services.len(), render).await
+    node_with_services(call, None, r#"{"Node":null,"Services":null}"#).await
+}
+
+/// Responds with a node and its services, which are a map if there is a `key`. The response for an
+/// unknown node is `missing`.
+async fn node_with_services(call: &Call, key: Option<&'static str>, missing: &'static str) -> HandlerResult {
+    by_node(call, Some(call.required_name("node name")?), Subject::Nodes, move |it, all, budget| {
+        let (filter, mut out) = (Filter::parse(&it.filter, budget)?, JsonWriter::default());
+        let Some(one) = all.first() else { return Ok(Payload::new(JSON, missing)) };
+        out.raw(r#"{"Node":"#, budget)?;
+        out.row(&one.node, budget, || catalog_json::node(&one.node, &it.datacenter))?;
+        out.raw(r#","Services":"#, budget)?;
+        out.rows(&one.services, (&filter, key), budget, |service| catalog_json::service(service))?;
+        out.raw("}", budget)?;
+        Ok(out.finish())
+    })
+    .await
 }
 
 pub(crate) async fn checks_of_node(call: &Call) -> HandlerResult {
@@ -222,14 +332,9 @@ pub(crate) async fn checks_in_state(call: &Call) -> HandlerResult {
 }
 
 async fn checks(call: &Call, node: Option<Arc<str>>, status: Option<Health>) -> HandlerResult {
-    let render = move |it: &Selection, all: Vec<NodeEntry>| {
+    by_node(call, node, Subject::ServicesOrChecks, move |it, all, budget| {
         let is_wanted = |check: &&Arc<CatalogCheck>| status.is_none_or(|status| check.result.status == status);
-        it.list(all.iter().flat_map(|one| &one.checks).filter(is_wanted).map(|check| catalog_json::check(check)))
-    };
-    by_node(call, node, |one| one.checks.len(), render).await
-}
-
-/// Converts rows to a JSON object, keyed by each row's value of `field`.
-pub(crate) fn by_field(rows: Vec<Value>, field: &str) -> Value {
-    rows.into_iter().map(|row| (row[field].as_str().unwrap_or_default().to_owned(), row)).collect::<Map<_, _>>().into()
+        it.list(all.iter().flat_map(|one| &one.checks).filter(is_wanted), budget, |check| catalog_json::check(check))
+    })
+    .await
 }

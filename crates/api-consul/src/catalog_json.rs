@@ -11,18 +11,105 @@ use tenure_machine::consul::{
 use tenure_machine::{Health, ServiceEntry};
 
 use crate::api::ConsulError;
-use crate::fields::{Fields, duration_text, is_blank};
+use crate::fields::{Fields, duration_text, is_blank, normalize};
 
 /// Consul's limit on the output of a check. Longer output is truncated.
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
+/// Replaces a secret in a response.
+const HIDDEN: &str = "<hidden>";
 const META_MAX: usize = 64;
 /// Service fields that are stored and returned, but not interpreted.
 const SERVICE_DETAILS: [&str; 3] = ["Locality", "Proxy", "Connect"];
 /// The duration fields of a check definition. `DEFINITION` lists its other fields.
 pub(crate) const DEFINITION_DURATIONS: [&str; 3] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 const DEFINITION: &str = "HTTP Header Method Body TLSServerName TLSSkipVerify TCP TCPUseTLS UDP GRPC GRPCUseTLS H2PING H2PingUseTLS OSService";
+/// The maximum size of one node, service or check in bytes. Every reader of the catalog gets it.
+const ENTRY_BYTES_MAX: usize = 128 << 10;
+/// How deeply a field that is not interpreted may be nested. The JSON parsers of clients have
+/// limits too.
+pub(crate) const DEPTH_MAX: usize = 16;
+
+type HasType = fn(&Value) -> bool;
+
+/// The types that Consul's clients expect in the fields that are not interpreted. A typed client
+/// fails on a whole list if one of its entries has another type.
+const FIELD_TYPES: [(&str, HasType, &str); 7] = [
+    (
+        "a string",
+        Value::is_string,
+        "region zone mode name destinationservicename destinationserviceid localserviceaddress localservicesocketpath \
+         destinationtype destinationpartition destinationnamespace destinationpeer destinationname datacenter \
+         localbindaddress localbindsocketpath localbindsocketmode path protocol type jsonformat textformat \
+         consulversion envoyversion http method body tlsservername tcp udp grpc h2ping osservice",
+    ),
+    (
+        "true or false",
+        Value::is_boolean,
+        "native required centrallyconfigured dialeddirectly checks parsedfromcheck enabled disablelistenerlogs \
+         tlsskipverify tcpusetls grpcusetls h2pingusetls",
+    ),
+    ("a whole number", Value::is_i64, "localserviceport localbindport outboundlistenerport listenerport localpathport"),
+    (
+        "an object",
+        Value::is_object,
+        "locality proxy connect config arguments meshgateway transparentproxy expose accesslogs",
+    ),
+    (
+        "a list of objects",
+        |value| value.as_array().is_some_and(|list| list.iter().all(Value::is_object)),
+        "upstreams envoyextensions paths",
+    ),
+    ("an object with lists of strings", is_header_map, "header"),
+    ("empty: Tenure has no service mesh", |value| value.as_object().is_some_and(Map::is_empty), "sidecarservice"),
+];
 
 // ---- Reading ----
+
+fn is_header_map(value: &Value) -> bool {
+    let is_texts = |it: &Value| it.is_null() || it.as_array().is_some_and(|list| list.iter().all(Value::is_string));
+    value.as_object().is_some_and(|map| map.values().all(is_texts))
+}
+
+/// Checks a field that is stored without being interpreted. `name` is `None` where clients accept
+/// any type.
+fn check_opaque(name: Option<&str>, value: &Value, depth: usize) -> Result<(), ConsulError> {
+    if depth > DEPTH_MAX {
+        return Err(ConsulError::bad_request(format!(
+            "Request decode failed: more than {DEPTH_MAX} levels of nesting"
+        )));
+    }
+    let normalized = name.map(normalize);
+    let known =
+        normalized.as_ref().and_then(|name| FIELD_TYPES.iter().find(|it| it.2.split(' ').any(|own| own == name)));
+    if let (Some(name), Some((kind, has_type, _))) = (name, known)
+        && !value.is_null()
+        && !has_type(value)
+    {
+        return Err(ConsulError::bad_request(format!("Request decode failed: {name} must be {kind}")));
+    }
+    let is_typed = known.is_some() && !matches!(normalized.as_deref(), Some("config" | "arguments" | "header"));
+    let check_fields = |fields: &Map<String, Value>, depth| {
+        fields.iter().try_for_each(|(name, value)| check_opaque(is_typed.then_some(name.as_str()), value, depth))
+    };
+    match value {
+        Value::Object(fields) => check_fields(fields, depth + 1),
+        Value::Array(list) => list.iter().try_for_each(|element| match element {
+            Value::Object(fields) => check_fields(fields, depth + 2),
+            other => check_opaque(None, other, depth + 1),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a node, a service or a check that is too large.
+pub(crate) fn check_size(op: &ConsulOp) -> Result<(), ConsulError> {
+    if matches!(op, ConsulOp::Key(_)) || op.weight() <= ENTRY_BYTES_MAX {
+        return Ok(());
+    }
+    Err(ConsulError::too_large(format!(
+        "a node, a service or a check can have at most {ENTRY_BYTES_MAX} bytes: store large values in keys"
+    )))
+}
 
 /// Parses a catalog node. `meta` is the name of the JSON field that holds its metadata.
 pub(crate) fn read_node(fields: &mut Fields, meta: &str) -> Result<NodeSpec, ConsulError> {
@@ -77,9 +164,7 @@ pub(crate) fn read_service(fields: &mut Fields, format: ServiceFormat) -> Result
         ("EnableTagOverride", json!(fields.flag("EnableTagOverride")?)),
     ];
     let opaque = SERVICE_DETAILS.map(|name| (name, fields.take(name)));
-    if let Some((name, _)) = opaque.iter().find(|(_, value)| !value.is_null() && !value.is_object()) {
-        return Err(ConsulError::bad_request(format!("Request decode failed: {name} must be an object")));
-    }
+    opaque.iter().try_for_each(|(name, value)| check_opaque(Some(name), value, 0))?;
     Ok(ServiceSpec {
         id: if id.is_empty() { name.clone() } else { id },
         name,
@@ -94,18 +179,19 @@ pub(crate) fn read_service(fields: &mut Fields, format: ServiceFormat) -> Result
 
 /// Parses a catalog check. Tenure does not run it: another program reports its status.
 pub(crate) fn read_check(fields: &mut Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
-    let (name, id) = (fields.text("Name")?, fields.name("CheckID")?);
+    let (name, id) = (fields.text("Name")?, fields.check_id()?);
     let id = if id.is_empty() { crate::fields::check_name("Name", &name).map(|()| name.clone())? } else { id };
     if id.is_empty() {
         return Err(ConsulError::bad_request("Must provide a CheckID or a Name for each check"));
     }
     let mut given = fields.object("Definition")?;
     let mut definition: Map<_, _> = DEFINITION.split(' ').map(|name| (name.to_owned(), given.take(name))).collect();
+    definition.retain(|_, value| !is_blank(value));
+    definition.iter().try_for_each(|(name, value)| check_opaque(Some(name), value, 0))?;
     for name in DEFINITION_DURATIONS {
         let duration = given.duration(name)?.max(given.duration(&format!("{name}Duration"))?);
         definition.extend((!duration.is_zero()).then(|| (name.to_owned(), json!(duration_text(duration)))));
     }
-    definition.retain(|_, value| !is_blank(value));
     let defined = ["HTTP", "TCP", "UDP", "GRPC", "H2PING"].into_iter().find(|name| definition.contains_key(*name));
     let kind = defined.map_or(fields.text("Type")?.into(), str::to_ascii_lowercase);
     let details = details([("Type", json!(kind)), ("Definition", definition.into())]);
@@ -129,13 +215,10 @@ pub(crate) fn read_result(status: &str, output: &str) -> Result<CheckResult, Con
     Ok(CheckResult { status, output: output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)].into() })
 }
 
-/// Parses a catalog registration into the operations that apply it.
+/// Parses a catalog registration into the operations that apply it. The first is for its node.
 pub(crate) fn read_registration(mut fields: Fields) -> Result<Vec<ConsulOp>, ConsulError> {
     let (spec, set) = (read_node(&mut fields, "NodeMeta")?, CatalogVerb::Set(None));
     let verb = if fields.flag("SkipNodeUpdate")? { CatalogVerb::Ensure } else { set };
-    if spec.address.is_empty() && verb == set {
-        return Err(ConsulError::bad_request("Must provide address if SkipNodeUpdate is not set"));
-    }
     let node = spec.name.clone();
     let mut ops = vec![ConsulOp::Node { verb, spec }];
     if fields.has("Service") {
@@ -238,7 +321,32 @@ pub(crate) fn service_on_node(on: &CatalogNode, of: &CatalogService, datacenter:
     rendered.into()
 }
 
+/// Renders a check without the secrets of its definition: the values of its headers, its body, and
+/// the user and password in its address.
 pub(crate) fn check(check: &CatalogCheck) -> Value {
+    let mut rendered = check_with_secrets(check);
+    for (name, value) in rendered["Definition"].as_object_mut().into_iter().flatten() {
+        match (name.as_str(), value) {
+            ("Header", Value::Object(headers)) => headers.values_mut().for_each(|values| *values = json!([HIDDEN])),
+            ("Header" | "Body", value) => *value = json!(HIDDEN),
+            (_, Value::String(address)) => remove_userinfo(address),
+            _ => {}
+        }
+    }
+    rendered
+}
+
+/// Removes `USER:PASSWORD@` from a URL, or from an address without a scheme.
+fn remove_userinfo(url: &mut String) {
+    let start = url.find("://").map_or(0, |at| at + "://".len());
+    let authority = url[start..].split(['/', '?', '#']).next().unwrap_or_default();
+    if let Some(at) = authority.rfind('@') {
+        url.replace_range(start..=start + at, "");
+    }
+}
+
+/// Renders a check for a snapshot, whose readers may read all data.
+pub(crate) fn check_with_secrets(check: &CatalogCheck) -> Value {
     let CheckSpec { id, name, service, notes, details, .. } = &check.spec;
     let rendered = json!({
         "Node": check.node, "CheckID": id, "Name": name, "Status": status_text(check.result.status), "Notes": notes,
@@ -248,7 +356,7 @@ pub(crate) fn check(check: &CatalogCheck) -> Value {
         "Interval": "", "Timeout": "", "Definition": {}, "CreateIndex": check.created.0, "ModifyIndex": check.modified.0,
     });
     let mut rendered = with_details(rendered, details);
-    // Never return the probe definition: its headers may contain secrets.
+    // Only the process that runs the probe gets its request, which may contain secrets.
     rendered.as_object_mut().map(|rendered| rendered.remove("Probe"));
     rendered
 }

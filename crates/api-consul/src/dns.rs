@@ -8,9 +8,13 @@
 //! Responses come from this member's local state, so DNS keeps working during an election. All TTLs
 //! are zero, including the negative caching TTL.
 //!
+//! A lookup copies only as many random instances as its response can hold.
+//!
 //! The source address of a datagram can be spoofed. To prevent amplification attacks, a public
 //! address gets at most twice the size of its query, and must use TCP for more.
 
+use std::collections::HashSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,6 +27,8 @@ use simple_dns::rdata::{A, AAAA, CNAME, OPT, RData, SOA, SRV};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
 use tenure_machine::{Health, Kind, NamespaceId};
 use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::memory_budget::ConnectionBudget;
+use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
 use tenure_runtime::{Consistency, Context, StartError, advertise};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -40,6 +46,9 @@ const PLAIN_BYTES: usize = 512;
 const PLAIN_RECORDS: usize = 3;
 /// The maximum size of a UDP datagram, in bytes.
 const DATAGRAM_MAX: usize = 65_000;
+/// The size of the shortest record in a response, and the memory for building one, in bytes.
+const RECORD_MIN: usize = 16;
+const RECORD_MEMORY: usize = 1 << 10;
 /// The maximum numbers of concurrent UDP queries and of open TCP connections.
 const QUESTIONS_MAX: usize = 4_096;
 const CONNECTIONS_MAX: usize = 512;
@@ -157,7 +166,8 @@ async fn serve_one(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
     let mut question = (len <= QUESTION_MAX).then(|| vec![0; len])?;
     stream.read_exact(&mut question).await.ok()?;
     let response = resolve(resolver, question.into(), Transport::Tcp).await?;
-    stream.write_all(&[&u16::try_from(response.len()).ok()?.to_be_bytes(), &response[..]].concat()).await.ok()
+    let len = u16::try_from(response.len()).ok()?.to_be_bytes();
+    stream.write_all_buf(&mut bytes::Buf::chain(&len[..], response)).await.ok()
 }
 
 async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> Option<Bytes> {
@@ -186,6 +196,11 @@ fn parse(message: &[u8]) -> Option<Packet<'_>> {
     // type 41.
     let is_plain = extras == 0 || message.get(at + 5..at + 8)? == [0, 0, 41];
     is_plain.then(|| Packet::parse(message).ok())?
+}
+
+/// Parses any bytes, and encodes an empty reply to them.
+pub(crate) fn fuzz(message: &[u8]) {
+    parse(message).map(|parsed| encode_within(reply_to(&parsed, RCODE::NoError), PLAIN_BYTES));
 }
 
 fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
@@ -251,49 +266,86 @@ struct ResolvedHost {
     weight: u16,
 }
 
+/// Chooses at most `max` random hosts for a name. Returns `None` if the name has no host at all,
+/// not even for another type of record.
 fn targets(
     View { machine, principal, .. }: &View<'_>,
-    lookup_target: &LookupTarget,
-    needs_nodes: bool,
-) -> Vec<ResolvedHost> {
+    (lookup_target, kind): (&LookupTarget, QTYPE),
+    max: usize,
+    budget: &mut RequestBudget,
+) -> Result<Option<Vec<ResolvedHost>>, LimitExceeded> {
     let only = |address: &str| ResolvedHost { address: address.to_owned(), ..ResolvedHost::default() };
+    let readable_node = |name: &str| machine.catalog_node(name).filter(|node| machine.can_read_node(*principal, node));
     let (name, tag) = match lookup_target {
         LookupTarget::Service { name, tag } => (name, tag),
-        LookupTarget::Node(name) => {
-            return machine.catalog_node(name).map(|node| only(&node.spec.address)).into_iter().collect();
-        }
-        LookupTarget::Address(address) => return vec![only(&address.to_string())],
-        LookupTarget::Inner | LookupTarget::Unknown => return Vec::new(),
+        LookupTarget::Node(name) => return Ok(readable_node(name).map(|node| vec![only(&node.spec.address)])),
+        LookupTarget::Address(address) => return Ok(Some(vec![only(&address.to_string())])),
+        LookupTarget::Inner => return Ok(Some(Vec::new())),
+        LookupTarget::Unknown => return Ok(None),
     };
     let spellings = machine.services_ignoring_case(name);
     let visible = spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
-    let instances = visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name));
-    let serving = instances.filter(|(_, it, is_kept)| !it.draining && (it.checked != Health::Critical || *is_kept));
-    let specs = serving.map(|(_, instance, _)| &instance.spec);
-    let tagged = specs.filter(|spec| tag.is_empty() || spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
-    let targets = tagged.map(|spec| {
-        let node = needs_nodes.then(|| machine.catalog_node(&spec.host)).flatten();
-        let node = node.filter(|node| *node.spec.address == *spec.address).map(|node| node.spec.name.clone());
-        ResolvedHost { node, port: spec.port as u16, weight: spec.weight as u16, ..only(&spec.address) }
-    });
-    targets.collect()
+    let mut specs = Vec::new();
+    for (_, it, is_kept) in visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name)) {
+        budget.check_time()?;
+        let is_serving = !it.draining && (it.checked != Health::Critical || is_kept);
+        if is_serving && (tag.is_empty() || it.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))) {
+            specs.push(&it.spec);
+        }
+    }
+    let (random, is_srv) = (RandomState::new(), kind == QTYPE::TYPE(TYPE::SRV));
+    let (mut chosen, mut known, mut alias) = (Vec::new(), HashSet::new(), None);
+    // A Fisher-Yates shuffle that stops when it has enough.
+    for at in 0..specs.len() {
+        if chosen.len() == max {
+            break;
+        }
+        budget.check_time()?;
+        let other = at + random.hash_one(at) as usize % (specs.len() - at);
+        specs.swap(at, other);
+        let spec = specs[at];
+        let is_usable = match spec.address.parse::<IpAddr>() {
+            Ok(ip) => {
+                is_srv || (known.insert(ip) && record(Name::new_unchecked(""), address_data(ip)).match_qtype(kind))
+            }
+            Err(_) if is_srv => is_host_name(&spec.address),
+            Err(_) => {
+                alias = alias.or_else(|| is_host_name(&spec.address).then_some(&spec.address));
+                false
+            }
+        };
+        if is_usable {
+            let node = is_srv.then(|| readable_node(&spec.host)).flatten();
+            let node = node.filter(|node| *node.spec.address == *spec.address).map(|node| node.spec.name.clone());
+            budget.charge(2 * size_of::<ResolvedHost>() + spec.address.len() + spec.host.len())?;
+            chosen.push(ResolvedHost {
+                node,
+                port: spec.port as u16,
+                weight: spec.weight as u16,
+                ..only(&spec.address)
+            });
+        }
+    }
+    chosen.extend(alias.filter(|_| known.is_empty()).map(|address| only(address)));
+    Ok((!specs.is_empty()).then_some(chosen))
 }
 
 // ---- Responses ----
 
 impl ConsulApi {
     /// Returns a resolver that reads with the member's permissions, because DNS queries carry no
-    /// credentials.
-    pub fn resolver(self: Arc<Self>) -> Resolver {
-        let context = Arc::new(self.context.clone().into_member());
+    /// credentials. All its queries share `budget`.
+    pub fn resolver(self: Arc<Self>, budget: Arc<ConnectionBudget>) -> Resolver {
+        let context = Arc::new(Context { budget, ..self.context.clone().into_member() });
         Arc::new(move |message, transport| {
+            self.metrics.dns_queries.add(1);
             let (api, context) = (self.clone(), context.clone());
-            async move { api.respond(&context, &message, transport).await }.boxed()
+            async move { api.respond(&context, message, transport).await }.boxed()
         })
     }
 
-    async fn respond(&self, context: &Context, message: &[u8], transport: Transport) -> Option<Bytes> {
-        let question = parse(message)?;
+    async fn respond(&self, context: &Context, message: Bytes, transport: Transport) -> Option<Bytes> {
+        let question = parse(&message)?;
         let (name, kind) = question.questions.first().map(|it| (&it.qname, it.qtype))?;
         let lower = name.to_string().to_ascii_lowercase();
         let labels: Vec<_> = lower.split('.').collect();
@@ -307,65 +359,82 @@ impl ConsulApi {
         };
         self.ensure_attached().await.ok()?;
         let lookup_target = lookup_target(labels, &self.datacenter);
-        let (is_inner, is_service) =
-            (lookup_target == LookupTarget::Inner, matches!(lookup_target, LookupTarget::Service { .. }));
-        let is_srv = kind == QTYPE::TYPE(TYPE::SRV);
-        let mut targets = context
-            .expensive_query(Consistency::Stale, move |view| targets(view, &lookup_target, is_srv))
-            .await
-            .ok()?;
-        shuffle(&mut targets);
-        let mut reply =
-            reply_to(&question, if targets.is_empty() && !is_inner { RCODE::NameError } else { RCODE::NoError });
-        reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-        if is_srv && is_service {
-            targets.iter().for_each(|target| self.add_service_record(&mut reply, name, target));
-        } else {
-            add_addresses(&mut reply, name, kind, &targets);
-        }
-        if reply.answers.is_empty() {
-            let is_soa_query = labels.is_empty() && kind == QTYPE::TYPE(TYPE::SOA);
-            if is_soa_query { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
-        }
+        let is_srv = kind == QTYPE::TYPE(TYPE::SRV) && matches!(lookup_target, LookupTarget::Service { .. });
+        let is_soa = kind == QTYPE::TYPE(TYPE::SOA) && labels.is_empty();
         let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
-        if transport != Transport::Tcp && question.opt().is_none() && reply.answers.len() > PLAIN_RECORDS {
-            // For an address query, any three records are enough. An SRV client wants all
-            // instances, so set the truncation flag to make it retry over TCP.
-            if is_srv {
-                reply.set_flags(PacketFlag::TRUNCATION);
-            }
-            truncate_records(&mut reply, PLAIN_RECORDS);
-        }
-        match transport {
-            Transport::Tcp => encode_within(reply, usize::from(u16::MAX)),
-            Transport::PrivateUdp => encode_within(reply, offered),
-            Transport::PublicUdp => encode_within(reply, offered.min(2 * message.len())),
-        }
-    }
-
-    /// Adds an SRV record. Its target must be a host name, so an IP address gets a synthetic name
-    /// in the domain.
-    fn add_service_record<'a>(&self, reply: &mut Packet<'a>, name: &Name<'a>, target: &ResolvedHost) {
-        let (ip, datacenter) = (target.address.parse::<IpAddr>().ok(), &self.datacenter);
-        let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
-        let host = match ip {
-            None => host_name(&target.address),
-            Some(_) if of_node.is_some() => of_node,
-            Some(IpAddr::V4(ip)) => host_name(&format!("{:08x}.addr.{datacenter}.consul", ip.to_bits())),
-            Some(IpAddr::V6(ip)) => host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits())),
+        let limit = match transport {
+            Transport::Tcp => usize::from(u16::MAX),
+            Transport::PrivateUdp => offered,
+            Transport::PublicUdp => offered.min(2 * message.len()),
         };
-        let Some(host) = host else { return };
-        let srv = SRV { priority: 1, weight: target.weight, port: target.port, target: host.clone() };
-        reply.answers.push(record(name.clone(), RData::SRV(srv)));
-        reply.additional_records.extend(ip.map(|ip| record(host, address_data(ip))));
+        let is_plain = transport != Transport::Tcp && question.opt().is_none();
+        // One more than fits, so that the response is marked as truncated.
+        let max = 1 + if is_plain { PLAIN_RECORDS } else { limit / RECORD_MIN };
+        let connection = context.budget.clone();
+        let find = move |view: &View<'_>| {
+            let mut budget = RequestBudget::on_driver(&connection);
+            targets(view, (&lookup_target, kind), max, &mut budget).map(|targets| (targets, budget.into_permit()))
+        };
+        let (targets, _permit) = context.expensive_query(Consistency::Stale, find).await.ok()?.ok()?;
+        // Each record has a copy of the queried name, with a pointer for each label.
+        let record_bytes = RECORD_MEMORY + 32 * labels.len();
+        let (message, datacenter) = (message.clone(), self.datacenter.clone());
+        let build = move |budget: &mut RequestBudget| {
+            let question = parse(&message).expect("it was parsed before");
+            let mut reply = reply_to(&question, if targets.is_some() { RCODE::NoError } else { RCODE::NameError });
+            reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+            let (name, targets) = (&question.questions[0].qname, targets.as_deref().unwrap_or_default());
+            budget.charge(record_bytes * targets.len())?;
+            if is_srv {
+                targets.iter().for_each(|target| add_service_record(&mut reply, name, target, &datacenter));
+            } else {
+                add_addresses(&mut reply, name, kind, targets);
+            }
+            if reply.answers.is_empty() {
+                if is_soa { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
+            }
+            if is_plain && reply.answers.len() > PLAIN_RECORDS {
+                // For an address query, any three records are enough. An SRV client wants all
+                // instances, so set the truncation flag to make it retry over TCP.
+                if is_srv {
+                    reply.set_flags(PacketFlag::TRUNCATION);
+                }
+                truncate_records(&mut reply, PLAIN_RECORDS);
+            }
+            let response = encode_within(reply, limit);
+            budget.release(record_bytes * targets.len());
+            budget.charge(response.as_ref().map_or(0, Bytes::len))?;
+            Ok::<_, LimitExceeded>(response)
+        };
+        match context.compute(build).await.ok()? {
+            (Some(response), Some(permit)) => Some(permit.attach(response)),
+            (response, _) => response,
+        }
     }
+}
+
+/// Adds an SRV record. Its target must be a host name, so an IP address gets a synthetic name in
+/// the domain.
+fn add_service_record<'a>(reply: &mut Packet<'a>, name: &Name<'a>, target: &ResolvedHost, datacenter: &str) {
+    let ip = target.address.parse::<IpAddr>().ok();
+    let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
+    let host = match ip {
+        None => host_name(&target.address),
+        Some(_) if of_node.is_some() => of_node,
+        Some(IpAddr::V4(ip)) => host_name(&format!("{:08x}.addr.{datacenter}.consul", ip.to_bits())),
+        Some(IpAddr::V6(ip)) => host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits())),
+    };
+    let Some(host) = host else { return };
+    let srv = SRV { priority: 1, weight: target.weight, port: target.port, target: host.clone() };
+    reply.answers.push(record(name.clone(), RData::SRV(srv)));
+    reply.additional_records.extend(ip.map(|ip| record(host, address_data(ip))));
 }
 
 /// Resolves a DNS query that `tenure agent` has forwarded.
 pub(crate) async fn forwarded(call: &Call) -> HandlerResult {
     let transport = Transport::ALL.get(call.params.number("transport")?.unwrap_or(0) as usize);
     let transport = *transport.ok_or_else(|| ConsulError::bad_request("unknown transport"))?;
-    let response = call.api.respond(&call.context, &call.body, transport).await;
+    let response = call.api.respond(&call.context, call.body.clone(), transport).await;
     Ok(call.respond(Payload::new(
         "application/dns-message",
         response.ok_or_else(|| ConsulError::internal("the question cannot be answered"))?,
@@ -375,7 +444,7 @@ pub(crate) async fn forwarded(call: &Call) -> HandlerResult {
 /// Adds A and AAAA records. Falls back to a CNAME only if no target has an IP address, because a
 /// CNAME cannot coexist with other records.
 fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[ResolvedHost]) {
-    let mut known = std::collections::HashSet::new();
+    let mut known = HashSet::new();
     let addresses =
         targets.iter().filter_map(|target| target.address.parse::<IpAddr>().ok()).filter(|ip| known.insert(*ip));
     let records = addresses.map(|ip| record(name.clone(), address_data(ip)));
@@ -386,11 +455,15 @@ fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targe
     }
 }
 
-fn host_name(text: &str) -> Option<Name<'static>> {
+fn is_host_name(text: &str) -> bool {
     let is_label =
         |label: &str| (1..64).contains(&label.len()) && label.bytes().all(|it| it.is_ascii_graphic() && it != b'\\');
     let text = text.trim_end_matches('.');
-    (text.len() <= 253 && text.split('.').all(is_label)).then(|| Name::new_unchecked(text).into_owned())
+    text.len() <= 253 && text.split('.').all(is_label)
+}
+
+fn host_name(text: &str) -> Option<Name<'static>> {
+    is_host_name(text).then(|| Name::new_unchecked(text.trim_end_matches('.')).into_owned())
 }
 
 fn record<'a>(name: Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
@@ -411,14 +484,6 @@ fn authority() -> ResourceRecord<'static> {
     record(Name::new_unchecked("consul"), RData::SOA(soa))
 }
 
-fn shuffle(targets: &mut [ResolvedHost]) {
-    use std::hash::BuildHasher as _;
-    let random = std::hash::RandomState::new();
-    for last in 1..targets.len() {
-        targets.swap(last, random.hash_one(last) as usize % (last + 1));
-    }
-}
-
 /// Keeps the first `count` records of the answer section, and one additional address record for
 /// each host that they name.
 fn truncate_records(reply: &mut Packet<'_>, count: usize) {
@@ -427,15 +492,14 @@ fn truncate_records(reply: &mut Packet<'_>, count: usize) {
         .answers
         .iter()
         .filter_map(|it| if let RData::SRV(srv) = &it.rdata { Some(srv.target.to_string()) } else { None });
-    let mut hosts: std::collections::HashSet<_> = hosts.collect();
+    let mut hosts: HashSet<_> = hosts.collect();
     reply.additional_records.retain(|address| hosts.remove(&address.name.to_string()));
 }
 
 /// Encodes a reply in at most `limit` bytes. Additional records are dropped first. If records of
 /// the answer section must be dropped too, the reply is marked as truncated.
 fn encode_within(mut reply: Packet<'_>, limit: usize) -> Option<Bytes> {
-    // No record is shorter than 16 bytes.
-    let mut count = reply.answers.len().min(limit / 16);
+    let mut count = reply.answers.len().min(limit / RECORD_MIN);
     loop {
         if count < reply.answers.len() {
             reply.set_flags(PacketFlag::TRUNCATION);
@@ -502,9 +566,7 @@ mod tests {
         for (at, byte) in (0..question.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut changed = question.to_vec();
             changed[at] = byte;
-            for message in [&changed[..], &changed[..=at]] {
-                parse(message).map(|parsed| encode_within(reply_to(&parsed, RCODE::NoError), PLAIN_BYTES));
-            }
+            [&changed[..], &changed[..=at]].into_iter().for_each(fuzz);
         }
     }
 }

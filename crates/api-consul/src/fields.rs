@@ -12,6 +12,9 @@ use crate::api::ConsulError;
 
 /// The maximum length of a name or an id, in bytes.
 const NAME_BYTES_MAX: usize = 255;
+/// A check id may be longer, because the id of a service's check is the service id plus a prefix
+/// and a number.
+pub(crate) const CHECK_ID_BYTES_MAX: usize = 512;
 
 /// The fields of a JSON object that have not been consumed yet, each with its original spelling.
 #[derive(Default)]
@@ -62,6 +65,12 @@ impl Fields {
     /// Reads a field that holds a name or an id. The value may be empty.
     pub(crate) fn name(&mut self, name: &str) -> Result<Box<str>, ConsulError> {
         self.text(name).and_then(|text| check_name(name, &text).map(|()| text))
+    }
+
+    /// Reads the field `CheckID` of the catalog, which also has the ids that agents generate.
+    pub(crate) fn check_id(&mut self) -> Result<Box<str>, ConsulError> {
+        let id = self.text("CheckID")?;
+        check_length("CheckID", &id, CHECK_ID_BYTES_MAX).map(|()| id)
     }
 
     pub(crate) fn flag(&mut self, name: &str) -> Result<bool, ConsulError> {
@@ -124,7 +133,7 @@ impl Fields {
     }
 }
 
-fn normalize(name: &str) -> String {
+pub(crate) fn normalize(name: &str) -> String {
     name.chars().filter(|letter| *letter != '_').map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
@@ -149,10 +158,14 @@ pub(crate) fn is_blank(value: &Value) -> bool {
 }
 
 pub(crate) fn check_name(field: &str, name: &str) -> Result<(), ConsulError> {
-    match name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
+    check_length(field, name, NAME_BYTES_MAX)
+}
+
+fn check_length(field: &str, name: &str, max: usize) -> Result<(), ConsulError> {
+    match name.len() <= max && !name.contains(char::is_control) {
         true => Ok(()),
         false => Err(ConsulError::bad_request(format!(
-            "Invalid {field}: it can have at most 255 bytes and no control characters"
+            "Invalid {field}: it can have at most {max} bytes and no control characters"
         ))),
     }
 }

@@ -4,11 +4,11 @@
 //! if it holds for any element.
 
 use std::iter::Peekable;
-use std::sync::Arc;
 use std::vec::IntoIter;
 
 use serde_json::Value;
 use tenure_json_schema::Regex;
+use tenure_runtime::limits::request_budget::RequestBudget;
 
 use crate::api::ConsulError;
 use crate::fields::is_blank;
@@ -16,13 +16,18 @@ use crate::fields::is_blank;
 /// The maximum number of tokens in a filter. Bounds the work per row and the parser's recursion
 /// depth.
 const TOKENS_MAX: usize = 512;
+/// The maximum length of a filter in bytes, and the maximum number of its regular expressions.
+const TEXT_MAX: usize = 16 << 10;
+const PATTERNS_MAX: usize = 32;
+/// The work limit for one match of a regular expression: a few milliseconds.
+const MATCH_STEPS: u64 = 100_000;
 
 /// Fields that responses omit when they are empty.
 const OPTIONAL: [&str; 6] = ["Kind", "SocketPath", "TaggedAddresses", "Locality", "Proxy", "Connect"];
 
-/// A parsed filter. An empty filter matches every row. Clones share the expression.
-#[derive(Clone)]
-pub(crate) struct Filter(Option<Arc<Expression>>);
+/// A parsed filter. An empty filter matches every row.
+#[derive(Default)]
+pub(crate) struct Filter(Option<Expression>);
 
 enum Expression {
     Any(Vec<Expression>),
@@ -32,10 +37,16 @@ enum Expression {
 }
 
 enum Predicate {
-    Equals(String),
-    Contains(String),
+    Equals(Literal),
+    Contains(Literal),
     IsEmpty,
     Matches(Regex),
+}
+
+/// A value in a filter. It has no type, so it can equal a string, a number or a boolean.
+struct Literal {
+    text: String,
+    scalar: Option<Value>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -46,40 +57,38 @@ enum Token {
 }
 
 impl Filter {
-    pub(crate) fn parse(text: &str) -> Result<Self, ConsulError> {
-        let parse = || {
-            let mut parser = Parser(tokens(text)?.into_iter().peekable());
-            let expression = parser.0.peek().is_some().then(|| parser.any()).transpose()?;
-            parser.0.next().map_or(Ok(Self(expression.map(Arc::new))), |_| Err("expected `and` or `or`".to_owned()))
-        };
-        parse().map_err(invalid_filter)
+    pub(crate) fn parse(text: &str, budget: &mut RequestBudget) -> Result<Self, ConsulError> {
+        let tokens = tokens(text).map_err(invalid_filter)?;
+        let mut parser = Parser { tokens: tokens.into_iter().peekable(), patterns: 0, budget };
+        let expression = parser.tokens.peek().is_some().then(|| parser.any()).transpose()?;
+        parser.tokens.next().map_or(Ok(Self(expression)), |_| Err(invalid_filter("expected `and` or `or`")))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    pub(crate) fn matches_row(&self, row: &Value) -> Result<bool, ConsulError> {
-        self.0.as_ref().map_or(Ok(true), |expression| expression.holds(row).map_err(invalid_filter))
-    }
-
-    pub(crate) fn apply(&self, rows: impl Iterator<Item = Value>) -> Result<Vec<Value>, ConsulError> {
-        rows.filter_map(|row| self.matches_row(&row).map(|keeps| keeps.then_some(row)).transpose()).collect()
+    pub(crate) fn matches(&self, row: &Value, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
+        self.0.as_ref().map_or(Ok(true), |expression| expression.holds(row, budget))
     }
 }
 
-fn invalid_filter(reason: String) -> ConsulError {
+fn invalid_filter(reason: impl std::fmt::Display) -> ConsulError {
     ConsulError::bad_request(format!("Failed to create boolean expression evaluator: {reason}"))
 }
 
 impl Expression {
-    fn holds(&self, row: &Value) -> Result<bool, String> {
+    fn holds(&self, row: &Value, budget: &mut RequestBudget) -> Result<bool, ConsulError> {
         match self {
-            Self::Any(parts) => parts.iter().try_fold(false, |holds, part| Ok(part.holds(row)? || holds)),
-            Self::All(parts) => parts.iter().try_fold(true, |holds, part| Ok(part.holds(row)? && holds)),
-            Self::Not(inner) => Ok(!inner.holds(row)?),
+            Self::Any(parts) => parts.iter().try_fold(false, |holds, part| Ok(part.holds(row, budget)? || holds)),
+            Self::All(parts) => parts.iter().try_fold(true, |holds, part| Ok(part.holds(row, budget)? && holds)),
+            Self::Not(inner) => Ok(!inner.holds(row, budget)?),
             Self::Match { selector, test, is_negated } => {
-                select(row, selector, false, &|it| Ok(test.holds(it)? != *is_negated))
+                budget.check_time()?;
+                select(row, selector, false, &mut |it| {
+                    budget.check_time()?;
+                    Ok(test.holds(it)? != *is_negated)
+                })
             }
         }
     }
@@ -91,8 +100,8 @@ fn select(
     value: &Value,
     selector: &[String],
     is_map: bool,
-    test: &dyn Fn(&Value) -> Result<bool, String>,
-) -> Result<bool, String> {
+    test: &mut dyn FnMut(&Value) -> Result<bool, ConsulError>,
+) -> Result<bool, ConsulError> {
     let Some((name, rest)) = selector.split_first() else { return test(value) };
     match (value, value.get(name)) {
         (Value::Array(list), _) => {
@@ -104,31 +113,43 @@ fn select(
         }
         _ if is_map || value.is_null() => test(&Value::Null),
         _ if OPTIONAL.contains(&name.trim_start_matches("Service")) => select(&"".into(), rest, true, test),
-        _ => Err(format!("Selector {name:?} is not valid")),
+        _ => Err(invalid_filter(format!("Selector {name:?} is not valid"))),
     }
 }
 
 impl Predicate {
-    fn holds(&self, value: &Value) -> Result<bool, String> {
-        let equals = |value: &Value, text: &str| match value {
-            Value::String(value) => value == text,
-            Value::Number(_) | Value::Bool(_) => text.parse::<Value>().is_ok_and(|parsed| parsed == *value),
-            _ => false,
-        };
+    fn holds(&self, value: &Value) -> Result<bool, ConsulError> {
         Ok(match (self, value) {
-            (Self::Equals(text), value) => equals(value, text),
-            (Self::Contains(text), Value::Array(list)) => list.iter().any(|it| equals(it, text)),
-            (Self::Contains(text), Value::Object(map)) => map.contains_key(text),
-            (Self::Contains(text), Value::String(value)) => value.contains(text),
+            (Self::Equals(literal), value) => literal.equals(value),
+            (Self::Contains(literal), Value::Array(list)) => list.iter().any(|it| literal.equals(it)),
+            (Self::Contains(literal), Value::Object(map)) => map.contains_key(&literal.text),
+            (Self::Contains(literal), Value::String(value)) => value.contains(&literal.text),
             (Self::IsEmpty, Value::Object(map)) => map.is_empty(),
             (Self::IsEmpty, value) => is_blank(value),
-            (Self::Matches(regex), Value::String(value)) => regex.is_match(value)?,
+            (Self::Matches(regex), Value::String(value)) => {
+                let found = regex.is_match(value, &mut { MATCH_STEPS });
+                found.ok_or_else(|| invalid_filter("the regular expression takes too long"))?
+            }
             _ => false,
         })
     }
 }
 
+impl Literal {
+    fn new(text: String) -> Self {
+        let scalar = text.parse().map(Value::Number).ok().or_else(|| text.parse().map(Value::Bool).ok());
+        Self { text, scalar }
+    }
+
+    fn equals(&self, value: &Value) -> bool {
+        value.as_str().map_or_else(|| self.scalar.as_ref() == Some(value), |value| value == self.text)
+    }
+}
+
 fn tokens(mut text: &str) -> Result<Vec<Token>, String> {
+    if text.len() > TEXT_MAX {
+        return Err(format!("a filter can have at most {TEXT_MAX} bytes"));
+    }
     let mut tokens = Vec::new();
     loop {
         text = text.trim_start();
@@ -157,29 +178,34 @@ fn tokens(mut text: &str) -> Result<Vec<Token>, String> {
     }
 }
 
-struct Parser(Peekable<IntoIter<Token>>);
+struct Parser<'a> {
+    tokens: Peekable<IntoIter<Token>>,
+    /// The number of regular expressions so far.
+    patterns: usize,
+    budget: &'a mut RequestBudget,
+}
 
-impl Parser {
+impl Parser<'_> {
     fn word(&mut self, word: &str) -> bool {
-        self.0.next_if(|next| matches!(next, Token::Word(next) if next == word)).is_some()
+        self.tokens.next_if(|next| matches!(next, Token::Word(next) if next == word)).is_some()
     }
 
     fn sign(&mut self, sign: char) -> bool {
-        self.0.next_if_eq(&Token::Sign(sign)).is_some()
+        self.tokens.next_if_eq(&Token::Sign(sign)).is_some()
     }
 
-    fn expect(&mut self, sign: char) -> Result<(), String> {
-        if self.sign(sign) { Ok(()) } else { Err(format!("expected `{sign}`")) }
+    fn expect(&mut self, sign: char) -> Result<(), ConsulError> {
+        if self.sign(sign) { Ok(()) } else { Err(invalid_filter(format!("expected `{sign}`"))) }
     }
 
-    fn value(&mut self) -> Result<String, String> {
-        match self.0.next() {
+    fn value(&mut self) -> Result<String, ConsulError> {
+        match self.tokens.next() {
             Some(Token::Word(text) | Token::Quoted(text)) => Ok(text),
-            _ => Err("expected a value or a selector".to_owned()),
+            _ => Err(invalid_filter("expected a value or a selector")),
         }
     }
 
-    fn any(&mut self) -> Result<Expression, String> {
+    fn any(&mut self) -> Result<Expression, ConsulError> {
         let mut any = Vec::new();
         while any.is_empty() || self.word("or") {
             let mut all = Vec::new();
@@ -191,7 +217,7 @@ impl Parser {
         Ok(Expression::Any(any))
     }
 
-    fn term(&mut self) -> Result<Expression, String> {
+    fn term(&mut self) -> Result<Expression, ConsulError> {
         if self.word("not") {
             return Ok(Expression::Not(self.term()?.into()));
         }
@@ -204,33 +230,43 @@ impl Parser {
         let test = if self.word("in") {
             let head = self.value()?;
             selector = self.selector(&head)?;
-            Predicate::Contains(first)
+            Predicate::Contains(Literal::new(first))
         } else if self.word("contains") {
-            Predicate::Contains(self.value()?)
+            Predicate::Contains(Literal::new(self.value()?))
         } else if self.word("matches") {
-            Predicate::Matches(Regex::new(&self.value()?)?)
+            Predicate::Matches(self.pattern()?)
         } else if !is_negated && self.word("is") {
             is_negated = self.word("not");
-            self.word("empty").then_some(Predicate::IsEmpty).ok_or("expected `empty`")?
+            self.word("empty").then_some(Predicate::IsEmpty).ok_or_else(|| invalid_filter("expected `empty`"))?
         } else {
             let is_unequal = self.sign('!');
             if is_negated || !(is_unequal || self.sign('=')) || !self.sign('=') {
-                return Err(format!("expected ==, !=, in, contains, matches or is after {first:?}"));
+                return Err(invalid_filter(format!("expected ==, !=, in, contains, matches or is after {first:?}")));
             }
             is_negated = is_unequal;
-            Predicate::Equals(self.value()?)
+            Predicate::Equals(Literal::new(self.value()?))
         };
         Ok(Expression::Match { selector, test, is_negated })
     }
 
+    fn pattern(&mut self) -> Result<Regex, ConsulError> {
+        self.patterns += 1;
+        if self.patterns > PATTERNS_MAX {
+            return Err(invalid_filter(format!("a filter can have at most {PATTERNS_MAX} regular expressions")));
+        }
+        self.budget.leave_network_thread()?;
+        self.budget.check_time()?;
+        Regex::new(&self.value()?).map_err(invalid_filter)
+    }
+
     /// Parses the rest of a selector such as `a.b["c d"].e`, given its first word.
-    fn selector(&mut self, head: &str) -> Result<Vec<String>, String> {
+    fn selector(&mut self, head: &str) -> Result<Vec<String>, ConsulError> {
         let mut selector: Vec<String> = head.split('.').map(Into::into).collect();
         while self.sign('[') {
             selector.push(self.value()?);
             self.expect(']')?;
             if let Some(Token::Word(more)) =
-                self.0.next_if(|next| matches!(next, Token::Word(it) if it.starts_with('.')))
+                self.tokens.next_if(|next| matches!(next, Token::Word(it) if it.starts_with('.')))
             {
                 selector.extend(more[1..].split('.').map(Into::into));
             }
@@ -241,6 +277,10 @@ impl Parser {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use tenure_runtime::limits::memory_budget::ConnectionBudget;
+
     use super::*;
 
     fn keeps(text: &str) -> Result<bool, ConsulError> {
@@ -248,7 +288,8 @@ mod tests {
             "Node": "web-1", "Port": 80, "Tags": ["a", "v2"], "Meta": {"os": "linux", "a b": "1"}, "Notes": "",
             "Checks": [{"Status": "passing"}, {"Status": "warning"}],
         });
-        Filter::parse(text)?.matches_row(&row)
+        let budget = &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_secs(60));
+        Filter::parse(text, budget)?.matches(&row, budget)
     }
 
     #[test]
@@ -278,11 +319,29 @@ mod tests {
         {
             assert!(!keeps(text).unwrap(), "{text}");
         }
-        let deep = "(".repeat(100_000);
+        let deep = "(".repeat(10_000);
         for text in
             ["Port", "Port = 80", "Port == 80 80", "(Port == 80", "Prot == 80", "Node == \"", "Node matches `(`", &deep]
         {
             assert!(keeps(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_filter_has_a_limited_size() {
+        let patterns = |count| vec!["Node matches web"; count].join(" or ");
+        assert!(keeps(&patterns(PATTERNS_MAX)).unwrap());
+        assert!(keeps(&patterns(PATTERNS_MAX + 1)).unwrap_err().1.contains("at most 32 regular expressions"));
+        assert!(keeps(&format!("Node == {}", "a".repeat(TEXT_MAX))).unwrap_err().1.contains("at most 16384 bytes"));
+        assert!(keeps("Node matches `(a{100}){100}`").unwrap_err().1.contains("too large"));
+    }
+
+    #[test]
+    fn the_time_limit_ends_a_filter_within_one_row() {
+        let row = serde_json::json!({"Checks": vec![serde_json::json!({"Output": "a".repeat(250)}); 10_000]});
+        let budget = &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_millis(20));
+        let matched =
+            Filter::parse("Checks.Output matches `(a?){200}b`", budget).and_then(|it| it.matches(&row, budget));
+        assert!(matched.unwrap_err().1.contains("CPU time"));
     }
 }

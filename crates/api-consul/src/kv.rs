@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base64::Engine as _;
+use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
@@ -12,12 +12,14 @@ use tenure_machine::consul::{
 };
 use tenure_machine::{Kind, NameSet, NamespaceId, Rejection, Revision, RuleErrorCode};
 use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::request_budget::RequestBudget;
 
 use crate::api::{self, ConsulError};
 use crate::blocking::{QueryResult, topic};
 use crate::call::{Call, HandlerResult, JSON, Payload, TEXT};
 use crate::catalog_json;
 use crate::fields::Fields;
+use crate::render::{JsonWriter, collect};
 
 /// Consul's limits on the size of a value and on the operations in a transaction.
 pub(crate) const VALUE_MAX: usize = 512 << 10;
@@ -53,22 +55,23 @@ pub(crate) async fn get(call: &Call) -> HandlerResult {
     };
     let is_one = matches!(mode, ReadMode::One | ReadMode::Raw);
     let key = if is_one { call.required_name("key name")? } else { call.name.as_str().into() };
-    let mut query = call.blocking_query(move |view| read(view, key.clone(), mode.clone()))?;
+    let mut query = call.blocking_query(move |view, budget| read(view, key.clone(), mode.clone(), budget))?;
     query.is_light = is_one;
     call.run_query(query).await
 }
 
-fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, ConsulError> {
+fn read(
+    view: &View<'_>,
+    key: Arc<str>,
+    mode: ReadMode,
+    budget: &mut RequestBudget,
+) -> Result<QueryResult, ConsulError> {
     let (machine, is_one) = (view.machine, matches!(mode, ReadMode::One | ReadMode::Raw));
     let mut pairs: Vec<_> = if is_one {
         machine.may_read(view.principal, NamespaceId::DEFAULT, Kind::Keys, NameSet::One(key.as_bytes()))?;
         machine.consul_key(&key).into_iter().cloned().collect()
     } else {
-        machine
-            .consul_keys(&key)
-            .filter(|pair| machine.can_list(view.principal, Kind::Keys, &pair.key))
-            .cloned()
-            .collect()
+        collect(machine.consul_keys(&key), budget, |pair| machine.can_list(view.principal, Kind::Keys, &pair.key))?
     };
     let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
     // The queried range may have had deletions whose tombstones have since been purged.
@@ -82,57 +85,68 @@ fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, C
         ReadMode::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
         _ => pairs.retain(|pair| !pair.is_deleted),
     }
-    let value_bytes =
-        |pair: &ConsulKey| if matches!(mode, ReadMode::Keys(_)) { 0 } else { 100 + pair.value.len() / 3 * 4 };
-    let bytes = pairs.iter().map(|pair| pair.key.len() + value_bytes(pair)).sum();
     let topic = topic::<ConsulKey>(&key, !is_one);
-    let result = QueryResult::new((index, topic), bytes, move || Ok(render(&pairs, &key, &mode, bytes)));
-    Ok(QueryResult { changed: exact.max(forgotten), ..result })
+    let result = QueryResult::new((index, topic), move |budget| render(&pairs, &key, &mode, budget));
+    Ok(QueryResult { changed: Some(exact.max(forgotten)), ..result })
 }
 
-fn render(pairs: &[Arc<ConsulKey>], prefix: &str, mode: &ReadMode, bytes: usize) -> Payload {
-    match (mode, pairs) {
-        (ReadMode::Keys(_), []) if prefix.is_empty() => Payload::new(JSON, "[]"),
-        (ReadMode::Changes(_), []) => Payload::new(JSON, "[]"),
-        (_, []) => Payload::empty(StatusCode::NOT_FOUND),
-        (ReadMode::Raw, [pair, ..]) => Payload::new(TEXT, Bytes::from_owner(pair.value.clone())),
-        (ReadMode::Keys(separator), _) => {
-            let end = |key: &str| match key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
-                Some(at) => prefix.len() + at + separator.len(),
-                None => key.len(),
-            };
-            let mut names: Vec<_> = pairs.iter().map(|pair| &pair.key[..end(&pair.key)]).collect();
-            names.dedup();
-            Payload::json(&json!(names))
+fn render(
+    pairs: &[Arc<ConsulKey>],
+    prefix: &str,
+    mode: &ReadMode,
+    budget: &mut RequestBudget,
+) -> Result<Payload, ConsulError> {
+    let mut out = match (mode, pairs) {
+        (ReadMode::Keys(_), []) if prefix.is_empty() => return Ok(Payload::new(JSON, "[]")),
+        (ReadMode::Changes(_), []) => return Ok(Payload::new(JSON, "[]")),
+        (_, []) => return Ok(Payload::empty(StatusCode::NOT_FOUND)),
+        (ReadMode::Raw, [pair, ..]) => return Ok(Payload::new(TEXT, Bytes::from_owner(pair.value.clone()))),
+        (ReadMode::Keys(_), _) => JsonWriter::default(),
+        _ => {
+            let bytes =
+                pairs.iter().map(|pair| budget.check_time().map(|()| pair_bytes(pair))).sum::<Result<_, _>>()?;
+            JsonWriter::with_capacity(bytes, budget)?
         }
-        _ => Payload::new(JSON, list(pairs, bytes, |out, pair| write_pair(out, pair))),
+    };
+    out.raw("[", budget)?;
+    let mut previous = None;
+    for pair in pairs {
+        let ReadMode::Keys(separator) = mode else {
+            out.element(budget)?;
+            write_pair(&mut out, pair);
+            continue;
+        };
+        budget.check_time()?;
+        let name = match pair.key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
+            Some(at) => &pair.key[..prefix.len() + at + separator.len()],
+            None => &*pair.key,
+        };
+        if previous.replace(name) != Some(name) {
+            out.element(budget)?;
+            out.string(name);
+        }
     }
+    out.raw("]", budget)?;
+    Ok(out.finish())
 }
 
-/// Builds a JSON array. `bytes` is its estimated size.
-fn list<T>(items: &[T], bytes: usize, write: impl Fn(&mut String, &T)) -> String {
-    let mut out = String::with_capacity(bytes + 64);
-    for item in items {
-        out.push(if out.is_empty() { '[' } else { ',' });
-        write(&mut out, item);
-    }
-    if out.is_empty() { "[]".to_owned() } else { out + "]" }
+/// The approximate size of a key's JSON.
+fn pair_bytes(pair: &ConsulKey) -> usize {
+    128 + pair.key.len() + pair.value.len() / 3 * 4
 }
 
 /// Writes a key's JSON by hand, because this is on the hot path of every read.
-fn write_pair(out: &mut String, pair: &ConsulKey) {
-    use std::fmt::Write as _;
+fn write_pair(out: &mut JsonWriter, pair: &ConsulKey) {
+    use std::io::Write as _;
     let ConsulKey { lock_index, flags, created, modified, .. } = pair;
-    let key = json!(pair.key);
-    // Writing to a string cannot fail.
-    let _ = write!(out, r#"{{"LockIndex":{lock_index},"Key":{key},"Flags":{flags},"Value":"#);
-    if pair.value.is_empty() {
-        out.push_str("null");
-    } else {
-        out.push('"');
-        STANDARD.encode_string(&pair.value, out);
-        out.push('"');
-    }
+    // Writing to memory cannot fail.
+    let _ = write!(out.text, r#"{{"LockIndex":{lock_index},"Key":"#);
+    out.string(&pair.key);
+    let out = &mut out.text;
+    let _ = match pair.value.is_empty() {
+        true => write!(out, r#","Flags":{flags},"Value":null"#),
+        false => write!(out, r#","Flags":{flags},"Value":"{}""#, Base64Display::new(&pair.value, &STANDARD)),
+    };
     if let Some(holder) = pair.holder {
         let _ = write!(out, r#","Session":"{holder}""#);
     }
@@ -172,7 +186,7 @@ pub(crate) async fn delete(call: &Call) -> HandlerResult {
 
 async fn change(call: &Call, op: KeyOp) -> HandlerResult {
     let is_done = call.write(ConsulOp::Key(op)).await? != ConsulReply::PreconditionFailed;
-    Ok(call.respond(Payload::new(JSON, if is_done { "true" } else { "false" })))
+    call.reply(&json!(is_done))
 }
 
 /// Returns the key operation (verb) that the query parameters select. Fails if they name more than
@@ -205,7 +219,72 @@ fn session(text: &str) -> Result<Option<Uuid>, ConsulError> {
 // ---- Transactions ----
 
 pub(crate) async fn txn(call: &Call) -> HandlerResult {
-    let Value::Array(ops) = call.json()? else {
+    let ops = call.decode(read_ops).await?;
+    let (only_reads, consistency) = (ops.iter().all(ConsulOp::only_reads), call.consistency()?);
+    let ((result, revision), _permit) = if only_reads {
+        let ops = Arc::new(ops);
+        let read_txn = move |view: &View<'_>, budget: &mut RequestBudget| {
+            // `--max-txn-keys` limits the number of rows.
+            let rows = view.machine.read_consul_txn(view.principal, &ops);
+            budget.charge(rows.as_ref().map_or(0, |rows| rows.capacity() * size_of::<Row>()))?;
+            Ok((rows, view.machine.revision().0))
+        };
+        call.expensive_query(consistency, read_txn).await?
+    } else {
+        call.api.ensure_attached().await?;
+        let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
+        ((reply.map(|reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() }), 0), None)
+    };
+    let mut response = match result {
+        Ok(rows) => {
+            let datacenter = call.api.datacenter.clone();
+            let rendered = call.render(move |budget| render_results(&rows, &datacenter, budget)).await;
+            rendered.map_err(|ConsulError(status, reason)| match only_reads {
+                true => ConsulError(status, reason),
+                false => ConsulError::internal(format!(
+                    "the transaction was committed, but its response cannot be sent: {reason}"
+                )),
+            })?
+        }
+        Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Conflict => {
+            let errors =
+                refusal.facts.iter().map(|(at, message)| json!({"OpIndex": at.parse::<u32>().ok(), "What": message}));
+            let mut response = call.reply(&json!({"Results": null, "Errors": errors.collect::<Vec<_>>()}))?;
+            *response.status_mut() = StatusCode::CONFLICT;
+            response
+        }
+        Err(rejection) => return Err(rejection.into()),
+    };
+    if only_reads {
+        call.add_meta(&mut response, revision, consistency);
+    }
+    Ok(response)
+}
+
+fn render_results(rows: &[Row], datacenter: &str, budget: &mut RequestBudget) -> Result<Payload, ConsulError> {
+    let bytes = rows.iter().map(|row| if let Row::Key(pair) = row { pair_bytes(pair) } else { 0 });
+    let mut out = JsonWriter::with_capacity(bytes.sum(), budget)?;
+    out.raw(r#"{"Results":["#, budget)?;
+    for row in rows {
+        out.element(budget)?;
+        match row {
+            Row::Key(pair) => {
+                out.raw(r#"{"KV":"#, budget)?;
+                write_pair(&mut out, pair);
+                out.raw("}", budget)?;
+            }
+            Row::Node(node) => out.row(node, budget, || json!({"Node": catalog_json::node(node, datacenter)}))?,
+            Row::Service(service) => out.row(service, budget, || json!({"Service": catalog_json::service(service)}))?,
+            Row::Check(check) => out.row(check, budget, || json!({"Check": catalog_json::check(check)}))?,
+            Row::Event(_) | Row::Count(_) => out.raw("{}", budget)?,
+        }
+    }
+    out.raw(r#"],"Errors":null}"#, budget)?;
+    Ok(out.finish())
+}
+
+fn read_ops(body: Value) -> Result<Vec<ConsulOp>, ConsulError> {
+    let Value::Array(ops) = body else {
         return Err(ConsulError::bad_request("Failed to parse body: expected a list"));
     };
     if ops.len() > OPS_MAX {
@@ -215,63 +294,7 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
         )));
     }
     let ops: Vec<_> = ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
-    let (only_reads, consistency) = (ops.iter().all(ConsulOp::only_reads), call.consistency()?);
-    let (result, revision) = if only_reads {
-        let ops = Arc::new(ops);
-        let read_txn =
-            move |view: &View<'_>| (view.machine.read_consul_txn(view.principal, &ops), view.machine.revision().0);
-        call.expensive_query(consistency, read_txn).await?
-    } else {
-        call.api.ensure_attached().await?;
-        let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
-        (reply.map(|reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() }), 0)
-    };
-    let page = match result {
-        Ok(rows) => {
-            let size = |row: &Row| {
-                if let Row::Key(pair) = row { 128 + pair.key.len() + pair.value.len() / 3 * 4 } else { 1_000 }
-            };
-            let (bytes, datacenter) = (rows.iter().map(size).sum(), call.api.datacenter.clone());
-            let render = move || {
-                let results = list(&rows, bytes, |out, row| write_row(out, row, &datacenter));
-                Ok(Payload::new(JSON, format!(r#"{{"Results":{results},"Errors":null}}"#)))
-            };
-            call.render(bytes, Box::new(render)).await.map_err(|ConsulError(status, reason)| match only_reads {
-                true => ConsulError(status, reason),
-                false => ConsulError(
-                    status,
-                    format!("the transaction was committed, but its response cannot be sent: {reason}"),
-                ),
-            })?
-        }
-        Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Conflict => {
-            let errors =
-                refusal.facts.iter().map(|(at, message)| json!({"OpIndex": at.parse::<u32>().ok(), "What": message}));
-            let body = json!({"Results": null, "Errors": errors.collect::<Vec<_>>()});
-            Payload { status: StatusCode::CONFLICT, ..Payload::json(&body) }
-        }
-        Err(rejection) => return Err(rejection.into()),
-    };
-    let mut response = call.respond(page);
-    if only_reads {
-        call.add_meta(&mut response, revision, consistency);
-    }
-    Ok(response)
-}
-
-fn write_row(out: &mut String, row: &Row, datacenter: &str) {
-    let rendered = match row {
-        Row::Key(pair) => {
-            out.push_str(r#"{"KV":"#);
-            write_pair(out, pair);
-            return out.push('}');
-        }
-        Row::Node(node) => json!({"Node": catalog_json::node(node, datacenter)}),
-        Row::Service(service) => json!({"Service": catalog_json::service(service)}),
-        Row::Check(check) => json!({"Check": catalog_json::check(check)}),
-        Row::Event(_) | Row::Count(_) => json!({}),
-    };
-    out.push_str(&rendered.to_string());
+    ops.iter().try_for_each(catalog_json::check_size).map(|()| ops)
 }
 
 fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {

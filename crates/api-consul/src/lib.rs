@@ -7,9 +7,12 @@
 //! - A blocking query returns early only when its own result changes. See `blocking.rs`.
 //! - A request waits for an election to finish. If it still fails, the status is 500, because that
 //!   is the only status on which the Go client's `Lock` retries.
+//! - A request that needs too much memory or time is refused, and others do not wait for it. On
+//!   the driver's thread, a handler only collects references. See `render.rs` for the rest.
 //!
 //! This file identifies the caller and finds the endpoint. The API is served on a port of its own,
-//! and on Tenure's port to requests with [`AGENT_HEADER`]. `COMPAT.md` lists every path.
+//! and, only if that port is on, on Tenure's port to requests with [`AGENT_HEADER`]. `COMPAT.md`
+//! lists every path.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod agent;
@@ -22,10 +25,11 @@ pub mod dns;
 mod fields;
 mod filter;
 mod kv;
+mod render;
 mod sessions;
 mod snapshot;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -40,6 +44,7 @@ use self::call::{Call, HandlerResult, Params};
 use std::time::Duration;
 use tenure_http::body::{Body, percent_decode, plain, read_whole};
 use tenure_http::server::{HttpApi, HttpServer};
+use tenure_runtime::audit::{AuditEntry, OpenRecord};
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, RequestMetadata};
 use tenure_runtime::listener::ClientInfo;
@@ -136,6 +141,12 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     PUT "tenure/dns" => dns::forwarded;
 };
 
+/// The method of each endpoint and its path after `/v1/`, in the order in which they are matched.
+/// If a path ends with a slash, a name follows.
+pub fn routes() -> impl Iterator<Item = (&'static Method, &'static str)> {
+    ENDPOINTS.iter().map(|endpoint| (&endpoint.method, endpoint.path))
+}
+
 /// Finds the endpoint and the name at the end of the path. On failure, returns the response to
 /// send.
 fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
@@ -172,7 +183,16 @@ impl HttpApi for ConsulApi {
     }
 
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
-        async move { serve(&self, request, peer).await }.boxed()
+        if self.addresses.http.is_none() {
+            let reason = "Consul's API is turned off at this member: start it with --consul";
+            return std::future::ready(plain(StatusCode::NOT_IMPLEMENTED, reason)).boxed();
+        }
+        async move {
+            let response = serve(&self, request, peer).await;
+            self.metrics.count_response(response.status());
+            response
+        }
+        .boxed()
     }
 }
 
@@ -182,26 +202,22 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
         Err(response) => return *response,
     };
     let Ok(name) = name else { return ConsulError::bad_request("the path is not UTF-8").into() };
-    let audit_entry = api.context.settings.audit.as_ref().map(|audit| {
-        let names = [format!("/v1/{}{name}", endpoint.path).into()];
-        (Arc::new(audit.new_entry(audit_path(endpoint), Some(peer.address), None)), names)
+    let record = api.context.settings.audit.as_ref().map(|audit| {
+        let entry = audit.new_entry(audit_path(endpoint), Some(peer.address), None);
+        entry.add_name("path", &format!("/v1/{}{name}", endpoint.path));
+        OpenRecord::new(entry)
     });
     // Boxed, so that a blocking query does not keep this future's memory while it waits.
     let reading =
-        read_call(api, request, peer, (endpoint, name), audit_entry.as_ref().map(|(entry, _)| entry.clone())).boxed();
+        read_call(api, request, peer, (endpoint, name), record.as_ref().map(|record| record.entry.clone())).boxed();
     let result = match reading.await {
         Ok(call) => (endpoint.handler)(&call).await,
         Err(problem) => Err(problem),
     };
     let response = result.unwrap_or_else(Into::into);
-    if let Some((entry, names)) = audit_entry {
+    if let Some(record) = record {
         let status = response.status();
-        entry.end_with_paths(
-            status.canonical_reason().unwrap_or_default(),
-            status == StatusCode::FORBIDDEN,
-            None,
-            &names,
-        );
+        record.end_as(status.canonical_reason().unwrap_or_default(), status == StatusCode::FORBIDDEN);
     }
     response
 }
@@ -224,7 +240,7 @@ async fn read_call(
     request: Request<Body>,
     peer: ClientInfo,
     (endpoint, name): (&Endpoint, String),
-    audit_entry: Option<Arc<tenure_runtime::audit::AuditEntry>>,
+    audit_entry: Option<Arc<AuditEntry>>,
 ) -> Result<Box<Call>, ConsulError> {
     let (head, body) = request.into_parts();
     let params = Params::of(head.uri.query().unwrap_or_default());
@@ -252,8 +268,8 @@ async fn read_call(
     let body = body.map_err(|status| ConsulError::internal(status.message))?;
     let body = body.map_err(|_| ConsulError::too_large(format!("Request body too large, max size: {max} bytes")))?;
     let agent = head.headers.get(AGENT_HEADER).and_then(|node| node.to_str().ok()).filter(|node| !node.is_empty());
-    let (api, agent, budget) = (api.clone(), agent.map(Into::into), caller.budget);
-    Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, budget, _permit: permit }))
+    let (api, agent, decoded) = (api.clone(), agent.map(Into::into), OnceLock::new());
+    Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, decoded, _permit: permit }))
 }
 
 /// Converts a Consul token to an `Authorization` header. A token with a colon is a user name and a
@@ -269,4 +285,21 @@ fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
         None => headers.get(AUTHORIZATION).cloned(),
     };
     value.into_iter().map(|value| (AUTHORIZATION, value)).collect()
+}
+
+/// Passes any bytes to each decoder of this crate, for the fuzzer.
+#[doc(hidden)]
+pub fn fuzz(input: &[u8]) {
+    use tenure_runtime::limits::{memory_budget::MemoryBudget, request_budget::RequestBudget};
+
+    let budget = || RequestBudget::new(&MemoryBudget::new(64 << 20).connection_budget(), Duration::from_secs(5));
+    dns::fuzz(input);
+    let _ = snapshot::read_state(&mut &*input, &mut budget());
+    if let Ok(filter) = filter::Filter::parse(&String::from_utf8_lossy(input), &mut budget()) {
+        let row = serde_json::json!({"Node": "n1", "Tags": ["x"], "Meta": {"a": "b"}, "Checks": [{"Port": 1}]});
+        let _ = filter.matches(&row, &mut budget());
+    }
+    if let Ok(value) = serde_json::from_slice(input) {
+        let _ = fields::Fields::of(value).and_then(catalog_json::read_registration);
+    }
 }

@@ -13,21 +13,27 @@ use tenure_machine::consul::{
 use tenure_machine::{Kind, Machine, NamespaceId, Revision};
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::request_budget::RequestBudget;
 
 use crate::api::{self, ConsulError, new_uuid};
 use crate::blocking::{QueryResult, topic};
-use crate::call::{Call, HandlerResult, Payload};
+use crate::call::{Call, HandlerResult};
 use crate::catalog_json::{millis, with_details};
 use crate::fields::{check_name, duration};
+use crate::filter::Filter;
 use crate::kv::UNKNOWN_SESSION;
+use crate::render::{self, collect};
 
 /// Consul's default lock delay, and its limits on a session's TTL.
 const LOCK_DELAY: Duration = Duration::from_secs(15);
 const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(86_400);
+/// The work limit for matching all filters of one event against a node. An event that exceeds it
+/// is not listed, so that it cannot keep the other events from their readers.
+const EVENT_STEPS: u64 = 100_000;
 
 pub(crate) async fn create(call: &Call) -> HandlerResult {
-    let mut fields = call.fields()?;
+    let mut fields = call.fields().await?;
     let lock_delay = match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
         None => LOCK_DELAY,
         // Consul interprets values below 1,000 as seconds, not nanoseconds.
@@ -88,10 +94,16 @@ fn named_session(call: &Call) -> Result<Uuid, ConsulError> {
 pub(crate) async fn renew(call: &Call) -> HandlerResult {
     let id = named_session(call)?;
     let read = move |view: &View<'_>| view.machine.consul_session(id).cloned();
-    let is_renewed = api::renew(&call.context, id).await?;
-    match call.query(Consistency::Stale, read).await?.filter(|_| is_renewed) {
-        Some(session) => call.reply(&json!([render_session(&session)])),
-        None => Err(ConsulError::not_found(format!("Session id '{}' not found", call.name))),
+    let session = match call.query(Consistency::Stale, read).await? {
+        // The session may be newer than the state of this member.
+        None => call.query(Consistency::Linearizable, read).await?,
+        known => known,
+    };
+    match session {
+        Some(session) if api::renew(&call.context, id).await? => {
+            call.render(move |budget| render::row(&session, budget, || json!([render_session(&session)]))).await
+        }
+        _ => Err(ConsulError::not_found(format!("Session id '{}' not found", call.name))),
     }
 }
 
@@ -130,14 +142,13 @@ async fn sessions(
     call: &Call,
     find: impl Fn(&Machine) -> Vec<&Arc<ConsulSession>> + Send + Sync + 'static,
 ) -> HandlerResult {
-    let query = call.blocking_query(move |View { machine, principal, .. }| {
-        let is_visible = |it: &&Arc<ConsulSession>| {
-            machine.visible_session(*principal, NamespaceId::DEFAULT, it.id.session()).is_some()
-        };
-        let found: Vec<_> = find(machine).into_iter().filter(is_visible).cloned().collect();
+    let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
+        let is_visible =
+            |it: &ConsulSession| machine.visible_session(*principal, NamespaceId::DEFAULT, it.id.session()).is_some();
+        let found = collect(find(machine), budget, is_visible)?;
         let changes = (machine.table_index(TableIndex::SESSIONS), topic::<TableIndex>(TableIndex::SESSIONS, false));
-        Ok(QueryResult::new(changes, 1_000 * found.len(), move || {
-            Ok(Payload::json(&found.iter().map(|it| render_session(it)).collect()))
+        Ok(QueryResult::new(changes, move |budget| {
+            render::rows(&found, (&Filter::default(), None), budget, |it| render_session(it))
         }))
     });
     call.run_query(query?).await
@@ -159,11 +170,17 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
     check_name("name", &name)?;
     let filter = |of: &str| {
         let pattern = call.params.get(of).unwrap_or_default();
-        check_name(of, pattern)?;
-        Regex::new(pattern)
-            .map(|_| pattern.into())
-            .map_err(|reason| ConsulError::bad_request(format!("Invalid {of} filter: {reason}")))
+        check_name(of, pattern).map(|()| Box::<str>::from(pattern))
     };
+    let patterns = [("node", filter("node")?), ("service", filter("service")?), ("tag", filter("tag")?)];
+    let compile = move |budget: &mut RequestBudget| {
+        for (of, pattern) in patterns.iter().filter(|(_, pattern)| !pattern.is_empty()) {
+            budget.leave_network_thread()?;
+            Regex::new(pattern).map_err(|reason| ConsulError::bad_request(format!("Invalid {of} filter: {reason}")))?;
+        }
+        Ok::<_, ConsulError>(())
+    };
+    call.context.compute(compile).await?;
     let event = Event {
         id: new_uuid()?,
         name: (*name).into(),
@@ -187,34 +204,57 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
 /// event's id.
 pub(crate) async fn events(call: &Call) -> HandlerResult {
     let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
-    let known = call.params.number("index").ok().flatten();
-    let query = call.blocking_query(move |View { machine, principal, .. }| {
-        let is_listed = |event: &&Arc<Event>| {
-            let is_named = name.is_empty() || *event.name == *name;
-            is_named && machine.can_list(*principal, Kind::Keys, &event.name) && targets_node(event, &node, machine)
+    let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
+        let is_listed = |event: &Event| {
+            (name.is_empty() || *event.name == *name) && machine.can_list(*principal, Kind::Keys, &event.name)
         };
-        let events: Vec<_> = machine.consul_objects::<Event>().filter(is_listed).cloned().collect();
-        let id = events.last().map(|last| u128::from_be_bytes(last.id.bytes));
-        let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
-        let render = move || Ok(Payload::json(&events.iter().map(|it| render_event(it)).collect()));
-        let result = QueryResult::new((index, topic::<Event>("", true)), 0, render);
-        Ok(QueryResult { changed: if known == Some(index) { 0 } else { u64::MAX }, ..result })
+        let events = collect(machine.consul_objects::<Event>(), budget, is_listed)?;
+        let needs_services = events.iter().any(|event| !event.service_filter.is_empty());
+        let services = needs_services.then(|| machine.on_node::<CatalogService>(&node)).into_iter().flatten();
+        // Whether an event is listed would reveal the names and tags of other services.
+        let is_readable = |service: &CatalogService| machine.can_list(*principal, Kind::Services, &service.spec.name);
+        let (services, node) = (collect(services, budget, is_readable)?, node.clone());
+        Ok(QueryResult::with_own_index(topic::<Event>("", true), move |budget| {
+            let mut listed = Vec::new();
+            for event in &events {
+                if !(event.node_filter.is_empty() && event.service_filter.is_empty()) {
+                    budget.leave_network_thread()?;
+                    budget.check_time()?;
+                }
+                listed.extend(targets_node(event, &node, &services).unwrap_or(false).then_some(event));
+            }
+            let id = listed.last().map(|last| u128::from_be_bytes(last.id.bytes));
+            let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
+            Ok((index, render::rows(listed, (&Filter::default(), None), budget, |it| render_event(it))?))
+        }))
     });
     call.run_query(query?).await
 }
 
-/// Whether the filters of an event select a node.
-fn targets_node(event: &Event, node: &str, machine: &Machine) -> bool {
-    let matcher = |pattern: &str| {
-        let regex = (!pattern.is_empty()).then(|| Regex::new(pattern).ok()).flatten();
-        move |text: &str| regex.as_ref().is_none_or(|regex| regex.is_match(text) == Ok(true))
-    };
-    let (is_service, is_tag) = (matcher(&event.service_filter), matcher(&event.tag_filter));
-    let is_selected = |it: &Arc<CatalogService>| {
-        is_service(&it.spec.name) && (event.tag_filter.is_empty() || it.spec.tags.iter().any(|tag| is_tag(tag)))
-    };
-    let has_service = event.service_filter.is_empty() || machine.on_node(node).any(is_selected);
-    has_service && matcher(&event.node_filter)(node)
+/// Whether the filters of an event select a node with these services. `None` if that takes more
+/// than [`EVENT_STEPS`].
+fn targets_node(event: &Event, node: &str, services: &[Arc<CatalogService>]) -> Option<bool> {
+    let compile = |pattern: &str| (!pattern.is_empty()).then(|| Regex::new(pattern).ok()).flatten();
+    let steps = &mut { EVENT_STEPS };
+    if let Some(of_node) = compile(&event.node_filter)
+        && !of_node.is_match(node, steps)?
+    {
+        return Some(false);
+    }
+    let Some(of_service) = compile(&event.service_filter) else { return Some(true) };
+    let of_tag = compile(&event.tag_filter);
+    for service in services {
+        if !of_service.is_match(&service.spec.name, steps)? {
+            continue;
+        }
+        let Some(of_tag) = &of_tag else { return Some(true) };
+        for tag in &service.spec.tags {
+            if of_tag.is_match(tag, steps)? {
+                return Some(true);
+            }
+        }
+    }
+    Some(false)
 }
 
 fn render_event(event: &Event) -> Value {

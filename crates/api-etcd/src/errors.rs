@@ -35,6 +35,7 @@ etcd_errors! {
     INVALID_SORT_OPTION = InvalidArgument, "invalid sort option";
     COMPACTED = OutOfRange, "mvcc: required revision has been compacted";
     FUTURE_REVISION = OutOfRange, "mvcc: required revision is a future revision";
+    CORRUPT = DataLoss, "etcdserver: corrupt cluster";
     NO_SPACE = ResourceExhausted, "mvcc: database space exceeded";
     LEASE_NOT_FOUND = NotFound, "requested lease not found";
     LEASE_EXISTS = FailedPrecondition, "lease already exists";
@@ -145,6 +146,7 @@ pub fn from_request_error(failure: &RequestError) -> Status {
             // Unreachable in practice: even the oldest state machine behaviour version supports all
             // etcd calls.
             AdmissionError::NotYet { .. } => UNKNOWN_METHOD,
+            AdmissionError::StatesDiffer => CORRUPT,
             AdmissionError::Stopping => STOPPED,
         },
     };

@@ -208,7 +208,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
             ..Default::default()
         };
         let response = encoded(&pb::RangeStreamResponse { range_response: Some(range_response) });
-        return outgoing.send(response).await.map_err(Status::from);
+        return outgoing.send(response).await;
     }
     let span = key_span(&request.key, &request.range_end);
     let mut slices =

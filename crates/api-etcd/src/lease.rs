@@ -8,10 +8,12 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenure_machine::{
-    NamespaceId, OnExpire, Op, Rejection, RuleError, SessionApi, SessionCreate, SessionId, Span, Txn,
+    Compare, CompareTarget, Condition, Key, NamespaceId, OnExpire, Op, Rejection, Relation, RuleError, SessionApi,
+    SessionCreate, SessionId, Span, Txn,
 };
 use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
-use tenure_runtime::driver::handle::View;
+use tenure_runtime::driver::handle::{Renewals, View};
+use tenure_runtime::limits::request_budget::RequestBudget;
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::etcd::etcdserverpb as pb;
 
@@ -46,7 +48,6 @@ pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
         on_expire: OnExpire::Delete,
         name: Box::default(),
         metadata: Vec::new(),
-        alias: None,
         secret: None,
     };
     let reply = context.write(Txn::of(Op::SessionCreate(create))).await.map_err(failed)?;
@@ -60,9 +61,15 @@ pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
 }
 
 async fn revoke(context: Context, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
-    let op = Op::SessionEnd { session: SessionId(request.id as u64), token: None };
-    let reply = context.write(Txn::of(op)).await.map_err(failed)?;
-    reply.result.map_err(|rejection| from_rejection(&rejection))?;
+    let session = SessionId(request.id as u64);
+    // `SessionEnd` alone would also end a session of ZooKeeper or Consul.
+    let target = CompareTarget::Condition(Box::new(Condition::SessionAlive(session)));
+    let compares = vec![Compare { span: Span::one(Key::from_bytes(b"")), relation: Relation::Equal, target }];
+    let txn = Txn { compares, ..Txn::of(Op::SessionEnd { session, token: None }) };
+    let reply = context.write(txn).await.map_err(failed)?;
+    if !reply.result.map_err(|rejection| from_rejection(&rejection))?.succeeded {
+        return Err(from_rejection(&Rejection::SessionNotFound { session }));
+    }
     Ok(pb::LeaseRevokeResponse { header: Some(encode::header(&context.identity, reply.revision)) })
 }
 
@@ -71,16 +78,23 @@ async fn time_to_live(
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let id = SessionId(request.id as u64);
-    let with_keys = request.keys;
+    let (with_keys, connection) = (request.keys, context.budget.clone());
     let read = move |view: &View<'_>| {
-        let keys = if with_keys { view.machine.session_keys(id) } else { Vec::new() };
-        keys.iter().try_for_each(|key| view.machine.may_read_span(view.principal, &Span::one(key.clone())))?;
-        let lease = view.machine.session(id).filter(|info| info.namespace == NamespaceId::DEFAULT);
+        let (mut budget, mut keys) = (RequestBudget::on_driver(&connection), Vec::new());
+        for key in with_keys.then(|| view.machine.session_keys(id)).into_iter().flatten() {
+            let allowed = view.machine.may_read_span(view.principal, &Span::one(key.clone()));
+            allowed.map_err(|refusal| errors::from_denial(&refusal))?;
+            // The name is in memory twice: in the list, and in the encoded response.
+            budget.charge(2 * key.name().len() + 64)?;
+            keys.push(Bytes::copy_from_slice(key.name()));
+        }
+        let is_lease = view.machine.session_exists(SessionApi::Etcd, NamespaceId::DEFAULT, id);
+        let lease = view.machine.session(id).filter(|_| is_lease);
         let found = lease.map(|info| (info.ttl_ms, view.member.remaining_ms(id, view.now), keys));
-        Ok((found, view.machine.revision()))
+        Ok::<_, Status>((found, view.machine.revision(), budget.into_permit()))
     };
-    let found = context.expensive_query(Consistency::Linearizable, read).await.map_err(failed)?;
-    let (found, revision) = found.map_err(|refusal: RuleError| errors::from_denial(&refusal))?;
+    let (found, revision, _permit) =
+        context.expensive_query(Consistency::Linearizable, read).await.map_err(failed)??;
     let header = Some(encode::header(&context.identity, revision));
     let Some((ttl_ms, remaining_ms, keys)) = found else {
         return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
@@ -94,7 +108,7 @@ async fn time_to_live(
         id: request.id,
         ttl: (remaining_ms / 1000) as i64,
         granted_ttl: (ttl_ms / 1000) as i64,
-        keys: keys.iter().map(|key| Bytes::copy_from_slice(key.name())).collect(),
+        keys,
     })
 }
 
@@ -114,7 +128,7 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
             // lease.
             if view.machine.require_root(view.principal).is_err() {
                 let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
-                keys.try_for_each(|key| view.machine.may_read_span(view.principal, &Span::one(key)))?;
+                keys.try_for_each(|key| view.machine.may_read_span(view.principal, &Span::one(key.clone())))?;
             }
             Ok((leases, last, view.machine.revision()))
         };
@@ -145,7 +159,7 @@ async fn keep_alive(context: Context, mut incoming: Incoming, outgoing: Outgoing
             ids.push(keep_alive_id(message?)?);
         }
         let sessions: Vec<_> = ids.iter().map(|&id| (SessionId(id as u64), 0)).collect();
-        let (renewals, revision) = context.renew(sessions.into()).await.map_err(failed)?;
+        let (renewals, revision) = context.renew(Renewals::of(SessionApi::Etcd, sessions)).await.map_err(failed)?;
         let mut frames = BytesMut::with_capacity(ids.len() * 48);
         for (&id, renewal) in ids.iter().zip(&renewals) {
             let ttl = match renewal {

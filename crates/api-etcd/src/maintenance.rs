@@ -45,7 +45,7 @@ async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::Sta
     if leader == 0 {
         errors.push("etcdserver: no leader".to_owned());
     }
-    if is_out_of_space(&status.alarms, &memory, context.settings.max_request_bytes) {
+    if is_out_of_space(&status.alarms, &memory) {
         errors.push(format!("memberID:{} alarm:NOSPACE ", context.identity.member()));
     }
     Ok(pb::StatusResponse {
@@ -68,10 +68,8 @@ async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::Sta
 
 /// True if writes that need space may be refused: the disk is full, or the state is so close to the
 /// quota that a large request does not fit.
-pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory, max_request_bytes: usize) -> bool {
-    let headroom = (max_request_bytes as u64).min(memory.hard / 8);
-    let is_full = memory.hard > 0 && memory.used + headroom > memory.hard;
-    is_full || alarms.iter().any(|alarm| matches!(alarm, Alarm::DiskFull { .. }))
+pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory) -> bool {
+    memory.refuses_keys() || alarms.iter().any(|alarm| matches!(alarm, Alarm::DiskFull { .. }))
 }
 
 /// Only the member itself raises and clears alarms. Disarming an alarm returns it if it is active,
@@ -88,9 +86,8 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
             "tenure: alarms cannot be raised by clients, only by the member with the problem",
         ));
     }
-    let max = context.settings.max_request_bytes;
-    let read = move |view: &View<'_>| {
-        (is_out_of_space(&view.member.status().alarms, &view.machine.memory(), max), view.machine.revision())
+    let read = |view: &View<'_>| {
+        (is_out_of_space(&view.member.status().alarms, &view.machine.memory()), view.machine.revision())
     };
     let (is_full, revision) = context.query(Consistency::Stale, read).await.map_err(failed)?;
     let (own, is_get) = (context.identity.member(), request.action == AlarmAction::Get as i32);

@@ -115,7 +115,7 @@ async fn observe(context: Context, mut incoming: Incoming, outgoing: Outgoing) -
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request: election::LeaderRequest = decode(message?)?;
     let send = async |revision: Revision, leader: &Record| {
-        outgoing.send(encoded(&leader_response(&context, revision, leader))).await.map_err(Status::from)
+        outgoing.send(encoded(&leader_response(&context, revision, leader))).await
     };
     let all = oldest_key_request(&request.name);
     let run = async {

@@ -7,10 +7,11 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use tenure_machine::{Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, Txn};
 use tenure_runtime::driver::handle::{View, with_query_context};
+use tenure_runtime::limits::offload::{LARGE_BYTES, run_blocking};
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
-use crate::errors::CallKind;
+use crate::errors::{self, CallKind};
 use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use crate::{
     ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit, check_rate_limit, header_of,
@@ -99,9 +100,6 @@ fn op(
         }
         Call::ServiceRegister(it) => registry::check_probe_target(context, caller, it)?,
         Call::SchedulePut(it) => pending_state = PendingState::Ticks(schedules::ticks_of(it)?),
-        Call::IdempotencyComplete(_) if context.identity.is_short_of_memory() => {
-            server_input = ServerInput::WithoutBody
-        }
         _ => {}
     }
     Ok((Op::Call(Box::new(LoggedCall { call, server_input })), pending_state))
@@ -115,11 +113,17 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
     let (namespace, consistency) =
         (namespace(context, request.namespace())?, Consistency::stale_if(request.is_stale()));
     check_rate_limit(context, namespace, CallKind::Read)?;
+    let connection = context.budget.clone();
     let found = query(context, consistency, move |view: &View<'_>| {
+        // All other lists have pages.
+        let permit = match &request {
+            Query::ServiceGet(get) => registry::reserve_for_get(view, namespace, get, &connection)?,
+            _ => None,
+        };
         let found = with_query_context(view, namespace, |state| request.run(state));
-        (found, header_of(view, consistency).unwrap_or_default())
+        Ok((found, header_of(view, consistency).unwrap_or_default(), permit))
     });
-    let (found, header): (_, v1::Header) = found.await?;
+    let (found, header, permit): (_, v1::Header, _) = found.await?.map_err(errors::limit_exceeded)?;
     let mut found = found.map_err(|rule_error| {
         let mut refused = to_error(rule_error);
         refused.outcome = v1::Outcome::None.into();
@@ -133,5 +137,6 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
     let holders = locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
     let times = holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect();
     fill_remaining_from_leader(context, consistency, times).await;
-    Ok(schedules::with_next(found).encode(&header))
+    let encode = move || schedules::with_next(found).encode(&header);
+    Ok(if permit.as_ref().is_some_and(|it| it.bytes() > 16 * LARGE_BYTES) { run_blocking(encode) } else { encode() })
 }

@@ -15,6 +15,7 @@ use tenure_runtime::context::StreamPermitError;
 use tenure_runtime::driver::handle::RequestError;
 use tenure_runtime::error_codes::{code_of, grpc_code};
 use tenure_runtime::limits::memory_budget::BudgetExceeded;
+use tenure_runtime::limits::request_budget::LimitExceeded;
 use tenure_runtime::limits::watch_slots::WatchLimitExceeded;
 use tenure_runtime::protobuf;
 use tenure_wire::tenure::v1;
@@ -161,6 +162,15 @@ pub(crate) fn budget_exceeded(budget_exceeded: &BudgetExceeded, kind: CallKind) 
     e
 }
 
+/// The error for a read that has exceeded its budget.
+pub(crate) fn limit_exceeded(exceeded: LimitExceeded) -> Box<v1::Error> {
+    Box::new(match exceeded {
+        LimitExceeded::Memory(exceeded) => budget_exceeded(&exceeded, CallKind::Read),
+        LimitExceeded::Time(_) => error("TOO_LARGE", exceeded.to_string(), CallKind::Read),
+        LimitExceeded::Busy => error("RATE_LIMITED", exceeded.to_string(), CallKind::Read),
+    })
+}
+
 /// The native error for a state machine rejection. `stamp` is the log's current time, used to
 /// compute ages in the error details.
 pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTime) -> v1::Error {
@@ -263,7 +273,9 @@ pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::
         RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => ("RATE_LIMITED", None),
         RequestError::Stopping
         | RequestError::Unknown
-        | RequestError::Refused(AdmissionError::Stopping | AdmissionError::NoQuorum) => ("NO_QUORUM", None),
+        | RequestError::Refused(AdmissionError::Stopping | AdmissionError::NoQuorum | AdmissionError::StatesDiffer) => {
+            ("NO_QUORUM", None)
+        }
         RequestError::Refused(AdmissionError::Memory(_)) => ("QUOTA", Some("--memory-hard-limit")),
         RequestError::Refused(AdmissionError::DiskFull) => ("QUOTA", Some("--disk-reserve")),
         RequestError::Refused(AdmissionError::NotYet { .. }) => ("INVALID", None),

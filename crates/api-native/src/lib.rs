@@ -10,7 +10,6 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
-mod audit;
 pub(crate) mod calls;
 mod configs;
 pub mod errors;

@@ -69,7 +69,7 @@ fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
     let own = |value: u64, reported: Option<u64>| if is_this { Some(value) } else { reported };
     let alarms = match facts {
         _ if is_this => status.alarms.iter().map(ToString::to_string).collect(),
-        Some(facts) => facts.alarms.clone(),
+        Some(facts) => facts.alarms.iter().map(|(_, text)| text.clone()).collect(),
         None => Vec::new(),
     };
     v1::Member {
@@ -93,6 +93,8 @@ fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
         clock_skew_ms: peer.skew_ms,
         alarms,
         encrypted: false,
+        synced: peer.is_synced,
+        checksum: peer.checksum,
     }
 }
 
@@ -258,6 +260,10 @@ async fn add(context: Context, request: v1::MemberAddRequest) -> Result<v1::Memb
 
 async fn replace(context: Context, request: v1::MemberReplaceRequest) -> Result<v1::MemberAddReply, ApiError> {
     let leaving = record(&context, request.id).await?;
+    if leaving.role == MemberRole::Learner {
+        let reason = "the replacement of a learner would be one more voter: remove it, and add a new learner";
+        return Err(crate::invalid_field("id", reason));
+    }
     let (name, peer) = (name(&request.name)?, peer_address(&request.peer)?);
     add_member(&context, name, peer, MemberRole::Voter, Some(leaving.id)).await
 }

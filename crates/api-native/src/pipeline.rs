@@ -9,8 +9,8 @@
 //!   request counts as several, as does one with a potentially large response.
 //! - Requests that may wait for other clients are counted separately, up to `WAITS_MAX`. Further
 //!   ones are refused.
-//! - Open requests are charged to the memory budget, and the server stops reading while responses
-//!   are unread.
+//! - Open requests and unread responses are charged to the memory budget, and the server stops
+//!   reading while responses are unread. A large response that does not fit becomes an error.
 //! - A request may be as large as a single call.
 //!
 //! When the client closes its side, the server responds to the open requests, except for those
@@ -23,11 +23,12 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use slab::Slab;
 use tenure_machine::Op;
-use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Status};
-use tenure_runtime::driver::handle::{Read, Request, RequestError};
+use tenure_runtime::audit::OpenRecord;
+use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Status, attach_permit};
+use tenure_runtime::driver::handle::{AuditedRequest, DriverReply, Read, Request, RequestError};
 use tenure_runtime::driver::identity::LastContact;
 use tenure_runtime::driver::response_queue::{ResponseQueue, ResponseReceiver, StreamItem, Tag};
-use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use tenure_runtime::limits::offload::{LARGE_REQUEST_BYTES, run_blocking};
 use tenure_runtime::tasks::quorum_loss::Interruption;
 use tenure_runtime::{Context, lock, protobuf};
@@ -36,7 +37,6 @@ use tenure_wire::tenure::v1::reply::Result as ReplyResult;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::audit::PipelineAudit;
 use crate::waits::OpenWaits;
 use crate::{
     ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, complete, errors, invalid_field,
@@ -69,9 +69,17 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     });
 }
 
+/// The obligation to respond to one request, and to log it.
+struct Responder {
+    /// The client's id for the request. Ids need not be unique, so they cannot find the record.
+    id: u64,
+    /// The request's audit record, which is that of the equivalent unary call.
+    record: Option<OpenRecord>,
+}
+
 /// The state needed to build the response to an open request.
 struct OpenRequest {
-    id: u64,
+    responder: Responder,
     encoder: ResponseEncoder,
     /// For a stale read, this member's last contact with the leader, so that the response can
     /// report how stale it may be.
@@ -97,7 +105,6 @@ struct OpenRequests {
     /// The requests that may be blocked, for example on a lock. They are cancelled when the stream
     /// ends.
     waiting: OpenWaits,
-    audit: Option<PipelineAudit>,
 }
 
 /// The total size of all open requests, and the memory permit that covers it. The permit changes in
@@ -152,7 +159,6 @@ impl OpenRequests {
             bytes: OpenBytes::new(budget)?,
             is_blocked: AtomicBool::new(false),
             waiting: OpenWaits::of(context),
-            audit: context.audit_entry.clone().map(PipelineAudit::new),
         })
     }
 
@@ -196,9 +202,8 @@ fn stopping(_: RequestError) -> Status {
     stopped_status()
 }
 
-/// The id, size in bytes and pending plan of a request that must read the state before it can be
-/// planned.
-type PendingRequest = (u64, usize, PendingPlan);
+/// A request that must read the state before it can be planned, with its size in bytes.
+type PendingRequest = (Responder, usize, PendingPlan);
 
 /// One open stream, shared by the three parts of its task: `read`, `finish_plans` and
 /// `send_responses`.
@@ -240,25 +245,25 @@ impl Pipeline {
         loop {
             let mut requests = Vec::with_capacity(planned.len().min(OPEN_MAX));
             while self.open.has_capacity()
-                && let Some((id, bytes, plan)) = planned.next()
+                && let Some((responder, bytes, plan)) = planned.next()
             {
                 if let Plan::Pending(plan) = plan {
                     // `finish_plans` keeps receiving while this function runs, so sending cannot
                     // fail.
                     self.open.requests.fetch_add(1, Ordering::Relaxed);
-                    drop(self.pending.send((id, bytes, plan)));
+                    drop(self.pending.send((responder, bytes, plan)));
                     continue;
                 }
-                match open_request(&self.context, &self.open, id, bytes, plan) {
+                match open_request(&self.context, &self.open, responder, bytes, plan) {
                     Ok(request) => requests.push(request),
-                    Err(error) => refused.push((id, error)),
+                    Err(refusal) => refused.push(refusal),
                 }
             }
             if !refused.is_empty() {
                 self.send_errors(std::mem::take(&mut refused)).await?;
             }
             if !requests.is_empty() {
-                self.context.request_all(&self.queue, requests).await.map_err(stopping)?;
+                self.context.request_all_audited(&self.queue, requests).await.map_err(stopping)?;
             }
             while !self.open.has_capacity() || self.open.is_blocked.load(Ordering::Relaxed) {
                 self.open.slot_freed.notified().await;
@@ -269,10 +274,10 @@ impl Pipeline {
         }
     }
 
-    async fn send_errors(&self, refused: Vec<(u64, ApiError)>) -> Result<(), Status> {
-        let mut replies = ResponseFrame::new();
-        for (id, error) in refused {
-            replies.push(&self.open, id, Err(error));
+    async fn send_errors(&self, refused: Vec<(Responder, ApiError)>) -> Result<(), Status> {
+        let mut replies = ResponseFrame::new(self.outgoing.budget());
+        for (responder, error) in refused {
+            replies.push(responder, Err(error), errors::CallKind::Change);
         }
         self.outgoing.send_framed(replies.finish()).await.map_err(Status::from)
     }
@@ -281,17 +286,23 @@ impl Pipeline {
     async fn finish_plans(&self, mut to_plan: mpsc::UnboundedReceiver<PendingRequest>) -> Result<(), Status> {
         let mut plans = JoinSet::new();
         loop {
-            let (id, bytes, planned) = tokio::select! {
-                Some((id, bytes, plan)) = to_plan.recv() => {
-                    plans.spawn(async move { (id, bytes, plan.await) });
+            let (responder, bytes, planned) = tokio::select! {
+                Some((responder, bytes, plan)) = to_plan.recv() => {
+                    plans.spawn(async move { (responder, bytes, plan.await) });
                     continue;
                 }
                 Some(planned) = plans.join_next() => planned.map_err(|_| stopped_status())?,
             };
-            let planned = planned.inspect_err(|_| self.open.bytes.remove(bytes));
-            match planned.and_then(|plan| open_request(&self.context, &self.open, id, bytes, plan)) {
-                Ok(request) => self.context.request_all(&self.queue, vec![request]).await.map_err(stopping)?,
-                Err(error) => self.send_errors(vec![(id, error)]).await?,
+            let opened = match planned {
+                Ok(plan) => open_request(&self.context, &self.open, responder, bytes, plan),
+                Err(error) => {
+                    self.open.bytes.remove(bytes);
+                    Err((responder, error))
+                }
+            };
+            match opened {
+                Ok(request) => self.context.request_all_audited(&self.queue, vec![request]).await.map_err(stopping)?,
+                Err(refusal) => self.send_errors(vec![refusal]).await?,
             }
             // Release the slot that the request held while it was being planned. By now
             // `open_request` has taken new slots for it, or has rejected it.
@@ -320,16 +331,18 @@ async fn send_ready_responses(
     receiver: &mut ResponseReceiver,
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
-    let (mut replies, mut completed) = (ResponseFrame::new(), [0; 2]);
+    let (mut replies, mut completed) = (ResponseFrame::new(outgoing.budget()), [0; 2]);
     while let Some((tag, item)) = receiver.try_next() {
         let StreamItem::Reply(outcome) = item else { continue };
-        let OpenRequest { id, encoder, stale, waits, slots, bytes } = open.take(tag);
+        let OpenRequest { responder, encoder, stale, waits, slots, bytes } = open.take(tag);
         completed[usize::from(waits)] += slots;
         open.bytes.remove(bytes);
-        open.waiting.complete(id);
-        replies.push(open, id, complete(context, encoder, outcome, stale).await);
+        open.waiting.complete(responder.id);
+        let is_write = matches!(outcome, Ok(DriverReply::Write(_)));
+        let kind = if is_write { errors::CallKind::Change } else { errors::CallKind::Read };
+        replies.push(responder, complete(context, encoder, outcome, stale).await, kind);
         if replies.bytes.len() >= REPLIES_BYTES {
-            let full = std::mem::replace(&mut replies, ResponseFrame::new());
+            let full = std::mem::replace(&mut replies, ResponseFrame::new(outgoing.budget()));
             send(open, full.finish(), std::mem::take(&mut completed), outgoing).await?;
         }
     }
@@ -351,20 +364,48 @@ async fn send(open: &OpenRequests, replies: Bytes, completed: [usize; 2], outgoi
 }
 
 /// A framed message of responses that is being built.
-struct ResponseFrame {
+struct ResponseFrame<'a> {
     bytes: BytesMut,
+    budget: &'a Arc<ConnectionBudget>,
+    /// Covers a large message until it has been written.
+    permit: Option<MemoryPermit>,
 }
 
-impl ResponseFrame {
-    fn new() -> Self {
+impl<'a> ResponseFrame<'a> {
+    fn new(budget: &'a Arc<ConnectionBudget>) -> Self {
         let mut bytes = BytesMut::with_capacity(4096);
         bytes.put_bytes(0, FRAME_HEAD);
-        Self { bytes }
+        Self { bytes, budget, permit: None }
     }
 
-    fn push(&mut self, open: &OpenRequests, id: u64, response: Result<Bytes, ApiError>) {
-        if let Some(audit) = &open.audit {
-            audit.end(id, response.clone());
+    /// Reserves memory for `more` bytes.
+    fn reserve(&mut self, more: usize) -> Result<(), BudgetExceeded> {
+        let needed = self.bytes.len() + more;
+        if needed <= self.permit.as_ref().map_or(SMALL, MemoryPermit::bytes) {
+            return Ok(());
+        }
+        let wanted = needed.next_multiple_of(BYTES_STEP);
+        match &mut self.permit {
+            Some(permit) => permit.resize(wanted)?,
+            None => self.permit = Some(self.budget.reserve(MemoryUse::Response, wanted)?),
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, responder: Responder, mut response: Result<Bytes, ApiError>, kind: errors::CallKind) {
+        let Responder { id, record } = responder;
+        if let Some(record) = record {
+            record.end(response.clone().map_err(crate::into_status).as_deref());
+        }
+        // A small response is sent in any case: its error would save little.
+        if let Ok(message) = &response
+            && let Err(exceeded) = self.reserve(message.len())
+            && message.len() > SMALL
+        {
+            response = Err(Box::new(match kind {
+                errors::CallKind::Read => errors::budget_exceeded(&exceeded, kind),
+                _ => errors::response_not_built(),
+            }));
         }
         let result = Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
         let reply = v1::Reply { id, result };
@@ -379,57 +420,53 @@ impl ResponseFrame {
     fn finish(mut self) -> Bytes {
         let len = (self.bytes.len() - FRAME_HEAD) as u32;
         self.bytes[1..FRAME_HEAD].copy_from_slice(&len.to_be_bytes());
-        self.bytes.freeze()
+        attach_permit(self.bytes.freeze(), self.permit)
     }
 }
 
 /// The requests that one read of the stream delivered.
 #[derive(Default)]
 struct RequestBatch {
-    /// The plan of each request, with its id and its size in bytes.
-    planned: Vec<(u64, usize, Plan)>,
-    refused: Vec<(u64, ApiError)>,
+    /// The plan of each request, with its size in bytes.
+    planned: Vec<(Responder, usize, Plan)>,
+    refused: Vec<(Responder, ApiError)>,
 }
 
 impl RequestBatch {
     fn add(&mut self, pipeline: &Pipeline, message: Bytes) -> Result<(), Status> {
         let Pipeline { context, plans, caller, open, .. } = pipeline;
-        let (whole, sent) = (message.len(), message.clone());
+        let whole = message.len();
         let read = || v1::Requests::decode(message);
         let message = if whole > LARGE_REQUEST_BYTES { run_blocking(read) } else { read() };
         let message = message.map_err(|error| Status::undecodable(&error))?;
         let bytes = whole / message.requests.len().max(1);
         if let Err(exceeded) = open.bytes.add(bytes * message.requests.len()) {
             let error = || Box::new(errors::budget_exceeded(&exceeded, errors::CallKind::Change));
-            self.refused.extend(message.requests.iter().map(|request| (request.id, error())));
+            self.refused.extend(message.requests.iter().map(|it| (Responder { id: it.id, record: None }, error())));
             return Ok(());
         }
         self.planned.reserve(message.requests.len());
         for request in message.requests {
-            let id = request.id;
+            let entry = context.audit_entry.as_ref().and_then(|stream| {
+                let (path, _) = plans.get_key_value(&request.method[..])?;
+                Some(stream.for_request(path, Some(request.body.clone())))
+            });
             let (len, max) = (request.body.len(), context.settings.max_request_bytes);
-            if len > max {
-                self.refused.push((id, Box::new(errors::too_large(len, max))));
-                open.bytes.remove(bytes);
-                continue;
-            }
-            if let Some(audit) = &open.audit
-                && let Some((path, _)) = plans.get_key_value(&request.method[..])
-                && let Err(error) = audit.begin(id, path, request.body.clone())
-            {
-                open.bytes.remove(bytes);
-                self.refused.push((id, error));
-                continue;
-            }
-            match plan(context, plans, caller, request) {
-                Ok(plan) => self.planned.push((id, bytes, plan)),
+            let planned = match &entry {
+                _ if len > max => Err(Box::new(errors::too_large(len, max))),
+                Some(entry) if entry.must_be_refused() => Err(Box::new(errors::unaudited(&entry.file().to_string()))),
+                _ => plan(context, plans, caller, &request),
+            };
+            let responder = Responder { id: request.id, record: entry.map(OpenRecord::new) };
+            match planned {
+                Ok(plan) => self.planned.push((responder, bytes, plan)),
                 Err(error) if is_unknown_namespace(&error) => {
-                    let plan = plan_later(context.clone(), plans.clone(), caller.clone(), sent.clone(), id);
-                    self.planned.push((id, bytes, Plan::Pending(Box::pin(plan))));
+                    let plan = plan_later(context.clone(), plans.clone(), caller.clone(), request);
+                    self.planned.push((responder, bytes, Plan::Pending(Box::pin(plan))));
                 }
                 Err(error) => {
                     open.bytes.remove(bytes);
-                    self.refused.push((id, error));
+                    self.refused.push((responder, error));
                 }
             }
         }
@@ -440,25 +477,31 @@ impl RequestBatch {
 fn open_request(
     context: &Context,
     open: &OpenRequests,
-    id: u64,
+    responder: Responder,
     bytes: usize,
     plan: Plan,
-) -> Result<(Tag, Request), ApiError> {
-    crate::check_plan_rate_limit(context, &plan).inspect_err(|_| open.bytes.remove(bytes))?;
+) -> Result<AuditedRequest, (Responder, ApiError)> {
+    let refuse = |responder, error| {
+        open.bytes.remove(bytes);
+        (responder, error)
+    };
+    if let Err(error) = crate::check_plan_rate_limit(context, &plan) {
+        return Err(refuse(responder, error));
+    }
     // A pending plan always resolves to a ready plan.
-    let Plan::Ready(request, encoder) = plan else { return Err(crate::wrong_reply_kind()) };
+    let Plan::Ready(request, encoder) = plan else { return Err(refuse(responder, crate::wrong_reply_kind())) };
     let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
     if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
-        open.bytes.remove(bytes);
-        return Err(Box::new(errors::from_request_error(&RequestError::Overloaded, errors::CallKind::Change)));
+        let error = errors::from_request_error(&RequestError::Overloaded, errors::CallKind::Change);
+        return Err(refuse(responder, Box::new(error)));
     }
     let slots = slots(&request) + bytes / BYTES_PER_SLOT;
     open.counter(waits).fetch_add(slots, Ordering::Relaxed);
-    open.waiting.register(id, &request);
+    open.waiting.register(responder.id, &request);
     let stale = crate::contact_of(context, &request);
-    let sent = OpenRequest { id, encoder, stale, waits, slots, bytes };
-    let tag = lock(&open.sent).insert(sent);
-    Ok((tag as Tag, request))
+    let entry = responder.record.as_ref().map(|record| record.entry.clone());
+    let tag = lock(&open.sent).insert(OpenRequest { responder, encoder, stale, waits, slots, bytes });
+    Ok((tag as Tag, request, entry))
 }
 
 /// How many in-flight slots a request takes, based on the possible size of its response.
@@ -476,28 +519,25 @@ fn slots(request: &Request) -> usize {
     }
 }
 
-fn plan(context: &Context, plans: &Plans, caller: &Caller, request: v1::Request) -> Result<Plan, ApiError> {
+fn plan(context: &Context, plans: &Plans, caller: &Caller, request: &v1::Request) -> Result<Plan, ApiError> {
     let Some((path, plan)) = plans.get_key_value(&request.method[..]) else {
         return Err(invalid_field("method", format!("`{}` cannot be sent on a pipeline", request.method)));
     };
     let with_outcome =
         |error: ApiError| if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error };
-    plan(context, caller, request.body).map_err(with_outcome)
+    plan(context, caller, request.body.clone()).map_err(with_outcome)
 }
 
-/// Defers planning the request `id` until this member has caught up with the log, because another
+/// Defers planning a request until this member has caught up with the log, because another
 /// member may have just created its namespace.
 async fn plan_later(
     context: Context,
     plans: Arc<Plans>,
     caller: Caller,
-    sent: Bytes,
-    id: u64,
+    request: v1::Request,
 ) -> Result<Plan, ApiError> {
     catch_up(&context).await?;
-    let requests = v1::Requests::decode(sent).map_err(|_| crate::wrong_reply_kind())?.requests;
-    let request = requests.into_iter().find(|request| request.id == id).ok_or_else(crate::wrong_reply_kind)?;
-    match plan(&context, &plans, &caller, request)? {
+    match plan(&context, &plans, &caller, &request)? {
         Plan::Pending(pending) => pending.await,
         plan => Ok(plan),
     }

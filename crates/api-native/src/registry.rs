@@ -13,8 +13,9 @@ use std::time::Duration;
 use prost::Message;
 use tenure_machine::{Instance, NamespaceId, Object, Revision, Service, Span, Stored, WatchedValue, check_get};
 use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
-use tenure_runtime::driver::handle::RequestError;
+use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
 use tenure_runtime::watch::dispatcher::authorize;
 use tenure_runtime::watch::subscription::{Subscription, SubscriptionEvent, append_cluster_suffix, object_span};
 use tenure_runtime::{Consistency, Context};
@@ -62,7 +63,9 @@ pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     let found = query(context, Consistency::Linearizable, move |view| {
         authorize(view.machine, view.principal, &service_span(namespace, &service))?;
         let known = view.machine.service(namespace, &service);
-        Ok((known.map_or(0, |service| service.index), view.machine.revision()))
+        // The caller may know a service that a restore has taken back.
+        let absent_since = if after.0 == 0 { 0 } else { view.machine.restored_at().0 };
+        Ok((known.map_or(absent_since, |service| service.index), view.machine.revision()))
     });
     let (index, at) = found.await?.map_err(|denied: Box<tenure_machine::RuleError>| to_error(*denied))?;
     if index > after.0 {
@@ -160,7 +163,27 @@ struct ServiceWatch {
 /// The memory charged for an instance, which exists three times: in the watch, in a response, and
 /// in the encoded response.
 fn instance_bytes(instance: &Instance) -> usize {
-    3 * (512 + instance.spec.encoded_len() + instance.reason.len())
+    let spec = &instance.spec;
+    3 * (512 + spec.encoded_len() + instance.reason.len() + 32 * (spec.tags.len() + spec.meta.len()))
+}
+
+/// Reserves the memory for the response to `request`, before any instance is copied. An invalid or
+/// forbidden request needs none.
+pub(crate) fn reserve_for_get(
+    view: &View<'_>,
+    namespace: NamespaceId,
+    request: &v1::ServiceGetRequest,
+    connection: &Arc<ConnectionBudget>,
+) -> Result<Option<MemoryPermit>, LimitExceeded> {
+    let span = service_span(namespace, &request.service);
+    if check_get(request).is_err() || authorize(view.machine, view.principal, &span).is_err() {
+        return Ok(None);
+    }
+    let mut budget = RequestBudget::on_driver(connection);
+    for (_, instance, is_kept) in view.machine.instances(namespace, &request.service) {
+        budget.charge(if instance.is_wanted(request, is_kept) { instance_bytes(instance) } else { 0 })?;
+    }
+    Ok(budget.into_permit())
 }
 
 impl ServiceWatch {

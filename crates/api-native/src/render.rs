@@ -205,6 +205,7 @@ mod tests {
                 was_up: false,
                 draining,
                 deregister_at: None,
+                user: Box::default(),
             };
             let mut facts = FactMap::default();
             render_object(&Object::Instance(std::sync::Arc::new(instance)), &mut facts);

@@ -129,7 +129,6 @@ pub(crate) fn create_op(
         on_expire,
         metadata: check_description(&request.name, request.metadata)?,
         name: request.name.into(),
-        alias: None,
         secret: None,
     }))
 }
@@ -161,7 +160,7 @@ fn renewal_targets(context: &Context, request: &v1::SessionRenewRequest) -> Resu
     // time instead of renewing. No session has that token.
     let token = |session: &v1::SessionRef| session.token().min(TTL_QUERY - 1);
     let sessions = request.sessions.iter().map(|session| (SessionId(session.id), token(session))).collect();
-    Ok((Renewals { namespace, sessions }, ids))
+    Ok((Renewals { api: SessionApi::Native, namespace, sessions }, ids))
 }
 
 /// Returns an error if no session was renewed, for clients that only check the status of the call.
@@ -210,7 +209,7 @@ async fn keep_alive(
         // Report ended sessions in the response, not as an error. An error would close the stream
         // and stop the renewals of other sessions.
         let response = renew_response(&context, &ids, context.renew(sessions).await).map_err(into_status)?;
-        outgoing.send(response.encode_to_vec().into()).await.map_err(|_| Status::cancelled())?;
+        outgoing.send(response.encode_to_vec().into()).await?;
     }
     Ok(())
 }
@@ -333,12 +332,12 @@ fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
         };
         owned(kind, &object.name, object.token)
     };
-    let key = |key: Key| {
-        owned(Kind::Key, key.name(), machine.get(&key).map(|record| record.meta().mod_revision).unwrap_or_default())
+    let key = |key: &Key| {
+        owned(Kind::Key, key.name(), machine.get(key).map(|record| record.meta().mod_revision).unwrap_or_default())
     };
     // Keys come last: there may be many, and they matter least.
     let objects = machine.session_resources(id).into_iter().filter(|it| is_visible(&it.key)).map(object);
-    let keys = machine.session_keys(id).into_iter().filter(is_visible).map(key);
+    let keys = machine.session_keys(id).filter(|key| is_visible(key)).map(key);
     objects.chain(keys).take(OWNED_MAX).collect()
 }
 

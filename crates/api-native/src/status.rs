@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use tenure_replica::{Health, Problem};
 use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::tasks::quorum_loss;
@@ -53,11 +54,11 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
 
 /// The parts of the status whose change triggers a new response on a stream. The other parts change
 /// constantly.
-#[derive(PartialEq, Eq)]
+#[derive(PartialEq)]
 struct StatusSummary {
     numbers: [u64; 6],
     flags: [bool; 2],
-    alarms: Vec<String>,
+    health: Option<v1::ClusterHealth>,
     members: Vec<(u64, i32, bool)>,
 }
 
@@ -67,7 +68,7 @@ impl StatusSummary {
         Self {
             numbers: [revision, raft_term, leader, sessions, waiters, watchers],
             flags: [status.has_majority, status.transferring_leadership],
-            alarms: status.alarm_texts.clone(),
+            health: status.health.clone(),
             members: status.members.iter().map(|member| (member.id, member.role, member.connected)).collect(),
         }
     }
@@ -103,6 +104,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
         let consul = v1::ConsulStatus { address, dns_address, endless_node: node.to_owned(), endless_sessions };
         v1::StatusGetReply {
             consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),
+            health: Some(to_health(view.member.health())),
             member_id: status.member.0,
             cluster_id: machine.cluster(),
             issuer_id: machine.issuer().iter().map(|byte| format!("{byte:02x}")).collect(),
@@ -125,7 +127,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             locks: counts.locks_held,
             waiters: counts.waiters,
             watchers,
-            alarms: status.alarms.iter().map(|alarm| alarm_name(alarm).to_owned()).collect(),
+            alarms: status.alarms.iter().map(|alarm| alarm.kind().name().to_owned()).collect(),
             uptime_ms,
             role: members::role_of(&status, status.member).into(),
             has_majority: quorum_loss::has_majority(&status),
@@ -147,15 +149,19 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
     query(&context, Consistency::Stale, read).await
 }
 
-/// The stable names of alarms.
-pub(crate) fn alarm_name(alarm: &tenure_replica::Alarm) -> &'static str {
-    use tenure_replica::Alarm;
-    match alarm {
-        Alarm::DiskFull { .. } => "NOSPACE",
-        Alarm::JobFailed { .. } => "JOB_FAILED",
-        Alarm::SnapshotDamaged { .. } => "SNAPSHOT_DAMAGED",
-        Alarm::TornTail { .. } => "TORN_TAIL",
-        Alarm::ClockSkew { .. } => "CLOCK_SKEW",
-        Alarm::Peer { .. } => "PEER",
+fn to_health(health: Health) -> v1::ClusterHealth {
+    let to_problem = |Problem { kind, level, member, text }| v1::HealthProblem {
+        kind: kind.name().to_owned(),
+        level: level.name().to_owned(),
+        member,
+        text,
+    };
+    v1::ClusterHealth {
+        level: health.level.name().to_owned(),
+        summary: health.summary,
+        problems: health.problems.into_iter().map(to_problem).collect(),
+        voters: health.voters as u32,
+        synced_voters: health.synced_voters as u32,
+        tolerated_failures: health.tolerated_failures as u32,
     }
 }

@@ -15,11 +15,12 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use tenure_machine::{
-    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, TreeChange, TreeReply, TreeWrite, Txn, ZnodeError,
-    ZnodeLifetime, acl_allows, perms,
+    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, TreeChange, TreeWrite, Txn, ZnodeLifetime, acl_allows,
+    perms,
 };
 use tenure_replica::AdmissionError;
-use tenure_runtime::driver::handle::{DriverReply, Read, ReadResult, Request, RequestError};
+use tenure_runtime::audit::AuditEntry;
+use tenure_runtime::driver::handle::{AuditedRequest, DriverReply, Read, ReadResult, Request, RequestError};
 use tenure_runtime::driver::response_queue::{Outcome, StreamItem, Tag};
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use tenure_runtime::listener::ClientInfo;
@@ -30,7 +31,7 @@ use crate::jute::Reader;
 use crate::metrics::ZooKeeperMetrics;
 use crate::reads::ReadBatch;
 use crate::requests::{self, DecodedRequest, WriteKind};
-use crate::session::Session;
+use crate::session::{Session, renewal_of};
 use crate::socket::{CloseReason, Socket};
 use crate::{JUTE_MAX, ZooKeeperApi, balance};
 
@@ -97,8 +98,7 @@ struct OpenRequest {
 enum RequestState {
     Waiting(DecodedRequest),
     Reading,
-    /// A write in flight, with its paths for the audit log, if that is enabled.
-    Writing(WriteKind, Vec<Box<str>>),
+    Writing(WriteKind),
     Syncing(Vec<u8>),
     Pinging,
     Closing,
@@ -124,7 +124,12 @@ impl<'a> ClientConnection<'a> {
             metrics,
             socket,
             address: peer.address,
-            reads: Some(Box::new(ReadBatch::new(session.id, identities.clone(), context.audit_entry.clone()))),
+            reads: Some(Box::new(ReadBatch::new(
+                session.id,
+                identities.clone(),
+                context.audit_entry.clone(),
+                peer.budget.clone(),
+            ))),
             context,
             zxid: session.seen.0,
             session,
@@ -156,7 +161,9 @@ impl<'a> ClientConnection<'a> {
             // Log the reason: the operator has to act, and ZooKeeper's protocol has no error code
             // for these failures.
             Err(CloseReason::Failed(
-                failure @ RequestError::Refused(AdmissionError::Memory(_) | AdmissionError::DiskFull),
+                failure @ RequestError::Refused(
+                    AdmissionError::Memory(_) | AdmissionError::DiskFull | AdmissionError::StatesDiffer,
+                ),
             )) => Err(CloseReason::Refused(failure.to_string())),
             ended => ended,
         }
@@ -291,13 +298,13 @@ impl<'a> ClientConnection<'a> {
                 DecodedRequest::Refuse(code) => self.refuse(code),
                 DecodedRequest::Digest(credentials) => self.add_identity(&credentials),
                 DecodedRequest::Write(changes, kind) => {
-                    let paths = self.audited_paths(&changes, &kind)?;
-                    requests.push((tag, Request::Write(Txn::of(self.write(changes)))));
-                    RequestState::Writing(kind, paths)
+                    let entry = self.audit_entry(kind.call(), "path", changes.iter().map(TreeChange::path))?;
+                    requests.push((tag, Request::Write(Txn::of(self.write(changes))), entry));
+                    RequestState::Writing(kind)
                 }
                 DecodedRequest::Sync(response) => {
                     // A sync is a linearizable read of an empty transaction.
-                    requests.push((tag, Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable)));
+                    requests.push((tag, Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable), None));
                     RequestState::Syncing(response)
                 }
                 // Only the leader can renew the session, so a partitioned member does not respond
@@ -308,12 +315,14 @@ impl<'a> ClientConnection<'a> {
                 }
                 DecodedRequest::Close => {
                     self.submit(std::mem::take(&mut requests)).await?;
+                    let entry = self.audit_entry("/zookeeper/Close", "session", [&*self.session.id.0.to_string()])?;
                     (self.is_closing, self.must_renew) = (true, false);
                     // Precede the session's end with an empty write, which fails if the session has
                     // moved to another connection.
                     let then = vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
                     let end = Request::Write(Txn { then, ..Txn::default() });
-                    self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, end)]).await?;
+                    let queue = self.session.receiver.queue();
+                    self.context.request_all_audited(queue, vec![(tag, end, entry)]).await?;
                     RequestState::Closing
                 }
             };
@@ -322,17 +331,17 @@ impl<'a> ClientConnection<'a> {
         self.submit(requests).await
     }
 
-    async fn submit(&mut self, requests: Vec<(Tag, Request)>) -> Result<(), CloseReason> {
+    async fn submit(&mut self, requests: Vec<AuditedRequest>) -> Result<(), CloseReason> {
         if !requests.is_empty() {
-            self.context.request_all(self.session.receiver.queue(), requests).await?;
+            self.context.request_all_audited(self.session.receiver.queue(), requests).await?;
         }
         Ok(())
     }
 
     async fn renew(&mut self, tag: Tag) -> Result<(), RequestError> {
         (self.renewed, self.must_renew) = (Instant::now(), false);
-        let renewal = Request::Renew(vec![(self.session.id, 0)].into());
-        self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, renewal)]).await
+        let renewal = Request::Renew(renewal_of(self.session.id));
+        self.context.request_all(self.session.receiver.queue(), vec![(tag, renewal)]).await
     }
 
     /// Rejects a request with `code`, as the last response of the connection. No later request
@@ -364,20 +373,21 @@ impl<'a> ClientConnection<'a> {
         Op::Tree(Box::new(write))
     }
 
-    /// The paths of a write, if the audit log is enabled. Fails if the write could not be recorded.
-    fn audited_paths(&self, changes: &[TreeChange], kind: &WriteKind) -> Result<Vec<Box<str>>, CloseReason> {
-        let Some(entry) = &self.context.audit_entry else { return Ok(Vec::new()) };
-        if entry.for_request(kind.call(), Default::default()).must_be_refused() {
+    /// The audit log entry for a write, if the log is enabled. The driver writes its line. Fails if
+    /// the write could not be recorded.
+    fn audit_entry<'n>(
+        &self,
+        call: &'static str,
+        field: &str,
+        names: impl IntoIterator<Item = &'n str>,
+    ) -> Result<Option<Arc<AuditEntry>>, CloseReason> {
+        let Some(connection) = &self.context.audit_entry else { return Ok(None) };
+        let entry = connection.for_request(call, None);
+        if entry.must_be_refused() {
             return Err(CloseReason::Refused(format!("the audit log {} cannot be written", entry.file())));
         }
-        Ok(changes.iter().map(|change| change.path().into()).collect())
-    }
-
-    fn audit(&self, kind: &WriteKind, paths: &[Box<str>], code: &str, revision: Option<u64>) {
-        if let Some(entry) = &self.context.audit_entry {
-            let entry = entry.for_request(kind.call(), Default::default());
-            entry.end_with_paths(code, code == "PermissionDenied", revision, paths);
-        }
+        names.into_iter().for_each(|name| entry.add_name(field, name));
+        Ok(Some(Arc::new(entry)))
     }
 
     /// Handles a reply or a watch event from the response queue.
@@ -413,7 +423,13 @@ impl<'a> ClientConnection<'a> {
             DriverReply::Renewed(..) if tag == RENEWAL => return Ok(()),
             DriverReply::Read(Ok(ReadResult::Custom(reads)), _) => {
                 let reads: Box<dyn std::any::Any> = reads;
-                self.finish_reads(reads.downcast().expect("the driver returns what it was given"));
+                let reads: Box<ReadBatch> = reads.downcast().expect("the driver returns what it was given");
+                if let Some(exceeded) = reads.refusal {
+                    return Err(CloseReason::Refused(format!(
+                        "a read was refused (--memory-buffer-limit): {exceeded}"
+                    )));
+                }
+                self.finish_reads(reads);
                 return Ok(());
             }
             reply => reply,
@@ -421,18 +437,13 @@ impl<'a> ClientConnection<'a> {
         let index = (tag - self.first) as usize;
         let is_only_one = self.sent == 1;
         let (response, revision, is_last) = match (&self.open[index].state, reply) {
-            (RequestState::Writing(kind, paths), DriverReply::Write(written)) => {
+            (RequestState::Writing(kind), DriverReply::Write(written)) => {
                 let Reply { revision, result, .. } = written.reply;
                 let response = match result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause) {
-                    Ok(Some(OpReply::Tree(reply))) => {
-                        let is_done = matches!(reply, TreeReply::Done(_));
-                        self.audit(kind, paths, audit_code(reply), is_done.then_some(revision.0));
-                        kind.encode_response(reply)
-                    }
+                    Ok(Some(OpReply::Tree(reply))) => kind.encode_response(reply),
                     // The user lacks the permission. The write did not consume its sequence number,
                     // so the next write reuses it. That only works if no later write is in flight.
                     Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Denied && is_only_one => {
-                        self.audit(kind, paths, "PermissionDenied", None);
                         self.writes -= 1;
                         requests::code_only(requests::NO_AUTH)
                     }
@@ -482,7 +493,7 @@ impl<'a> ClientConnection<'a> {
         while self.sent > reads.waiting.len() {
             self.finish_first();
         }
-        (self.zxid, self.watch_bytes) = (reads.zxid, reads.watch_bytes);
+        (self.zxid, self.watch_bytes, reads.permit) = (reads.zxid, reads.watch_bytes, None);
         if let Some((path, bytes)) = reads.longest.take().filter(|(_, bytes)| *bytes > self.server.write_max)
             && self.server.may_log("response")
         {
@@ -519,20 +530,6 @@ impl<'a> ClientConnection<'a> {
 impl Drop for ClientConnection<'_> {
     fn drop(&mut self) {
         self.metrics.connections.sub(1);
-        for open in &self.open {
-            if let RequestState::Writing(kind, paths) = &open.state {
-                self.audit(kind, paths, "Unknown", None);
-            }
-        }
-    }
-}
-
-/// Maps a ZooKeeper result to a gRPC code, because the audit log uses gRPC codes for all APIs.
-fn audit_code(reply: &TreeReply) -> &'static str {
-    match reply {
-        TreeReply::Done(_) => "OK",
-        TreeReply::Failed { reason: ZnodeError::NoAuth, .. } => "PermissionDenied",
-        TreeReply::Failed { .. } => "FailedPrecondition",
     }
 }
 

@@ -9,7 +9,8 @@ use tenure_runtime::tasks::quorum_loss::has_majority;
 
 use crate::ZooKeeperApi;
 
-const WORDS: [&str; 9] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
+/// The commands that are served. They need no login.
+pub const WORDS: [&str; 9] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
 /// The commands that are rejected, because they expose other clients' data or reset shared
 /// statistics.
 const REFUSED: [&str; 8] = ["cons", "dump", "wchc", "wchp", "dirs", "srst", "gtmk", "hash"];
@@ -48,8 +49,10 @@ pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
 
 async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
     let own = server.context.clone().into_member();
-    let read = |view: &View<'_>| (view.member.status(), view.machine.znode_count(), view.machine.revision().0);
-    let (status, nodes, zxid) = own.query(Consistency::Stale, read).await?;
+    let read = |view: &View<'_>| {
+        (view.member.status(), view.member.health(), view.machine.znode_count(), view.machine.revision().0)
+    };
+    let (status, health, nodes, zxid) = own.query(Consistency::Stale, read).await?;
     if !has_majority(&status) {
         return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
     }
@@ -82,12 +85,13 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
                 ("watch_count", watches),
                 ("approximate_data_size", stats.memory.used),
                 ("uptime", own.settings.started.elapsed().as_millis() as u64),
+                ("health_level", health.level as u64),
             ];
             if mode == "leader" {
-                let links = own.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
-                let followers = links.iter().filter(|link| link.is_connected && status.voters.contains(&link.member));
-                let followers = followers.count() as u64;
-                numbers.extend([("followers", followers), ("synced_followers", followers)]);
+                let others = status.members.iter().filter(|peer| peer.record.id != status.member);
+                let followers = others.filter(|peer| peer.is_connected && status.voters.contains(&peer.record.id));
+                let synced = health.synced_voters.saturating_sub(1);
+                numbers.extend([("followers", followers.count() as u64), ("synced_followers", synced as u64)]);
             }
             let lines: String = numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
             format!("zk_version\t{VERSION}\nzk_server_state\t{mode}\n{lines}")

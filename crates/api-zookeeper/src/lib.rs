@@ -35,6 +35,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use tenure_runtime::audit::{AuditEntry, OpenRecord};
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, RequestMetadata};
 use tenure_runtime::listener::{AcceptedConnection, ClientInfo, Port, Protocol};
@@ -44,6 +45,7 @@ use tokio::time::timeout_at;
 
 use self::balance::Rebalancer;
 use self::connection::ClientConnection;
+pub use self::four_letter_words::WORDS;
 use self::metrics::ZooKeeperMetrics;
 use self::session::{ConnectRequest, Session};
 use self::socket::{CloseReason, Socket};
@@ -138,31 +140,45 @@ impl ZooKeeperApi {
         let hello =
             timeout_at(deadline, socket.frame(CONNECT_REQUEST_MAX)).await.map_err(|_| CloseReason::Normal)??;
         let hello = ConnectRequest::read(hello)?;
-        let context = self.admit(&peer).await?;
-        let session = Session::open(self, &hello, &peer, socket).await?;
+        let audit = self.context.settings.audit.as_ref();
+        let record = audit.map(|it| OpenRecord::new(it.new_entry("/zookeeper/Connect", Some(peer.address), None)));
+        let context = match self.admit(&peer, record.as_ref().map(|record| record.entry.clone())).await {
+            Ok(context) => context,
+            Err(reason) => {
+                let is_refused = matches!(reason, CloseReason::Refused(_));
+                if let Some(record) = record {
+                    record.end_as(if is_refused { "Unauthenticated" } else { "Unavailable" }, is_refused);
+                }
+                return Err(reason);
+            }
+        };
+        let session = Session::open(self, &context, &hello, &peer, socket).await;
+        if let Some(record) = record {
+            let code = match &session {
+                Ok(session) => {
+                    record.entry.add_name("session", &session.id.0.to_string());
+                    "OK"
+                }
+                Err(CloseReason::Failed(_)) => "Unavailable",
+                Err(_) => "FailedPrecondition",
+            };
+            record.end_as(code, false);
+        }
+        let session = session?;
         ClientConnection::new(self, context, session, peer, socket).serve().await
     }
 
     /// Authenticates the client. Its permissions are checked later, on each read and write.
-    async fn admit(&self, peer: &ClientInfo) -> Result<Context, CloseReason> {
-        let audit = self.context.settings.audit.as_ref();
-        let call = RequestMetadata {
-            audit_entry: audit.map(|audit| Arc::new(audit.new_entry("/zookeeper/Connect", Some(peer.address), None))),
-            ..RequestMetadata::from_client(peer.clone(), Encoding::Grpc, Default::default())
-        };
+    async fn admit(&self, peer: &ClientInfo, audit_entry: Option<Arc<AuditEntry>>) -> Result<Context, CloseReason> {
+        let call = RequestMetadata::from_client(peer.clone(), Encoding::Grpc, Default::default());
+        let call = RequestMetadata { audit_entry, ..call };
         // With access control on, a ZooKeeper connection needs an authenticated user, like creating
         // a native session.
         let admitted = self.context.clone().admit(&call, "/tenure.v1.Sessions/Create").await;
-        let admitted = admitted.map_err(|auth_error| match auth_error {
+        admitted.map_err(|auth_error| match auth_error {
             AuthError::Failed(failure) => CloseReason::Failed(failure),
             auth_error => CloseReason::Refused(auth_error.message().to_owned()),
-        });
-        if let Some(entry) = &call.audit_entry {
-            let is_refused = matches!(admitted, Err(CloseReason::Refused(_)));
-            let code = if is_refused { "Unauthenticated" } else { "Unavailable" };
-            entry.end(if admitted.is_ok() { "OK" } else { code }, is_refused, &[]);
-        }
-        admitted
+        })
     }
 
     fn count_address(&self, address: IpAddr) -> Result<Option<CountedAddress<'_>>, CloseReason> {

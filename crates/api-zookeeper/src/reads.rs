@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use tenure_machine::{AclEntry, Identity, Kind, NameSet, NamespaceId, SessionId, Znode, ZnodeError, perms};
 use tenure_runtime::audit::AuditEntry;
 use tenure_runtime::driver::handle::{CustomRead, View};
+use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit};
+use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
 use tenure_runtime::watch::znode_watches::{CHILDREN, DATA, EventKind, ZnodeWatcher};
 
 use crate::JUTE_MAX;
@@ -19,15 +21,19 @@ use crate::requests::{self, ReadRequest, RestoredWatch, op};
 
 const BATCH_BYTES: usize = 64 << 10;
 const BATCH_TIME: Duration = Duration::from_micros(500);
-/// The size and time limits for one `multiRead`, which may name the same large znode thousands of
-/// times.
+/// The size limit for one `multiRead`, which may name the same large znode thousands of times.
 const MULTI_BYTES: usize = 64 << 20;
-const MULTI_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) struct ReadBatch {
     session: SessionId,
     pub(crate) identities: Arc<[Identity]>,
     audit_entry: Option<Arc<AuditEntry>>,
+    budget: Arc<ConnectionBudget>,
+    /// Covers `out` until the connection takes it over.
+    pub(crate) permit: Option<MemoryPermit>,
+    /// Why a single read has no response. The protocol has no error for that, so the connection
+    /// must close, and its client tries again.
+    pub(crate) refusal: Option<LimitExceeded>,
     /// The reads that have not run yet, each with its xid.
     pub(crate) waiting: VecDeque<(i32, ReadRequest)>,
     /// Encoded frames: responses, and events that the client has missed.
@@ -44,6 +50,7 @@ pub(crate) struct ReadBatch {
 impl CustomRead for ReadBatch {
     fn run(&mut self, view: &View<'_>, mut watcher: ZnodeWatcher<'_>) {
         let (started_at, mut out) = (Instant::now(), std::mem::take(&mut self.out));
+        let mut budget = RequestBudget::on_driver(&self.budget);
         while let Some((xid, lookup)) = self.waiting.pop_front() {
             match &lookup {
                 // Do not advance the zxid. A client may send its watches in several requests, and
@@ -58,11 +65,16 @@ impl CustomRead for ReadBatch {
             requests::put_frame(&mut out, xid, self.zxid as i64, |out| {
                 let start = out.len();
                 out.int(0);
-                if let Err(code) = self.respond(view, &lookup, &mut watcher, out) {
+                if let Err(code) = self.respond(view, &lookup, &mut watcher, &mut budget, out) {
                     out.truncate(start);
+                    out.shrink_to(BATCH_BYTES);
                     out.int(code);
                 }
             });
+            if let Some(exceeded) = budget.exceeded() {
+                self.refusal = matches!(lookup, ReadRequest::Node { .. }).then_some(exceeded);
+                break;
+            }
             if let ReadRequest::Node { path, .. } = lookup
                 && out.len() - start > JUTE_MAX
             {
@@ -72,14 +84,31 @@ impl CustomRead for ReadBatch {
                 break;
             }
         }
-        (self.out, self.watch_bytes) = (out, watcher.bytes());
+        (self.out, self.watch_bytes, self.permit) = (out, watcher.bytes(), budget.into_permit());
     }
 }
 
 impl ReadBatch {
-    pub(crate) fn new(session: SessionId, identities: Arc<[Identity]>, audit_entry: Option<Arc<AuditEntry>>) -> Self {
-        let (waiting, out) = Default::default();
-        Self { session, identities, audit_entry, waiting, out, zxid: 0, watch_bytes: 0, longest: None }
+    pub(crate) fn new(
+        session: SessionId,
+        identities: Arc<[Identity]>,
+        audit_entry: Option<Arc<AuditEntry>>,
+        budget: Arc<ConnectionBudget>,
+    ) -> Self {
+        let (waiting, out, permit, refusal) = Default::default();
+        Self {
+            session,
+            identities,
+            audit_entry,
+            budget,
+            permit,
+            refusal,
+            waiting,
+            out,
+            zxid: 0,
+            watch_bytes: 0,
+            longest: None,
+        }
     }
 
     /// Appends the body of a successful response, or returns a ZooKeeper error code.
@@ -88,11 +117,12 @@ impl ReadBatch {
         view: &View<'_>,
         lookup: &ReadRequest,
         watcher: &mut ZnodeWatcher<'_>,
+        budget: &mut RequestBudget,
         out: &mut Vec<u8>,
     ) -> Result<(), i32> {
         match lookup {
             ReadRequest::Node { number, path, watches } => {
-                let read = self.read_node(view, *number, path, out);
+                let read = self.read_node(view, *number, path, budget, out);
                 // Only `exists` sets a watch on a znode that does not exist.
                 if *watches && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode))) {
                     watcher.add(path, if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN });
@@ -100,16 +130,20 @@ impl ReadBatch {
                 read.map_err(requests::code)?;
             }
             ReadRequest::Many(parts) => {
-                let (started_at, start) = (Instant::now(), out.len());
+                let start = out.len();
                 for (number, path) in parts {
-                    if out.len() - start > MULTI_BYTES || started_at.elapsed() > MULTI_TIME {
+                    if out.len() - start > MULTI_BYTES || budget.check_time().is_err() {
                         return Err(requests::BAD_ARGUMENTS);
                     }
                     let head = out.len();
                     requests::put_part(out, Ok(*number));
-                    if let Err(error) = self.read_node(view, *number, path, out) {
-                        out.truncate(head);
-                        requests::put_part(out, Err(requests::code(error)));
+                    match self.read_node(view, *number, path, budget, out) {
+                        Ok(()) => {}
+                        Err(_) if budget.exceeded().is_some() => return Err(requests::BAD_ARGUMENTS),
+                        Err(error) => {
+                            out.truncate(head);
+                            requests::put_part(out, Err(requests::code(error)));
+                        }
                     }
                 }
                 requests::end_parts(out);
@@ -141,18 +175,33 @@ impl ReadBatch {
         Ok(())
     }
 
-    fn read_node(&self, view: &View<'_>, number: i32, path: &str, out: &mut Vec<u8>) -> Result<(), ZnodeError> {
+    /// Fails with `BadArguments` if the budget does not cover the response.
+    fn read_node(
+        &self,
+        view: &View<'_>,
+        number: i32,
+        path: &str,
+        budget: &mut RequestBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ZnodeError> {
         let node = self.node(view, path, if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ });
         if let Some(entry) = &self.audit_entry {
             let is_refused = node == Err(ZnodeError::NoAuth);
             let code = if is_refused { "PermissionDenied" } else { node.map_or("NotFound", |_| "OK") };
-            let entry = entry.for_request("/zookeeper/Get", Default::default());
-            entry.end_with_paths(code, is_refused, None, &[path.into()]);
+            entry.for_request("/zookeeper/Get", None).end_read(code, is_refused, path);
         }
         let node = node?;
+        let mut charge = |bytes| budget.charge(bytes).map_err(|_| ZnodeError::BadArguments);
         match number {
-            op::GET_DATA => out.bytes(node.data.as_deref()),
-            op::GET_CHILDREN | op::GET_CHILDREN2 => out.texts(&view.machine.znode_children(path)),
+            op::GET_DATA => {
+                charge(node.data.as_deref().map_or(0, <[u8]>::len))?;
+                out.bytes(node.data.as_deref());
+            }
+            op::GET_CHILDREN | op::GET_CHILDREN2 => {
+                let names = view.machine.znode_children(path);
+                charge(names.iter().map(|name| 4 + name.len()).sum())?;
+                out.texts(&names);
+            }
             op::GET_ACL => put_acl(out, node, self.node(view, path, perms::ADMIN).is_ok()),
             op::GET_ALL_CHILDREN_NUMBER if path == "/" => out.int(view.machine.znode_count() as i32 - 1),
             op::GET_ALL_CHILDREN_NUMBER => out.int(view.machine.znodes_below(path).count() as i32),
@@ -182,14 +231,16 @@ impl ReadBatch {
         watcher: &mut ZnodeWatcher<'_>,
         out: &mut Vec<u8>,
     ) {
+        // A restore may have taken back what the client saw, so any znode may differ.
+        let is_lost = seen < view.machine.restored_at().0;
         for (path, missed) in watches {
             // As in ZooKeeper, skip the ACL check: a client may authenticate after this request.
             let (kind, zxid) = match (self.node(view, path, 0), missed) {
                 (Ok(node), RestoredWatch::Creation) => (EventKind::Created, node.created.0 as i64),
-                (Ok(node), RestoredWatch::Data) if node.changed.0 > seen => {
+                (Ok(node), RestoredWatch::Data) if is_lost || node.changed.0 > seen => {
                     (EventKind::DataChanged, node.changed.0 as i64)
                 }
-                (Ok(node), RestoredWatch::Children) if node.children_changed.0 > seen => {
+                (Ok(node), RestoredWatch::Children) if is_lost || node.children_changed.0 > seen => {
                     (EventKind::ChildrenChanged, node.children_changed.0 as i64)
                 }
                 // The revision of a deletion is not stored, so the event has no zxid.

@@ -8,37 +8,48 @@ use tenure_runtime::watch::znode_watches::{CHILDREN, DATA, EventKind, PERSISTENT
 
 use crate::jute::{Malformed, Reader, Write as _};
 
-/// ZooKeeper's opcodes.
-pub mod op {
-    pub(crate) const CREATE: i32 = 1;
-    pub(crate) const DELETE: i32 = 2;
-    pub(crate) const EXISTS: i32 = 3;
-    pub const GET_DATA: i32 = 4;
-    pub(crate) const SET_DATA: i32 = 5;
-    pub const GET_ACL: i32 = 6;
-    pub(crate) const SET_ACL: i32 = 7;
-    pub const GET_CHILDREN: i32 = 8;
-    pub const SYNC: i32 = 9;
-    pub const PING: i32 = 11;
-    pub(crate) const GET_CHILDREN2: i32 = 12;
-    pub(crate) const CHECK: i32 = 13;
-    pub(crate) const MULTI: i32 = 14;
-    pub(crate) const CREATE2: i32 = 15;
-    pub(crate) const RECONFIG: i32 = 16;
-    pub(crate) const CHECK_WATCHES: i32 = 17;
-    pub(crate) const REMOVE_WATCHES: i32 = 18;
-    pub(crate) const CREATE_CONTAINER: i32 = 19;
-    pub(crate) const CREATE_TTL: i32 = 21;
-    pub const MULTI_READ: i32 = 22;
-    pub const AUTH: i32 = 100;
-    pub(crate) const SET_WATCHES: i32 = 101;
-    pub(crate) const SASL: i32 = 102;
-    pub(crate) const GET_EPHEMERALS: i32 = 103;
-    pub(crate) const GET_ALL_CHILDREN_NUMBER: i32 = 104;
-    pub(crate) const SET_WATCHES2: i32 = 105;
-    pub const ADD_WATCH: i32 = 106;
-    pub(crate) const WHO_AM_I: i32 = 107;
-    pub const CLOSE: i32 = -11;
+macro_rules! opcodes {
+    ($($name:ident = $number:literal,)*) => {
+        /// ZooKeeper's opcodes.
+        pub mod op {
+            $(pub const $name: i32 = $number;)*
+        }
+
+        /// The name and the opcode of each request. No other opcode is served.
+        pub const OPCODES: &[(&str, i32)] = &[$((stringify!($name), $number),)*];
+    };
+}
+
+opcodes! {
+    CREATE = 1,
+    DELETE = 2,
+    EXISTS = 3,
+    GET_DATA = 4,
+    SET_DATA = 5,
+    GET_ACL = 6,
+    SET_ACL = 7,
+    GET_CHILDREN = 8,
+    SYNC = 9,
+    PING = 11,
+    GET_CHILDREN2 = 12,
+    CHECK = 13,
+    MULTI = 14,
+    CREATE2 = 15,
+    RECONFIG = 16,
+    CHECK_WATCHES = 17,
+    REMOVE_WATCHES = 18,
+    CREATE_CONTAINER = 19,
+    CREATE_TTL = 21,
+    MULTI_READ = 22,
+    AUTH = 100,
+    SET_WATCHES = 101,
+    SASL = 102,
+    GET_EPHEMERALS = 103,
+    GET_ALL_CHILDREN_NUMBER = 104,
+    SET_WATCHES2 = 105,
+    ADD_WATCH = 106,
+    WHO_AM_I = 107,
+    CLOSE = -11,
 }
 
 /// ZooKeeper error codes that do not come from the state machine.
@@ -166,9 +177,18 @@ pub(crate) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i6
     });
 }
 
+/// Decodes any bytes as an opcode and its request, for the fuzzer.
+#[doc(hidden)]
+pub fn fuzz(input: &[u8]) {
+    let r = &mut Reader(input);
+    let _ = r.int().and_then(|number| decode(number, r));
+}
+
 /// Decodes the body of a request with the opcode `number`.
 pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
     Ok(match number {
+        // Like ZooKeeper, close the connection after an unknown opcode.
+        _ if !OPCODES.iter().any(|(_, known)| *known == number) => DecodedRequest::Refuse(UNIMPLEMENTED),
         op::PING => DecodedRequest::Ping,
         op::CLOSE => DecodedRequest::Close,
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => match create(number, r)? {
@@ -229,9 +249,8 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             };
             DecodedRequest::Read(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
         }
-        op::RECONFIG | op::SASL => DecodedRequest::Respond(UNIMPLEMENTED),
-        // Like ZooKeeper, close the connection after an unknown opcode.
-        _ => DecodedRequest::Refuse(UNIMPLEMENTED),
+        // `reconfig` and `sasl`.
+        _ => DecodedRequest::Respond(UNIMPLEMENTED),
     })
 }
 

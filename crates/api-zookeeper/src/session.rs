@@ -1,6 +1,7 @@
 //! Creates a session, or moves an existing session to this connection.
 //!
-//! A session belongs to the cluster, not to a connection. Only its client or the leader ends it.
+//! A session belongs to the cluster, not to a connection. It has the client's user as its owner,
+//! and is created, moved and renewed with that user's permissions. Deleting the user ends it.
 //!
 //! Both creating and moving go through the log. So this member has applied everything that the
 //! client has seen on any member, and reports "expired" only after it has applied the end of the
@@ -10,9 +11,10 @@
 use std::time::Duration;
 
 use tenure_machine::{
-    Key, NamespaceId, OnExpire, Op, OpReply, Rejection, Revision, SessionApi, SessionCreate, SessionId, Space, Span,
-    Txn,
+    Key, NamespaceId, OnExpire, Op, OpReply, Rejection, Revision, RuleErrorCode, SessionApi, SessionCreate, SessionId,
+    Space, Span, Txn,
 };
+use tenure_runtime::driver::handle::Renewals;
 use tenure_runtime::driver::response_queue::ResponseReceiver;
 use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::watch::dispatcher::WatchRequest;
@@ -70,8 +72,6 @@ pub(crate) struct Session {
     pub(crate) is_resumed: bool,
     /// The connection's response queue. It also receives a change when the session ends or moves.
     pub(crate) receiver: ResponseReceiver,
-    /// A context with the member's own permissions.
-    pub(crate) member_context: Context,
 }
 
 impl Session {
@@ -79,6 +79,7 @@ impl Session {
     /// the connection.
     pub(crate) async fn open(
         server: &ZooKeeperApi,
+        context: &Context,
         connect_request: &ConnectRequest,
         peer: &ClientInfo,
         socket: &mut Socket,
@@ -95,19 +96,20 @@ impl Session {
             Some(create) => (create.id, create.secret.unwrap_or_default()),
             None => (connect_request.session, connect_request.secret),
         };
+        // The client needs no permission to read sessions: this watch only closes its connection.
         let (member_context, receiver) =
-            (server.context.clone().into_member(), ResponseReceiver::new(Some(peer.budget.clone())));
+            (context.clone().into_member(), ResponseReceiver::new(Some(peer.budget.clone())));
         member_context.watch(vec![watch_of(id, &member_context, &receiver)]).await?;
         let is_resumed = create.is_none();
         let seen = if is_resumed { connect_request.seen } else { Revision(0) };
         let then = create.map(Op::SessionCreate).into_iter().chain([Op::TreeConnect { session: id, secret, seen }]);
-        let Some((mut connection, ttl_ms)) = connect(&member_context, then.collect()).await? else {
+        let Some((mut connection, ttl_ms)) = connect(context, then.collect()).await? else {
             connect_request.respond(&mut socket.out, 0, SessionId(0), [0; 16]);
             return Err(CloseReason::Normal);
         };
         // Renew the session, because the client expects a full timeout from the moment of the
         // response.
-        if is_resumed && !member_context.renew(vec![(id, 0)].into()).await?.0.iter().all(Result::is_ok) {
+        if is_resumed && !context.renew(renewal_of(id)).await?.0.iter().all(Result::is_ok) {
             return Err(CloseReason::Normal);
         }
         connect_request.respond(&mut socket.out, ttl_ms, id, secret);
@@ -123,11 +125,16 @@ impl Session {
             };
             tokio::time::timeout(Duration::from_millis(ttl_ms), request).await.map_err(|_| CloseReason::Normal)??;
             let again = vec![Op::TreeConnect { session: id, secret, seen: Revision(0) }];
-            (connection, _) = connect(&member_context, again).await?.ok_or(CloseReason::Normal)?;
+            (connection, _) = connect(context, again).await?.ok_or(CloseReason::Normal)?;
         }
         let seen = if is_resumed { seen.min(connection) } else { connection };
-        Ok(Self { id, ttl_ms, connection, seen, is_resumed, receiver, member_context })
+        Ok(Self { id, ttl_ms, connection, seen, is_resumed, receiver })
     }
+}
+
+/// The request that renews a session.
+pub(crate) fn renewal_of(session: SessionId) -> Renewals {
+    Renewals::of(SessionApi::ZooKeeper, vec![(session, 0)])
 }
 
 fn new_session(
@@ -145,12 +152,11 @@ fn new_session(
     }
     Ok(SessionCreate {
         id: random_id().map_err(|status| CloseReason::Refused(status.message))?,
-        api: SessionApi::Native,
+        api: SessionApi::ZooKeeper,
         ttl_ms,
         on_expire: OnExpire::Delete,
         name: format!("zookeeper {client}").into(),
         metadata: Vec::new(),
-        alias: None,
         secret: Some(secret),
     })
 }
@@ -172,14 +178,16 @@ fn watch_of(session: SessionId, member_context: &Context, receiver: &ResponseRec
 }
 
 /// Attaches the session to this connection. Returns the connection's token and the session timeout,
-/// or `None` if the session has ended or has a different secret.
-async fn connect(member_context: &Context, then: Vec<Op>) -> Result<Option<(Revision, u64)>, CloseReason> {
-    match member_context.write(Txn { then, ..Txn::default() }).await?.result {
+/// or `None` if the session has ended, has a different secret, or belongs to another user.
+async fn connect(context: &Context, then: Vec<Op>) -> Result<Option<(Revision, u64)>, CloseReason> {
+    let is_resumed = matches!(then[..], [Op::TreeConnect { .. }]);
+    match context.write(Txn { then, ..Txn::default() }).await?.result {
         Ok(reply) => match reply.results.last() {
             Some(OpReply::SessionCreated { token, ttl_ms, .. }) => Ok(Some((Revision(*token), *ttl_ms))),
             other => panic!("a connection got the reply {other:?}"),
         },
         Err(refused) if matches!(refused.cause(), Rejection::SessionExpired { .. }) => Ok(None),
+        Err(Rejection::Refused(refusal)) if is_resumed && refusal.code == RuleErrorCode::Denied => Ok(None),
         Err(refused) => Err(CloseReason::Refused(refused.to_string())),
     }
 }

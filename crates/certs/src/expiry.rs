@@ -1,88 +1,121 @@
-//! Warns before operator-supplied certificates expire, because only the operator can renew them.
+//! Finds operator-supplied certificates that expire soon, because only the operator can renew them.
 //!
-//! A warning is logged two weeks before expiry, and an error once the certificate has expired. The
-//! certificate stays in use, because this machine's clock may be wrong.
+//! An expired certificate stays in use, because this machine's clock may be wrong.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio_rustls::rustls::pki_types::UnixTime;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::sign::CertifiedKey;
 
-use crate::CertInfo;
+use crate::{CertInfo, key, own_chain, read};
 
-/// How long before a certificate's expiry the warning is logged.
-const WARN_BEFORE_SECONDS: i64 = 14 * 24 * 3600;
-const CHECK_EVERY: Duration = Duration::from_secs(60);
-
-/// When a certificate expires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Expiry {
-    /// The expiry time, in seconds since 1970.
-    at: i64,
-    has_expired: bool,
+/// The files that an operator has supplied for one port.
+#[derive(Debug)]
+pub struct CertFiles {
+    /// The member's certificate chain, and its key. Others refuse it once any part has expired.
+    pair: Option<(PathBuf, PathBuf)>,
+    /// Trusted authorities. Old ones do no harm while a valid one is left.
+    authorities: Option<PathBuf>,
+    /// When each file expires, in seconds since 1970, as of the last time that all were usable.
+    in_use: Vec<(PathBuf, i64)>,
 }
 
-impl Expiry {
-    /// Reads a certificate's expiry. Returns `None` if it does not expire soon, or if the file is
-    /// unreadable (the code that loads the certificate reports that).
-    fn of(file: &Path, now: i64) -> Option<Self> {
-        // The first certificate is the member's own; CA certificates follow it.
-        let at = CertInfo::read(file).ok()?.first()?.not_after;
-        (at < now + WARN_BEFORE_SECONDS).then_some(Self { at, has_expired: at < now })
-    }
-
-    fn log(self, file: &Path) {
-        let when = Timestamp::from_second(self.at).map_or_else(|_| "?".to_owned(), |time| time.to_string());
-        let file = file.display();
-        if self.has_expired {
-            tracing::error!("the certificate in {file} has expired at {when}, and others refuse it: replace it");
-        } else {
-            tracing::warn!("the certificate in {file} expires at {when}: replace it before then");
-        }
-    }
+/// A file that expires soon, or has expired.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Expiry {
+    pub file: PathBuf,
+    /// The time of expiry, as in RFC 3339.
+    pub at: String,
+    pub has_expired: bool,
 }
 
-/// Checks the certificates in these files regularly.
-pub async fn watch(files: BTreeSet<PathBuf>) {
-    if files.is_empty() {
-        return;
+impl CertFiles {
+    pub fn new(pair: Option<(PathBuf, PathBuf)>, authorities: Option<PathBuf>) -> Self {
+        Self { pair, authorities, in_use: Vec::new() }
     }
-    let mut logged = vec![None; files.len()];
-    loop {
-        let (read, now) = (files.clone(), UnixTime::now().as_secs() as i64);
-        let check = move || read.iter().map(|file| Expiry::of(file, now)).collect::<Vec<_>>();
-        // Read the files on a blocking thread, because a network file system may be slow.
-        let Ok(found) = tokio::task::spawn_blocking(check).await else { return };
-        for ((file, expiry), before) in files.iter().zip(&found).zip(&logged) {
-            if let Some(expiry) = expiry.filter(|_| expiry != before) {
-                expiry.log(file);
-            }
+
+    /// Reads the files, and returns each expiry that is less than `within` after `now`, in seconds
+    /// since 1970. If the files cannot be used, the port keeps the earlier ones, so those count.
+    pub fn expiring(&mut self, now: i64, within: Duration) -> Vec<Expiry> {
+        if let Some(times) = self.read_times() {
+            self.in_use = times;
         }
-        logged = found;
-        tokio::time::sleep(CHECK_EVERY).await;
+        let expiry = |(file, at): &(PathBuf, i64)| {
+            let time =
+                Timestamp::from_second(*at).ok().filter(|_| *at < now.saturating_add_unsigned(within.as_secs()))?;
+            Some(Expiry { file: file.clone(), at: time.to_string(), has_expired: *at < now })
+        };
+        self.in_use.iter().filter_map(expiry).collect()
+    }
+
+    fn read_times(&self) -> Option<Vec<(PathBuf, i64)>> {
+        let times_in = |file: &Path| Some(CertInfo::read(file).ok()?.into_iter().map(|it| it.not_after));
+        let mut times = Vec::new();
+        if let Some((cert, key_file)) = &self.pair {
+            let (chain, key) = (own_chain(cert, &read(cert).ok()?), key(key_file, &read(key_file).ok()?));
+            CertifiedKey::from_der(chain.ok()?, key.ok()?, &ring::default_provider()).ok()?;
+            times.push((cert.clone(), times_in(cert)?.min()?));
+        }
+        if let Some(file) = &self.authorities {
+            times.push((file.clone(), times_in(file)?.max()?));
+        }
+        Some(times)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
     use super::*;
 
-    #[test]
-    fn expiry_is_detected_two_weeks_ahead() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("cert");
+    const YEAR_2030: i64 = 1_893_456_000;
+    const WITHIN: Duration = Duration::from_secs(100);
+
+    fn expiring_in(year: i32, key: &KeyPair) -> String {
         let mut params = CertificateParams::default();
-        params.not_after = date_time_ymd(2030, 1, 1);
-        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        std::fs::write(&file, certificate.pem()).unwrap();
-        let at = 1_893_456_000;
-        assert_eq!(Expiry::of(&file, at - WARN_BEFORE_SECONDS - 1), None);
-        assert_eq!(Expiry::of(&file, at - WARN_BEFORE_SECONDS + 1), Some(Expiry { at, has_expired: false }));
-        assert_eq!(Expiry::of(&file, at + 1), Some(Expiry { at, has_expired: true }));
-        assert_eq!(Expiry::of(directory.path(), at + 1), None);
+        params.not_after = date_time_ymd(year, 1, 1);
+        params.self_signed(key).unwrap().pem()
+    }
+
+    /// Writes a key and a chain that expires in 2030.
+    fn write_pair(directory: &Path) -> (PathBuf, PathBuf) {
+        let (cert, key, pair) = (directory.join("cert"), directory.join("key"), KeyPair::generate().unwrap());
+        std::fs::write(&cert, [2040, 2030].map(|year| expiring_in(year, &pair)).concat()).unwrap();
+        std::fs::write(&key, pair.serialize_pem()).unwrap();
+        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
+        (cert, key)
+    }
+
+    #[test]
+    fn a_chain_expires_with_its_first_certificate_and_authorities_with_their_last() {
+        let directory = tempfile::tempdir().unwrap();
+        let (cert, key) = write_pair(directory.path());
+        let mut files = CertFiles::new(Some((cert.clone(), key)), None);
+        let mut chain = |now| files.expiring(now, WITHIN).pop().map(|it| (it.at, it.has_expired));
+        assert_eq!(chain(YEAR_2030 - 101), None);
+        assert_eq!(chain(YEAR_2030 - 99), Some(("2030-01-01T00:00:00Z".to_owned(), false)));
+        assert_eq!(chain(YEAR_2030 + 1), Some(("2030-01-01T00:00:00Z".to_owned(), true)));
+        assert_eq!(CertFiles::new(None, Some(cert)).expiring(YEAR_2030 + 1, WITHIN), []);
+    }
+
+    #[test]
+    fn a_renewal_that_cannot_be_used_does_not_count() {
+        let directory = tempfile::tempdir().unwrap();
+        let (cert, key) = write_pair(directory.path());
+        let mut files = CertFiles::new(Some((cert.clone(), key.clone())), None);
+        let mut count = || files.expiring(YEAR_2030, WITHIN).len();
+        assert_eq!(count(), 1);
+        std::fs::remove_file(&cert).unwrap();
+        assert_eq!(count(), 1);
+        let new = KeyPair::generate().unwrap();
+        std::fs::write(&cert, expiring_in(2040, &new)).unwrap();
+        assert_eq!(count(), 1, "the key is still the old one");
+        std::fs::write(&key, new.serialize_pem()).unwrap();
+        assert_eq!(count(), 0);
     }
 }

@@ -118,6 +118,9 @@ enum CliCommand {
     /// Serve Consul's API and DNS to the programs of this machine
     Agent(consul::agent::AgentArgs),
     /// Show the state of the cluster and of each member
+    ///
+    /// Exit codes: 0 healthy; 22 the cluster works, but has a warning or is degraded; 69 writes
+    /// fail, or no member responds.
     Status,
     /// List, add, replace and remove members
     #[command(subcommand)]

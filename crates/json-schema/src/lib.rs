@@ -77,11 +77,13 @@ impl Regex {
         pattern::Pattern::read(text, &mut 2_000).map(Self)
     }
 
-    /// Whether the regular expression matches anywhere in `text`.
-    pub fn is_match(&self, text: &str) -> Result<bool, String> {
-        self.0
-            .is_match(text, &mut StepBudget::new(100_000))
-            .map_err(|_| "the regular expression takes too long".to_owned())
+    /// Whether the regular expression matches anywhere in `text`. Subtracts its work from `steps`,
+    /// and returns `None` if they do not suffice.
+    pub fn is_match(&self, text: &str, steps: &mut u64) -> Option<bool> {
+        let mut budget = StepBudget::new(*steps);
+        let found = self.0.is_match(text, &mut budget).ok();
+        *steps = if found.is_some() { budget.remaining / 4 } else { 0 };
+        found
     }
 }
 

@@ -52,7 +52,6 @@ fn run(label: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
         on_expire: OnExpire::Delete,
         name: "".into(),
         metadata: Vec::new(),
-        alias: None,
         secret: None,
     };
     let mut log = vec![vec![Txn::of(Op::SessionCreate(session))]];

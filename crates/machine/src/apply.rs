@@ -8,17 +8,17 @@
 //! 3. Operations run in order, and each sees what those before it did. If one is refused, the whole
 //!    transaction is undone. The one exception is a single call that extends the retention of an
 //!    idempotency record.
+//! 4. A transaction that exceeds its work budget is undone too: see `rules/budget.rs`.
 //!
 //! A transaction that changes the state takes one revision, however many operations it has. A
 //! transaction that changes nothing takes no revision. Changes are emitted in (revision, index)
 //! order, and before the replies.
 //!
-//! The leader regularly proposes the checksum of its state (`Op::Checksum`, see `history.rs`). A
-//! member whose own checksum at that index differs stops with a `Fault`, and so does a member that
-//! cannot understand an entry. After a fault the machine must not be used.
+//! A member that cannot understand an entry stops with a `Fault`. After a fault the machine must
+//! not be used.
 //!
-//! The memory limits of members are checked before proposing (`admit`), not here. The quotas of
-//! namespaces are part of the state, and are checked here: see `rules/quota.rs`.
+//! The memory limit and the quotas of namespaces are checked after the operations have run, by what
+//! they have added: see `rules/memory_limit.rs`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,7 +26,7 @@ use std::fmt;
 use crate::commit::{Commit, sum_event};
 use crate::entry::codec;
 use crate::entry::codec::DecodeError;
-use crate::entry::command::{Batch, Limit, Op, Ticket, Txn};
+use crate::entry::command::{Batch, Limit, Op, SessionApi, Ticket, Txn};
 use crate::entry::reply::{ApplyOutput, OpReply, Rejection, Reply, TxnReply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
@@ -65,12 +65,6 @@ pub enum Fault {
         index: Index,
         reason: DecodeError,
     },
-    /// The state of this member differs from the leader's.
-    ChecksumDiffers {
-        index: Index,
-        leader: u64,
-        here: u64,
-    },
     TimeWentBackwards {
         index: Index,
         stamp: LogTime,
@@ -104,12 +98,6 @@ impl fmt::Display for Fault {
                 write!(f, "entry {index} has {subject} {number}, which this release does not know: run a newer release")
             }
             Self::Malformed { index, reason } => write!(f, "entry {index} cannot be read: {reason}"),
-            Self::ChecksumDiffers { index, leader, here } => {
-                write!(
-                    f,
-                    "the state after entry {index} differs from the leader's: checksum {here:016x} here, {leader:016x} there"
-                )
-            }
             Self::TimeWentBackwards { index, stamp, before } => {
                 write!(f, "entry {index} has log time {stamp}, which is before the {before} of an earlier one")
             }
@@ -146,9 +134,11 @@ impl Machine {
         out.changes.clear();
         out.replies.clear();
         out.sessions.clear();
+        out.work = 0;
         self.check_entry(at, &batch)?;
         self.position = at;
         let newest = self.revision;
+        self.repay_work(batch.stamp.0 - self.stamp.0);
         (self.stamp, self.wall, self.leaderless_ms) = (batch.stamp, batch.wall, batch.leaderless_ms);
         self.end_due_waits(out);
         self.run_due(out);
@@ -192,6 +182,12 @@ impl Machine {
         }
     }
 
+    /// Runs a transaction that is in no log entry, as faulty memory would. Only for tests.
+    #[doc(hidden)]
+    pub fn apply_unlogged(&mut self, txn: &Txn) {
+        self.run(txn, None, Ticket::default(), &mut ApplyOutput::default());
+    }
+
     /// Decodes an entry and applies it.
     pub fn apply_encoded(&mut self, at: Position, entry: &[u8], out: &mut ApplyOutput) -> Result<(), Fault> {
         let batch = Batch::decode(entry).map_err(|error| Fault::unreadable(at.index, error))?;
@@ -211,8 +207,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns a fault if a system operation needs an unsupported behaviour version, or carries a
-    /// checksum that differs from this member's.
+    /// Returns a fault if a system operation needs an unsupported behaviour version.
     fn check_system(&self, txn: &Txn) -> Result<(), Fault> {
         let index = self.position.index;
         for op in txn.then.iter().chain(&txn.otherwise) {
@@ -231,12 +226,6 @@ impl Machine {
                 {
                     return Err(Fault::UnknownBehaviour { index, behaviour: *to, known: self.supported_behaviour });
                 }
-                Op::Checksum { at, sum } => match self.sums.at(*at).filter(|_| *at < index) {
-                    Some(here) if here != *sum => {
-                        return Err(Fault::ChecksumDiffers { index: *at, leader: *sum, here });
-                    }
-                    _ => {}
-                },
                 _ => {}
             }
         }
@@ -258,16 +247,22 @@ impl Machine {
     }
 
     /// Handles locks and objects whose deadline has passed. Each gets a separate commit, and thus a
-    /// separate token. At most `DUE_PER_ENTRY` of each are handled; the rest stay due, and
-    /// `next_deadline` reports them.
+    /// separate token. At most `DUE_PER_ENTRY` of each are handled, and fewer if they are
+    /// expensive. The rest stay due, and `next_deadline` reports them.
     fn run_due(&mut self, out: &mut ApplyOutput) {
         for _ in 0..DUE_PER_ENTRY {
             let Some(key) = self.locks.first_due(self.stamp) else { break };
             self.system_commit(out, |commit| commit.lock_due(&key));
+            if out.work > self.work_portion() {
+                break;
+            }
         }
         for _ in 0..DUE_PER_ENTRY {
             let Some(key) = self.objects.first_due(self.stamp, self.age(), self.wall) else { return };
             self.system_commit(out, |commit| commit.object_due(&key));
+            if out.work > self.work_portion() {
+                break;
+            }
         }
     }
 
@@ -309,13 +304,7 @@ impl Machine {
     fn apply_txn(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> Option<Reply> {
         // A server-generated request id only identifies a wait. No client retries with it.
         let Some(request) = txn.request.as_ref().filter(|request| !request.is_generated()) else {
-            if let Err(denied) = self.authorize(txn) {
-                return Some(self.reply(Err(denied)));
-            }
-            return match self.run(txn, ticket, out) {
-                TxnOutcome::Replied(result) => Some(self.reply(result)),
-                TxnOutcome::Waiting(_) => None,
-            };
+            return self.apply_without_id(txn, ticket, out);
         };
         let digest = txn.digest();
         let session = match request {
@@ -337,6 +326,10 @@ impl Machine {
         match self.lookup_request(txn, request, digest) {
             Lookup::New => {}
             Lookup::Replied(reply) => return Some(reply),
+            // A worker must be able to finish its work even if no slot is free for the request id.
+            Lookup::Refused(Rejection::RateLimited { .. }) if txn.is_repeatable() => {
+                return self.apply_without_id(txn, ticket, out);
+            }
             Lookup::Refused(rejection) => return Some(self.reply(Err(rejection))),
             Lookup::Waiting(number) => {
                 if let Some(oldest) = self.waits.join(number, ticket) {
@@ -350,10 +343,10 @@ impl Machine {
         if let Err(denied) = self.authorize(txn) {
             return Some(self.reply(Err(denied)));
         }
-        let outcome = self.run(txn, ticket, out);
+        let (outcome, id_fits) = self.run(txn, Some(request), ticket, out);
         // If the transaction has ended the session that its request id belongs to, the reply cannot
         // be stored for retries.
-        let rememberable = session.is_none_or(|id| self.token_of(id) == incarnation);
+        let rememberable = id_fits && session.is_none_or(|id| self.token_of(id) == incarnation);
         match outcome {
             TxnOutcome::Waiting(number) => {
                 if rememberable {
@@ -363,24 +356,34 @@ impl Machine {
                 None
             }
             TxnOutcome::Replied(result) => {
-                // A quota error is not stored for retries, because a retry may fit within the
-                // quota.
-                let is_over_quota =
-                    matches!(&result, Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Quota);
+                // These errors are not stored for retries, because a retry may succeed.
+                let is_temporary = matches!(&result, Err(Rejection::Refused(reason))
+                    if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited));
                 let reply = self.reply(result);
-                if rememberable && !is_over_quota {
+                if rememberable && !is_temporary {
                     self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
                     self.requests.remember_reply(&txn.principal, request, (txn.namespace, digest), &reply, self.stamp);
-                    self.trim_replies_to_quota(txn.namespace);
+                    self.trim_replies(txn.namespace);
                 }
                 Some(reply)
             }
         }
     }
 
+    /// Runs a transaction without remembering it.
+    fn apply_without_id(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> Option<Reply> {
+        if let Err(denied) = self.authorize(txn) {
+            return Some(self.reply(Err(denied)));
+        }
+        match self.run(txn, None, ticket, out).0 {
+            TxnOutcome::Replied(result) => Some(self.reply(result)),
+            TxnOutcome::Waiting(_) => None,
+        }
+    }
+
     fn lookup_request(&mut self, txn: &Txn, request: &RequestId, digest: [u8; 16]) -> Lookup {
         if let RequestId::Session { session, .. } = request
-            && self.session_in(txn.namespace, *session).is_none()
+            && self.session_for(SessionApi::Native, txn.namespace, *session).is_none()
         {
             return Lookup::Refused(forgotten_with_session(*session));
         }
@@ -392,24 +395,33 @@ impl Machine {
         Reply { revision: self.revision, replayed: false, result }
     }
 
-    fn run(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> TxnOutcome {
-        if let Err(rejection) = self.check_txn(txn) {
-            return TxnOutcome::Replied(Err(rejection));
-        }
+    /// Runs a transaction. Also returns whether there is memory to remember it under `request`.
+    fn run(
+        &mut self,
+        txn: &Txn,
+        request: Option<&RequestId>,
+        ticket: Ticket,
+        out: &mut ApplyOutput,
+    ) -> (TxnOutcome, bool) {
+        let mut id_fits = request.is_some_and(|request| self.has_capacity_for_id(txn, request));
+        let cost = match self.check_txn(txn) {
+            Ok(cost) => cost,
+            Err(rejection) => return (TxnOutcome::Replied(Err(rejection)), id_fits),
+        };
         let branch = self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise);
         let ops = branch.ops;
-        let used = self.usage_under_quota(txn.namespace);
+        let before = self.footprint(txn.namespace);
         let mut commit = Commit::new(self, txn, ticket, out, branch.succeeded);
-        let outcome = commit.run(branch, true);
+        let outcome = commit.within_budget(ops, cost, |commit| commit.run(branch, true));
         if outcome.is_err() && commit.keeps_changes {
             commit.finish();
-            return TxnOutcome::Replied(outcome);
+            return (TxnOutcome::Replied(outcome), id_fits);
         }
         let outcome = outcome.and_then(|reply| {
-            used.map_or(Ok(()), |used| commit.enforce_quota(used, ops))?;
+            id_fits = commit.enforce_limits(before, ops, request)?;
             Ok(reply)
         });
-        match outcome {
+        let outcome = match outcome {
             Ok(reply) => match commit.finish() {
                 Some(waiter) => TxnOutcome::Waiting(waiter),
                 None => {
@@ -427,7 +439,8 @@ impl Machine {
                 }
                 TxnOutcome::Replied(Err(rejection))
             }
-        }
+        };
+        (outcome, id_fits)
     }
 }
 
@@ -464,6 +477,8 @@ impl Commit<'_> {
                 }
                 op => self.op(op, alone),
             };
+            self.meter.charge(if let Ok(OpReply::Call(reply)) = &result { reply.encoded_len() } else { 0 });
+            self.check_budget()?;
             match result {
                 Ok(result) => results.push(result),
                 Err(rejection) if alone => return Err(rejection),
@@ -516,11 +531,6 @@ impl Commit<'_> {
                 Ok(OpReply::Done)
             }
             Op::EndLogin { user, login, for_ms } => Ok(self.end_login(user, *login, *for_ms)),
-            // The checksum was compared before the transaction ran.
-            Op::Checksum { .. } => {
-                self.m.sums.record_comparison(self.m.position.index, self.m.stamp);
-                Ok(OpReply::Done)
-            }
             Op::MemberAdd { .. }
             | Op::MemberPromote { .. }
             | Op::MemberRemove { .. }

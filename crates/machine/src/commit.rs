@@ -1,17 +1,19 @@
 //! A transaction while it runs: what it has changed so far, and how to undo that.
 //!
 //! The rules of all primitives are methods of [`Commit`]. They change tables only through it, so
-//! that each change is counted, sent to watchers, and undone if a later operation is refused.
+//! that each change is metered, sent to watchers, and undone if a later operation is refused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::entry::command::{JobId, Limit, ServerInput, Ticket, Txn};
+use crate::entry::coded::encoded;
+use crate::entry::command::{JobId, Limit, ServerInput, SessionApi, Ticket, Txn};
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::{ApplyOutput, Change, FailedCompare, OpReply, Rejection, Reply, SessionEvent, TxnReply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::text;
 use crate::state::Machine;
 use crate::tables::locks::{HoldKey, Lock, LockHold, LockShape};
+use crate::tables::meter::{Meter, written_bytes};
 use crate::tables::objects;
 use crate::tables::schema::{LOCKS, LockEvent, Object, ObjectKey, Stored, has_history, is_watched, kind_of};
 use crate::tables::sessions::{Session, SessionAttrs};
@@ -80,11 +82,28 @@ pub(crate) struct Savepoint {
     index: u32,
 }
 
+/// Derived objects that are out of date. Many changes can affect the same large object, so they
+/// only note it here, and `Commit::batched` writes it once.
+#[derive(Default)]
+pub(crate) struct Deferred {
+    /// Consul nodes, in lower case, whose services must all be copied to the registry again.
+    pub(crate) nodes: BTreeSet<String>,
+    /// The same for single services, by node and id.
+    pub(crate) mirrors: BTreeSet<(String, Box<str>)>,
+    /// Registry services whose instances have changed, each with its evicted drained instances.
+    pub(crate) services: BTreeMap<ObjectKey, Vec<Box<str>>>,
+    /// The number of deleted children, by their parent znode.
+    pub(crate) parents: BTreeMap<ObjectKey, u32>,
+}
+
 /// One transaction while it runs.
 pub(crate) struct Commit<'a> {
     pub(crate) m: &'a mut Machine,
     pub(crate) out: &'a mut ApplyOutput,
     pub(crate) txn: &'a Txn,
+    pub(crate) meter: Meter,
+    /// Set while `Commit::batched` runs.
+    pub(crate) deferred: Option<Deferred>,
     ticket: Ticket,
     /// Whether the reply must be built: for a caller waiting at this member, or for a later retry.
     pub(crate) needs_reply: bool,
@@ -138,6 +157,8 @@ impl<'a> Commit<'a> {
     ) -> Self {
         Self {
             needs_reply: txn.request.is_some() || out.is_awaited(ticket),
+            meter: Meter::unlimited(),
+            deferred: None,
             base: m.revision,
             at: m.revision.next(),
             index: 0,
@@ -168,10 +189,9 @@ impl<'a> Commit<'a> {
 
     /// Makes the changes final. Returns the waiter number if the transaction has started a wait.
     pub(crate) fn finish(mut self) -> Option<WaiterNumber> {
-        while let Some(lock) = self.touched.pop_first() {
-            self.push_lock_change(&lock);
-        }
+        self.push_lock_changes();
         let Self { m, out, .. } = self;
+        out.work += self.meter.spent();
         assert!(m.revision == self.base, "revision {} was taken twice", self.at);
         if self.index > 0 {
             m.revision = self.at;
@@ -190,10 +210,14 @@ impl<'a> Commit<'a> {
                 SessionEvent::ExpiryDropped { .. } | SessionEvent::Checkpoint { .. } => {}
             }
         }
+        // An object may have been small in thousands of steps and large in the last, so it is only
+        // hashed once.
+        let mut hashed = BTreeMap::new();
         for step in &self.undo {
             match step {
                 Undo::Object(key, _) => {
-                    let [name, digest] = objects::checksum_parts(key, m.objects.any(key));
+                    let parts = || objects::checksum_parts(key, m.objects.any(key));
+                    let [name, digest] = *hashed.entry(key).or_insert_with(parts);
                     m.sums.event([sum_event::OBJECT, name, digest]);
                 }
                 Undo::LockHold(key, at, _) => {
@@ -218,6 +242,8 @@ impl<'a> Commit<'a> {
     /// Undoes all changes.
     pub(crate) fn undo(self) {
         let m = self.m;
+        self.out.work += self.meter.spent();
+        m.waits.next = self.new_wait.unwrap_or(m.waits.next);
         if self.keys_changed {
             m.keys.rollback(self.at);
         }
@@ -241,6 +267,11 @@ impl<'a> Commit<'a> {
         self.index = since.index;
     }
 
+    /// What the transaction has done so far: the steps that would undo it, and its changes.
+    pub(crate) fn done(&self) -> (&[Undo], &[Change]) {
+        (&self.undo, &self.out.changes[self.changes_before..])
+    }
+
     /// The newest revision that this transaction sees.
     pub(crate) fn now(&self) -> Revision {
         if self.index > 0 { self.at } else { self.base }
@@ -249,6 +280,12 @@ impl<'a> Commit<'a> {
     pub(crate) fn next_index(&mut self) -> u32 {
         self.index += 1;
         self.index - 1
+    }
+
+    /// Adds the undo record of a step that has written `bytes`, and charges for both.
+    fn push_undo(&mut self, step: Undo, bytes: usize) {
+        self.meter.charge(bytes);
+        self.undo.push(step);
     }
 
     // ---- Keys ----
@@ -274,22 +311,25 @@ impl<'a> Commit<'a> {
         if old != new {
             let key = change.record.key();
             if old != SessionId(0) && self.m.sessions.detach(old, key) {
-                self.undo.push(Undo::Detach(old, Key::from_bytes(key)));
+                self.push_undo(Undo::Detach(old, Key::from_bytes(key)), key.len());
             }
             if new != SessionId(0) && self.m.sessions.attach(new, key) {
-                self.undo.push(Undo::Attach(new, Key::from_bytes(key)));
+                self.push_undo(Undo::Attach(new, Key::from_bytes(key)), key.len());
             }
         }
         let before = change.before.clone();
-        self.out.changes.push(change);
+        self.push_change(change);
         before
     }
 
     // ---- Sessions and waits ----
 
     pub(crate) fn set_session(&mut self, id: SessionId, session: Option<Session>) {
+        // The attributes are shared by all versions of a session.
+        let is_new = self.m.sessions.get(id).is_none();
+        let bytes = session.as_ref().filter(|_| is_new).map_or(0, |session| encoded(&session.attrs).len());
         let old = self.m.sessions.set(id, session);
-        self.undo.push(Undo::Session(id, old));
+        self.push_undo(Undo::Session(id, old), bytes);
     }
 
     /// A live session in the transaction's namespace.
@@ -297,9 +337,10 @@ impl<'a> Commit<'a> {
         self.m.session_in(self.txn.namespace, id)
     }
 
-    /// Looks up the session that will own a lock, key or object. Fails if the session has ended.
+    /// Looks up the session that will own a lock, key or object. Fails if the session has ended,
+    /// or belongs to ZooKeeper or Consul.
     pub(crate) fn live_session(&self, id: SessionId) -> Result<&Session, Rejection> {
-        self.session(id).ok_or(Rejection::SessionExpired { session: id })
+        self.m.session_for(SessionApi::Native, self.txn.namespace, id).ok_or(Rejection::SessionExpired { session: id })
     }
 
     /// The attributes of a session that receives a grant. If the session has been waiting, it may
@@ -327,16 +368,12 @@ impl<'a> Commit<'a> {
             succeeded: self.succeeded,
             target: new.target,
         };
-        let number = self.m.waits.next;
+        let (number, bytes) = (self.m.waits.next, encoded(&waiter).len());
         self.m.waits.next += 1;
         let old = self.m.waits.set(number, Some(waiter));
         assert!(old.is_none(), "waiter {number} already exists");
-        self.undo.push(Undo::Waiter(number, None));
+        self.push_undo(Undo::Waiter(number, None), bytes);
         self.new_wait = Some(number);
-    }
-
-    pub(crate) fn has_become_wait(&self) -> bool {
-        self.new_wait.is_some()
     }
 
     /// Refuses a wait that would not be the only operation of its transaction.
@@ -348,7 +385,8 @@ impl<'a> Commit<'a> {
     /// Ends a wait with its reply.
     pub(crate) fn end_wait(&mut self, number: WaiterNumber, result: Result<OpReply, Rejection>) {
         if let Some(waiter) = self.m.waits.set(number, None) {
-            self.undo.push(Undo::Waiter(number, Some(waiter.clone())));
+            let bytes = waiter.owner.len() + 32 * (waiter.on.len() + waiter.callers.len());
+            self.push_undo(Undo::Waiter(number, Some(waiter.clone())), bytes);
             self.ended_waits.push((number, waiter, result));
         }
     }
@@ -371,28 +409,40 @@ impl<'a> Commit<'a> {
 
     pub(crate) fn set_lock(&mut self, key: &ObjectKey, lock: Option<Lock>) {
         let old = self.m.locks.set_lock(key, lock);
-        self.undo.push(Undo::Lock(key.clone(), old));
+        self.push_undo(Undo::Lock(key.clone(), old), key.as_bytes().len());
     }
 
     pub(crate) fn set_lock_shape(&mut self, key: &ObjectKey, shape: Option<LockShape>) {
         let old = self.m.locks.set_shape(key, shape);
-        self.undo.push(Undo::LockShape(key.clone(), old));
+        let slots = shape.map_or(0, |shape| shape.permits as usize);
+        self.push_undo(Undo::LockShape(key.clone(), old), key.as_bytes().len() + 4 * slots);
     }
 
     pub(crate) fn set_lock_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: Option<LockHold>) {
+        let bytes = hold.as_ref().map_or(0, |hold| {
+            let published = hold.published.as_ref().map_or(0, |published| published.value.len());
+            hold.holder.owner.len() + published + 64 * hold.slots.len()
+        });
         let old = self.m.locks.set_hold(key, at, hold);
-        self.undo.push(Undo::LockHold(key.clone(), at, old.map(Box::new)));
+        self.push_undo(Undo::LockHold(key.clone(), at, old.map(Box::new)), bytes);
     }
 
     /// Appends an event to a lock's event history in place. Fails, and returns the event, if the
     /// lock has no history yet.
     pub(crate) fn push_lock_event(&mut self, key: &ObjectKey, event: LockEvent) -> Result<(), LockEvent> {
+        let bytes = event.owner.len() + event.detail.len();
         let removed = self.m.objects.push_lock_event(key, event)?;
-        self.undo.push(Undo::LockEvent(key.clone(), removed.map(Box::new)));
+        self.push_undo(Undo::LockEvent(key.clone(), removed.map(Box::new)), bytes);
         Ok(())
     }
 
-    /// Sends the new state of a lock to watchers.
+    /// Sends the final state of the `touched` locks to watchers. No operation may follow.
+    pub(crate) fn push_lock_changes(&mut self) {
+        while let Some(lock) = self.touched.pop_first() {
+            self.push_lock_change(&lock);
+        }
+    }
+
     fn push_lock_change(&mut self, key: &ObjectKey) {
         // For a `Lock::Plain`, watchers already got the change when the lock was granted.
         if matches!(self.m.locks.get(key), Some(Lock::Plain(_))) {
@@ -418,6 +468,7 @@ impl<'a> Commit<'a> {
     }
 
     pub(crate) fn push_change(&mut self, change: Change) {
+        self.meter.charge(change.record.as_bytes().len());
         self.out.changes.push(change);
     }
 
@@ -465,15 +516,23 @@ impl<'a> Commit<'a> {
             // exception is a deleted znode, whose old ACL decides who may see the deletion.
             let removed = old.as_ref().filter(|old| new.is_none() && matches!(old, Object::Znode(_)));
             let before = removed.map(|removed| objects::record(key, Some(removed), self.at, index));
-            self.out.changes.push(Change { record, before });
+            if let Some(before) = &before {
+                self.meter.charge(before.as_bytes().len());
+            }
+            self.push_change(Change { record, before });
         }
-        self.undo.push(Undo::Object(key.clone(), old));
+        self.push_object_undo(key, old, new.as_ref());
     }
 
     /// Puts, replaces or removes an unwatched object, without advancing the revision.
     pub(crate) fn set_object_silently(&mut self, key: &ObjectKey, new: Option<Object>) {
-        let old = self.m.objects.set(key, new);
-        self.undo.push(Undo::Object(key.clone(), old));
+        let old = self.m.objects.set(key, new.clone());
+        self.push_object_undo(key, old, new.as_ref());
+    }
+
+    fn push_object_undo(&mut self, key: &ObjectKey, old: Option<Object>, new: Option<&Object>) {
+        let bytes = key.as_bytes().len() + new.map_or(0, |new| written_bytes(old.as_ref(), new));
+        self.push_undo(Undo::Object(key.clone(), old), bytes);
     }
 
     /// Issues this revision as a token of the object. A commit can do that only once for each

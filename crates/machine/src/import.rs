@@ -128,7 +128,6 @@ impl Machine {
                 on_expire: OnExpire::Delete,
                 name: Box::default(),
                 metadata: Vec::new(),
-                alias: None,
                 secret: None,
             };
             let attrs = SessionAttrs {

@@ -61,10 +61,11 @@ pub use rules::schedules::DueSchedule;
 pub use rules::tree::acl_allows;
 pub use snapshot::SnapshotLoader;
 pub use snapshot_items::SnapshotItem;
-pub use state::{BEHAVIOUR, LockCounts, Machine, Memory, MemoryLimits, Position};
+pub use state::{BEHAVIOUR, LockCounts, Machine, Memory, MemoryLevel, MemoryLimits, Position};
 pub use tables::keys::{ChangeSlice, Cost};
 pub use tables::locks::{HoldInfo, HoldMode, LockInfo, PERMITS_MAX, Permits, WaiterInfo};
 pub use tables::members::MEMBERS_MAX;
+pub use tables::memory::format_size;
 pub use tables::permissions::{PermissionSet, UserAuth, Verb};
 pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{

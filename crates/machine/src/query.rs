@@ -3,8 +3,6 @@
 //!
 //! A read changes nothing and only sees whole commits. The state may be behind: for a linearizable
 //! read, the caller does a read index first.
-//!
-//! Deleting, releasing, ending and compacting are admitted even when memory is full.
 
 use std::fmt;
 use std::ops::Bound;
@@ -12,7 +10,7 @@ use tenure_wire::tenure::v1;
 
 use crate::entry::check;
 use crate::entry::codec::MAX_DEPTH;
-use crate::entry::command::{MemberRole, Op, Range, Ticket, Txn};
+use crate::entry::command::{Limit, MemberRole, Op, Range, Ticket, Txn};
 use crate::entry::consul;
 use crate::entry::record::Record;
 use crate::entry::reply::{Holder, MemberRecord, OpReply, RangeReply, Rejection, Reply, TxnReply};
@@ -66,17 +64,6 @@ impl Txn {
     }
 }
 
-/// An upper bound of the memory that the values in a reply take while it is stored for retries.
-fn reply_growth(ops: &[Op]) -> u64 {
-    let returns_values = |op: &Op| match op {
-        Op::Range(range) => !range.count_only,
-        Op::Put(put) => put.prev,
-        Op::Txn(sub) => reply_growth(&sub.then).max(reply_growth(&sub.otherwise)) > 0,
-        _ => false,
-    };
-    if ops.iter().any(returns_values) { crate::tables::requests::BODY_BYTES_MAX as u64 } else { 0 }
-}
-
 fn ops_read_only(ops: &[Op]) -> bool {
     ops.iter().all(|op| match op {
         Op::Range(_) => true,
@@ -126,6 +113,12 @@ impl Machine {
     /// same checksum.
     pub fn checksum(&self) -> u64 {
         self.sums.now()
+    }
+
+    /// The checksum after the entry at `index`. `None` if that entry is not applied yet, or was
+    /// applied too long ago.
+    pub fn checksum_at(&self, index: Index) -> Option<u64> {
+        self.sums.at(index).filter(|_| index <= self.position.index)
     }
 }
 
@@ -217,8 +210,8 @@ impl Machine {
     }
 
     /// The keys attached to a session, in key order.
-    pub fn session_keys(&self, id: SessionId) -> Vec<Key> {
-        self.sessions.keys(id).cloned().collect()
+    pub fn session_keys(&self, id: SessionId) -> impl Iterator<Item = &Key> {
+        self.sessions.keys(id)
     }
 
     /// The locks, reservations, instances, znodes and waits of a session.
@@ -382,6 +375,11 @@ impl Machine {
             requests: self.requests.len(),
         }
     }
+
+    /// The number of idempotency records, in all namespaces, that wait for a reconciliation.
+    pub fn undecided_records(&self) -> u64 {
+        self.objects.indexes.undecided_records
+    }
 }
 
 /// Describes an object that belongs to a session as a resource of that session.
@@ -419,6 +417,13 @@ impl Machine {
         self.memory_limits = limits;
     }
 
+    /// The operation that a leader should propose if the state has a different memory limit than
+    /// this member.
+    pub fn memory_limit_due(&self) -> Option<Op> {
+        let value = Some(self.memory_limits.hard).filter(|hard| *hard > 0).unwrap_or(u64::MAX);
+        (value != self.limit(Limit::MemoryBytes)).then_some(Op::SetLimit { limit: Limit::MemoryBytes, value })
+    }
+
     /// Whether a transaction may be proposed now.
     pub fn admit(&self, txn: &Txn) -> Result<(), Overload> {
         let depth = txn.depth();
@@ -429,60 +434,12 @@ impl Machine {
                 limit: MAX_DEPTH as u64,
             });
         }
-        let limit = self.memory_limits.hard;
-        let growth_of = |ops: &[Op]| {
-            let reply = if txn.request.is_some() { reply_growth(ops) } else { 0 };
-            self.ops_growth(txn.namespace, ops) + reply
-        };
-        let growth = growth_of(&txn.then).max(growth_of(&txn.otherwise));
-        if limit == 0 || growth == 0 {
-            return Ok(());
+        let Memory { used, hard, .. } = self.memory();
+        if self.is_blocked_by_history(txn) {
+            Err(Overload { subject: "bytes of memory", used, limit: hard })
+        } else {
+            Ok(())
         }
-        let Memory { used, history, .. } = self.memory();
-        if used + growth <= limit {
-            return Ok(());
-        }
-        // Old versions, and the values that this transaction replaces, will be freed. Until then
-        // they still take memory.
-        let lasting = |ops| used - history + growth_of(ops).saturating_sub(self.replaced_bytes(ops));
-        let fits = lasting(&txn.then).max(lasting(&txn.otherwise)) <= limit;
-        if fits && used + growth <= limit + limit / 16 {
-            return Ok(());
-        }
-        Err(Overload { subject: "bytes of memory", used, limit })
-    }
-
-    /// The size of the existing records that the operations would overwrite.
-    fn replaced_bytes(&self, ops: &[Op]) -> u64 {
-        let replaced = ops.iter().map(|op| match op {
-            Op::Put(put) => self.keys.for_key(put.key.as_bytes()).held_bytes(put.key.as_bytes()),
-            _ => 0,
-        });
-        replaced.sum()
-    }
-
-    /// Whether a transaction would add nothing in the current state: it returns a stored reply,
-    /// frees something, or has a compare that fails. Then it may be proposed even when memory is
-    /// full.
-    pub fn adds_no_state(&self, txn: &Txn) -> bool {
-        if txn.depth() > MAX_DEPTH || self.check_txn(txn).is_err() {
-            return false;
-        }
-        self.branch_adds_nothing(
-            txn.namespace,
-            &self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise),
-        )
-    }
-
-    fn branch_adds_nothing(&self, namespace: NamespaceId, branch: &Branch<'_>) -> bool {
-        let adds = |op: &Op| match op {
-            Op::Call(logged) => !logged.call.adds_nothing(self, namespace),
-            Op::Put(_) | Op::SessionCreate(_) | Op::Tick(_) => true,
-            Op::Tree(write) => write.growth() > 0,
-            Op::Consul(write) => write.growth() > 0,
-            _ => false,
-        };
-        !branch.ops.iter().any(adds) && branch.nested.iter().all(|branch| self.branch_adds_nothing(namespace, branch))
     }
 
     /// The earliest log time at which a wait, lock or object is due. The leader must propose an
@@ -562,34 +519,9 @@ impl Machine {
         })
     }
 
-    /// The checksum that a leader should propose so that all members compare their states. Due from
-    /// time to time while there are changes, until it has been applied.
-    pub fn checksum_due(&self) -> Option<Op> {
-        let due = self.sums.due(self.position.index, self.stamp);
-        due.then(|| Op::Checksum { at: self.position.index, sum: self.sums.now() })
-    }
-
     /// Frees the memory of about `budget` compacted changes. Returns true if there is more.
     pub fn maintain(&mut self, budget: usize) -> bool {
         self.keys.maintain(budget)
-    }
-
-    /// An upper bound of the bytes that operations add. Operations that free something count as
-    /// zero, although they leave tombstones.
-    pub(crate) fn ops_growth(&self, namespace: NamespaceId, ops: &[Op]) -> u64 {
-        /// The overhead of each key, besides the bytes of key and value.
-        const ITEM_BYTES: u64 = 512;
-        let growth = ops.iter().map(|op| match op {
-            Op::Put(p) => ITEM_BYTES + (2 * p.key.as_bytes().len() + p.value.len()) as u64,
-            Op::SessionCreate(create) => create.growth(),
-            Op::Tree(write) => write.growth(),
-            Op::Consul(write) => write.growth(),
-            Op::Call(logged) => logged.call.growth() + self.scheduled_growth(namespace, op),
-            Op::Tick(_) => self.scheduled_growth(namespace, op),
-            Op::Txn(sub) => self.ops_growth(namespace, &sub.then).max(self.ops_growth(namespace, &sub.otherwise)),
-            _ => 0,
-        });
-        growth.sum()
     }
 }
 

@@ -1,31 +1,50 @@
 //! Turns the state of a backup into the first state of another cluster.
 //!
-//! Keys, sessions, locks, waits and remembered requests are those of the backup. The table of
-//! members is empty, and the members of the new cluster register again. Everything before the
-//! restore is compacted, so an old watch or read fails instead of missing changes.
+//! The old cluster may have continued after the backup, so clients may have seen things that the
+//! restore takes back. The backup cannot say which clients, so the restore treats all alike:
+//!
+//! - Every session ends, of every protocol, with its locks, ephemeral znodes and attached keys.
+//!   Every wait ends. So a client learns of the loss at its first contact.
+//! - All history is compacted, so an old watch or read fails instead of missing changes.
+//! - Indexes that clients poll move to the revision of the restore, so a blocking query with an
+//!   older index returns at once.
+//!
+//! Running attempts and delivered jobs have no session, and keep their leases: a worker that is
+//! still alive can finish, and its work does not run again. Tokens of the lost period match
+//! nothing. The table of members is empty, and the members of the new cluster register again.
 //!
 //! # Tokens and numbers
 //!
-//! Tokens must never be issued twice, although the old cluster may have continued after the backup.
-//! So the new state begins at a revision that the old cluster cannot have reached by counting: 2^20
-//! for each second since 2020. Every later token is larger. The log also continues at that number
-//! or above, because the tokens of etcd leases are log indexes.
+//! Tokens must never be issued twice. So the new state begins at a revision that the old cluster
+//! cannot have reached by counting: 2^20 for each second since 2020. Every later token is larger.
+//! The log also continues at that number or above, because the tokens of etcd leases are log
+//! indexes.
 //!
 //! Other numbers that are issued once skip ahead in the same way: those of sequences, of versions
-//! and schemas of configurations, of reservations, and the access revision. The gap is 2^20 for
-//! each second since the backup. It also applies to objects that are created later.
+//! and schemas of configurations, of reservations, Consul's `LockIndex`, and the access revision.
+//! All gaps together equal the new revision, so the numbers also grow from one restore to the next,
+//! whichever backup each uses. Sequential znode names have only 32 bits, so their gap is bounded:
+//! see `skip_names`.
+//! Both gaps also apply to objects that are created later,
+//! because an object of that name may have existed in the lost period.
+//!
+//! The versions of existing znodes skip the bounded gap too, because they are the only condition
+//! that a ZooKeeper client can put on a write.
 //!
 //! # Limits
 //!
-//! A session whose owner does not renew it in time ends, as after any outage. The owner of a lock
-//! in the backup may have lost it later in the old cluster. Only the check of the token at the
-//! resource detects that.
+//! A client that has not reached the new cluster yet still believes in its lock, which another
+//! client can now get. Only the check of the token at the resource detects that.
 
-use crate::commit::sum_event;
-use crate::entry::reply::Rejection;
+use crate::commit::{Commit, sum_event};
+use crate::entry::command::{Ticket, Txn};
+use crate::entry::consul::{CatalogService, ConsulKey, TableIndex};
+use crate::entry::reply::{ApplyOutput, Rejection};
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::tree::Znode;
 use crate::state::{Machine, Position};
 use crate::tables::history::{ChangeRing, CompactionMarks};
-use crate::tables::schema::{Config, Object, Pool, Stored};
+use crate::tables::schema::{Config, Object, ObjectKey, Pool, Service, Stored};
 use crate::types::*;
 
 /// Revisions stay below this limit, so that they are exact as JSON numbers.
@@ -33,9 +52,10 @@ const REVISION_END: u64 = 1 << 53;
 
 /// 2020-01-01, where the revisions of restored states begin to count.
 const EPOCH_UNIX_MS: u64 = 1_577_836_800_000;
-/// The smallest gap in issued numbers. A minimum is needed because the clocks at backup and restore
-/// may differ.
+/// The smallest gap in issued numbers. It applies if an operator chooses a very low revision.
 const GAP_MIN: u64 = 1_000;
+/// The usual minimum of sequential names that each znode skips.
+const NAMES_SKIPPED: u64 = 10_000_000;
 
 /// The revision of a state that is restored at this time: 2^20 for each second since 2020, and zero
 /// before. Counting cannot reach it, and each later restore gets a higher one.
@@ -60,17 +80,19 @@ impl Machine {
             return Err(Rejection::invalid("a clone needs its own cluster id, which cannot be zero"));
         }
         self.snapshot_abort();
-        self.leave_gap(revision.0.saturating_sub(revision_at(self.wall.0).0).max(GAP_MIN));
+        // Members go first: Consul's catalog keeps the node of a member whose session ends.
+        self.members.clear();
+        self.end_sessions_at(revision);
+        self.advance_numbers(revision.0.saturating_sub(self.gap).max(GAP_MIN));
         if let Some((cluster, issuer)) = identity {
             (self.cluster, self.issuer) = (cluster, issuer);
         }
-        self.revision = revision;
+        self.restored_at = revision;
         self.compact_floor = revision.0 as i64;
         self.keys.compact(revision);
         self.ring = ChangeRing::load(Vec::new(), revision);
         self.busy_ring = ChangeRing::busy(revision);
         self.marks = CompactionMarks::default();
-        self.members.clear();
         self.forget_token_key();
         self.position.index = Index(self.position.index.0.max(revision.0));
         self.sums.event([sum_event::RESTORED, revision.0, self.cluster]);
@@ -78,21 +100,103 @@ impl Machine {
         Ok(self.position)
     }
 
-    /// Advances every counter that issues unique numbers by `gap`.
-    fn leave_gap(&mut self, gap: u64) {
+    /// The revision at which this state began after its newest restore, or zero if it was never
+    /// restored. A client that has only seen lower revisions may have seen changes that are lost.
+    pub fn restored_at(&self) -> Revision {
+        self.restored_at
+    }
+
+    /// Ends all waits and sessions in one commit, which takes `revision`. No lower revision is
+    /// safe, because the old cluster may have used it for other changes.
+    fn end_sessions_at(&mut self, revision: Revision) {
+        let waits: Vec<_> = self.waits.table.iter().map(|(number, _)| *number).collect();
+        let sessions: Vec<_> = self.sessions.table.iter().map(|(id, _)| *id).collect();
+        self.revision = Revision(revision.0 - 1);
+        let (system, mut out) = (Txn::default(), ApplyOutput::default());
+        let mut commit = Commit::new(self, &system, Ticket::default(), &mut out, true);
+        // Waits end first, or callers that are gone would be granted locks, attempts and jobs.
+        for number in waits {
+            let reason = "the wait has ended, because the cluster was restored from a backup: ask again";
+            commit.end_wait(number, Err(RuleError::new(RuleErrorCode::Cancelled, reason).into()));
+        }
+        for id in sessions {
+            commit.end_session(id).expect("without waiters, the end of a session grants nothing that could be refused");
+        }
+        commit.finish();
+        self.revision = revision;
+    }
+
+    /// Advances every counter that issues unique numbers by `gap`, and every index that clients
+    /// poll to the current revision.
+    fn advance_numbers(&mut self, gap: u64) {
+        let now = self.revision;
         self.gap = self.gap.saturating_add(gap);
+        self.first_znode_sequence = skip_names(self.first_znode_sequence, gap);
         let numbered = self.objects.table.iter().filter_map(|(key, object)| {
-            let after = match object.clone() {
+            let after = match object {
                 Object::Sequence(it) => it.after_gap(gap).into_object(),
-                Object::Config(it) => Config::clone(&it).after_gap(gap).into_object(),
-                Object::Pool(it) => Pool { granted: it.granted.saturating_add(gap), ..*it }.into_object(),
+                Object::Config(it) => Config::clone(it).after_gap(gap).into_object(),
+                Object::Pool(it) => Pool { granted: it.granted.saturating_add(gap), ..**it }.into_object(),
                 Object::Access(it) => it.after_gap(gap).into_object(),
+                Object::Znode(it) => {
+                    let [creations, version, acl_version] =
+                        [it.creations, it.version, it.acl_version].map(|number| skip_names(number, gap));
+                    Znode { creations, version, acl_version, ..Znode::clone(it) }.into_object()
+                }
+                Object::Service(it) => Service { index: now, ..Service::clone(it) }.into_object(),
+                Object::CatalogService(it) => {
+                    CatalogService { modified: now, ..CatalogService::clone(it) }.into_object()
+                }
+                // The index of a read of one key must stay its `ModifyIndex`, because some clients
+                // use it for check-and-set.
+                Object::ConsulKey(it) => {
+                    let lock_index = if it.lock_index == 0 { 0 } else { it.lock_index.saturating_add(gap) };
+                    ConsulKey { modified: now, lock_index, ..ConsulKey::clone(it) }.into_object()
+                }
                 _ => return None,
             };
             Some((key.clone(), after))
         });
         for (key, after) in numbered.collect::<Vec<_>>() {
             self.objects.set(&key, Some(after));
+        }
+        // Keys of the lost period have vanished without tombstones. The catalog's index stays zero
+        // until Consul's API is used.
+        let catalog = (self.table_index(TableIndex::CATALOG) > 0).then_some(TableIndex::CATALOG);
+        for table in [TableIndex::REAPED_TOMBSTONES, TableIndex::SESSIONS].into_iter().chain(catalog) {
+            let key = ObjectKey::of::<TableIndex>(NamespaceId::DEFAULT, table.as_bytes());
+            self.objects.set(&key, Some(TableIndex { value: now.0 }.into_object()));
+        }
+    }
+}
+
+/// The suffix of a znode's next sequential child after a restore, where `gap` is that of other
+/// numbers.
+///
+/// It skips `NAMES_SKIPPED`, and up to as many more: 1,024 for each second on the clock,
+/// starting over at the limit. So two restores of one backup continue at different names. It never
+/// skips more than 1/64 of the names that are left, so no number of restores overflows the counter.
+fn skip_names(next: i32, gap: u64) -> i32 {
+    let left = u64::from(i32::MAX.abs_diff(next));
+    next + (NAMES_SKIPPED + (gap >> 10) % NAMES_SKIPPED).min(left / 64) as i32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gap_in_sequential_names_is_bounded_and_never_overflows() {
+        for gap in [GAP_MIN, 86_400 << 20, (NAMES_SKIPPED << 10) - 1, u64::MAX] {
+            assert!((10_000_000..20_000_000).contains(&skip_names(0, gap)), "{gap}");
+            let mut next = 0;
+            for _ in 0..500 {
+                let after = skip_names(next, gap);
+                assert!(after > next && after - next < 20_000_000, "{next} became {after}");
+                next = after;
+            }
+            assert_eq!(skip_names(i32::MAX, gap), i32::MAX);
+            assert!(skip_names(i32::MIN, gap) > i32::MIN);
         }
     }
 }

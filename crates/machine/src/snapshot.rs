@@ -117,6 +117,9 @@ impl Machine {
         b.varint(self.keys.compacted().0);
         b.signed(self.compact_floor);
         b.varint(self.gap);
+        if self.gap > 0 {
+            (self.restored_at, self.first_znode_sequence).write(&mut b);
+        }
         b.varint(self.waits.next);
         b.varint(self.requests.next_order);
         b.varint(self.ring.floor().0);
@@ -129,6 +132,7 @@ impl Machine {
             b.varint(u64::from(namespace.0));
             b.varint(compacted.0);
         });
+        Vec::from_iter(self.work_debts.clone()).write(&mut b);
         b
     }
 
@@ -301,6 +305,9 @@ impl SnapshotLoader {
         self.compacted = Revision(r.varint(SUBJECT)?);
         m.compact_floor = r.signed(SUBJECT)?;
         m.gap = r.varint(SUBJECT)?;
+        if m.gap > 0 {
+            (m.restored_at, m.first_znode_sequence) = Coded::read(r, SUBJECT)?;
+        }
         m.waits.next = r.varint(SUBJECT)?;
         m.requests.next_order = r.varint(SUBJECT)?;
         self.ring_floor = Revision(r.varint(SUBJECT)?);
@@ -309,6 +316,7 @@ impl SnapshotLoader {
             m.limits[limit as usize - 1] = r.varint(SUBJECT)?;
         }
         self.cuts = r.list(SUBJECT, |r| Ok((NamespaceId(r.u32(SUBJECT)?), Revision(r.varint(SUBJECT)?))))?;
+        m.work_debts = Vec::<(Box<str>, u64)>::read(r, SUBJECT)?.into_iter().collect();
         if self.compacted > m.revision || self.cuts.iter().any(|(_, to)| *to > m.revision) {
             return Err(DecodeError::Malformed { subject: SUBJECT });
         }
@@ -430,7 +438,6 @@ mod tests {
             on_expire: OnExpire::Delete,
             name: "n".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         };
         let txns = vec![Txn::of(Op::SessionCreate(create))];

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use crate::entry::command::Limit;
+use crate::entry::command::{Limit, SessionApi};
 use crate::metrics::MachineMetrics;
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::RunningSnapshot;
@@ -11,6 +11,7 @@ use crate::tables::counts::ByNamespace;
 use crate::tables::history::{ChangeRing, Checksums, CompactionMarks, RevisionTimes};
 use crate::tables::locks::Locks;
 use crate::tables::members::Members;
+use crate::tables::memory::Tier;
 use crate::tables::objects::Objects;
 use crate::tables::requests::Requests;
 use crate::tables::schema::{ObjectKey, Stored, is_busy, kind_of};
@@ -37,13 +38,13 @@ pub struct LockCounts {
     pub searches_given_up: u64,
 }
 
-/// Limits of the accounted memory. They are flags of one member, and apply never reads them. Zero
-/// means no limit.
+/// Limits of the accounted memory. They are flags of one member, and apply never reads them: the
+/// leader copies its hard limit into the state, as `Limit::MemoryBytes`. Zero means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryLimits {
     /// The memory usage above which history is compacted sooner.
     pub soft: u64,
-    /// The memory usage above which all writes that grow the state are rejected.
+    /// The memory usage that no write may exceed. See `Tier` for what is refused earlier.
     pub hard: u64,
 }
 
@@ -51,7 +52,7 @@ impl MemoryLimits {
     /// The usage above which finished work should be dropped, before writes have to be refused.
     /// `None` without a limit.
     pub(crate) fn reclaim_threshold(&self) -> Option<u64> {
-        [self.soft, self.hard - self.hard / 8].into_iter().filter(|limit| *limit > 0).min()
+        [self.soft, self.hard - self.hard / 4].into_iter().filter(|limit| *limit > 0).min()
     }
 }
 
@@ -66,6 +67,57 @@ pub struct Memory {
     pub records: u64,
     pub soft: u64,
     pub hard: u64,
+}
+
+/// How close the state is to the hard memory limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MemoryLevel {
+    Normal = 0,
+    /// All writes still succeed.
+    Filling = 1,
+    /// New records and jobs are refused, and soon other new data. Sessions, locks and overwrites
+    /// still work.
+    DataRefused = 2,
+    /// New sessions and locks are refused too.
+    Full = 3,
+}
+
+impl Memory {
+    /// The bytes that compaction cannot free. Unlike `used`, they are equal on all members.
+    pub fn lasting(&self) -> u64 {
+        self.used - self.history
+    }
+
+    pub fn level(&self) -> MemoryLevel {
+        let levels = [MemoryLevel::Full, MemoryLevel::DataRefused, MemoryLevel::Filling];
+        let is_reached = |level: &MemoryLevel| self.bytes_until(*level).is_some_and(|left| left.contains(&0));
+        levels.into_iter().find(is_reached).unwrap_or(MemoryLevel::Normal)
+    }
+
+    /// By how many bytes `lasting` and `used` can grow until a level is reached. `None` without a
+    /// limit. `used` has higher thresholds, because history is usually compacted long before.
+    pub fn bytes_until(&self, level: MemoryLevel) -> Option<[u64; 2]> {
+        let ceiling = |tier: Tier| tier.ceiling(self.hard) - self.margin();
+        let [lasting, used] = match level {
+            MemoryLevel::Normal => [0, 0],
+            // Finished work is kept up to 75%, so a healthy state may stay there for ever.
+            MemoryLevel::Filling => [self.hard / 100 * 77, self.hard / 100 * 80],
+            MemoryLevel::DataRefused => [Tier::Traffic, Tier::Data].map(ceiling),
+            MemoryLevel::Full => [Tier::Coordination, Tier::Release].map(ceiling),
+        };
+        (self.hard > 0).then(|| [lasting.saturating_sub(self.lasting()), used.saturating_sub(self.used)])
+    }
+
+    /// Whether a new key with a large value would be refused.
+    pub fn refuses_keys(&self) -> bool {
+        self.hard > 0 && self.used + self.margin() > Tier::Data.ceiling(self.hard)
+    }
+
+    /// The size of a large request. A refused request adds nothing, so usage stops up to that far
+    /// below a ceiling.
+    fn margin(&self) -> u64 {
+        (self.hard / 64).min(2 << 20)
+    }
 }
 
 /// The replicated state machine.
@@ -83,6 +135,10 @@ pub struct Machine {
     /// The total amount by which restores from backup have advanced the counters, to avoid
     /// reissuing numbers. Counters of new objects start after this value; see `restore.rs`.
     pub(crate) gap: u64,
+    /// Like `gap`, for the sequential children of new znodes.
+    pub(crate) first_znode_sequence: i32,
+    /// The first revision after the newest restore, or zero.
+    pub(crate) restored_at: Revision,
     /// etcd's compacted revision, which is -1 before the first compaction and can become 0.
     pub(crate) compact_floor: i64,
     pub(crate) keys: AllKeys,
@@ -98,6 +154,8 @@ pub struct Machine {
     pub(crate) members: Members,
     pub(crate) marks: CompactionMarks,
     pub(crate) sums: Checksums,
+    /// The recent expensive work of each user, in logical bytes: see `budget.rs`.
+    pub(crate) work_debts: BTreeMap<Box<str>, u64>,
     /// The cost of the deadlock searches in the current log entry: see `deadlocks.rs`.
     pub(crate) deadlock_search_cost: (Index, usize),
     // The fields below are local to this member and not replicated. They never affect the result of
@@ -134,6 +192,8 @@ impl Machine {
             issuer: [0; 16],
             limits: Limit::ALL.map(Limit::default_value),
             gap: 0,
+            first_znode_sequence: 0,
+            restored_at: Revision(0),
             compact_floor: -1,
             keys: AllKeys::default(),
             sessions: Sessions::default(),
@@ -146,6 +206,7 @@ impl Machine {
             members: Members::default(),
             marks: CompactionMarks::default(),
             sums: Checksums::new(Index(0), 0),
+            work_debts: BTreeMap::new(),
             memory_limits: MemoryLimits::default(),
             snapshot: None,
             lock_counts: LockCounts::default(),
@@ -196,6 +257,11 @@ impl Machine {
     /// A live session of a namespace. Sessions of other namespaces are not found.
     pub(crate) fn session_in(&self, namespace: NamespaceId, id: SessionId) -> Option<&Session> {
         self.sessions.get(id).filter(|session| session.attrs.namespace == namespace)
+    }
+
+    /// A live session of a namespace that `api` can use. For other APIs, its id does not exist.
+    pub(crate) fn session_for(&self, api: SessionApi, namespace: NamespaceId, id: SessionId) -> Option<&Session> {
+        self.session_in(namespace, id).filter(|session| api.can_use(session.attrs.create.api))
     }
 
     pub(crate) fn token_of(&self, session: SessionId) -> Option<SessionToken> {

@@ -341,22 +341,21 @@ impl ImportedState {
         key
     }
 
+    /// The state of a new cluster, with new ids. Call [`Self::finalize`] first.
+    pub fn into_machine(mut self) -> Result<Machine, ImportError> {
+        (self.state.cluster, self.state.issuer) = (backup::cluster_id()?, backup::random()?);
+        self.state.position.index = self.state.position.index.max(Index(self.state.revision.0));
+        Machine::import(self.state).map_err(|error| ImportError::InvalidData(error.to_string()))
+    }
+
     /// Creates the data directory for the first member of a new cluster. Call [`Self::finalize`]
     /// first.
-    pub fn create_cluster(
-        mut self,
-        data_dir: &Path,
-        name: &str,
-        cluster_token: &str,
-    ) -> Result<NewCluster, ImportError> {
+    pub fn create_cluster(self, data_dir: &Path, name: &str, cluster_token: &str) -> Result<NewCluster, ImportError> {
         backup::check_empty(data_dir)?;
-        let (cluster, issuer, storage) = (backup::cluster_id()?, backup::random()?, backup::random()?);
-        let read = self.sum();
-        (self.state.cluster, self.state.issuer) = (cluster, issuer);
-        let (index, revision) = (&mut self.state.position.index, self.state.revision);
-        *index = Index(index.0.max(revision.0));
-        let index = index.0;
-        let mut machine = Machine::import(self.state).map_err(|error| ImportError::InvalidData(error.to_string()))?;
+        let (read, storage) = (self.sum(), backup::random()?);
+        let mut machine = self.into_machine()?;
+        let (cluster, issuer, revision) = (machine.cluster(), machine.issuer(), machine.revision());
+        let index = machine.position().index.0;
         let member = member_id(name, cluster_token);
         let restore = RestoreOptions {
             member,

@@ -137,18 +137,22 @@ impl Backup {
         Ok(Self { bytes, digest, position: machine.position(), voters, learners, machine })
     }
 
-    /// Creates the data directory of a single-member cluster from the backup. Returns the position
-    /// where its log begins.
-    pub fn restore(mut self, directory: &mut dyn Disk, restore: &RestoreOptions) -> Result<Position, BackupError> {
-        let position = self.machine.restore(restore.revision, restore.identity).map_err(|rejection| {
+    /// Creates the data directory of a single-member cluster from the state of a backup, in any
+    /// format. Returns the position where its log begins.
+    pub fn restore(
+        mut machine: Machine,
+        directory: &mut dyn Disk,
+        restore: &RestoreOptions,
+    ) -> Result<Position, BackupError> {
+        let position = machine.restore(restore.revision, restore.identity).map_err(|rejection| {
             let reason = match rejection {
                 Rejection::Invalid { reason } => reason.into(),
                 other => other.to_string(),
             };
             BackupError::Refused { reason }
         })?;
-        assert_eq!(self.machine.position(), position, "the log continues where the state ends");
-        create_from_import(directory, &mut self.machine, restore)?;
+        assert_eq!(machine.position(), position, "the log continues where the state ends");
+        create_from_import(directory, &mut machine, restore)?;
         Ok(position)
     }
 }
@@ -271,6 +275,18 @@ mod tests {
             self.run(Op::Put(Put { key, value, session, prev: false, keep_value: false, keep_session: false })).0
         }
 
+        fn open_session(&mut self, id: u64) {
+            self.run(Op::SessionCreate(SessionCreate {
+                id: SessionId(id),
+                api: SessionApi::Native,
+                ttl_ms: 60_000,
+                on_expire: OnExpire::Delete,
+                name: "".into(),
+                metadata: Vec::new(),
+                secret: None,
+            }));
+        }
+
         fn lock(&mut self, name: &str, session: u64) -> u64 {
             let acquire = v1::LockAcquireRequest { name: name.into(), session, ..Default::default() };
             crate::member::tests::token_of(&self.run(acquire.into()).1).expect("it is granted")
@@ -290,16 +306,7 @@ mod tests {
     /// lock's token.
     fn saved() -> (MemoryDisk, String, u64) {
         let mut old = SingleMember::start(MemoryDisk::new(), 1);
-        old.run(Op::SessionCreate(SessionCreate {
-            id: SessionId(9),
-            api: SessionApi::Native,
-            ttl_ms: 60_000,
-            on_expire: OnExpire::Delete,
-            name: "".into(),
-            metadata: Vec::new(),
-            alias: None,
-            secret: None,
-        }));
+        old.open_session(9);
         old.put("k");
         let token = old.lock("held", 9);
         let file = old.backup();
@@ -327,7 +334,7 @@ mod tests {
         );
         let issuer = backup.machine.issuer();
         let mut directory = MemoryDisk::new();
-        let position = backup.restore(&mut directory, &restore(1 << 40, None)).unwrap();
+        let position = Backup::restore(backup.machine, &mut directory, &restore(1 << 40, None)).unwrap();
         assert!(position.index.0 >= 1 << 40);
         let mut tokens = vec![token];
         for round in 0..3u64 {
@@ -335,12 +342,11 @@ mod tests {
             assert!(new.member.is_leader());
             let machine = new.member.machine();
             assert_eq!((machine.issuer(), machine.compacted()), (issuer, Revision(1 << 40)));
-            let held = machine.lock(NS, b"held").unwrap().holder.unwrap();
-            assert_eq!(held.token.0, token, "the lock is still held");
-            assert_eq!(machine.session(SessionId(9)).unwrap().ttl_ms, 60_000);
+            assert!(machine.lock(NS, b"held").is_none() && machine.session(SessionId(9)).is_none());
             assert!(machine.get(&Key::new(Space::Keys, NS, b"k")).is_some());
             assert!(machine.member(MemberId(1)).is_none(), "no member of the old cluster is in the new one");
-            tokens.push(new.lock(&format!("new{round}"), 9));
+            new.open_session(10 + round);
+            tokens.push(new.lock(&format!("new{round}"), 10 + round));
             assert_eq!(new.member.status().voters, [MemberId(2)]);
             new.put(&format!("k{round}"));
             if round == 1 {
@@ -357,14 +363,16 @@ mod tests {
         for moment in [1_700_000_000_000, 1_700_000_000_001] {
             let mut directory = MemoryDisk::new();
             let revision = revision_at(moment).0;
-            Backup::read(&mut disk, &file).unwrap().restore(&mut directory, &restore(revision, None)).unwrap();
+            Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, &mut directory, &restore(revision, None))
+                .unwrap();
             let mut new = SingleMember::start(directory, 2);
-            given.extend((0..100).map(|i| new.lock(&format!("l{i}"), 9)));
+            new.open_session(10);
+            given.extend((0..100).map(|i| new.lock(&format!("l{i}"), 10)));
         }
         assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
         let mut directory = MemoryDisk::new();
         let clone = restore(revision_at(1_700_000_000_002).0, Some((77, [8; 16])));
-        Backup::read(&mut disk, &file).unwrap().restore(&mut directory, &clone).unwrap();
+        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, &mut directory, &clone).unwrap();
         let new = SingleMember::start(directory, 2);
         assert_eq!((new.member.machine().cluster(), new.member.machine().issuer()), (77, [8; 16]));
     }
@@ -375,11 +383,13 @@ mod tests {
         let backup = |disk: &mut MemoryDisk| Backup::read(disk, &file);
         let mut directory = MemoryDisk::new();
         let low = backup(&mut disk).unwrap().machine.revision().0;
-        let error = backup(&mut disk).unwrap().restore(&mut directory, &restore(low, None)).unwrap_err();
+        let error =
+            Backup::restore(backup(&mut disk).unwrap().machine, &mut directory, &restore(low, None)).unwrap_err();
         assert!(matches!(&error, BackupError::Refused { reason } if reason.contains("above")), "{error}");
         assert!(directory.names().is_empty());
         directory.create("notes", 0).unwrap();
-        let error = backup(&mut disk).unwrap().restore(&mut directory, &restore(1 << 40, None)).unwrap_err();
+        let error =
+            Backup::restore(backup(&mut disk).unwrap().machine, &mut directory, &restore(1 << 40, None)).unwrap_err();
         assert!(matches!(&error, BackupError::NotEmpty { file } if file == "notes"), "{error}");
         let len = disk.edit(&file, |b| b.len()).unwrap();
         for at in [0, 30, len / 2, len - 1] {
@@ -397,7 +407,7 @@ mod tests {
     fn no_member_starts_from_an_interrupted_restore() {
         let (mut disk, file, _) = saved();
         let mut whole = MemoryDisk::new();
-        Backup::read(&mut disk, &file).unwrap().restore(&mut whole, &restore(1 << 40, None)).unwrap();
+        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, &mut whole, &restore(1 << 40, None)).unwrap();
         let without = whole.copy();
         without.clone().remove("identity").unwrap();
         let config = || Config::alone(MemberId(2), "n0", 1, [7; 32]);

@@ -30,6 +30,8 @@ pub struct Config {
     pub peers_authenticated: bool,
     /// The URLs that are published to clients.
     pub clients: Vec<String>,
+    /// All TCP ports on which this member listens, which are published to the other members.
+    pub ports: Vec<u16>,
     /// The newest behaviour version that this release supports. Tests lower it to simulate an older
     /// release.
     pub behaviour: u16,
@@ -54,6 +56,9 @@ pub struct Config {
     pub segment_bytes: u64,
     /// A snapshot is written after this many bytes of log.
     pub snapshot_log_bytes: u64,
+    /// After this much work in one poll, in logical bytes, further changes are not kept for
+    /// watchers, who read them from the history instead.
+    pub poll_work_max: u64,
     /// Transactions are combined into entries of about this size.
     pub max_batch_bytes: usize,
     /// The largest transaction that is accepted.
@@ -111,6 +116,11 @@ impl Default for AutoCompact {
 }
 
 impl Config {
+    /// For how long a member counts as synced after it last responded with a complete log.
+    pub(crate) fn synced_window_ms(&self) -> u64 {
+        (3 * self.heartbeat_ticks as u64 * self.tick_ms).max(5_000)
+    }
+
     /// The configuration of a single-member cluster, with the default sizes.
     pub fn alone(member: MemberId, name: &str, boot: u64, random: [u8; 32]) -> Self {
         Self {
@@ -122,6 +132,7 @@ impl Config {
             join: None,
             peers_authenticated: true,
             clients: Vec::new(),
+            ports: Vec::new(),
             behaviour: tenure_machine::BEHAVIOUR,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             sabotage: None,
@@ -134,12 +145,13 @@ impl Config {
             first_segment_bytes: 256 << 10,
             segment_bytes: 16 << 20,
             snapshot_log_bytes: 64 << 20,
+            poll_work_max: 256 << 20,
             max_batch_bytes: 1 << 20,
             max_request_bytes: 3 << 19,
             max_queued: 16_384,
             max_queued_bytes: 64 << 20,
             disk_reserve_bytes: 64 << 20,
-            memory: MemoryLimits::default(),
+            memory: MemoryLimits { soft: 0, hard: tenure_machine::Limit::MemoryBytes.default_value() },
             autocompact: Some(AutoCompact::default()),
             apply_observer: Arc::new(NoopObserver),
         }

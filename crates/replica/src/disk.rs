@@ -44,6 +44,14 @@ pub trait Disk: Send {
     fn reserved_bytes(&mut self) -> u64 {
         0
     }
+    /// How many milliseconds a sync of the log takes at present, if that is too long.
+    fn slow_sync_ms(&self) -> Option<u64> {
+        None
+    }
+    /// Whether the log should be synced now, only to measure how long that takes.
+    fn wants_sample(&self) -> bool {
+        false
+    }
 }
 
 /// Renames a file, and makes its new name durable.

@@ -4,7 +4,10 @@ use crate::clock::Millis;
 use crate::job::Job;
 use crate::peer::PeerStats;
 use std::fmt;
-use tenure_machine::{Change, MemberId, MemberRecord, Overload, Rejection, Reply, SessionId, SessionToken, Ticket};
+use tenure_machine::{
+    Change, MemberId, MemberRecord, MemoryLevel, Overload, Rejection, Reply, SessionId, SessionToken, Ticket,
+    format_size as size,
+};
 
 /// The results of one poll. The driver must deliver the changes to watchers before it sends the
 /// replies, and must empty the lists.
@@ -13,8 +16,8 @@ pub struct Effects {
     /// The applied changes, in (revision, index) order.
     pub changes: Vec<Change>,
     pub completions: Vec<(Ticket, Completion)>,
-    /// Whether the whole state was replaced by another member's snapshot. `changes` then omits the
-    /// entries that the snapshot covers, so watchers must catch up from the state.
+    /// Whether `changes` lacks its end, so that watchers must catch up from the state. Either
+    /// another member's snapshot has replaced the state, or there were too many changes.
     pub restored: bool,
     /// Disk jobs that the driver must run in order, on a separate thread.
     pub jobs: Vec<Job>,
@@ -66,6 +69,8 @@ pub enum AdmissionError {
     /// it with the same message.
     TooExpensive(Box<Rejection>),
     DiskFull,
+    /// The states of the voters differ, and none has a majority.
+    StatesDiffer,
     TooLarge {
         bytes: usize,
         max: usize,
@@ -86,6 +91,10 @@ impl fmt::Display for AdmissionError {
             Self::Memory(overload) => write!(f, "{overload}"),
             Self::TooExpensive(rejection) => write!(f, "{rejection}"),
             Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
+            Self::StatesDiffer => write!(
+                f,
+                "writes are refused, because no majority of the members has the same state: see `tenure status`, and choose a state with `tenure member keep NAME`"
+            ),
             Self::TooLarge { bytes, max } => write!(f, "the request has {bytes} bytes; the limit is {max}"),
             Self::Stopping => write!(f, "the member is stopping"),
             // Use the same message as the state machine's own rejection of this request.
@@ -109,6 +118,19 @@ pub enum Alarm {
     /// The disk is nearly full, so writes that need space are refused. The alarm clears once enough
     /// space is free.
     DiskFull { free: u64, reserve: u64 },
+    /// The state is approaching the hard memory limit, or has reached it. `level` is never
+    /// `Normal`. `largest` names what uses the memory. For `full_in_s`, see `Status`.
+    Memory { level: MemoryLevel, used: u64, limit: u64, largest: String, full_in_s: Option<u64> },
+    /// The table of remembered requests is full, so most requests with a new id are refused.
+    RequestIdsFull { limit: u64 },
+    /// The disk will be full soon.
+    DiskLow { free: u64, reserve: u64 },
+    /// Most of the latest syncs of the log took at least `ms`.
+    SlowDisk { ms: u64 },
+    /// An operator-supplied certificate expires soon, or has expired.
+    Certificate { file: String, at: String, has_expired: bool },
+    /// The audit log cannot be written.
+    AuditLog { is_required: bool },
     /// A background disk job failed and will be retried. Meanwhile the log keeps growing.
     JobFailed { job: &'static str, reason: String },
     /// A snapshot file is damaged, so the state was rebuilt from an older snapshot (or none) and
@@ -122,6 +144,12 @@ pub enum Alarm {
     ClockSkew { member: String, ms: i64 },
     /// This member cannot communicate with a peer, for the given reason.
     Peer { member: String, reason: String },
+    /// The state of a peer differs from the majority's, so that peer stops. The alarm clears when
+    /// the peer is removed.
+    Diverged { member: String },
+    /// The states of the voters differ, and none has a majority, so writes are refused. Each group
+    /// has the names of the voters with one state.
+    StatesDiffer { groups: Vec<Vec<String>> },
 }
 
 impl fmt::Display for Alarm {
@@ -134,6 +162,51 @@ impl fmt::Display for Alarm {
                     size(*free),
                     size(*reserve)
                 )
+            }
+            Self::Memory { level, used, limit, largest, full_in_s } => {
+                let (state, next) = match level {
+                    MemoryLevel::Normal | MemoryLevel::Filling => ("is filling up", "it is full for new data"),
+                    MemoryLevel::DataRefused => ("is full for new data", "sessions and locks are refused too"),
+                    MemoryLevel::Full => ("is full, even for new sessions and locks", ""),
+                };
+                write!(
+                    f,
+                    "the memory {state}: {} of the limit of {} are used, mostly by {largest}",
+                    size(*used),
+                    size(*limit)
+                )?;
+                match full_in_s {
+                    _ if *level == MemoryLevel::Full => {}
+                    Some(seconds) => write!(f, "; at the current rate, {next} in about {}", duration(*seconds))?,
+                    None => write!(f, "; it is not growing now")?,
+                }
+                write!(f, ". Delete data, shorten its retention, or raise --memory-hard-limit")
+            }
+            Self::RequestIdsFull { limit } => {
+                write!(
+                    f,
+                    "all {limit} slots for request ids are taken, so requests with a new id are refused until older ids expire, after ten minutes. Make the clients number their requests instead of sending a UUID with each"
+                )
+            }
+            Self::DiskLow { free, reserve } => write!(
+                f,
+                "the disk of the data directory is nearly full: {} are free, and writes stop at {}; free some space there or enlarge it",
+                size(*free),
+                size(*reserve)
+            ),
+            Self::SlowDisk { ms } => write!(
+                f,
+                "the disk of the data directory is slow: a sync takes {ms} ms; give the member a faster disk. If it leads, every write waits for it: run `tenure member move-leader`"
+            ),
+            Self::Certificate { file, at, has_expired: true } => {
+                write!(f, "the certificate in {file} has expired at {at}, and others refuse it: replace it")
+            }
+            Self::Certificate { file, at, has_expired: false } => {
+                write!(f, "the certificate in {file} expires at {at}: replace it before then")
+            }
+            Self::AuditLog { is_required } => {
+                let effect = if *is_required { "this member refuses changes" } else { "lines are lost" };
+                write!(f, "the audit log cannot be written, so {effect}: check its disk")
             }
             Self::JobFailed { job, reason } => write!(f, "{job} failed and will be retried: {reason}"),
             Self::SnapshotDamaged { file, offset, reason } => {
@@ -149,16 +222,32 @@ impl fmt::Display for Alarm {
                 let (by, how) = (ms.unsigned_abs() / 1000, if *ms > 0 { "ahead of" } else { "behind" });
                 write!(f, "the clock of member `{member}` is {by} s {how} this one")
             }
+            Self::Diverged { member } => write!(
+                f,
+                "the state of member `{member}` differs from the majority's, so it has stopped: keep its data directory for a bug report, and run `tenure member replace {member} NEW-NAME --peer HOST:PORT`"
+            ),
+            Self::StatesDiffer { groups } => {
+                let choice = |names: &Vec<String>| {
+                    let first = names.first().map_or("NAME", String::as_str);
+                    format!("`tenure member keep {first}` for the state of {}", names.join(" and "))
+                };
+                write!(
+                    f,
+                    "no majority of the members has the same state, so writes are refused: start any voter that is down, or run {}",
+                    groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
+                )
+            }
             Self::Peer { member, reason } => write!(f, "no connection with member `{member}`: {reason}"),
         }
     }
 }
 
-fn size(bytes: u64) -> String {
-    match bytes {
-        0..1_024 => format!("{bytes} bytes"),
-        1_024..0x10_0000 => format!("{} KiB", bytes >> 10),
-        _ => format!("{} MiB", bytes >> 20),
+fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
     }
 }
 
@@ -202,6 +291,9 @@ pub struct Status {
     pub leader_changes: u64,
     /// The number of invalid peer messages received, which no correct member would send.
     pub refused_messages: u64,
+    /// The seconds until new data is refused, at the growth rate of the last minutes. Once it is
+    /// refused, the seconds until sessions and locks are. `None` if the state is not growing.
+    pub memory_full_in_s: Option<u64>,
     pub alarms: Vec<Alarm>,
 }
 
@@ -213,6 +305,8 @@ pub struct PeerStatus {
     pub record: MemberRecord,
     /// Whether the peer is connected and has sent a message recently.
     pub is_connected: bool,
+    /// Whether the member is the leader, or responds to it and keeps up with its log.
+    pub is_synced: bool,
     pub last_contact_ms: Option<u64>,
     /// The highest index up to which the peer's log matches the leader's. Only available on the
     /// leader.
@@ -220,4 +314,7 @@ pub struct PeerStatus {
     /// The stats that the peer last reported about itself.
     pub stats: Option<PeerStats>,
     pub skew_ms: i64,
+    /// The checksum of a voter's state, while no majority has the same one. `None` at other times,
+    /// and for an absent voter.
+    pub checksum: Option<u64>,
 }

@@ -29,8 +29,11 @@ pub enum OpenError {
         offset: u64,
         reason: String,
     },
-    /// The log holds an entry that this release cannot apply, or the state differs from what the
-    /// log expects.
+    /// The member has stopped earlier with [`Fault::Diverged`].
+    Diverged {
+        reason: String,
+    },
+    /// The log holds an entry that this release cannot apply.
     Machine(tenure_machine::Fault),
     Consensus {
         reason: String,
@@ -66,6 +69,7 @@ impl fmt::Display for OpenError {
                     "the data directory is damaged: {file} at byte {offset}: {reason}; the directory was not changed"
                 )
             }
+            Self::Diverged { reason } => write!(f, "this data directory is not used any more: {reason}"),
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => write!(f, "the consensus library refused to start: {reason}"),
             Self::Io { operation, file, error } => {
@@ -130,6 +134,10 @@ pub enum Fault {
     Expelled {
         reason: String,
     },
+    /// The state of this member differs from the state of a majority of the voters.
+    Diverged {
+        reason: String,
+    },
     /// The member was used again after an earlier fault.
     Stopped,
 }
@@ -142,6 +150,7 @@ impl fmt::Display for Fault {
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => write!(f, "consensus stopped: {reason}"),
             Self::Expelled { reason } => write!(f, "this member cannot continue with its directory: {reason}"),
+            Self::Diverged { reason } => f.write_str(reason),
             Self::Stopped => write!(f, "the member has stopped"),
         }
     }

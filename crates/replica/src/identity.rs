@@ -16,6 +16,9 @@ pub(crate) const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
 /// The file that records the start number with which the cluster last refused this data directory.
 pub(crate) const REFUSED_START_FILE: &str = "turned-away";
+/// The file that marks the data directory of a member whose state differed from the majority's. It
+/// contains the reason.
+pub(crate) const DIVERGED_FILE: &str = "diverged";
 /// The start of the identity file. These are stored bytes, so they keep their old wording.
 const FIRST_LINE: &str = "tenure member folder, format ";
 const FORMAT: u32 = 1;
@@ -159,6 +162,15 @@ pub(crate) fn refused_start(disk: &mut dyn Disk) -> Result<Option<u64>, OpenErro
             offset: 0,
             reason: "its length or its checksum is wrong".to_owned(),
         }),
+    }
+}
+
+/// Fails if the member of this data directory was outvoted. Its snapshots may hold the wrong state,
+/// and running would overwrite what a bug report needs.
+pub(crate) fn check_not_diverged(disk: &mut dyn Disk) -> Result<(), OpenError> {
+    match read_if_exists(disk, DIVERGED_FILE)? {
+        Some(reason) => Err(OpenError::Diverged { reason: String::from_utf8_lossy(&reason).into_owned() }),
+        None => Ok(()),
     }
 }
 

@@ -732,6 +732,8 @@ struct LogFiles {
     chain: Vec<SegmentHeader>,
     /// Files that do not belong to the log.
     unused: Vec<String>,
+    /// The file of a newer segment that is dropped, because its first write was torn.
+    torn: Option<String>,
     /// An unused segment id, higher than that of any existing file.
     next_id: u64,
 }
@@ -744,7 +746,7 @@ impl LogFiles {
         let mut ids: Vec<u64> = names.iter().filter_map(|n| parse_file_number(n, "log-")).collect();
         ids.sort_unstable();
         let (mut chain, mut unused) = (Vec::new(), Vec::new());
-        let mut previous = None;
+        let (mut previous, mut torn) = (None, None);
         for &id in ids.iter().rev() {
             match read_header(disk, id, identity)? {
                 // Segment ids start at 1. So once a header names 0 as its predecessor, all older
@@ -755,7 +757,9 @@ impl LogFiles {
                     chain.push(header);
                 }
                 None if previous.is_none() => {
-                    check_unused(disk, identity, id)?;
+                    if is_first_write_torn(disk, identity, id)? {
+                        torn = Some(segment_file(id));
+                    }
                     unused.push(segment_file(id));
                 }
                 None => return Err(no_header(id, "is missing, but a later segment continues it")),
@@ -780,7 +784,7 @@ impl LogFiles {
                 unused.push(name);
             }
         }
-        Ok(Self { chain, unused, next_id: highest + 1 })
+        Ok(Self { chain, unused, torn, next_id: highest + 1 })
     }
 
     /// Reads all segments. Also returns the trailing records that are not proven to be synced.
@@ -803,6 +807,7 @@ impl LogFiles {
             segments.push_back(segment);
             tail = unproven;
         }
+        recovered.torn = recovered.torn.take().or_else(|| self.torn.clone().map(|file| (file, 0)));
         Ok((recovered, segments, tail))
     }
 
@@ -858,17 +863,19 @@ fn no_header(id: u64, reason: &str) -> OpenError {
     OpenError::Damaged { file: segment_file(id), offset: 0, reason: format!("the header of this segment {reason}") }
 }
 
-/// Checks that a segment without a header was never used, or had its first write torn. If it has an
-/// intact record or is too short, its header was damaged later, which is an error.
-fn check_unused(disk: &mut dyn Disk, identity: &Identity, id: u64) -> Result<(), OpenError> {
+/// Whether a segment without a header had its first write torn, rather than never being used. If a
+/// record proves a sync, or the file is too short, its header was damaged later, which is an error.
+fn is_first_write_torn(disk: &mut dyn Disk, identity: &Identity, id: u64) -> Result<bool, OpenError> {
     let data = read_file(disk, id)?;
     if data.len() < HEADER_BYTES {
         return Err(truncated(id, data.len(), HEADER_BYTES as u64));
     }
-    match proof_after(&data, 0, identity, id) {
-        0 => Ok(()),
-        _ => Err(no_header(id, "was synced and is missing")),
+    if proof_after(&data, 0, identity, id) > 0 {
+        return Err(no_header(id, "was synced and is missing"));
     }
+    // A start that was interrupted leaves copies of older records, and only zeros as the header.
+    let has_header = data[..HEADER_BYTES].iter().any(|byte| *byte != 0);
+    Ok(has_header && record::record_at(&data, HEADER_BYTES, identity.seed(), id).is_some())
 }
 
 fn truncated(id: u64, len: usize, min_len: u64) -> OpenError {
@@ -1098,6 +1105,10 @@ mod tests {
             let error = Log::open(&mut disk, &identity(), SIZES, 0).err().unwrap().to_string();
             assert!(error.contains(&format!("{} at byte {cut}", segment_file(2))), "{error}");
         }
+        let mut flipped = disk.copy();
+        flipped.edit(&segment_file(2), |b| b[59] ^= 1).unwrap();
+        let (_, recovered) = Log::open(&mut flipped, &identity(), SIZES, 0).unwrap();
+        assert_eq!((recovered.last().0, recovered.torn), (i - 1, Some((segment_file(2), 0))));
         // Zero the header, as in a prepared segment that was never written, or whose first write
         // was torn.
         disk.edit(&segment_file(2), |b| b[..HEADER_BYTES].fill(0)).unwrap();

@@ -11,6 +11,7 @@
 //! after their length. Any bytes can be decoded without a panic: the result is the original message
 //! or `None`.
 
+use crate::health::ProblemKind;
 use raft_proto::{put_varint, take_varint};
 use std::fmt;
 use tenure_machine::{MemberId, SessionId, SessionToken};
@@ -59,7 +60,8 @@ pub struct Hello {
 
 const HELLO_VERSION: u64 = 1;
 /// The maximum length of names and other strings in a peer message.
-const TEXT_MAX: usize = 1 << 10;
+pub(crate) const TEXT_MAX: usize = 1 << 10;
+pub(crate) const ALARMS_MAX: usize = 16;
 /// How many renewals and members a message may list.
 pub(crate) const RENEWALS_MAX: usize = 10_000;
 pub(crate) const MEMBERS_MAX: usize = 256;
@@ -120,9 +122,18 @@ pub struct PeerStats {
     pub disk_full: bool,
     pub log_bytes: u64,
     pub memory: u64,
-    pub alarms: Vec<String>,
+    /// The kind and the text of each alarm, the worst first.
+    pub alarms: Vec<(ProblemKind, String)>,
     /// The ids of all members, so that a peer that was offline learns of new ones.
     pub members: Vec<u64>,
+    /// The ids of the members that are synced, if the sender leads. Otherwise empty.
+    pub synced: Vec<u64>,
+    /// The ids of the voters from which the sender has received no message recently.
+    pub unheard: Vec<u64>,
+    /// The sender's checksums in the newest rounds of comparison, each after its log index.
+    pub checksums: Vec<(u64, u64)>,
+    /// The log index of the newest round in which a majority had the sender's checksum.
+    pub confirmed: u64,
 }
 
 /// Why a forwarded request was not accepted. The request had no effect and never will.
@@ -138,6 +149,7 @@ pub(crate) enum ForwardRefusal {
     Stopping = 5,
     /// The request exceeds the cost limit for one transaction.
     TooExpensive = 6,
+    StatesDiffer = 7,
 }
 
 /// The reply to a renewal.
@@ -262,7 +274,10 @@ fields! {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, behaviour, release, wall_ms,
         join, addresses, port, found_at, skipped_entries
     }
-    PeerStats { applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members }
+    PeerStats {
+        applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
+        confirmed
+    }
     PeerRefusal { fatal, reason }
 }
 
@@ -291,10 +306,14 @@ numbers! {
     bool: 0, |is| u64::from(*is), |n| Some(n != 0);
     MemberId: 0, |id| id.0, |n| Some(MemberId(n));
     SessionId: 0, |id| id.0, |n| Some(SessionId(n));
+    ProblemKind: 0, |kind| *kind as u64, |n| {
+        Some(ProblemKind::ALL.iter().copied().find(|kind| *kind as u64 == n).unwrap_or(ProblemKind::Other))
+    };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
-        use ForwardRefusal::{TooExpensive, DiskFull, NotLeader, Memory, Overloaded, Stopping};
-        [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive].into_iter().find(|reason| *reason as u64 == n)
+        use ForwardRefusal::{TooExpensive, DiskFull, NotLeader, Memory, Overloaded, StatesDiffer, Stopping};
+        let all = [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive, StatesDiffer];
+        all.into_iter().find(|reason| *reason as u64 == n)
     };
 }
 
@@ -316,6 +335,7 @@ macro_rules! tuples {
 
 tuples! {
     (u64 0, u64 1): crate::skipped_entries::MAX;
+    (ProblemKind 0, String 1): ALARMS_MAX;
     (u64 0, RenewalReply 1): RENEWALS_MAX;
     (u64 0, SessionId 1, SessionToken 2): RENEWALS_MAX;
 }
@@ -455,8 +475,12 @@ mod tests {
                     disk_full: true,
                     log_bytes: 4,
                     memory: 5,
-                    alarms: vec!["hot".to_owned()],
+                    alarms: vec![(ProblemKind::SlowDisk, "hot".to_owned())],
                     members: vec![7, 300],
+                    synced: vec![7],
+                    unheard: vec![300],
+                    checksums: vec![(1, 9)],
+                    confirmed: 1,
                 },
             },
             PeerMessage::TransferLeadership { term: 2, to: MemberId(7) },
@@ -521,7 +545,7 @@ mod tests {
                 "0901c8017069656365",
                 "0a01",
                 "0b01",
-                "0c0102030104050103686f740207ac02",
+                "0c010203010405010903686f740207ac02010701ac0201010901",
                 "0d0207",
             ]
         );

@@ -124,7 +124,6 @@ pub fn unskippable_reason(entry: &LogEntry) -> Option<&'static str> {
     let batch = Batch::decode(&entry.data).ok()?;
     let mut ops = batch.txns.iter().flat_map(|txn| &txn.then);
     ops.find_map(|op| match op {
-        Op::Checksum { .. } => Some("it compares the states of the members, and must not be silenced"),
         Op::Genesis { .. } => Some("it defines the identity of the cluster"),
         Op::RaiseBehaviour { .. } => Some("it changes the behaviour version of the members"),
         Op::MemberAdd { .. } | Op::MemberRemove { .. } | Op::MemberPromote { .. } | Op::MemberRegister { .. } => {

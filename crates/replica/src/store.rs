@@ -5,6 +5,10 @@
 //! library needs an older entry, it gets "temporarily unavailable"; the member then reads the entry
 //! from disk and passes it in.
 //!
+//! A cached entry is checked against its CRC before it is sent. A bit that has flipped in the
+//! leader's memory would otherwise reach the very follower that could outvote the leader. A damaged
+//! entry is read from disk.
+//!
 //! The member writes entries and hard state to `log.rs` in the same step in which it puts them
 //! here.
 
@@ -26,8 +30,8 @@ pub(crate) struct Store {
     /// The terms of the log's entries, run-length encoded as (first index, term).
     terms: VecDeque<(u64, u64)>,
     last: u64,
-    /// The newest entries, up to `last`.
-    cached: VecDeque<Entry>,
+    /// The newest entries, up to `last`, each with the CRC32C of its data.
+    cached: VecDeque<(Entry, u32)>,
     cached_bytes: usize,
     /// Older entries that were read back from disk for a slow peer.
     fetched: Vec<Entry>,
@@ -93,13 +97,14 @@ impl Store {
             }
             self.last = e.index;
             self.cached_bytes += e.data.len();
-            self.cached.push_back(e);
+            let crc = crc32c::crc32c(&e.data);
+            self.cached.push_back((e, crc));
         }
     }
 
     fn truncate(&mut self, from: u64) {
-        while self.cached.back().is_some_and(|e| e.index >= from) {
-            self.cached_bytes -= self.cached.pop_back().map_or(0, |e| e.data.len());
+        while self.cached.back().is_some_and(|(e, _)| e.index >= from) {
+            self.cached_bytes -= self.cached.pop_back().map_or(0, |(e, _)| e.data.len());
         }
         while self.terms.back().is_some_and(|&(first, _)| first >= from) {
             self.terms.pop_back();
@@ -111,10 +116,10 @@ impl Store {
     /// Removes applied entries from memory, down to `keep_bytes`.
     pub(crate) fn trim(&mut self, applied: u64, keep_bytes: usize) {
         while self.cached_bytes > keep_bytes || keep_bytes == 0 {
-            if self.cached.front().is_none_or(|e| e.index > applied) {
+            if self.cached.front().is_none_or(|(e, _)| e.index > applied) {
                 break;
             }
-            self.cached_bytes -= self.cached.pop_front().map_or(0, |e| e.data.len());
+            self.cached_bytes -= self.cached.pop_front().map_or(0, |(e, _)| e.data.len());
         }
         self.fetched.clear();
     }
@@ -122,8 +127,8 @@ impl Store {
     /// Discards the entries up to `index`, which a snapshot covers.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_of(index) else { return };
-        while self.cached.front().is_some_and(|e| e.index <= index) {
-            self.cached_bytes -= self.cached.pop_front().map_or(0, |e| e.data.len());
+        while self.cached.front().is_some_and(|(e, _)| e.index <= index) {
+            self.cached_bytes -= self.cached.pop_front().map_or(0, |(e, _)| e.data.len());
         }
         while self.terms.get(1).is_some_and(|&(first, _)| first <= index + 1) {
             self.terms.pop_front();
@@ -182,7 +187,7 @@ impl Store {
 
     /// The entries after index `applied`, which are not applied yet.
     pub(crate) fn after(&self, applied: u64) -> impl Iterator<Item = &Entry> {
-        self.cached.iter().filter(move |e| e.index > applied)
+        self.cached.iter().map(|(e, _)| e).filter(move |e| e.index > applied)
     }
 
     pub(crate) fn take_wanted(&mut self) -> Vec<EntryRequest> {
@@ -193,16 +198,26 @@ impl Store {
         self.fetched = entries;
     }
 
-    fn cached_range(&self, low: u64, high: u64) -> Option<Vec<Entry>> {
-        let first = self.cached.front().map_or(self.last + 1, |e| e.index);
+    /// The entries from `low` on that are in memory, up to `max` bytes. If `verifies`, they end
+    /// before the first damaged one.
+    fn cached_range(&self, low: u64, high: u64, max: Option<u64>, verifies: bool) -> Option<Vec<Entry>> {
+        let first = self.cached.front().map_or(self.last + 1, |(e, _)| e.index);
         if low >= first {
-            let (from, to) = ((low - first) as usize, (high - first) as usize);
-            return Some(self.cached.range(from..to).cloned().collect());
+            let cached = self.cached.range((low - first) as usize..(high - first) as usize);
+            let mut entries: Vec<Entry> = cached.clone().map(|(e, _)| e.clone()).collect();
+            limit_size(&mut entries, max);
+            let is_damaged = |(e, crc): &(Entry, u32)| verifies && crc32c::crc32c(&e.data) != *crc;
+            let damaged = cached.take(entries.len()).position(is_damaged);
+            if damaged != Some(0) {
+                entries.truncate(damaged.unwrap_or(usize::MAX));
+                return Some(entries);
+            }
         }
         let older = self.fetched.first()?.index;
         let from = usize::try_from(low.checked_sub(older)?).ok()?;
-        let piece = self.fetched.get(from..self.fetched.len().min((high - older) as usize))?;
-        (!piece.is_empty()).then(|| piece.to_vec())
+        let mut piece = self.fetched.get(from..self.fetched.len().min((high - older) as usize))?.to_vec();
+        limit_size(&mut piece, max);
+        (!piece.is_empty()).then_some(piece)
     }
 }
 
@@ -226,8 +241,8 @@ impl Storage for Store {
             return Err(StorageError::Compacted.into());
         }
         assert!(high <= self.last + 1, "the library needs entries beyond the end of the log");
-        if let Some(mut entries) = self.cached_range(low, high) {
-            limit_size(&mut entries, max.into());
+        // The library can wait for entries only if it wants to send them.
+        if let Some(entries) = self.cached_range(low, high, max.into(), context.can_async()) {
             return Ok(entries);
         }
         if context.can_async() {

@@ -6,16 +6,23 @@
 //!
 //! # How it works
 //!
-//! `server/src/audit.rs` wraps every API method, so it sees both gRPC and JSON calls. Without an
-//! audit log, calls do no extra work. Each request of a pipeline has its own line. Lines wait in a
-//! queue, and a separate thread writes them.
+//! Each call has an [`AuditEntry`]. `server/src/audit.rs` creates it for every method, so it sees
+//! both gRPC and JSON calls. Each request of a pipeline or of a ZooKeeper connection has its own.
+//! Without an audit log, calls do no extra work. Lines wait in a queue, and a separate thread
+//! writes them.
+//!
+//! A handler is dropped when its caller disconnects, but a proposed write still takes effect. So
+//! each write takes the entry with it to the driver, as an [`AuditedWrite`]. If no handler holds
+//! an [`OpenRecord`] when the driver learns the outcome, the driver writes the line.
 //!
 //! # What you can rely on
 //!
+//! - A change has a line with its outcome, whatever the caller or the handler does after it was
+//!   proposed.
 //! - No call waits for the log. If the queue is full, lines are lost and counted, and the log later
 //!   reports how many are missing.
 //! - With `--audit-required`, changes are refused while the log cannot be written. Reads, logins
-//!   and renewals continue.
+//!   and renewals continue. The lines of changes that were already proposed are never dropped.
 //! - The file may be renamed or truncated while it is written. No line is split between two files.
 //! - Refused callers cannot fill the log. Their lines are short. After a few of them, further
 //!   refusals are only counted, with one line for each `WINDOW`.
@@ -29,7 +36,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -70,6 +77,8 @@ const ANONYMOUS_LINES: u64 = 10;
 /// The maximum number of networks whose refusals are counted separately. Further networks share one
 /// count.
 const NETWORKS_MAX: usize = 1_000;
+/// The call in the line of a write that undoes what another call has begun.
+const CLEANUP: &str = "/tenure/Cleanup";
 const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
 /// The maximum nesting depth to which a message is searched for names.
 const DEPTH: usize = 64;
@@ -80,16 +89,18 @@ const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease n
 /// The methods that only read or keep something alive, by the last part of their path. Calls of
 /// native primitives are classified by the state machine's list of calls.
 const READS: &str = "AuthStatus Get Hash HashKV Heartbeat KeepAlive Leader LeaseKeepAlive LeaseLeases LeaseTimeToLive \
-    List MemberList Observe Poll Range Renew RoleGet RoleList Status Stream UserGet UserList Watch";
+    List MemberList Observe Poll Range RangeStream Renew RoleGet RoleList Status Stream UserGet UserList Watch";
 
 /// The kind of a call, which decides whether it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AuditCategory {
     Change,
     Login,
-    /// Always logged, although it is not a change: backups, logouts and alarms.
+    /// Always logged, but not refused by `--audit-required`: backups, logouts, alarms, cleanups
+    /// and ZooKeeper connections.
     Notable,
-    /// A read or a keepalive. Logged only with `--audit-reads`, or if it is refused.
+    /// A read or a keepalive. Logged only with `--audit-reads`, if it is refused, or if it changes
+    /// something that watchers see, such as the health of a service.
     Read,
 }
 
@@ -101,6 +112,8 @@ fn category_of(path: &str) -> AuditCategory {
         | "/etcdserverpb.Maintenance/Snapshot"
         | "/etcdserverpb.Maintenance/Alarm"
         | "/consul/Snapshot"
+        | "/zookeeper/Connect"
+        | CLEANUP
         | "/tenure.v1.Snapshots/Save" => AuditCategory::Notable,
         _ if Query::PATHS.contains(&path) => AuditCategory::Read,
         _ if Call::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => AuditCategory::Change,
@@ -108,6 +121,18 @@ fn category_of(path: &str) -> AuditCategory {
         // A new method counts as a change until it is listed as a read.
         _ => AuditCategory::Change,
     }
+}
+
+/// The message descriptors of a method's request and response.
+fn shapes_of(path: &str) -> Option<(&'static MessageLayout, &'static MessageLayout)> {
+    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+    let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
+    Some((MessageLayout::named(method.input().full_name()), MessageLayout::named(method.output().full_name())))
+}
+
+/// True if the protobuf descriptors have a method with this path.
+pub fn is_described(path: &str) -> bool {
+    shapes_of(path).is_some()
 }
 
 fn has_word(words: &str, wanted: &str) -> bool {
@@ -218,15 +243,8 @@ impl Audit {
         address: Option<SocketAddr>,
         request: Option<Bytes>,
     ) -> AuditEntry {
-        let request = request.map(OnceLock::from).unwrap_or_default();
-        AuditEntry {
-            audit: self.clone(),
-            category: category_of(path),
-            path,
-            address,
-            caller: Mutex::default(),
-            request,
-        }
+        let call = Mutex::new(CallState { request, ..CallState::default() });
+        AuditEntry { audit: self.clone(), category: category_of(path), path, address, caller: Mutex::default(), call }
     }
 
     /// Waits a limited time for the remaining lines to be written.
@@ -238,12 +256,17 @@ impl Audit {
         }
     }
 
+    /// Whether lines can be written at present.
+    pub fn is_writable(&self) -> bool {
+        lock(&self.queue).is_writable()
+    }
+
     pub fn metrics(&self, out: &mut Exposition) {
         out.counter("tenure_audit_lines_total", "Lines of the audit log.", &[], self.lines.get() as f64);
         let help = "Lines missing in the audit log because it could not be written.";
         out.counter("tenure_audit_lost_lines_total", help, &[], self.lost.get() as f64);
         let help = "Whether the audit log can be written.";
-        out.gauge("tenure_audit_writable", help, &[], f64::from(u8::from(lock(&self.queue).is_writable())));
+        out.gauge("tenure_audit_writable", help, &[], f64::from(u8::from(self.is_writable())));
     }
 
     /// Whether the audit log is written to standard error. The server log is written there too, so
@@ -257,9 +280,8 @@ impl Audit {
         format!("{time:.3}").into()
     }
 
-    /// Queues an audit line for writing. Half of the queue is reserved for calls that change state.
-    fn put(&self, line: Vec<u8>, is_change: bool) {
-        let max = if is_change { QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX / 2 };
+    /// Queues an audit line for writing, unless the queue would then exceed `max` bytes.
+    fn put(&self, line: Vec<u8>, max: usize) {
         let mut queue = lock(&self.queue);
         if queue.bytes + line.len() <= max {
             self.report_lost(&mut queue);
@@ -442,8 +464,42 @@ pub struct AuditEntry {
     category: AuditCategory,
     address: Option<SocketAddr>,
     caller: Mutex<AuditCaller>,
+    call: Mutex<CallState>,
+}
+
+/// What is known about a call so far.
+#[derive(Debug, Default)]
+struct CallState {
     /// The call's encoded request or, for a stream, the start of its first message.
-    request: OnceLock<Bytes>,
+    request: Option<Bytes>,
+    /// The names that are not in `request`.
+    names: LoggedNames,
+    /// A handler holds an `OpenRecord`, and will write the line.
+    is_open: bool,
+    /// The handler was dropped, because the caller disconnected or timed out.
+    is_abandoned: bool,
+    /// The number of writes whose outcome the driver has not reported yet.
+    pending_writes: usize,
+    /// The last write may wait for other clients, for example for a lock.
+    may_wait: bool,
+    written: Written,
+}
+
+/// What the writes of a call have done since its last line.
+#[derive(Clone, Copy, Debug, Default)]
+struct Written {
+    /// The outcome of the last write, unless the handler has received a definite one.
+    code: Option<Code>,
+    /// The revision of the last successful write.
+    revision: Option<u64>,
+    /// Watchers have seen a change at the revision of a write.
+    is_visible: bool,
+}
+
+impl Written {
+    fn is_unknown(self) -> bool {
+        self.code == Some(Code::Unknown)
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -479,15 +535,41 @@ impl AuditEntry {
         if self.path != PIPELINE {
             // The audit entry lives as long as the stream, so keep only the start of a long
             // message.
-            self.request.get_or_init(|| Bytes::copy_from_slice(&message[..message.len().min(NAMES_BYTES.0)]));
+            let start = || Bytes::copy_from_slice(&message[..message.len().min(NAMES_BYTES.0)]);
+            lock(&self.call).request.get_or_insert_with(start);
         }
     }
 
-    /// Creates an audit entry for one request on this pipeline stream. `path` and `request`
+    /// Adds a name to the line, for a protocol without protobuf messages. `field` is its key in
+    /// `names`. An empty name is ignored.
+    pub fn add_name(&self, field: &str, name: &str) {
+        lock(&self.call).names.put(field, name.as_bytes());
+    }
+
+    /// Creates an audit entry for one request on this pipeline or connection. `path` and `request`
     /// describe the equivalent standalone call.
-    pub fn for_request(&self, path: &'static str, request: Bytes) -> Self {
+    pub fn for_request(&self, path: &'static str, request: Option<Bytes>) -> Self {
         let caller = lock(&self.caller).clone().into();
-        Self { caller, ..self.audit.new_entry(path, self.address, Some(request)) }
+        Self { caller, ..self.audit.new_entry(path, self.address, request) }
+    }
+
+    /// Creates an audit entry, with the same names, for a write that undoes what this call has
+    /// begun.
+    pub(crate) fn for_cleanup(&self) -> Self {
+        let mut names = self.request_names();
+        names.add_all(&lock(&self.call).names);
+        let cleanup = self.for_request(CLEANUP, None);
+        lock(&cleanup.call).names = names;
+        cleanup
+    }
+
+    /// The names in the request. Takes no lock while it searches, because the driver may need it.
+    fn request_names(&self) -> LoggedNames {
+        let (mut names, request) = (LoggedNames::default(), lock(&self.call).request.clone());
+        if let (Some(request), Some((input, _))) = (request, shapes_of(self.path)) {
+            names.collect(input, &request, DEPTH);
+        }
+        names
     }
 
     /// True if the call must be refused, because it is a change that could not be recorded.
@@ -500,56 +582,96 @@ impl AuditEntry {
         self.audit.path.display()
     }
 
-    /// Writes the line of a call that has ended with a gRPC code. `response` is the start of the
-    /// encoded response, including the whole header.
-    pub fn end(&self, code: &str, is_refused: bool, response: &[u8]) {
-        if !self.is_logged(is_refused) {
+    /// Writes the line of a call that has ended with `code`. `response` is the start of the encoded
+    /// response, including the whole header, or empty.
+    fn end(&self, code: &str, is_refused: bool, response: &[u8]) {
+        let written = std::mem::take(&mut lock(&self.call).written);
+        self.log(code, is_refused, written, response);
+    }
+
+    /// Writes the line of a read that has no protobuf message, with the path of its znode.
+    pub fn end_read(&self, code: &str, is_refused: bool, path: &str) {
+        if self.is_logged(is_refused) {
+            self.write(code, is_refused, Written::default(), |names| names.put("path", path.as_bytes()));
+        }
+    }
+
+    fn log(&self, code: &str, is_refused: bool, mut written: Written, response: &[u8]) {
+        if !self.is_logged(is_refused) && !written.is_visible && !written.is_unknown() {
             return;
         }
-        let shapes = self.shapes();
+        let shapes = shapes_of(self.path);
         let revision = shapes.and_then(|(_, output)| output.number(response, "header.revision"));
-        self.write(code, is_refused, revision, |names| {
-            if let (Some((input, _)), Some(request)) = (shapes, self.request.get()) {
-                names.collect(input, request, DEPTH);
+        written.revision = revision.or(written.revision);
+        // The protocols report an unknown outcome with codes that also have other meanings.
+        let code = if written.is_unknown() { Code::Unknown.name() } else { code };
+        self.write(code, is_refused, written, |names| {
+            let request = lock(&self.call).request.clone();
+            if let (Some((input, _)), Some(request)) = (shapes, request) {
+                names.collect(input, &request, DEPTH);
             }
         });
     }
 
-    /// Like `end`, for a call that has no protobuf message and affects the given znode paths.
-    pub fn end_with_paths(&self, code: &str, is_refused: bool, revision: Option<u64>, paths: &[Box<str>]) {
-        if self.is_logged(is_refused) {
-            self.write(code, is_refused, revision, |names| {
-                paths.iter().for_each(|it| names.put("path", it.as_bytes()))
-            });
-        }
+    /// Writes a line with the outcome of the call's last write, or with `otherwise`.
+    fn log_outcome(&self, written: Written, otherwise: Code) {
+        let code = written.code.unwrap_or(otherwise);
+        self.log(code.name(), is_refusal(code), written, &[]);
     }
 
     fn is_logged(&self, is_refused: bool) -> bool {
         self.category != AuditCategory::Read || self.audit.logs_reads || is_refused
     }
 
+    /// Starts a write of this call. The driver must get the result together with the write.
+    pub(crate) fn begin_write(self: &Arc<Self>, may_wait: bool) -> AuditedWrite {
+        let mut call = lock(&self.call);
+        call.pending_writes += 1;
+        call.may_wait = may_wait;
+        AuditedWrite { entry: self.clone(), code: Code::Unknown, revision: None, is_visible: false }
+    }
+
+    /// Records that the handler knows what became of its write, so the code of the call is its own.
+    pub(crate) fn outcome_received(&self) {
+        lock(&self.call).written.code = None;
+    }
+
+    /// Ends a call whose handler was dropped. If a write is pending, the driver writes the line.
+    fn abandon(&self) {
+        let is_pending = lock(&self.call).pending_writes > 0;
+        let names = is_pending.then(|| self.request_names());
+        let mut call = lock(&self.call);
+        if let Some(names) = names {
+            // The request is no longer charged to the memory budget, so keep only its names.
+            call.request = None;
+            call.names.add_all(&names);
+        }
+        (call.is_open, call.is_abandoned) = (false, true);
+        // A wait is a change too, and it may never end. So it gets a line now, and one at its end.
+        if call.pending_writes == 0 || call.may_wait {
+            let written = std::mem::take(&mut call.written);
+            drop(call);
+            self.log_outcome(written, Code::Cancelled);
+        }
+    }
+
     /// Writes a line for a watch that was refused on a stream that continues.
     pub fn log_denied_watch(&self, start: &[u8], end: &[u8]) {
-        self.write("PermissionDenied", true, None, |names| {
+        self.write("PermissionDenied", true, Written::default(), |names| {
             names.put("key", start);
             names.put("range_end", end);
         });
     }
 
-    /// The message descriptors of the call's request and response.
-    fn shapes(&self) -> Option<(&'static MessageLayout, &'static MessageLayout)> {
-        let (service, method) = self.path.strip_prefix('/')?.split_once('/')?;
-        let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
-        Some((MessageLayout::named(method.input().full_name()), MessageLayout::named(method.output().full_name())))
-    }
-
-    fn write(&self, code: &str, is_refused: bool, revision: Option<u64>, read: impl FnOnce(&mut LoggedNames)) {
+    fn write(&self, code: &str, is_refused: bool, written: Written, read: impl FnOnce(&mut LoggedNames)) {
         let audit = &self.audit;
         let is_ok = code == "OK";
         let AuditCaller { identity, claimed, is_admitted } = lock(&self.caller).clone();
         let is_anonymous = !is_admitted || self.category == AuditCategory::Login;
-        let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
-        if is_refused || (is_anonymous && !is_ok) {
+        let mut names = LoggedNames::default();
+        // A call with several writes may be refused after it has changed something.
+        let may_have_changed = written.revision.is_some() || written.is_unknown();
+        if (is_refused || (is_anonymous && !is_ok)) && !may_have_changed {
             let caller = match &identity {
                 Some((user, _)) => (user.clone(), None),
                 None => (None, self.address.map(|address| network(address.ip()))),
@@ -559,6 +681,11 @@ impl AuditEntry {
             }
             names.limits = REFUSED_NAMES_BYTES;
         }
+        let is_abandoned = {
+            let call = lock(&self.call);
+            names.add_all(&call.names);
+            call.is_abandoned
+        };
         read(&mut names);
         let login = if self.category == AuditCategory::Login { names.user() } else { None };
         let (user, known_by, claimed) = match (login, &identity) {
@@ -576,13 +703,61 @@ impl AuditEntry {
         line.extend((names.omitted > 0).then(|| ("names_omitted", names.omitted.into())));
         line.extend(names.request.map(|request| ("request", request.into())));
         line.extend([("code", code.into()), ("refused", is_refused.into())]);
-        line.extend(revision.map(|revision| ("revision", revision.into())));
-        audit.put(to_line(line), self.category == AuditCategory::Change);
+        line.extend(is_abandoned.then(|| ("abandoned", true.into())));
+        line.extend(written.revision.map(|revision| ("revision", revision.into())));
+        let max = match self.category {
+            // New changes are refused when half of the queue is full, so only the changes that were
+            // in flight at that moment can exceed it.
+            AuditCategory::Change if audit.is_required && may_have_changed => usize::MAX,
+            // Half of the queue is reserved for changes.
+            category if category == AuditCategory::Change || written.is_visible => QUEUE_BYTES_MAX,
+            _ => QUEUE_BYTES_MAX / 2,
+        };
+        audit.put(to_line(line), max);
+    }
+}
+
+fn is_refusal(code: Code) -> bool {
+    matches!(code, Code::PermissionDenied | Code::Unauthenticated)
+}
+
+/// A write of an audited call, on its way through the driver. Dropping it reports its outcome,
+/// which is unknown unless `finish` was called.
+#[derive(Debug)]
+pub struct AuditedWrite {
+    entry: Arc<AuditEntry>,
+    code: Code,
+    revision: Option<u64>,
+    /// Watchers have seen a change at the revision of the reply.
+    pub(crate) is_visible: bool,
+}
+
+impl AuditedWrite {
+    /// Reports the outcome of the write, with its revision if it has succeeded.
+    pub(crate) fn finish(mut self, outcome: Result<u64, Code>) {
+        (self.code, self.revision) = (outcome.err().unwrap_or(Code::Ok), outcome.ok());
+    }
+}
+
+impl Drop for AuditedWrite {
+    fn drop(&mut self) {
+        let mut call = lock(&self.entry.call);
+        call.pending_writes -= 1;
+        call.written = Written {
+            code: Some(self.code),
+            revision: self.revision.or(call.written.revision),
+            is_visible: call.written.is_visible || (self.is_visible && self.code == Code::Ok),
+        };
+        if !call.is_open {
+            let written = std::mem::take(&mut call.written);
+            drop(call);
+            self.entry.log_outcome(written, Code::Unknown);
+        }
     }
 }
 
 /// The names of the keys and objects that a call refers to.
-#[derive(Default)]
+#[derive(Debug)]
 struct LoggedNames {
     found: BTreeMap<String, Vec<String>>,
     bytes: usize,
@@ -594,7 +769,22 @@ struct LoggedNames {
     request: Option<String>,
 }
 
+impl Default for LoggedNames {
+    fn default() -> Self {
+        Self { found: BTreeMap::new(), bytes: 0, limits: NAMES_BYTES, omitted: 0, request: None }
+    }
+}
+
 impl LoggedNames {
+    /// Adds the names and the request id of `other`, within the limits of `self`.
+    fn add_all(&mut self, other: &Self) {
+        for (field, names) in &other.found {
+            names.iter().for_each(|name| self.put(field, name.as_bytes()));
+        }
+        self.omitted += other.omitted;
+        self.request = other.request.clone().or(self.request.take());
+    }
+
     /// Collects the key and object names in an encoded message. If the message is invalid, keeps
     /// the names before the error.
     fn collect(&mut self, layout: &MessageLayout, mut message: &[u8], depth: usize) {
@@ -662,7 +852,8 @@ fn request_id(meta: &[u8]) -> Option<String> {
     })
 }
 
-/// The audit record of a call in progress. Dropping it before `end` records the call as cancelled.
+/// A handler's promise to write the line of its call. If it is dropped instead, the line has the
+/// outcome of the call's last write, or says that the call was cancelled.
 #[derive(Debug)]
 pub struct OpenRecord {
     pub entry: Arc<AuditEntry>,
@@ -671,39 +862,153 @@ pub struct OpenRecord {
 
 impl OpenRecord {
     pub fn new(entry: AuditEntry) -> Self {
+        lock(&entry.call).is_open = true;
         Self { entry: Arc::new(entry), is_open: true }
     }
 
-    /// Writes the record, with the encoded response or the error of the call.
-    pub fn end(&mut self, response: Result<&[u8], &Status>) {
-        self.is_open = false;
+    /// Writes the line, with the encoded response or the error of the call.
+    pub fn end(mut self, response: Result<&[u8], &Status>) {
         match response {
-            Ok(response) => self.entry.end(Code::Ok.name(), false, response),
-            Err(status) => {
-                let is_refused = matches!(status.code, Code::PermissionDenied | Code::Unauthenticated);
-                self.entry.end(status.code.name(), is_refused, &[]);
-            }
+            Ok(response) => self.close().end(Code::Ok.name(), false, response),
+            Err(status) => self.end_as(status.code.name(), is_refusal(status.code)),
         }
     }
 
-    /// Writes the record of a call that failed authentication, whatever the code of `status` is.
-    pub fn end_refused(&mut self, status: &Status) {
+    /// Writes the line with any code. `is_refused` means that the caller could not be
+    /// authenticated, or lacks a permission.
+    pub fn end_as(mut self, code: &str, is_refused: bool) {
+        self.close().end(code, is_refused, &[]);
+    }
+
+    fn close(&mut self) -> &AuditEntry {
         self.is_open = false;
-        self.entry.end(status.code.name(), true, &[]);
+        lock(&self.entry.call).is_open = false;
+        &self.entry
     }
 }
 
 impl Drop for OpenRecord {
     fn drop(&mut self) {
         if self.is_open {
-            self.end(Err(&Status::new(Code::Cancelled, "")));
+            self.entry.abandon();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+    use tenure_machine::{Rejection, Reply, Revision, RuleError, RuleErrorCode, Txn, TxnReply};
+
     use super::*;
+    use crate::driver::event_loop::DriverEvent;
+    use crate::driver::handle::{DriverReply, Handle, RequestError, WriteResult};
+    use crate::driver::response_queue::ResponseBatch;
+
+    /// A log without a writer thread, so its lines stay in the queue.
+    fn log(is_required: bool) -> Arc<Audit> {
+        let config = Config { audit_log: Some("-".into()), audit_required: is_required, ..Config::default() };
+        Audit::open(&config).unwrap().unwrap().0
+    }
+
+    /// Takes the queued lines, each as its key, code, revision and `abandoned`.
+    fn take_lines(audit: &Audit) -> Vec<String> {
+        let short = |line: Vec<u8>| {
+            let line: Value = serde_json::from_slice(&line).unwrap();
+            format!("{} {} {} {}", line["names"]["key"][0], line["code"], line["revision"], line["abandoned"])
+        };
+        lock(&audit.queue).lines.drain(..).map(short).map(|line| line.replace('"', "")).collect()
+    }
+
+    fn open_put(audit: &Arc<Audit>) -> OpenRecord {
+        let put = v1::PutRequest { key: "k".to_owned(), ..Default::default() }.encode_to_vec();
+        let entry = audit.new_entry("/tenure.v1.Kv/Put", None, Some(put.into()));
+        entry.set_identity(Some((Some("bob"), "token")), true);
+        OpenRecord::new(entry)
+    }
+
+    fn reply(result: Result<TxnReply, Rejection>) -> DriverReply {
+        let reply = Reply { revision: Revision(7), replayed: false, result };
+        DriverReply::Write(WriteResult { reply, remaining_ms: 0 })
+    }
+
+    #[tokio::test]
+    async fn the_driver_writes_the_line_of_a_caller_that_has_left() {
+        let denied = RuleError::new(RuleErrorCode::Denied, "no").into();
+        for (outcome, expected) in [
+            (Some(Ok(reply(Ok(TxnReply { succeeded: true, results: Vec::new() })))), "k OK 7 true"),
+            (Some(Ok(reply(Err(denied)))), "k PermissionDenied null true"),
+            (Some(Err(RequestError::Unknown)), "k Unknown null true"),
+            // The driver has panicked.
+            (None, "k Unknown null true"),
+        ] {
+            let (audit, (mut handle, queue)) = (log(false), Handle::without_driver(8));
+            let record = open_put(&audit);
+            handle.audit_entry = Some(record.entry.clone());
+            assert!(handle.write(Txn::default()).now_or_never().is_none());
+            drop((record, handle));
+            assert_eq!(take_lines(&audit), [""; 0]);
+            let Some(DriverEvent::Request { caller, .. }) = queue.ready().next() else { panic!("no request") };
+            match outcome {
+                Some(outcome) => ResponseBatch::default().reply(caller, outcome),
+                None => drop(caller),
+            }
+            assert_eq!(take_lines(&audit), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_reply_that_the_handler_never_took_has_its_line() {
+        let audit = log(false);
+        let record = open_put(&audit);
+        record.entry.begin_write(false).finish(Ok(7));
+        drop(record);
+        assert_eq!(take_lines(&audit), ["k OK 7 true"]);
+    }
+
+    #[test]
+    fn an_abandoned_wait_has_a_line_at_once_and_one_at_its_end() {
+        let audit = log(false);
+        let record = open_put(&audit);
+        let write = record.entry.begin_write(true);
+        drop(record);
+        assert_eq!(take_lines(&audit), ["k Canceled null true"]);
+        write.finish(Ok(7));
+        assert_eq!(take_lines(&audit), ["k OK 7 true"]);
+    }
+
+    #[test]
+    fn an_unknown_outcome_is_not_logged_as_a_failure() {
+        let audit = log(false);
+        let record = open_put(&audit);
+        record.entry.begin_write(false).finish(Err(Code::Unknown));
+        record.end(Err(&Status::unavailable("etcdserver: request timed out")));
+        assert_eq!(take_lines(&audit), ["k Unknown null null"]);
+    }
+
+    #[test]
+    fn a_refusal_after_a_change_is_never_omitted() {
+        let audit = log(false);
+        for _ in 0..=USER_LINES {
+            let record = open_put(&audit);
+            record.entry.begin_write(false).finish(Ok(7));
+            record.end_as("PermissionDenied", true);
+        }
+        assert_eq!(take_lines(&audit).len() as u64, USER_LINES + 1);
+    }
+
+    #[test]
+    fn a_required_log_keeps_the_line_of_a_change_in_flight() {
+        let audit = log(true);
+        let record = open_put(&audit);
+        let write = record.entry.begin_write(false);
+        lock(&audit.queue).bytes = QUEUE_BYTES_MAX;
+        open_put(&audit).end_as("ResourceExhausted", false);
+        assert_eq!((take_lines(&audit).len(), std::mem::take(&mut lock(&audit.queue).lost)), (0, 1));
+        write.finish(Ok(7));
+        record.end(Ok(&[]));
+        assert_eq!(take_lines(&audit), ["k OK 7 null"]);
+    }
 
     /// The server ignores unknown fields and runs the call, so the audit log must still find its
     /// names.
@@ -712,7 +1017,7 @@ mod tests {
         let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
         // Unknown field 15 in each protobuf wire type: varint, 32 bits, 64 bits, bytes and group.
         for unknown in [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"] {
-            let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
+            let mut names = LoggedNames::default();
             names.collect(MessageLayout::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);
             assert_eq!(names.found.get("key"), Some(&vec!["k".to_owned()]), "{unknown:?}");
         }

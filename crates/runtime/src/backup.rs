@@ -2,16 +2,16 @@
 //! single-member cluster.
 //!
 //! The first revision of a restored state is derived from the clock, but only if the clock is not
-//! behind the time of the backup. Otherwise the caller must choose a revision. The state has no
-//! time of its own, so the time of a backup is that of the file's last change, and a copy must keep
-//! it. `tenure_replica::Backup` explains the rest.
+//! behind the time of the backup. Otherwise the caller must choose a revision. For this check,
+//! the time of a backup is that of the file's last change, and a copy must keep it.
+//! `tenure_replica::Backup` explains the rest.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-pub use tenure_machine::{MemberId, Revision};
+pub use tenure_machine::{Machine, MemberId, Revision};
 pub use tenure_replica::{Backup, BackupError};
 use tenure_replica::{Disk, RestoreOptions, revision_at};
 
@@ -41,6 +41,13 @@ pub struct RestoredMember {
     pub revision: Revision,
     pub index: u64,
     pub backup_revision: Revision,
+    /// The leader's clock at the backup's last log entry, in ms since 1970. Every later change is
+    /// lost. `None` if the backup has no entry with a time.
+    pub lost_from_ms: Option<u64>,
+    /// The time of the restore, in ms since 1970.
+    pub lost_until_ms: u64,
+    /// The number of sessions in the backup. They have all ended.
+    pub sessions_ended: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -78,24 +85,40 @@ fn is_stream(file: &Path) -> bool {
     file.as_os_str() == "-" || std::fs::metadata(file).is_ok_and(|there| !there.is_file() && !there.is_dir())
 }
 
-pub fn restore(config: &RestoreConfig) -> Result<RestoredMember, RestoreError> {
-    let backup = read(&config.file).map_err(RestoreError::Backup)?;
-    let backup_revision = backup.machine.revision();
+/// Creates a data directory from `machine`, the state in `config.file`.
+pub fn restore(machine: Machine, config: &RestoreConfig) -> Result<RestoredMember, RestoreError> {
+    let (backup_revision, sessions_ended) = (machine.revision(), machine.counts().sessions);
+    let lost_from_ms = Some(machine.wall().0.0).filter(|ms| *ms > 0);
     let revision = match config.revision {
         Some(revision) => Revision(revision),
         None => revision_from_clock(&config.file, backup_revision)?,
     };
     check_empty(&config.data_dir)?;
     let identity = if config.clone { Some((cluster_id()?, random()?)) } else { None };
-    let (cluster, issuer) = identity.unwrap_or((backup.machine.cluster(), backup.machine.issuer()));
+    let (cluster, issuer) = identity.unwrap_or((machine.cluster(), machine.issuer()));
     let storage = random()?;
     let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
     let member = member_id(&name, &cluster_token);
     let mut directory = FsDisk::open(&config.data_dir, true)?;
     let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage };
-    let position = backup.restore(&mut directory, &wanted).map_err(RestoreError::Backup)?;
+    let position = Backup::restore(machine, &mut directory, &wanted).map_err(RestoreError::Backup)?;
     directory.make_private();
-    Ok(RestoredMember { member, cluster, issuer, revision, index: position.index.0, backup_revision })
+    let (index, lost_until_ms) = (position.index.0, unix_ms(SystemTime::now()));
+    Ok(RestoredMember {
+        member,
+        cluster,
+        issuer,
+        revision,
+        index,
+        backup_revision,
+        lost_from_ms,
+        lost_until_ms,
+        sessions_ended,
+    })
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 fn revision_from_clock(file: &Path, backup: Revision) -> Result<Revision, RestoreError> {
@@ -111,8 +134,7 @@ fn revision_from_clock(file: &Path, backup: Revision) -> Result<Revision, Restor
     {
         return Err(RestoreError::ClockBehind(behind));
     }
-    let unix = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let by_clock = revision_at(unix.as_millis() as u64);
+    let by_clock = revision_at(unix_ms(now));
     if by_clock <= backup {
         return Err(RestoreError::ClockTooLow { by_clock, backup });
     }

@@ -28,6 +28,7 @@ use tenure_wire::tenure::v1;
 
 use crate::audit::AuditEntry;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use crate::limits::request_budget::LimitExceeded;
 use crate::limits::send_backlog::ResponsePermitError;
 use crate::listener::ClientInfo;
 use crate::lock;
@@ -228,11 +229,6 @@ impl Status {
         Self::new(Code::Unimplemented, message)
     }
 
-    /// The status for a caller that has cancelled or disconnected. The message matches grpc-go's.
-    pub fn cancelled() -> Self {
-        Self::new(Code::Cancelled, "context canceled")
-    }
-
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(Code::Unavailable, message)
     }
@@ -263,6 +259,12 @@ impl std::error::Error for Status {}
 /// Reports that the caller has exceeded its memory budget.
 impl From<BudgetExceeded> for Status {
     fn from(exceeded: BudgetExceeded) -> Self {
+        Self::new(Code::ResourceExhausted, exceeded.to_string())
+    }
+}
+
+impl From<LimitExceeded> for Status {
+    fn from(exceeded: LimitExceeded) -> Self {
         Self::new(Code::ResourceExhausted, exceeded.to_string())
     }
 }
@@ -861,11 +863,15 @@ impl Outgoing {
         (Self { shared: shared.clone() }, OutgoingReader { shared })
     }
 
-    /// Sends one message; waits while the queue is full.
-    pub async fn send(&self, message: Bytes) -> Result<(), Closed> {
+    /// Sends one message; waits while the queue is full. A large message is charged to the memory
+    /// budget until it has been written, and fails if it does not fit.
+    pub async fn send(&self, message: Bytes) -> Result<(), Status> {
+        let reserve = || self.shared.budget.reserve(MemoryUse::Response, message.len());
+        let memory = (message.len() > SMALL).then(reserve).transpose()?;
         let mut framed = BytesMut::new();
         frame(&message, &mut framed);
-        self.send_framed(framed.freeze()).await
+        drop(message);
+        Ok(self.send_framed(attach_permit(framed.freeze(), memory)).await?)
     }
 
     /// Sends a buffer of length-prefixed messages (see [`frame`]). Waits while the queue is full.

@@ -101,6 +101,8 @@ pub struct Config {
     pub snapshot_log_bytes: u64,
     /// Writes are refused while the disk has less free space than this.
     pub disk_reserve: u64,
+    /// An operator-supplied certificate is an alarm when it expires within this time.
+    pub cert_expiry_warning: Duration,
     /// Sync writes to disk. Without it, acknowledged writes are lost when the machine crashes.
     pub fsync: bool,
     /// The key history is kept for at least `history` and `history_revisions`, unless it exceeds
@@ -168,6 +170,7 @@ impl Default for Config {
             heartbeat: Duration::from_millis(100),
             snapshot_log_bytes: 256 << 20,
             disk_reserve: 64 << 20,
+            cert_expiry_warning: Duration::from_secs(14 * 24 * 3600),
             fsync: true,
             history: Duration::from_secs(3600),
             history_revisions: 10_000,

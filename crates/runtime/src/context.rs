@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tenure_machine::{Limit, Op, Txn};
 
-use crate::audit::{Audit, AuditEntry};
+use crate::audit::Audit;
 use crate::auth::Logins;
 use crate::config::{Config, MESSAGE_OVERHEAD_BYTES, needs_users};
 use crate::driver::crash_loop::CrashLoopGuard;
@@ -30,10 +30,10 @@ pub struct Context {
     pub peers: Arc<OnceLock<Peers>>,
     pub handle: Handle,
     pub settings: Arc<Settings>,
-    /// The current call's audit log entry, if it has one.
-    pub audit_entry: Option<Arc<AuditEntry>>,
     /// The caller's network address.
     pub peer: Option<SocketAddr>,
+    /// The memory budget of the caller's connection.
+    pub budget: Arc<ConnectionBudget>,
 }
 
 impl std::ops::Deref for Context {
@@ -170,7 +170,6 @@ pub fn settings(
     audit: Option<Arc<Audit>>,
 ) -> Settings {
     let peer_listen = advertise::resolve(&config.peer_listen).ok();
-    let own_ports = [address.port(), peer_listen.map_or(0, |address| address.port())];
     let election_ms = config.election_timeout.as_millis() as u64;
     // The ZooKeeper and Consul ports may be reachable from other machines even if the client port
     // is not.
@@ -188,7 +187,7 @@ pub fn settings(
         max_request_bytes: config.max_request_bytes as usize,
         max_txn_ops: config.max_txn_ops as usize,
         // The startup checks have already rejected invalid networks.
-        probe_targets: ProbePolicy::new(&config.check_networks, own_ports).unwrap_or_default(),
+        probe_targets: ProbePolicy::new(&config.check_networks).unwrap_or_default(),
         watch_streams: WatchSlots::new(config.max_watch_streams as usize),
         memory_hard_limit: config.memory_hard_limit,
         election_ms,

@@ -2,22 +2,62 @@
 //!
 //! Each check has a time limit. Metrics come from stats that the driver publishes about once a
 //! second, so reading them costs the driver nothing.
+//!
+//! The checks ask only whether this member can serve. They ignore the cluster's health level, or
+//! one expiring certificate would take all members out of service.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tenure_api_etcd::maintenance::is_out_of_space;
 use tenure_api_native::errors::from_auth_error;
 use tenure_api_native::into_status;
+use tenure_certs::expiry::{CertFiles, Expiry};
 use tenure_http::pages::{CheckFuture, Health, MetricsFuture};
 use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
+use tenure_replica::{Alarm, ProblemKind};
 use tenure_runtime::call::RequestMetadata;
+use tenure_runtime::clock::unix_ms;
 use tenure_runtime::driver::handle::MemberStats;
 use tenure_runtime::metrics::{Exposition, HistogramSnapshot};
 use tenure_runtime::peers::{LaneStats, PeerStats};
-use tenure_runtime::{Consistency, Context};
+use tenure_runtime::{Config, Consistency, Context};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A driver that has published no stats for this long is stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Raises alarms about the files outside of the data directory: the operator's certificates and
+/// the audit log. Runs until the server ends.
+pub(crate) async fn watch_files(context: Context, config: Config) {
+    let clients = config.client_tls.map(|tls| CertFiles::new(tls.pair, tls.trusted_ca));
+    let peers = config.peer_tls.map(|tls| CertFiles::new(Some((tls.cert, tls.key)), Some(tls.ca)));
+    let mut ports: Vec<CertFiles> = clients.into_iter().chain(peers).collect();
+    if ports.is_empty() && context.settings.audit.is_none() {
+        return;
+    }
+    let alarm =
+        |Expiry { file, at, has_expired }| Alarm::Certificate { file: file.display().to_string(), at, has_expired };
+    let mut reported = Vec::new();
+    loop {
+        let (now, within) = ((unix_ms() / 1000) as i64, config.cert_expiry_warning);
+        let check =
+            move || (ports.iter_mut().flat_map(|port| port.expiring(now, within)).collect::<BTreeSet<_>>(), ports);
+        // Read the files on a blocking thread, because a network file system may be slow.
+        let Ok((expiring, checked)) = tokio::task::spawn_blocking(check).await else { return };
+        ports = checked;
+        let mut alarms: Vec<Alarm> = expiring.into_iter().map(alarm).collect();
+        let failing = context.settings.audit.iter().filter(|audit| !audit.is_writable());
+        alarms.extend(failing.map(|_| Alarm::AuditLog { is_required: config.audit_required }));
+        if alarms != reported {
+            reported.clone_from(&alarms);
+            context.set_server_alarms(alarms).await;
+        }
+        tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+    }
+}
 
 async fn read(context: &Context, consistency: Consistency) -> Result<(), String> {
     match tokio::time::timeout(CHECK_TIMEOUT, context.query(consistency, |_| ())).await {
@@ -87,7 +127,7 @@ impl Health for MemberHealth {
             }
             let stats = self.stats();
             let alarms = stats.status.map(|status| status.alarms).unwrap_or_default();
-            if counts_space && is_out_of_space(&alarms, &stats.memory, self.settings.max_request_bytes) {
+            if counts_space && is_out_of_space(&alarms, &stats.memory) {
                 return Err("ALARM NOSPACE".to_owned());
             }
             read(self, Consistency::stale_if(serializable)).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
@@ -109,6 +149,7 @@ impl Health for MemberHealth {
     fn metrics(&self, out: &mut Exposition) {
         let stats = self.stats();
         namespaces(out, &stats, |_| true);
+        cluster_health(out, &stats);
         consensus(out, &stats);
         storage(out, &stats);
         primitives(out, &stats);
@@ -166,6 +207,29 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
     }
 }
 
+fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
+    let (Some(status), Some((health, assessed_at))) = (&stats.status, stats.health.clone()) else { return };
+    // A driver whose disk hangs publishes nothing, and its last judgement may be "healthy".
+    let age = assessed_at.elapsed();
+    let health = if age >= STALLED_AFTER { health.stalled(&status.name, age.as_secs()) } else { health };
+    let help = "The health of the cluster as this member judges it: 0 healthy, 1 warning, 2 degraded, 3 unavailable.";
+    out.gauge("tenure_health_level", help, &[], f64::from(health.level as u8));
+    for kind in ProblemKind::ALL {
+        let count = health.problems.iter().filter(|problem| problem.kind == *kind).count();
+        let help = "Problems of the cluster that this member knows of, by kind.";
+        out.gauge("tenure_health_problems", help, &[("kind", kind.name())], count as f64);
+    }
+    out.gauge("tenure_voters", "Members that vote.", &[], health.voters as f64);
+    let help = "Voters that keep up with the log, including the leader.";
+    out.gauge("tenure_voters_synced", help, &[], health.synced_voters as f64);
+    let help = "How many more voters may fail before writes stop.";
+    out.gauge("tenure_tolerated_failures", help, &[], health.tolerated_failures as f64);
+    for peer in &status.members {
+        let help = "Whether a member leads, or responds to the leader and keeps up with the log.";
+        out.gauge("tenure_member_synced", help, &[("name", &peer.record.name)], f64::from(u8::from(peer.is_synced)));
+    }
+}
+
 fn consensus(out: &mut Exposition, stats: &MemberStats) {
     let Some(status) = &stats.status else { return };
     let flag = |set: bool| if set { 1.0 } else { 0.0 };
@@ -190,6 +254,12 @@ fn consensus(out: &mut Exposition, stats: &MemberStats) {
     let help = "Messages from other members that a correct member never sends.";
     out.counter("tenure_peer_messages_impossible_total", help, &[], status.refused_messages as f64);
     out.gauge("tenure_alarms", "Active alarms, which an operator should check.", &[], status.alarms.len() as f64);
+    let diverged = status.alarms.iter().filter(|alarm| matches!(alarm, Alarm::Diverged { .. })).count();
+    let help = "Other members that have stopped because their state differs from the majority's.";
+    out.gauge("tenure_diverged_members", help, &[], diverged as f64);
+    let states_differ = status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
+    let help = "1 while writes are refused because no majority of the members has the same state.";
+    out.gauge("tenure_states_differ", help, &[], f64::from(u8::from(states_differ)));
 }
 
 /// A metric for each peer: its name, its help text, its label, and its value in one lane.
@@ -256,6 +326,8 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         let help = "Attempts to begin under an idempotency key, by result.";
         out.counter("tenure_idempotency_begins_total", help, &[("outcome", outcome)], count as f64);
     }
+    let help = "Idempotency records whose outcome is unknown, and that wait for a reconciliation.";
+    out.gauge("tenure_idempotency_undecided", help, &[], stats.undecided_records as f64);
     for kind in FENCED_KINDS {
         let count = counters.fenced.get(kind).copied().unwrap_or(0);
         let help = "Requests refused because of a stale token, by the kind of object.";
@@ -292,6 +364,24 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("etcd_debugging_mvcc_compact_revision", help, &[], stats.compacted as f64);
     out.gauge("tenure_memory_used_bytes", "Bytes of state as accounted.", &[], memory.used as f64);
     out.gauge("tenure_memory_history_bytes", "Bytes that compaction could free.", &[], memory.history as f64);
+    out.gauge("tenure_memory_limit_bytes", "The value of --memory-hard-limit.", &[], memory.hard as f64);
+    for (kind, bytes) in stats.memory_by_kind {
+        out.gauge("tenure_memory_kind_bytes", "Bytes of state by the kind of data.", &[("kind", kind)], bytes as f64);
+    }
+    let help = "0: normal. 1: filling up. 2: new data is refused. 3: new sessions and locks are refused too.";
+    out.gauge("tenure_memory_level", help, &[], f64::from(memory.level() as u8));
+    if let Some(seconds) = status.memory_full_in_s {
+        let help =
+            "Estimated time until new data is refused or, after that, sessions and locks. Absent without growth.";
+        out.gauge("tenure_memory_full_in_seconds", help, &[], seconds as f64);
+    }
+    let is_full = status.alarms.iter().any(|alarm| matches!(alarm, tenure_replica::Alarm::RequestIdsFull { .. }));
+    out.gauge(
+        "tenure_request_ids_full",
+        "Whether the table of request ids is full.",
+        &[],
+        f64::from(u8::from(is_full)),
+    );
     out.gauge("tenure_sessions", "Live sessions and leases.", &[], counts.sessions as f64);
     out.gauge("tenure_locks_held", "Held locks.", &[], counts.locks_held as f64);
     out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.waiters as f64);
@@ -303,6 +393,7 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("tenure_remembered_requests", "Requests whose responses are remembered.", &[], counts.requests as f64);
     let on_disk = (status.log_file_bytes + status.snapshot_bytes) as f64;
     out.gauge("tenure_disk_used_bytes", "Bytes of the log and the newest snapshot on disk.", &[], on_disk);
+    out.gauge("tenure_disk_free_bytes", "Free space on the disk of the data directory.", &[], status.disk_free as f64);
     out.gauge("tenure_log_segments", "Files of the log.", &[], status.log_segments as f64);
     out.gauge("tenure_snapshot_index", "Log index of the newest snapshot.", &[], status.snapshot_index as f64);
 }

@@ -1,9 +1,7 @@
 //! A running member: how it starts and stops.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -27,6 +25,7 @@ use tenure_runtime::driver::crash_loop::CrashLoopGuard;
 use tenure_runtime::driver::disk_fs::FsDisk;
 use tenure_runtime::driver::event_loop::{Driver, DriverExit, PeerTransport};
 use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::memory_budget::ConnectionBudget;
 use tenure_runtime::listener::ListenerTls;
 use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
 use tenure_runtime::peers::{PeerLimits, Peers};
@@ -38,7 +37,7 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::as_etcd;
-use crate::health::MemberHealth;
+use crate::health::{MemberHealth, watch_files};
 use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
 
 /// The delay before retrying a failed proposal of the transaction limits.
@@ -83,11 +82,17 @@ impl Server {
             None => None,
         };
         let (more, for_metrics) = as_etcd::listeners(&config)?;
+        let zookeeper = zookeeper_listener(&config)?;
+        let others = more.iter().chain(&for_metrics).filter_map(|listener| listener.local_addr().ok());
+        let others = others.chain(consul_port.iter().chain(&zookeeper).map(|(address, _)| *address));
+        let others = others.chain(dns_port.as_ref().map(|port| port.address));
+        let ports = others.chain([address, advertise::resolve(&config.peer_listen)?]);
+        let ports: Vec<u16> = ports.map(|address| address.port()).collect();
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
         as_etcd::resolve_identity(&mut config, &mut disk).await?;
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
         let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
-        let mut member_config = member_config(&config, &mut disk, address)?;
+        let mut member_config = member_config(&config, &mut disk, address, ports.clone())?;
         member_config.apply_observer = crash_loop.clone();
         let is_migrating = trust.is_migrating(&config, is_new);
         member_config.peers_authenticated = is_secure && !is_migrating;
@@ -123,8 +128,8 @@ impl Server {
             listener_tls(&config, address, accepts_plain_text(&config, address), &own_peer, &settings, is_joining)?;
         let driver = Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?;
         let driver = Arc::new(driver);
-        let context =
-            Context { peers: peers.clone(), handle: driver.handle.clone(), settings, audit_entry: None, peer: None };
+        let (handle, budget) = (driver.handle.clone(), ConnectionBudget::unlimited());
+        let context = Context { peers: peers.clone(), handle, settings, peer: None, budget };
         // `internal` is the context for the member's own requests. The APIs authenticate each
         // caller separately.
         let (context, internal) = (context.clone(), context.into_member());
@@ -153,13 +158,10 @@ impl Server {
             }));
         }
         tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), peers.clone())));
-        if config.active_checks {
-            tasks.push(tokio::spawn(checks::run(internal.clone())));
-        }
+        tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
         tasks.push(tokio::spawn(schedules::run(internal.clone())));
         tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
-        tasks.push(tokio::spawn(tenure_certs::expiry::watch(certificates_of_operator(&config))));
-        let zookeeper = zookeeper_listener(&config)?;
+        tasks.push(tokio::spawn(watch_files(internal.clone(), config.clone())));
         let http = http_server(&config, &own_peer, tls, &context, audit.as_ref());
         let (services, pages) = (http.clone(), http.pages());
         let clients = std::iter::once(listener).chain(more).map(|listener| (http.clone(), listener));
@@ -185,7 +187,7 @@ impl Server {
         }
         if let Some(port) = dns_port {
             tracing::info!("DNS for the domain `consul` is served on {}", port.address);
-            tasks.push(tokio::spawn(port.serve(consul.clone().resolver())));
+            tasks.push(tokio::spawn(port.serve(consul.clone().resolver(http.connection_budget()))));
         }
         if addresses.is_used() {
             tasks.push(tokio::spawn(consul.keep_node_registered()));
@@ -197,6 +199,7 @@ impl Server {
             serving.push(http.serve(listener, stopped.clone().boxed()));
         }
         if let Some((address, listener)) = zookeeper {
+            tracing::info!("clients of ZooKeeper connect to {address}");
             // The ZooKeeper port's own address decides whether it accepts plain text.
             let plain_text = zookeeper_accepts_plain_text(&config, address);
             let zookeeper_tls = listener_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
@@ -337,9 +340,7 @@ fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener
         check_clients(config, address)?;
     }
     let listener = advertise::listen(address, "--zookeeper")?;
-    let address = listener.local_addr().unwrap_or(address);
-    tracing::info!("clients of ZooKeeper connect to {address}");
-    Ok(Some((address, listener)))
+    Ok(Some((listener.local_addr().unwrap_or(address), listener)))
 }
 
 /// The listener for Consul clients, if enabled.
@@ -349,12 +350,6 @@ fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>,
     check_clients(config, address)?;
     let listener = advertise::listen(address, "--consul")?;
     Ok(Some((listener.local_addr().unwrap_or(address), listener)))
-}
-
-/// The paths of the operator-supplied certificates, which the server cannot renew itself.
-fn certificates_of_operator(config: &Config) -> BTreeSet<PathBuf> {
-    let of_clients = config.client_tls.iter().filter_map(|tls| tls.pair.as_ref()).map(|(cert, _)| cert);
-    of_clients.chain(config.peer_tls.iter().map(|files| &files.cert)).cloned().collect()
 }
 
 fn listen_for_peers(config: &Config, is_secure: bool) -> Result<TcpListener, StartError> {

@@ -27,7 +27,7 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
         return wrong("--max-request-bytes must be between 1 and 64MiB");
     }
     if let Err(reason) = origin_check::validate_allowed_hosts(&config.allowed_hosts)
-        .and(ProbePolicy::new(&config.check_networks, [0; 2]).map(drop))
+        .and(ProbePolicy::new(&config.check_networks).map(drop))
     {
         return wrong(&reason);
     }
@@ -152,6 +152,7 @@ pub(crate) fn member_config(
     config: &Config,
     disk: &mut FsDisk,
     address: SocketAddr,
+    ports: Vec<u16>,
 ) -> Result<tenure_replica::Config, StartError> {
     let known = tenure_replica::owner_of(disk, &config.name)?;
     let (mut own, mut cluster_token) = (member_id(&config.name, &config.cluster_token), config.cluster_token.clone());
@@ -188,6 +189,7 @@ pub(crate) fn member_config(
         peers,
         join,
         clients: advertise::client_urls(config, address),
+        ports,
         peer_port: advertise::resolve(&config.peer_listen)?.port(),
         tick_ms: config.tick.as_millis() as u64,
         election_ticks: ticks(config.election_timeout) as _,

@@ -464,7 +464,6 @@ impl EntryGenerator {
             on_expire: if self.random.coin() { OnExpire::Delete } else { OnExpire::Release },
             name: "worker".into(),
             metadata: vec![("host".into(), "a".into())],
-            alias: (id.0 == 1).then_some([1; 16]),
             secret: (id.0 == 2).then_some([2; 16]),
         }
     }
@@ -573,6 +572,7 @@ impl EntryGenerator {
                 boots: self.random.between(1, 3),
                 peer,
                 clients: vec!["c".into()],
+                ports: vec![1],
                 behaviour: self.random.below(3) as u16,
                 release: "r".into(),
             },

@@ -49,6 +49,8 @@ enum Case {
     Cluster,
     /// A cluster that grows to three members while the first one loses its power
     Grow,
+    /// A cluster in which the state of a leader or a follower is changed behind its back
+    Divergence,
     /// A cluster with ZooKeeper's clients
     Tree,
     /// A cluster with Consul's clients
@@ -57,7 +59,7 @@ enum Case {
 
 /// For each test case: the number of fixed seeds that CI runs, and the number of seeds that vary
 /// per commit.
-const CI: [(Case, u64, u64); 9] = [
+const CI: [(Case, u64, u64); 10] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -65,6 +67,7 @@ const CI: [(Case, u64, u64); 9] = [
     (Case::MaliciousPeer, 80, 0),
     (Case::Cluster, 100, 30),
     (Case::Grow, 100, 0),
+    (Case::Divergence, 120, 0),
     (Case::Tree, 20, 20),
     (Case::Consul, 20, 20),
 ];
@@ -84,6 +87,7 @@ impl Case {
             Self::MaliciousPeer => malicious_peer::run(seed, verbose),
             Self::Cluster => simulate(seed, cluster),
             Self::Grow => simulate(seed, Options { die_at: Some(seed), ..cluster }),
+            Self::Divergence => world::run_divergence(seed, verbose).map(|report| report.counts),
             Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
             Self::Consul => simulate(seed, Options { consul: true, ..cluster }),
         }

@@ -2,6 +2,7 @@
 // lone member, and puts its address in SERVER.
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { createServer } from "node:http";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
@@ -87,8 +88,12 @@ test("services and their health", async () => {
   await until(() => catalog.service.nodes("web"), []);
 });
 
-test("checks and maintenance of the node", async () => {
-  await agent.check.register({ name: "http", http: `http://${host}:${port}/v1/status/leader`, interval: "1s" });
+test("checks and maintenance of the node", async (t) => {
+  // A member never probes itself.
+  const web = createServer((_, response) => response.end()).listen(0, "127.0.0.1");
+  t.after(() => web.close());
+  await once(web, "listening");
+  await agent.check.register({ name: "http", http: `http://127.0.0.1:${web.address().port}/`, interval: "1s" });
   await until(async () => (await agent.check.list()).http.Status, "passing");
   await agent.check.deregister("http");
   for (const enable of [true, false]) {

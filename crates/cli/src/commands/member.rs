@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use prost::{Message as _, Name as _};
 use tenure_certs::authority::ClusterSecret;
+use tenure_machine::MemberId;
 use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, Member};
 
@@ -78,6 +79,14 @@ pub(crate) enum MemberCommand {
         /// Address where the other members connect to it; it may be the one of the old member
         #[arg(long, value_name = "HOST:PORT")]
         peer: String,
+    },
+    /// Choose the state of a member, when no majority of the members has the same state
+    ///
+    /// Removes voters that have another state or are down, until the chosen state has a majority.
+    /// Then writes are accepted again. The data directories of the removed members are not deleted.
+    Keep {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
     },
     /// Print a new secret, with which members that start together recognise each other
     ///
@@ -165,6 +174,7 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             out!("{}", secret.to_text());
             Ok(ExitCode::SUCCESS)
         }
+        MemberCommand::Keep { member } => keep(common, &member).await,
         MemberCommand::MoveLeader { member } => move_leader(common, member.as_deref()).await,
         MemberCommand::Token { member } => {
             let member = find(common, &member).await?;
@@ -172,6 +182,42 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             show::<v1::MemberTokenReply>(&member.name, || print_serve_command(common, &member, &response.join_token))
         }
     }
+}
+
+async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
+    let v1::MemberListReply { mut members, member_id, .. } = call(common, v1::MemberListRequest {}).await?;
+    let Member { name, checksum, client_urls, .. } = find_in(&members, member)?;
+    let Some(checksum) = checksum else {
+        let reason = match members.iter().any(|it| it.checksum.is_some()) {
+            true => format!("the state of member `{name}` is unknown: choose a voter that is running"),
+            false => "there is nothing to choose: the members that are running have the same state".to_owned(),
+        };
+        return Err(Failure::new(exit::CONFLICT, reason));
+    };
+    // The responding member stops if it is removed, so it must be the last one.
+    members.sort_by_key(|it| it.id != member_id);
+    let voters = members.iter().filter(|it| it.role() == v1::MemberRole::Voter);
+    let voters = voters.map(|it| (MemberId(it.id), it.checksum.filter(|_| it.connected))).collect();
+    let removals = tenure_replica::removals_to_keep(voters, checksum);
+    let removals: Vec<&Member> = removals.iter().filter_map(|id| members.iter().find(|it| it.id == id.0)).collect();
+    for (count, leaving) in (1..).zip(&removals) {
+        // A member that waits for its own removal may exit before it responds.
+        let wait = Some(leaving.id != member_id);
+        let response = call(common, v1::MemberRemoveRequest { id: leaving.id, wait }).await?;
+        if !response.done && count < removals.len() {
+            return Err(Failure::new(exit::UNAVAILABLE, format!("member `{}` is not removed yet", leaving.name))
+                .hint("run this command again when `tenure member list` no longer shows it"));
+        }
+    }
+    let removed: Vec<&str> = removals.iter().map(|it| it.name.as_str()).collect();
+    show::<v1::MemberRemoveReply>(&name, || {
+        out!("the cluster continues with the state of member `{name}`; removed: {}", removed.join(", "));
+        out!("Writes resume when that state is saved, which `tenure status` shows.");
+        out!("Keep the data directories for a bug report, and add new members with `tenure member add`.");
+        if let Some(url) = client_urls.first().filter(|_| removals.iter().any(|it| it.id == member_id)) {
+            out!("This command has used a removed member. From now on, use --endpoints={url}");
+        }
+    })
 }
 
 async fn move_leader(common: &CommonArgs, member: Option<&str>) -> CommandResult {
@@ -211,6 +257,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
         // responds.
         Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without a response: {message}"))
             .hint("the change may have been made: check with `tenure member list`, and use another member with --endpoints"),
+        Code::Unavailable if message.contains("tenure member keep") => Failure::new(exit::UNAVAILABLE, message),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Failure::new(exit::UNAVAILABLE, message)
             .hint("changing members needs a majority of the voters: `tenure status` shows which are up, and `tenure member list` whether the change was made"),
         _ => Failure::new(exit::FAILURE, message),

@@ -13,10 +13,13 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 use tenure_client::file::NewFile;
 use tenure_client::{AuthToken, grpc};
+use tenure_machine::Machine;
+use tenure_machine::consul::{CatalogService, MEMBERS_SERVICE};
 use tenure_migrate::import;
+use tenure_replica::ProblemKind;
 use tenure_runtime::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, RestoredMember};
 use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
-use tenure_wire::tenure::v1::SnapshotSaveRequest;
+use tenure_wire::tenure::v1::{SnapshotSaveRequest, StatusGetRequest};
 use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
@@ -110,14 +113,17 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
         Format::Tenure => {
             let (auth_token, (remote, channel)) = (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
             let mut new = NewFile::create(file).map_err(unwritable)?;
-            let bytes = fetch(channel, &auth_token, &mut new, stale, unwritable).await;
-            (new, bytes.map_err(|failure| explain_tls_failure(&remote, failure))?)
+            let bytes = fetch(channel.clone(), &auth_token, &mut new, stale, unwritable).await;
+            let bytes = bytes.map_err(|failure| explain_tls_failure(&remote, failure))?;
+            warn_if_states_differ((channel, auth_token)).await;
+            (new, bytes)
         }
         // With `--format etcd`, the server may be a real etcd instead of Tenure.
         Format::Etcd => {
             let connected = connect_to_etcd(common).await?;
             let mut new = NewFile::create(file).map_err(unwritable)?;
-            let bytes = fetch_for_etcd(connected, &mut new, unwritable, |_, _| ()).await?;
+            let bytes = fetch_for_etcd(connected.clone(), &mut new, unwritable, |_, _| ()).await?;
+            warn_if_states_differ(connected).await;
             (new, bytes)
         }
     };
@@ -145,6 +151,17 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
             err!("saved {bytes} bytes");
             Ok(ExitCode::SUCCESS)
         }
+    }
+}
+
+/// A backup of a disputed state is still saved, because an operator may want to inspect each.
+async fn warn_if_states_differ((channel, auth_token): (Channel, AuthToken)) {
+    if let Ok(status) = grpc::call(channel, &auth_token, StatusGetRequest {}).await
+        && status.alarms.iter().any(|alarm| alarm == ProblemKind::StatesDiffer.name())
+    {
+        let name = status.name;
+        err!("warning: this is the state of `{name}`, which differs from that of other members and may be damaged");
+        err!("hint: keep your older backups, and see `tenure status`");
     }
 }
 
@@ -354,6 +371,19 @@ impl NewMemberArgs {
     }
 }
 
+/// The state in a file from `etcdctl snapshot save`, or `None` for any other file.
+fn read_of_etcd(path: &Path) -> Result<Option<Machine>, Failure> {
+    // A pipe can be read only once.
+    let Some(Ok(mut file)) = path.is_file().then(|| std::fs::File::open(path)) else { return Ok(None) };
+    if import::check(&mut file, path).is_err() {
+        return Ok(None);
+    }
+    let damaged = |error: import::ImportError| Failure::new(exit::DAMAGED, error.to_string());
+    let mut state = import::read(file, path, false).map_err(damaged)?;
+    state.finalize();
+    state.into_machine().map(Some).map_err(damaged)
+}
+
 pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let config = RestoreConfig {
@@ -364,17 +394,44 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
         clone: args.clone,
         revision: args.revision,
     };
-    let made = backup::restore(&config).map_err(restore_failure)?;
+    let machine = match read_of_etcd(&config.file)? {
+        Some(machine) => {
+            err!(
+                "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids"
+            );
+            machine
+        }
+        None => read(&config.file)?.machine,
+    };
+    let members: Vec<String> = machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
+    let has_services =
+        |member: &&String| machine.on_node::<CatalogService>(member).any(|it| &*it.spec.id != MEMBERS_SERVICE);
+    for member in members.iter().filter(|member| *member != name).filter(has_services) {
+        err!(
+            "warning: Consul services are registered at member `{member}`: they stay critical until a member has that name"
+        );
+    }
+    let made = backup::restore(machine, &config).map_err(restore_failure)?;
     let (file, directory, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
+    let (lost_from, lost_until) = (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
     let document = json!({
         "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
         "backup_revision": made.backup_revision.0.to_string(), "revision": made.revision.0.to_string(),
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": issuer,
+        "lost_from": lost_from, "lost_until": lost_until, "sessions_ended": made.sessions_ended.to_string(),
     });
     show_document(name, document, || {
         let RestoredMember { member, cluster, revision, backup_revision, .. } = made;
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
+        let lost_from = lost_from.as_deref().unwrap_or("the backup");
+        out!("lost: every change after {lost_from}, until now ({lost_until})");
+        out!("work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key");
+        out!(
+            "all sessions and leases have ended ({} in the backup): a client learns that at its first contact, and until \
+             then only fencing protects its locks",
+            made.sessions_ended
+        );
         args.member.print_next_steps();
         out!(
             "it has a new certificate authority: all clients need the new `tenure certs ca`, and those with \

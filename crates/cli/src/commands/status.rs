@@ -1,8 +1,9 @@
 //! `tenure status`: the state of the cluster and of each member, at a glance.
 //!
 //! It queries every endpoint, and every member that the responses mention. If a member does not
-//! respond, its row shows what another member reports about it. If the cluster has no majority, the
-//! first line reports that, and the exit code is the same as for an unreachable server.
+//! respond, its row shows what another member reports about it. The first line and the exit code
+//! are the judgement of the best informed member (`tenure_replica::Health`). The command adds only
+//! what no member can know: that the endpoints belong to different clusters.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tenure_client::{AuthToken, TlsOptions, grpc};
+use tenure_replica::{Alarm, HealthLevel, ProblemKind};
 use tenure_wire::tenure::v1::{self, StatusGetReply, StatusGetRequest};
 
 use crate::common::quoted;
@@ -19,6 +21,12 @@ use crate::output::{format_duration_ms, print_table, show_all, value_of};
 
 /// The timeout for querying members that are not among the given endpoints.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// After a start or an election, the leader needs a few heartbeats to learn who is synced. The
+/// command asks again for this long before it reports a running member as behind.
+const RETRY_FOR: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The kind of the problem that only this command can find.
+const OTHER_CLUSTER: &str = "OTHER_CLUSTER";
 
 /// The response of one endpoint.
 struct Probe {
@@ -35,9 +43,33 @@ pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
         Ok(Err(failure)) if failure.exit != exit::UNAVAILABLE => return Err(failure),
         proof => proof.ok().and_then(Result::ok).flatten(),
     };
-    let named = common.endpoints.iter().map(|endpoint| (endpoint.clone(), String::new())).collect();
     let access = (common.tls()?, proof);
-    let mut all = probe_all(named, &access, common.command_timeout).await;
+    let started = tokio::time::Instant::now();
+    let mut all = probe_cluster(common, &access).await;
+    while may_be_settling(&all) && started.elapsed() < RETRY_FOR {
+        tokio::time::sleep(RETRY_DELAY).await;
+        all = probe_cluster(common, &access).await;
+    }
+    add_other_clusters(&mut all);
+    let view = best_view(&all);
+    let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
+    let exit_code = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
+    let Some(view) = view else {
+        let reason =
+            all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
+        return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
+    };
+    Ok(match view.health.as_ref().map(|health| health.level.as_str()) {
+        Some(level) if level == HealthLevel::Healthy.name() => exit_code,
+        Some(level) if level != HealthLevel::Unavailable.name() => ExitCode::from(exit::UNHEALTHY),
+        _ => ExitCode::from(exit::UNAVAILABLE),
+    })
+}
+
+/// Queries the given endpoints, and then the members that are not among them.
+async fn probe_cluster(common: &CommonArgs, access: &Credentials) -> Vec<Probe> {
+    let named = common.endpoints.iter().map(|endpoint| (endpoint.clone(), String::new())).collect();
+    let mut all = probe_all(named, access, common.command_timeout).await;
     if let Some(view) = best_view(&all) {
         let others: Vec<(String, String)> = view
             .members
@@ -53,17 +85,55 @@ pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
             probe.into_iter().for_each(|probe| probe.name.clone_from(name));
         }
         let others = others.into_iter().filter(|(_, name)| all.iter().all(|probe| probe.name != *name)).collect();
-        all.extend(probe_all(others, &access, common.command_timeout.min(OTHERS_TIMEOUT)).await);
+        all.extend(probe_all(others, access, common.command_timeout.min(OTHERS_TIMEOUT)).await);
     }
-    let view = best_view(&all);
-    let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
-    let exit_code = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
-    let Some(view) = view else {
-        let reason =
-            all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
-        return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
+    all
+}
+
+fn problems(view: &StatusGetReply) -> impl Iterator<Item = &v1::HealthProblem> {
+    view.health.iter().flat_map(|health| &health.problems)
+}
+
+/// Whether a member responds, but does not count.
+fn may_be_settling(all: &[Probe]) -> bool {
+    let kinds = [ProblemKind::Down, ProblemKind::Behind, ProblemKind::Partitioned].map(ProblemKind::name);
+    let is_pending = |problem: &v1::HealthProblem| {
+        kinds.contains(&problem.kind.as_str()) && responses(all).any(|response| response.name == problem.member)
     };
-    Ok(if view.has_majority { exit_code } else { ExitCode::from(exit::UNAVAILABLE) })
+    best_view(all).is_some_and(|view| view.has_majority && problems(view).any(is_pending))
+}
+
+/// Whether a member belongs to another cluster than `cluster_id`. That happens if it was started on
+/// an empty directory without `--join`. It may even have the same member id.
+fn is_other_cluster(response: &StatusGetReply, cluster_id: u64) -> bool {
+    ![0, cluster_id].contains(&response.cluster_id)
+}
+
+/// Adds a problem to the health in every response if the endpoints belong to several clusters.
+fn add_other_clusters(all: &mut [Probe]) {
+    let Some(cluster_id) = best_view(all).map(|view| view.cluster_id) else { return };
+    let others = all.iter().filter(|probe| probe.response.as_ref().is_ok_and(|it| is_other_cluster(it, cluster_id)));
+    let problem = |probe: &Probe| v1::HealthProblem {
+        kind: OTHER_CLUSTER.to_owned(),
+        level: HealthLevel::Degraded.name().to_owned(),
+        member: probe.name.clone(),
+        text: format!(
+            "{} serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member",
+            probe.endpoint
+        ),
+    };
+    let found: Vec<_> = others.map(problem).collect();
+    if found.is_empty() {
+        return;
+    }
+    for health in all.iter_mut().filter_map(|probe| probe.response.as_mut().ok()?.health.as_mut()) {
+        let rest = if health.problems.is_empty() { String::new() } else { format!("; {}", health.summary) };
+        health.summary = format!("DANGER: the endpoints belong to different clusters{rest}");
+        if health.level != HealthLevel::Unavailable.name() {
+            HealthLevel::Degraded.name().clone_into(&mut health.level);
+        }
+        health.problems = [&found[..], &health.problems].concat();
+    }
 }
 
 /// The TLS options and the login for all endpoints.
@@ -107,15 +177,13 @@ fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
 }
 
 fn print(view: &StatusGetReply, all: &[Probe]) {
-    // A member belongs to another cluster if it was started on an empty directory without `--join`.
-    // It may even have the same member id.
-    let is_other = |response: &StatusGetReply| ![0, view.cluster_id].contains(&response.cluster_id);
+    let is_other = |response: &StatusGetReply| is_other_cluster(response, view.cluster_id);
     let response_of =
         |member: &v1::Member| responses(all).find(|response| response.member_id == member.id && !is_other(response));
     // A member that is running but cut off from the majority cannot serve clients.
     let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
     let down = down_voters(view, |member| response_of(member).is_some_and(serves));
-    out!("{}", summary_line(view, &down));
+    out!("{}", summary_line(view));
     let StatusGetReply { revision, keys, sessions, locks, waiters, .. } = view;
     let counted = |(count, noun): (&u64, &str)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
     let counts = [(keys, "key"), (sessions, "session"), (locks, "lock")].map(counted).join(", ");
@@ -135,7 +203,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let others = others.collect::<String>();
     out!("release {}{others}, rules of version {}{transport}", view.version, view.behaviour_version);
     out!();
-    let rows = members.iter().map(|member| row(member, response_of(member), all));
+    let rows = members.iter().map(|member| row(member, response_of(member), all, view));
     // Keep the table within 80 columns. `-o json` has the remaining fields.
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
     let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
@@ -145,15 +213,19 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     for probe in all.iter().filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name)) {
         out!("{}: no response ({})", probe.endpoint, probe.response.as_ref().err().map_or("", String::as_str));
     }
-    for probe in all.iter().filter(|probe| probe.response.as_ref().is_ok_and(is_other)) {
-        out!(
-            "DANGER: {} serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member",
-            probe.endpoint
-        );
+    for v1::HealthProblem { kind, member, text, .. } in problems(view) {
+        // The first line and the hint explain these.
+        let is_explained = kind == ProblemKind::NoMajority.name() || down.iter().any(|down| down.name == *member);
+        match kind.as_str() {
+            OTHER_CLUSTER => out!("DANGER: {text}"),
+            _ if is_explained => {}
+            _ if member.is_empty() => out!("ALARM: {text}"),
+            _ => out!("ALARM at {member}: {text}"),
+        }
     }
-    for member in members {
-        let alarms = response_of(member).map_or(&member.alarms, |response| &response.alarm_texts);
-        alarms.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", member.name));
+    // The alarms of a member that is cut off have not reached the others, and may explain why.
+    for response in members.into_iter().filter(|member| !member.connected).filter_map(response_of) {
+        response.alarm_texts.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", response.name));
     }
     if let Some(hint) = recovery_hint(view, &down) {
         err!("hint: {hint}");
@@ -203,8 +275,19 @@ fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) 
     down
 }
 
+/// Whether the member has stopped because its state differs. It never starts again.
+fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
+    view.alarm_texts.contains(&Alarm::Diverged { member: member.name.clone() }.to_string())
+}
+
 /// Returns a hint on how to restore the members that are down.
 fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
+    // The alarm says what to do. No member can be replaced until then.
+    if problems(view).any(|problem| problem.kind == ProblemKind::StatesDiffer.name()) {
+        return None;
+    }
+    let has_successor = |member: &v1::Member| view.members.iter().any(|next| next.replaces == member.id);
+    let down: Vec<_> = down.iter().filter(|member| !has_diverged(view, member) || has_successor(member)).collect();
     let first = down.first()?;
     let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
     let start = format!("start {names} again, with the same flags and directory: no acknowledged write is lost");
@@ -237,34 +320,14 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
 }
 
 /// The state of the cluster in one line.
-fn summary_line(view: &StatusGetReply, down: &[&v1::Member]) -> String {
-    let down: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
-    let are_down = format!("{} {} down", down.join(", "), if down.len() == 1 { "is" } else { "are" });
-    let all = view.members.iter().filter(|member| member.role() == v1::MemberRole::Voter).count();
-    let up = all - down.len();
-    let quorum = all / 2 + 1;
-    let cluster = format!("cluster {:016x}", view.cluster_id);
-    if !view.has_majority {
-        let missing = if down.is_empty() { String::new() } else { format!(" (not {})", down.join(", ")) };
-        let consequence = if up >= quorum {
-            "an election is under way, or the members do not reach each other".to_owned()
-        } else {
-            format!("writes and consistent reads are refused until {quorum} are up")
-        };
-        return format!("{cluster}: NO MAJORITY: {up} of {all} voters are up{missing}; {consequence}");
-    }
-    let leader = view.members.iter().find(|m| m.leader).map_or("?", |m| m.name.as_str());
-    let alarmed = view.members.iter().any(|m| !m.alarms.is_empty());
-    let health = match (down.is_empty(), up.saturating_sub(quorum)) {
-        (true, _) if alarmed => format!("{up} of {all} voters are up, with alarms"),
-        (true, _) => format!("healthy, {up} of {all} voters are up"),
-        (false, 0) => format!("DEGRADED: {are_down}, and losing ONE MORE voter stops the cluster"),
-        (false, more) => format!("DEGRADED: {are_down}, and {more} more may fail"),
-    };
-    format!("{cluster}: {health}; {leader} leads in term {}", view.raft_term)
+fn summary_line(view: &StatusGetReply) -> String {
+    let summary = view.health.as_ref().map_or("?", |health| &health.summary);
+    let leader = view.members.iter().find(|member| member.leader && view.has_majority);
+    let leader = leader.map_or_else(String::new, |it| format!("; {} leads in term {}", it.name, view.raft_term));
+    format!("cluster {:016x}: {summary}{leader}", view.cluster_id)
 }
 
-fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe]) -> Vec<String> {
+fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe], view: &StatusGetReply) -> Vec<String> {
     let size_or = |own: Option<u64>, known: Option<u64>| own.or(known).map_or_else(|| "?".to_owned(), format_size);
     let probe = all.iter().find(|probe| probe.name == member.name);
     let endpoint = probe.map(|probe| without_scheme(&probe.endpoint).to_owned());
@@ -272,8 +335,13 @@ fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe]) ->
         Some(s) if s.fetch_bytes > 0 => format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes),
         Some(s) if s.transferring_leadership => "transferring".to_owned(),
         Some(s) if !s.has_majority => "no majority".to_owned(),
-        Some(s) if !s.alarms.is_empty() => format!("up, {}", s.alarms.join(", ")),
-        Some(_) => "up".to_owned(),
+        _ if view.has_majority && !member.synced && (response.is_some() || member.connected) => "behind".to_owned(),
+        Some(s) => {
+            // That alarm is about another member.
+            let own = s.alarms.iter().filter(|alarm| *alarm != ProblemKind::Diverged.name());
+            own.fold("up".to_owned(), |state, alarm| format!("{state}, {alarm}"))
+        }
+        None if has_diverged(view, member) => ProblemKind::Diverged.name().to_owned(),
         None if member.connected => "up, not reached".to_owned(),
         None if !member.started => "not started".to_owned(),
         None => "DOWN".to_owned(),
@@ -323,25 +391,6 @@ mod tests {
         };
         let members = connected.iter().enumerate().map(member).collect();
         StatusGetReply { has_majority, raft_term: 4, members, ..Default::default() }
-    }
-
-    #[test]
-    fn the_summary_line_reports_cluster_health() {
-        let check = |has_majority: bool, connected: &[bool], expected: &str| {
-            let view = view(has_majority, connected);
-            let summary_line = summary_line(&view, &down_voters(&view, |_| false));
-            assert!(summary_line.contains(expected), "{summary_line}");
-        };
-        check(true, &[true], "healthy, 1 of 1 voters are up; n0 leads in term 4");
-        check(true, &[true, true, true], "healthy, 3 of 3");
-        check(
-            true,
-            &[true, true, false],
-            "DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster; n0 leads",
-        );
-        check(true, &[true, true, true, true, false], "DEGRADED: n4 is down, and 1 more may fail; n0 leads");
-        check(false, &[true, false, false], "NO MAJORITY: 1 of 3 voters are up (not n1, n2); writes");
-        check(false, &[true, true, false], "NO MAJORITY: 2 of 3 voters are up (not n2); an election");
     }
 
     /// The operator may have lost the printed command that starts the replacement member, so the

@@ -6,7 +6,7 @@ use std::fs;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{Server, ok, refused_start, wait_for};
+use crate::common::{Server, ok, refused_start, tenure, wait_for};
 
 /// Finds the lines of the audit log, and returns the first key of each.
 fn keys(text: &str) -> Vec<String> {
@@ -54,4 +54,14 @@ fn invalid_flags_are_explained() {
         let (code, text) = refused_start(&directory.path().join("data"), flags);
         assert!(code == 64 && text.contains(expected), "{flags:?}: {code} {text}");
     }
+}
+
+#[test]
+fn an_audit_log_that_cannot_be_written_is_not_healthy() {
+    let server = Server::start(&["--audit-log", "/dev/full"]);
+    ok(&server.address, &["put", "a", "1"]);
+    wait_for("the alarm", || {
+        let status = tenure(&server.address, &["status"]);
+        status.code == 22 && status.out.lines().next().unwrap().contains("unwritable audit log")
+    });
 }

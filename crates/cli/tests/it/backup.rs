@@ -7,11 +7,13 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::{
-    COMMAND_TIMEOUT, CommandOutput, STABLE_LEADER, Server, isolated, ok, refused_start, tenure, wait_for,
+    COMMAND_TIMEOUT, CommandOutput, STABLE_LEADER, Server, assert_fast, http, isolated, ok, refused_start, tenure,
+    wait_for,
 };
+use crate::znodes::ZooKeeperClient;
 use serde_json::Value;
 
 fn save(server: &Server, file: &Path) -> Value {
@@ -50,47 +52,46 @@ fn post(server: &Server, path: &str, body: &str) -> Value {
     serde_json::from_str(&response.body).unwrap()
 }
 
-fn acquire(server: &Server, name: &str, session: &str) -> u64 {
+/// Takes a lock under a new session, and returns its token.
+fn acquire(server: &Server, name: &str) -> u64 {
+    let session = number(&post(server, "/v1/sessions:create", r#"{"ttl_ms":"600000"}"#), "id");
     number(&post(server, "/v1/locks:acquire", &format!(r#"{{"name":"{name}","session":"{session}"}}"#)), "token")
 }
 
 /// Starts a server with a key, a session and a lock, and backs it up. Returns the server, the
-/// backup, the session and the token.
-fn saved() -> (Server, PathBuf, String, u64) {
+/// backup and the token.
+fn saved() -> (Server, PathBuf, u64) {
     let server = Server::start(&[]);
     ok(&server.address, &["put", "a", "1"]);
-    let session = post(&server, "/v1/sessions:create", r#"{"ttl_ms":"600000"}"#);
-    let session = session["id"].as_str().unwrap().to_owned();
-    let token = acquire(&server, "held", &session);
+    let token = acquire(&server, "held");
     let file = server.directory.path().join("backup");
     save(&server, &file);
-    (server, file, session, token)
+    (server, file, token)
 }
 
 #[test]
 fn restoring_a_backup_twice_repeats_no_token() {
-    let (mut old, file, session, token) = saved();
+    let (mut old, file, token) = saved();
     let (issuer, cluster) = (status(&old)["issuer_id"].clone(), status(&old)["cluster_id"].clone());
     let mut given = BTreeSet::from([token]);
     // The old cluster continues after the backup, until it is lost.
-    given.extend((0..50).map(|i| acquire(&old, &format!("l{i}"), &session)));
+    given.extend((0..50).map(|i| acquire(&old, &format!("l{i}"))));
     old.kill();
     for round in 0..2 {
         let mut new = restored(&file, &["--replace"]);
         assert_eq!((&status(&new)["issuer_id"], &status(&new)["cluster_id"]), (&issuer, &cluster));
         assert_eq!(ok(&new.address, &["get", "a"]), "1");
-        let held = new.get("/v1/locks/held").body;
-        assert!(held.contains(&format!(r#""token":"{token}""#)), "the holder keeps the lock: {held}");
+        assert!(Some(&acquire(&new, "held")) > given.last(), "the lock of the backup is free");
         assert_eq!(tenure(&new.address, &["watch", "a", "--revision", "2"]).code, 17, "older revisions are compacted");
         for i in 0..50 {
-            let token = acquire(&new, &format!("l{i}"), &session);
+            let token = acquire(&new, &format!("l{i}"));
             assert!(Some(&token) > given.last(), "round {round}: {token} after {:?}", given.last());
             given.insert(token);
         }
         // The restored state survives a crash.
         new.kill();
         new.start_again(&["--name", "r"]);
-        let next = acquire(&new, "after", &session);
+        let next = acquire(&new, "after");
         assert!(Some(&next) > given.last());
         given.insert(next);
         new.stop();
@@ -100,7 +101,149 @@ fn restoring_a_backup_twice_repeats_no_token() {
     assert_ne!(status(&clone)["cluster_id"], cluster);
     assert_eq!(ok(&clone.address, &["get", "a"]), "1");
     let named = restored(&file, &["--replace", "--revision", "4503599627370496"]);
-    assert_eq!(acquire(&named, "l", &session), 4_503_599_627_370_497);
+    assert_eq!(acquire(&named, "l"), 4_503_599_627_370_498);
+}
+
+/// Starts a member that serves all protocols, and returns the addresses for ZooKeeper and Consul
+/// too. With a backup, it restores that first.
+fn with_all_protocols(backup: Option<&Path>) -> (Server, String, String) {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    if let Some(file) = backup {
+        assert_eq!(restore(file, &data, &["--replace"]).code, 0);
+    }
+    let flags = ["--name=r", "--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m", "--consul=127.0.0.1:0"];
+    let mut server = Server::start_in(directory, data, &flags);
+    let zookeeper = server.logged_address("clients of ZooKeeper connect to ");
+    let consul = server.logged_address("clients of Consul connect to ");
+    (server, zookeeper, consul)
+}
+
+fn backup_of(server: &Server) -> PathBuf {
+    let file = server.directory.path().join("backup");
+    save(server, &file);
+    file
+}
+
+#[test]
+fn a_restore_names_the_lost_period() {
+    let now = || jiff::Timestamp::now().as_second();
+    let started = now();
+    let (server, file, _) = saved();
+    let saved_by = now();
+    let made = restore(&file, &server.directory.path().join("a"), &["--replace", "-o", "json"]);
+    let made: Value = serde_json::from_str(&made.out).unwrap();
+    let [from, until] = ["lost_from", "lost_until"].map(|name| made[name].as_str().unwrap());
+    let second = |text: &str| text.parse::<jiff::Timestamp>().unwrap().as_second();
+    assert!([started, second(from), saved_by, second(until), now()].is_sorted(), "{made}");
+    assert_eq!(number(&made, "sessions_ended"), 1);
+    let text = restore(&file, &server.directory.path().join("b"), &["--replace"]).out;
+    assert!(text.contains(&format!("lost: every change after {from}")) && text.contains("can run again"), "{text}");
+}
+
+#[test]
+fn a_zookeeper_client_loses_its_session_and_no_sequential_name_repeats() {
+    let (mut old, address, _) = with_all_protocols(None);
+    let mut holder = ZooKeeperClient::connect(&address);
+    assert_eq!(holder.create("/saved", b""), 0);
+    let file = backup_of(&old);
+    let next_names = |client: &mut ZooKeeperClient| {
+        assert_eq!(client.create("/lost", b""), 0);
+        ["/n-", "/saved/n-", "/lost/n-"].map(|prefix| client.create_ephemeral_sequential(prefix))
+    };
+    let mut names = next_names(&mut holder);
+    old.kill();
+    // The same backup twice, and then a backup of the restored cluster.
+    let (mut backup, mut clusters) = (file, Vec::new());
+    for round in 0..3 {
+        let (new, address, _) = with_all_protocols(Some(&backup));
+        assert_eq!(holder.resume(&address).session, 0, "the session has expired");
+        let mut client = ZooKeeperClient::connect(&address);
+        assert!(client.exists("/"));
+        assert!(client.misses_change("/saved", holder.seen), "a watch from before the restore fires");
+        assert!(!client.misses_change("/saved", client.seen));
+        if round == 1 {
+            backup = backup_of(&new);
+        }
+        let later = next_names(&mut client);
+        assert!(later.iter().zip(&names).all(|(new, old)| new > old && new.len() == old.len()), "{later:?} {names:?}");
+        (names, holder) = (later, client);
+        clusters.push(new);
+    }
+}
+
+#[test]
+fn an_etcd_client_loses_its_lease_and_a_native_poll_returns() {
+    let mut old = Server::start(&[]);
+    post(&old, "/v3/lease/grant", r#"{"ID":"7","TTL":"600"}"#);
+    post(&old, "/v3/kv/put", r#"{"key":"YQ==","value":"MQ==","lease":"7"}"#);
+    let register = |server: &Server, service: &str| {
+        let session = number(&post(server, "/v1/sessions:create", r#"{"ttl_ms":"600000"}"#), "id");
+        let instance =
+            format!(r#"{{"service":"{service}","instance":"i","address":"h","port":1,"session":"{session}"}}"#);
+        post(server, "/v1/services:register", &instance);
+    };
+    register(&old, "saved");
+    let file = backup_of(&old);
+    register(&old, "lost");
+    let seen = number(&post(&old, "/v3/kv/put", r#"{"key":"Yg==","value":"MQ=="}"#)["header"], "revision");
+    old.kill();
+    let new = restored(&file, &["--replace"]);
+    assert_eq!(post(&new, "/v3/lease/timetolive", r#"{"ID":"7"}"#)["TTL"], "-1");
+    assert!(post(&new, "/v3/kv/range", r#"{"key":"YQ=="}"#)["kvs"].is_null(), "the key of the lease is gone");
+    let read = new.post("/v3/kv/range", format!(r#"{{"key":"Yg==","revision":"{seen}"}}"#));
+    assert!(read.body.contains("compacted"), "{read:?}");
+    for service in ["saved", "lost"] {
+        let started = Instant::now();
+        let polled = new.get(&format!("/v1/services/{service}?after={seen}&wait_ms=20000"));
+        assert!(polled.status == 200 && !polled.body.contains(r#""address""#), "{polled:?}");
+        assert_fast("a long poll from before the restore", started.elapsed(), Duration::from_secs(10));
+    }
+}
+
+/// Sends a request to Consul's API, and returns its body as JSON.
+fn consul(address: &str, method: &str, path: &str, body: &str) -> Value {
+    let response = http(address, method, &format!("/v1/{path}"), "", body.as_bytes()).unwrap();
+    assert_eq!(response.status, 200, "{path}: {response:?}");
+    serde_json::from_str(&response.body).unwrap()
+}
+
+#[test]
+fn a_consul_client_loses_its_session_and_blocking_queries_return() {
+    let (mut old, _, address) = with_all_protocols(None);
+    let lock = |address: &str, key: &str| {
+        let session = consul(address, "PUT", "session/create", r#"{"LockDelay":"0s","Checks":[]}"#);
+        let session = session["ID"].as_str().unwrap().to_owned();
+        assert_eq!(consul(address, "PUT", &format!("kv/{key}?acquire={session}"), "v"), true);
+        (session, consul(address, "GET", &format!("kv/{key}"), "")[0].take())
+    };
+    let register = |port: u16| {
+        let service = format!(r#"{{"Node":"x","Address":"h","Service":{{"Service":"web","Port":{port}}}}}"#);
+        consul(&address, "PUT", "catalog/register", &service)
+    };
+    register(1);
+    consul(&address, "PUT", "kv/plain", "saved");
+    let (session, held) = lock(&address, "held");
+    let file = backup_of(&old);
+    register(2);
+    consul(&address, "PUT", "kv/plain", "lost");
+    let (_, lost) = lock(&address, "lost");
+    old.kill();
+
+    let (_new, _, address) = with_all_protocols(Some(&file));
+    let status = |method: &str, path: &str| http(&address, method, &format!("/v1/{path}"), "", b"").unwrap().status;
+    assert_eq!(status("PUT", &format!("session/renew/{session}")), 404);
+    // A query that blocks fails the test, because it waits longer than the client.
+    let seen = format!("index={}&wait=10m", lost["ModifyIndex"]);
+    for path in ["kv/plain?", "kv/p?recurse&", "session/list?", "catalog/service/web?", "catalog/nodes?"] {
+        assert_eq!(status("GET", &format!("{path}{seen}")), 200, "{path}");
+    }
+    assert_eq!(status("GET", &format!("kv/lost?{seen}")), 404);
+    assert!(consul(&address, "GET", &format!("kv/held?{seen}"), "")[0]["Session"].is_null());
+    for (key, before) in [("held", held), ("lost", lost)] {
+        let (_, after) = lock(&address, key);
+        assert!(["LockIndex", "ModifyIndex"].iter().all(|it| after[it].as_u64() > before[it].as_u64()), "{after}");
+    }
 }
 
 #[test]
@@ -289,7 +432,7 @@ fn a_backup_copied_into_a_directory_does_not_start() {
 
 #[test]
 fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
-    let (mut old, file, session, token) = saved();
+    let (mut old, file, token) = saved();
     old.kill();
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
@@ -305,7 +448,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
         ok(&second.address, &["member", "list"]).contains(" voter ")
     });
     ok(&second.address, &["put", "b", "2"]);
-    let newest = acquire(&second, "l", &session);
+    let newest = acquire(&second, "l");
     assert!(newest > token);
     let names = ok(&second.address, &["member", "list"]);
     assert!(!names.contains("n0"), "no member of the old cluster is in the new one: {names}");
@@ -319,7 +462,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     ok(&second.address, &["snapshot", "save", file, "--stale"]);
     let third = restored(&saved, &["--replace"]);
     assert_eq!(ok(&third.address, &["get", "b"]), "2");
-    assert!(acquire(&third, "m", &session) > newest);
+    assert!(acquire(&third, "m") > newest);
 }
 
 #[test]
@@ -359,4 +502,26 @@ fn a_directory_keeps_the_newest_backups_and_all_other_files() {
     // A failed backup deletes nothing.
     assert_ne!(tenure("127.0.0.1:1", &["snapshot", "save", path, "--rotate", "1"]).code, 0);
     assert_eq!(left(), expected);
+}
+
+#[test]
+fn a_worker_learns_that_its_job_was_lost() {
+    let (old, file, _) = saved();
+    post(&old, "/v1/queues:enqueue", r#"{"queue": "q", "jobs": [{"payload": "p"}]}"#);
+    let job = &post(&old, "/v1/queues:receive", r#"{"queues": ["q"]}"#)["jobs"][0];
+    let ack = serde_json::json!({"receipts": [{"id": job["id"], "token": job["token"]}]});
+    let refused = restored(&file, &["--replace"]).post("/v1/queues:ack", ack.to_string()).body;
+    assert!(refused.contains("was restored from a backup") && !refused.contains("gone"), "{refused}");
+}
+
+#[test]
+fn a_backup_in_the_format_of_etcd_is_restored_like_any_other() {
+    let (old, file, token) = saved();
+    let lease = serde_json::json!({"ID": post(&old, "/v3/lease/grant", r#"{"TTL": 600}"#)["ID"]}).to_string();
+    let file = file.with_extension("db");
+    ok(&old.address, &["snapshot", "save", file.to_str().unwrap(), "--format", "etcd"]);
+    let new = restored(&file, &["--replace"]);
+    assert_eq!(ok(&new.address, &["get", "a"]), "1");
+    assert_eq!(post(&new, "/v3/lease/timetolive", &lease)["TTL"], "-1");
+    assert!(acquire(&new, "l") > token + 1_000_000);
 }

@@ -599,7 +599,30 @@ mod memory {
         let (counted_before, before) = (counted(&server), server.resident_bytes());
         create_objects(&server, 2_000..12_000);
         let (counted, resident) = (counted(&server) - counted_before, server.resident_bytes() - before);
+        // Each number has an attempt and two jobs. Their reservations are counted, not allocated.
+        let counted = counted - 10_000.0 * (1_792.0 + 2.0 * 160.0);
         let share = counted / resident as f64;
         assert!((0.75..1.34).contains(&share), "{counted} bytes are counted, {resident} are resident");
+    }
+
+    #[test]
+    fn an_alarm_names_the_data_and_the_time_left_before_it_is_refused() {
+        let server = Server::start(&["--memory-hard-limit", "256KiB", "--memory-soft-limit", "192KiB"]);
+        let mut keys = 0..;
+        let mut once = || {
+            let body = json!({ "key": keys.next().unwrap().to_string(), "result": { "body": "x".repeat(900) } });
+            server.post("/v1/idempotency:once", body.to_string())
+        };
+        while !server.get("/v1/status").body.contains("MEMORY_FILLING") {
+            assert_eq!(once().status, 200);
+        }
+        let status = server.get("/v1/status").body;
+        assert!(status.contains("mostly by idempotency records") && status.contains("in about"), "{status}");
+        let refused = (0..100).map(|_| once()).find(|response| response.status != 200).expect("the limit holds");
+        assert!(refused.status == 507 && refused.body.contains("--memory-hard-limit"), "{refused:?}");
+        assert!(server.get("/v1/status").body.contains("MEMORY_DATA_REFUSED"));
+        wait_for("the metric", || metric(&server.address, "tenure_memory_level ") == 2.0);
+        assert!(metric(&server.address, "tenure_memory_kind_bytes{kind=\"records\"} ") > 200_000.0);
+        assert_eq!(server.post("/v1/locks:acquire", r#"{"name":"l","ttl_ms":60000}"#).status, 200);
     }
 }

@@ -220,12 +220,12 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     // `status` lists all members even if it is given only one endpoint.
     let mut output = String::new();
     wait_for("a healthy cluster", || {
-        output = ok(&endpoints[1], &["status"]);
+        output = crate::common::status(&endpoints[1], &[]);
         let rows = |word: &str| output.lines().filter(|line| line.contains(word)).count();
         output.contains(": healthy, 3 of 3 voters are up; ") && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
     });
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
-    let status = json(&endpoints[2], &["status"]);
+    let status = crate::common::status_json(&endpoints[2]);
     assert_eq!(status.as_array().unwrap().len(), 3, "{status}");
 
     let heir = if leader(&endpoints[0]) == "n0" { "n1" } else { "n0" };
@@ -249,6 +249,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     members[1].server.await_ready();
     assert_eq!(ok(&endpoints[0], &["get", "k"]), "v");
     let output = tenure(&endpoints[0], &["status"]);
+    assert_eq!(output.code, 22);
     assert!(output.out.contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster"), "{}", output.out);
     let hint = format!("tenure member replace n2 n2b --peer {}", members[2].peer);
     assert!(output.err.contains(&hint), "{}", output.err);
@@ -418,9 +419,14 @@ fn useless_addresses_are_not_published() {
 #[test]
 fn endpoints_of_two_clusters_are_reported() {
     let [one, other] = [Server::start(&[]), Server::start(&[])];
-    let output = ok(&format!("{},{}", one.address, other.address), &["status"]);
+    let both = format!("{},{}", one.address, other.address);
+    let output = tenure(&both, &["status"]);
+    let (line, _) = output.out.split_once('\n').unwrap();
+    assert!(output.code == 22 && line.contains("different clusters") && !line.contains("healthy"), "{output:?}");
+    assert_eq!(crate::common::status_json(&both)[0]["health"]["problems"][0]["kind"], "OTHER_CLUSTER");
+    let output = output.out;
     assert_eq!(output.matches("serves ANOTHER CLUSTER").count(), 1, "{output}");
-    assert!(!ok(&one.address, &["status"]).contains("ANOTHER"));
+    assert!(!crate::common::status(&one.address, &[]).contains("ANOTHER"));
 }
 
 /// The peer port is already in use if two servers on one machine use the default `--peer-listen`.
@@ -478,7 +484,11 @@ fn a_full_follower_passes_requests_on() {
     wait_for("another to lead", || leader(&full) != "n0");
     ok(&full, &["put", "a", "1"]);
     ok(&full, &["lock", "l", "--", "true"]);
-    let output = ok(&full, &["status"]);
+    let mut output = String::new();
+    wait_for("the leader's report", || {
+        output = tenure(&full, &["status"]).out;
+        output.contains("DEGRADED: full disk at n0")
+    });
     assert!(
         output.contains("ALARM at n0: the disk of the data directory is full") && output.contains("free some space"),
         "{output}"
@@ -641,7 +651,7 @@ fn one_secret_makes_three_members_speak_tls() {
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
     ok(&endpoint, &["put", "k", "v"]);
     assert!(speak_tls(&endpoint));
-    assert!(ok(&endpoint, &["status"]).contains(", members speak TLS\n"));
+    assert!(crate::common::status(&endpoint, &[]).contains(", members speak TLS\n"));
     // The secret is now stored in the data directory, so a restart needs no flag for it.
     members[1].server.stop();
     members[1].begin_again(&[]);

@@ -237,7 +237,7 @@ fn probes_reach_only_allowed_targets_and_report_only_the_status() {
     };
     wait_for("both to be probed", || ["banner", "own"].iter().all(|one| reason(one) != "not checked yet"));
     assert_eq!(reason("banner"), "HTTP status 500");
-    assert!(reason("own").contains("member itself"), "{}", reason("own"));
+    assert!(reason("own").contains("a port of a member"), "{}", reason("own"));
 }
 
 /// Lines of a stream of events, each as JSON.

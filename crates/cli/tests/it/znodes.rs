@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::common::{CommandOutput, LIMIT, Server, json, ok, tenure, wait_for};
 
 const EPHEMERAL: i32 = 1;
+const SEQUENTIAL: i32 = 2;
 /// Permissions, scheme and id.
 type Acl<'a> = (i32, &'a str, &'a str);
 const OPEN: Acl<'_> = (31, "world", "anyone");
@@ -17,7 +18,10 @@ const SECRET: Acl<'_> = (31, "digest", "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
 pub(crate) struct ZooKeeperClient {
     stream: TcpStream,
     pub(crate) timeout_ms: i32,
-    session: i64,
+    pub(crate) session: i64,
+    secret: [u8; 16],
+    /// The highest zxid in a response.
+    pub(crate) seen: i64,
 }
 
 fn sized(bytes: &[u8]) -> Vec<u8> {
@@ -32,14 +36,25 @@ impl ZooKeeperClient {
     /// Connects with a requested session timeout of ten minutes. Returns `None` if the member
     /// closes the connection.
     pub(crate) fn try_connect(address: &str) -> Option<Self> {
+        Self::handshake(address, 0, 0, [0; 16])
+    }
+
+    /// Continues this session on a new connection, whose `session` is zero if it has expired.
+    pub(crate) fn resume(&self, address: &str) -> Self {
+        Self::handshake(address, self.seen, self.session, self.secret).expect("the member responds")
+    }
+
+    fn handshake(address: &str, seen: i64, session: i64, secret: [u8; 16]) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        let mut client = Self { stream, timeout_ms: 0, session: 0 };
-        let hello = [&[0; 12][..], &600_000_i32.to_be_bytes(), &[0; 8], &sized(&[0; 16]), &[0]].concat();
+        let mut client = Self { stream, timeout_ms: 0, session, secret, seen };
+        let (seen, session) = (seen.to_be_bytes(), session.to_be_bytes());
+        let hello = [&[0; 4][..], &seen, &600_000_i32.to_be_bytes(), &session, &sized(&secret), &[0]].concat();
         client.stream.write_all(&sized(&hello)).ok()?;
         let response = client.frame()?;
         (client.timeout_ms, client.session) =
             (int(&response, 4), i64::from_be_bytes(response[8..16].try_into().unwrap()));
+        client.secret = response[20..36].try_into().unwrap();
         Some(client)
     }
 
@@ -65,7 +80,31 @@ impl ZooKeeperClient {
 
     /// The error code of the next response.
     fn code(&mut self) -> i32 {
-        int(&self.frame().expect("the connection is open"), 12)
+        int(&self.response(), 12)
+    }
+
+    fn response(&mut self) -> Vec<u8> {
+        let frame = self.frame().expect("the connection is open");
+        self.seen = self.seen.max(i64::from_be_bytes(frame[4..12].try_into().unwrap()));
+        frame
+    }
+
+    /// Returns the path of the new znode.
+    pub(crate) fn create_ephemeral_sequential(&mut self, prefix: &str) -> String {
+        self.send_create(prefix, b"", OPEN, EPHEMERAL | SEQUENTIAL);
+        let response = self.response();
+        assert_eq!(int(&response, 12), 0, "{prefix}");
+        String::from_utf8(response[20..].to_vec()).unwrap()
+    }
+
+    /// Sets a data watch again, as of the zxid `seen`. Returns whether it fires at once.
+    pub(crate) fn misses_change(&mut self, path: &str, seen: i64) -> bool {
+        self.send(101, &[&seen.to_be_bytes()[..], &1_i32.to_be_bytes(), &sized(path.as_bytes()), &[0; 8]].concat());
+        let is_event = int(&self.response(), 0) == -1;
+        if is_event {
+            assert_eq!(self.code(), 0);
+        }
+        is_event
     }
 
     fn send_create(&mut self, path: &str, data: &[u8], (perms, scheme, id): Acl<'_>, flags: i32) {
@@ -162,14 +201,14 @@ fn status_and_sessions_show_the_clients_of_zookeeper() {
     let owned = &call(&server, "sessions:get", json!({"id": session, "owned": true}))["session"]["owned"];
     assert_eq!(*owned, json!([{"kind": "ZNODE", "name": "/leader", "token": node["create_revision"]}]));
     let has_row = |row: &str| {
-        ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
+        crate::common::status(at, &[]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
     };
     wait_for("the counts in the status", || has_row(&format!("n0 {address} 1 2 5")));
     server.stop();
     server.start_again(&[]);
     wait_for("the status without the port", || has_row("n0 no port 0 0 5"));
     let unused = Server::start(&[]);
-    assert!(!ok(&unused.address, &["status"]).contains("ZOOKEEPER"));
+    assert!(!crate::common::status(&unused.address, &[]).contains("ZOOKEEPER"));
 }
 
 #[test]

@@ -44,6 +44,7 @@ use http::{HeaderMap, Request, Response};
 use std::time::Duration;
 use tenure_runtime::call::{Code, Method, RequestMetadata, Router, UnaryFuture};
 use tenure_runtime::config::HttpConfig;
+use tenure_runtime::limits::memory_budget::ConnectionBudget;
 use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::listener::{AcceptedConnection, ListenerTls, Port, Protocol};
 use tenure_runtime::metrics::{Counter, DurationHistogram, Exposition};
@@ -160,6 +161,11 @@ impl HttpServer {
     /// A listener for another protocol, which shares this server's limits and memory budget.
     pub fn port(&self, tls: Option<Arc<ListenerTls>>) -> Port {
         self.state.port.sibling(tls)
+    }
+
+    /// A new part of this server's memory budget, for callers that have no connection.
+    pub fn connection_budget(&self) -> Arc<ConnectionBudget> {
+        self.state.memory_budget.connection_budget()
     }
 
     /// Serves connections until `stop` is ready, then gives open calls the grace period to finish.

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use tenure_runtime::call::{Code, Status};
-use tenure_runtime::limits::memory_budget::{MemoryPermit, MemoryUse, SMALL};
+use tenure_runtime::limits::memory_budget::{MemoryUse, SMALL};
+use tenure_runtime::limits::probe_targets::{NEVER_PROBED, PROBE_HEADER};
 use tenure_runtime::listener::{ClientInfo, TlsRejection};
 
 use super::{ServerState, grpc};
@@ -88,6 +88,10 @@ pub(super) async fn handle_request(
         *request.method_mut() = Method::GET;
     }
     let mounted = state.mounted.get().filter(|api| state.is_dedicated || api.claims(request.headers()));
+    // The members of another cluster may check whether this member is healthy, but nothing more.
+    if request.headers().contains_key(PROBE_HEADER) && (mounted.is_some() || !is_health(request.uri().path())) {
+        return plain(StatusCode::FORBIDDEN, NEVER_PROBED);
+    }
     let uri = mounted.is_none().then(|| request.uri().clone());
     // Both are boxed, so that a connection keeps no memory for the branch it does not take.
     let response = match mounted {
@@ -112,7 +116,7 @@ pub(super) async fn handle_request(
             let (head, mut body) = response.into_parts();
             let frame = body.frame().now_or_never().flatten();
             let data = frame.and_then(|frame| frame.ok()?.into_data().ok()).unwrap_or_default();
-            Response::from_parts(head, full(Bytes::from_owner(BudgetedBody { data, _permit: permit })))
+            Response::from_parts(head, full(permit.attach(data)))
         }
         Err(exceeded) => {
             let status = Status::no_memory_for_response(exceeded, is_read);
@@ -134,18 +138,6 @@ fn without_body(response: Response<Body>) -> Response<Body> {
         head.headers.insert(header::CONTENT_LENGTH, len.into());
     }
     Response::from_parts(head, full(""))
-}
-
-/// A response body together with the memory permit that covers it.
-struct BudgetedBody {
-    data: Bytes,
-    _permit: MemoryPermit,
-}
-
-impl AsRef<[u8]> for BudgetedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
 }
 
 async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {

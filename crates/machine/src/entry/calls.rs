@@ -222,6 +222,10 @@ macro_rules! declare_changes {
         }
 
         impl CallReply {
+            pub(crate) fn encoded_len(&self) -> usize {
+                match self { $(Self::$name(it) => it.encoded_len(),)* }
+            }
+
             /// Encodes the reply with the given header.
             pub fn encode(&self, header: &v1::Header) -> Bytes {
                 match self { $(Self::$name(it) => with_header(header, it),)* }

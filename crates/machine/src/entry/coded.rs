@@ -53,6 +53,12 @@ macro_rules! coded_enum {
             $($(#[$variant_meta])* $variant $(($kind))? $({ $($(#[$field_meta])* $field: $field_kind,)* })?,)*
         }
 
+        impl $name {
+            /// The names of all variants, so that a test can prove that it covers them.
+            #[allow(dead_code, reason = "only the enums of commands are walked")]
+            $vis const VARIANTS: &'static [&'static str] = &[$(stringify!($variant),)*];
+        }
+
         impl $crate::entry::coded::Coded for $name {
             fn write(&self, b: &mut Vec<u8>) {
                 match self {

@@ -435,12 +435,6 @@ coded_enum! {
             /// How long the login's tokens would have stayed valid without the logout.
             for_ms: u64,
         } = 245,
-        /// The leader's checksum after an entry that all members have applied. A member whose
-        /// checksum differs stops.
-        Checksum {
-            at: Index,
-            sum: u64,
-        } = 243,
 
         /// Adds a member. Its id must be new.
         MemberAdd {
@@ -485,6 +479,8 @@ coded_enum! {
             peer: Box<str>,
             /// URLs for clients.
             clients: Vec<Box<str>>,
+            /// All TCP ports on which the member listens.
+            ports: Vec<u16>,
             /// The newest behaviour version that the member's release supports.
             behaviour: u16,
             release: Box<str>,
@@ -533,9 +529,6 @@ pub enum ServerInput {
     /// For a `once`: whether its idempotency record was already finished when the transaction
     /// began.
     WasDone(bool),
-    /// Memory is short, so the body of the idempotency result is not stored. Bodies are dropped
-    /// before new keys are refused, because no work can run without a new key.
-    WithoutBody,
 }
 
 impl ServerInput {
@@ -563,7 +556,6 @@ impl Coded for LoggedCall {
             ServerInput::Session(session) => session.0,
             ServerInput::CheckedWith(number) => number,
             ServerInput::WasDone(done) => 1 + u64::from(done),
-            ServerInput::WithoutBody => 1,
         });
     }
 
@@ -576,7 +568,6 @@ impl Coded for LoggedCall {
                 ServerInput::CheckedWith(number)
             }
             (Call::IdempotencyOnce(_), number @ 1..=2) => ServerInput::WasDone(number == 2),
-            (Call::IdempotencyComplete(_), 1) => ServerInput::WithoutBody,
             (_, number) => return Err(DecodeError::UnknownNumber { subject: "server input of a call", number }),
         };
         Ok(Self { call, server_input })
@@ -718,13 +709,26 @@ coded_enum! {
 }
 
 coded_enum! {
-    /// The API that created a session. It determines how the session's token is assigned.
+    /// The API that created a session. It determines how the session's token is assigned, and
+    /// which APIs can use the session.
     #[derive(Copy, Eq)]
     pub enum SessionApi as "a session API" {
         /// An etcd lease. It takes no revision, and its token is the log index.
         Etcd = 1,
         /// A native session. It takes a revision, which is its token.
         Native = 2,
+        /// The session of a ZooKeeper client. Its token is a revision too.
+        ZooKeeper = 3,
+        /// A Consul session, or the session of a node's agent. Its token is a revision too.
+        Consul = 4,
+    }
+}
+
+impl SessionApi {
+    /// Whether this API can renew a session that `creator` created, and attach things to it. Native
+    /// sessions and etcd's leases are interchangeable, because both APIs share their keys.
+    pub fn can_use(self, creator: Self) -> bool {
+        self == creator || matches!((self, creator), (Self::Native, Self::Etcd) | (Self::Etcd, Self::Native))
     }
 }
 
@@ -749,8 +753,7 @@ coded_struct! {
         pub on_expire: OnExpire,
         pub name: Box<str>,
         pub metadata: Vec<(Box<str>, Box<str>)>,
-        /// An extra identifier, for APIs whose sessions have a longer id or a password.
-        pub alias: Option<[u8; 16]>,
+        /// The password of a ZooKeeper session.
         pub secret: Option<[u8; 16]>,
     }
 }
@@ -799,11 +802,15 @@ pub enum Limit {
     TxnKeys = 7,
     /// Bytes of the reply to one transaction.
     TxnReplyBytes = 8,
+    /// The work of one transaction, in logical bytes: see `meter.rs`.
+    TxnWork = 9,
+    /// Bytes of the state without its history: the leader's `--memory-hard-limit`.
+    MemoryBytes = 10,
 }
 
 impl Limit {
     /// Every limit, in the order of the numbers.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::TxnOps,
         Self::LockWaiters,
         Self::SessionResources,
@@ -812,6 +819,8 @@ impl Limit {
         Self::RingChanges,
         Self::TxnKeys,
         Self::TxnReplyBytes,
+        Self::TxnWork,
+        Self::MemoryBytes,
     ];
 
     /// The limit's default value, which applies until an `Op::SetLimit` changes it.
@@ -825,6 +834,8 @@ impl Limit {
             Self::RingChanges => 10_000,
             Self::TxnKeys => 100_000,
             Self::TxnReplyBytes => 32 << 20,
+            Self::TxnWork => 128 << 20,
+            Self::MemoryBytes => 4 << 30,
         }
     }
 }

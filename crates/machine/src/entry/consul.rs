@@ -116,6 +116,9 @@ coded_struct! {
         pub is_member: bool,
         /// How long the node stays in the catalog after the agent's session has ended.
         pub remove_after_ms: u64,
+        /// The IP address and TCP port of each listener of a `tenure agent`. Health checks never
+        /// connect to them.
+        pub listeners: Vec<(Box<str>, u16)>,
     }
 }
 
@@ -269,7 +272,8 @@ impl TableIndex {
     pub const CATALOG: &str = "catalog";
     /// The revision at which a session was last created or ended.
     pub const SESSIONS: &str = "sessions";
-    /// The highest deletion revision among the tombstones that have been removed.
+    /// The highest deletion revision among the tombstones that have been removed, or the revision
+    /// of a later restore.
     pub const REAPED_TOMBSTONES: &str = "forgotten";
     /// The newest Raft term that the Consul rules have seen. `TERM_BEGAN` is the log time at which
     /// they first saw it.
@@ -347,6 +351,8 @@ coded_enum! {
         CheckNotExists = 13,
         /// Deletes a key unless it is locked. Only a restore uses this.
         DeleteFree = 14,
+        /// Sets a key unless it is locked, and keeps its `LockIndex`. Only a restore uses this.
+        SetFree = 15,
     }
 }
 
@@ -356,7 +362,7 @@ impl KeyVerb {
     }
 
     pub fn only_reads(self) -> bool {
-        !matches!(self, Self::Set | Self::Cas | Self::Lock | Self::Unlock) && !self.deletes()
+        !matches!(self, Self::Set | Self::SetFree | Self::Cas | Self::Lock | Self::Unlock) && !self.deletes()
     }
 
     fn deletes(self) -> bool {
@@ -437,13 +443,10 @@ impl ConsulWrite {
         Self { ops: vec![op], is_txn: false }
     }
 
-    /// An estimate of the bytes that the write adds to the state.
-    pub fn growth(&self) -> u64 {
-        let growth = |op: &ConsulOp| match op {
-            ConsulOp::Key(key) => 512 + key.key.len() + op.weight(),
-            _ => 2_048 + 4 * op.weight(),
-        };
-        self.ops.iter().filter(|op| op.grows()).map(|op| growth(op) as u64).sum()
+    /// Whether the write only ends, renews or reads, and so is accepted even if memory or disk are
+    /// full.
+    pub fn only_finalizes(&self) -> bool {
+        !self.ops.iter().any(ConsulOp::grows)
     }
 
     /// The approximate size of the write in the log, in bytes.

@@ -174,6 +174,8 @@ coded_struct! {
         pub peer: Box<str>,
         /// URLs for clients, as the member has registered them.
         pub clients: Vec<Box<str>>,
+        /// All TCP ports on which the member listens. Health checks never connect to them.
+        pub ports: Vec<u16>,
         /// The role that the member should have.
         pub role: MemberRole,
         /// The member that is removed by the same configuration change that makes this one a voter.
@@ -533,6 +535,8 @@ pub struct ApplyOutput {
     /// The replies of this entry's transactions that do not wait, by ticket.
     pub replies: Vec<(Ticket, Reply)>,
     pub sessions: Vec<SessionEvent>,
+    /// The work of the entry in logical bytes, including work that was rolled back.
+    pub work: u64,
 }
 
 impl ApplyOutput {

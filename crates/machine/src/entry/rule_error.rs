@@ -48,8 +48,16 @@ coded_struct! {
 }
 
 impl RuleError {
+    /// The flag that errors about the memory limit name.
+    pub(crate) const MEMORY_FLAG: &str = "--memory-hard-limit";
+
     pub fn new(code: RuleErrorCode, reason: impl Into<Box<str>>) -> Self {
         Self { code, reason: reason.into(), facts: Vec::new(), retry_after_ms: 0 }
+    }
+
+    /// Whether the state as a whole has reached its memory limit, as opposed to a quota.
+    pub fn is_memory_full(&self) -> bool {
+        self.code == RuleErrorCode::Quota && self.facts.iter().any(|(_, value)| &**value == Self::MEMORY_FLAG)
     }
 
     /// An error for an invalid field of a request.

@@ -57,7 +57,7 @@ coded_struct! {
         pub version: i32,
         pub acl_version: i32,
         /// The number of children that were ever created, which is also the suffix of the next
-        /// sequential child.
+        /// sequential child. A restore advances it.
         pub creations: i32,
         pub children: u32,
         /// ZooKeeper's `ephemeralOwner`: the session of an ephemeral znode, or a special value for
@@ -144,11 +144,9 @@ impl TreeChange {
 }
 
 impl TreeWrite {
-    /// An estimate of the bytes that the write adds to the state. Zero if it only deletes or
-    /// checks.
-    pub fn growth(&self) -> u64 {
-        let grows = |change: &&TreeChange| !matches!(change, TreeChange::Delete { .. } | TreeChange::Check { .. });
-        self.changes.iter().filter(grows).map(|change| (1_024 + change.path().len() + change.bytes()) as u64).sum()
+    /// Whether the write only deletes or checks, so that full memory or a full disk allow it.
+    pub fn only_finalizes(&self) -> bool {
+        self.changes.iter().all(|change| matches!(change, TreeChange::Delete { .. } | TreeChange::Check { .. }))
     }
 
     /// The approximate size of the write in the log, in bytes. The changes never count as larger

@@ -1,9 +1,21 @@
-//! The budget of a transaction: how many operations it has, how many keys it reads, and how large
-//! its reply is, over all nested levels.
+//! The budget of a transaction. All members apply it at the same time and again at each restart,
+//! so an expensive one would stop them all. `docs/design/0007-work-budget.md` has the reasons.
 //!
-//! A request of a few hundred kilobytes can nest thousands of ranges over all keys. So the cost is
-//! estimated before anything runs: first by the member that receives the transaction, before it
-//! enters the log, and again by apply.
+//! # Work
+//!
+//! Each transaction is metered while it runs (see `meter.rs`). Above `Limit::TxnWork` it is rolled
+//! back and refused. Work that only ends something is never refused: see [`BudgetClass`].
+//!
+//! Work far beyond the size of its request also becomes a debt of the user, which shrinks with log
+//! time. While the debt is a whole budget or more, that user's expensive transactions are refused
+//! with a retryable error. Cheap ones continue, because without logins all callers are one user.
+//!
+//! # Reads
+//!
+//! A request of a few hundred kilobytes can nest thousands of ranges over all keys. Read-only
+//! transactions bypass the log, and a member skips the ranges of callers that wait elsewhere. So
+//! the keys and the size of the reply are estimated before anything runs: first by the member that
+//! receives the transaction, and again by apply.
 //!
 //! The estimate depends only on the transaction and the state before it, so every member gets the
 //! same result. It is cheap: keys of a span are counted without a walk, and counting stops when the
@@ -15,13 +27,168 @@
 
 use std::collections::BTreeMap;
 
+use crate::commit::Commit;
+use crate::entry::calls::Call;
 use crate::entry::check::check_ops;
-use crate::entry::command::{Compare, CompareTarget, Delete, Limit, Op, Range, Txn};
+use crate::entry::coded::encoded;
+use crate::entry::command::{Compare, CompareTarget, Delete, Limit, Op, Range, SYSTEM, Txn};
+use crate::entry::consul::{AgentOp, CatalogVerb, ConsulOp, KeyVerb};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::tree::TreeChange;
 use crate::state::Machine;
 use crate::tables::keys::{Cost, RECORD_OVERHEAD};
 use crate::types::*;
+
+/// A transaction is cheap if its work is at most this many logical bytes, plus `CHEAP_FACTOR` times
+/// the size of its request.
+const CHEAP_BYTES: u64 = 16 << 10;
+const CHEAP_FACTOR: u64 = 8;
+/// The log time in which a user's debt shrinks by one budget.
+const REPAY_MS: u64 = 2_000;
+
+/// How the work budget applies to a transaction.
+#[derive(Clone, Copy, PartialEq)]
+enum BudgetClass {
+    Limited,
+    /// It may exceed the budget, because it cannot be split and must stay possible. But it can be
+    /// repeated at the same cost, so it waits for its user's debt.
+    Unlimited,
+    /// Expiry, release and cleanup, whose work was paid for when the state was created, and the
+    /// operations of members, which cannot be undone.
+    NeverRefused,
+}
+
+/// The class of a transaction that runs these operations. Only a single operation can be exempt.
+fn budget_class(ops: &[Op]) -> BudgetClass {
+    let op = match ops {
+        [op] => op,
+        // A ZooKeeper client closes its session. The empty write only checks its connection.
+        [Op::Tree(write), end @ Op::SessionEnd { .. }] if write.changes.is_empty() => end,
+        _ => return BudgetClass::Limited,
+    };
+    let is_exempt = match op {
+        Op::Put(_) | Op::Range(_) | Op::Txn(_) | Op::Explain | Op::Require(_) => false,
+        Op::SessionCreate(_) | Op::TreeConnect { .. } => false,
+        Op::Call(logged) => match &logged.call {
+            Call::ServiceHeartbeat(_) | Call::ServiceDrain(_) | Call::PoolResize(_) => return BudgetClass::Unlimited,
+            call => call.only_finalizes() || matches!(call, Call::UserDelete(_)),
+        },
+        Op::Tree(write) => matches!(write.changes[..], [TreeChange::Delete { .. }]),
+        Op::Consul(write) => match &write.ops[..] {
+            // These two also scan what they do not delete: tombstones, and sessions with a TTL.
+            [ConsulOp::Key(op)] if op.verb == KeyVerb::DeleteTree => return BudgetClass::Unlimited,
+            [ConsulOp::SessionsDestroy { .. }] => return BudgetClass::Unlimited,
+            [ConsulOp::Key(op)] => matches!(op.verb, KeyVerb::Unlock | KeyVerb::Delete | KeyVerb::DeleteCas),
+            // These rewrite all services of the node if the check is the node's own.
+            [ConsulOp::Check { verb: CatalogVerb::Delete(_), .. }]
+            | [ConsulOp::Agent { request: AgentOp::RemoveCheck(_) | AgentOp::Probed { .. }, .. }] => {
+                return BudgetClass::Unlimited;
+            }
+            [ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. }] => matches!(verb, CatalogVerb::Delete(_)),
+            [ConsulOp::Agent { request, .. }] => matches!(request, AgentOp::RemoveService(_)),
+            ops => matches!(ops, [ConsulOp::SessionDestroy(_)]),
+        },
+        Op::Delete(_) | Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::SessionCheckpoint { .. } => true,
+        Op::Probed(_)
+        | Op::Tick(_)
+        | Op::Compact { .. }
+        | Op::Genesis { .. }
+        | Op::RaiseBehaviour { .. }
+        | Op::SetLimit { .. }
+        | Op::SetTokenKey { .. }
+        | Op::CutHistory { .. }
+        | Op::ReclaimMemory { .. }
+        | Op::EndLogin { .. }
+        | Op::MemberAdd { .. }
+        | Op::MemberPromote { .. }
+        | Op::MemberRemove { .. }
+        | Op::MemberUpdate { .. }
+        | Op::MemberInvite { .. }
+        | Op::MemberRegister { .. }
+        | Op::MemberSeen { .. } => true,
+    };
+    if is_exempt { BudgetClass::NeverRefused } else { BudgetClass::Limited }
+}
+
+impl Commit<'_> {
+    /// Calls `run`, which runs `ops`, under the transaction's work budget. `reads` is the estimate
+    /// of its compares and ranges. Above the budget, the result is the error of `check_budget`,
+    /// whatever `run` has returned.
+    pub(crate) fn within_budget<T>(
+        &mut self,
+        ops: &[Op],
+        reads: Cost,
+        run: impl FnOnce(&mut Self) -> Result<T, Rejection>,
+    ) -> Result<T, Rejection> {
+        let (txn, class) = (self.txn, budget_class(ops));
+        self.meter.charge_reads(reads.keys);
+        // The members share one debt for the results of probes, which users can cause at will.
+        if class == BudgetClass::NeverRefused || (class == BudgetClass::Limited && &*txn.principal == SYSTEM) {
+            return run(self);
+        }
+        let (budget, debt) = (self.m.limit(Limit::TxnWork), self.work_debt());
+        let cheap = || CHEAP_BYTES + CHEAP_FACTOR * encoded(txn).len() as u64;
+        if debt >= budget {
+            self.meter.limit = cheap().min(budget);
+        } else if class == BudgetClass::Limited {
+            self.meter.limit = budget;
+        }
+        let result = self.check_budget().and_then(|()| run(self));
+        if result.is_ok() {
+            self.push_lock_changes();
+        }
+        let checked = self.check_budget();
+        self.keeps_changes &= checked.is_ok();
+        if debt < budget && self.meter.spent() > CHEAP_BYTES {
+            let excess = self.meter.spent().saturating_sub(cheap()).min(budget.saturating_mul(2));
+            if excess > 0 {
+                self.m.work_debts.insert(txn.principal.clone(), debt.saturating_add(excess));
+            }
+        }
+        checked.and(result)
+    }
+
+    /// Refuses a transaction that has exceeded its budget. A loop whose length the caller controls
+    /// must call this in each round.
+    pub(crate) fn check_budget(&self) -> Result<(), Rejection> {
+        if !self.meter.is_exceeded() {
+            return Ok(());
+        }
+        let (budget, debt) = (self.m.limit(Limit::TxnWork), self.work_debt());
+        let refusal = if debt >= budget {
+            let ms = ((debt - budget).saturating_mul(REPAY_MS) / budget).saturating_add(1);
+            let reason = format!("this user has sent too many expensive requests: try again in {ms} ms");
+            RuleError::new(RuleErrorCode::RateLimited, reason).retry_after(ms)
+        } else {
+            let reason = format!("the request causes too much work, more than {budget} bytes of changes: split it");
+            RuleError::new(RuleErrorCode::TooLarge, reason)
+        };
+        Err(refusal.fact("limit", budget).into())
+    }
+
+    fn work_debt(&self) -> u64 {
+        self.m.work_debts.get(&self.txn.principal).copied().unwrap_or(0)
+    }
+}
+
+impl Machine {
+    /// Reduces the debts of all users, because `elapsed_ms` of log time have passed.
+    pub(crate) fn repay_work(&mut self, elapsed_ms: u64) {
+        let repaid = self.limit(Limit::TxnWork).saturating_mul(elapsed_ms).div_ceil(REPAY_MS);
+        self.work_debts.retain(|_, debt| {
+            *debt = debt.saturating_sub(repaid);
+            *debt > 0
+        });
+    }
+
+    /// How much work that can be split is done at once, in logical bytes. The rest continues later.
+    pub(crate) fn work_portion(&self) -> u64 {
+        self.limit(Limit::TxnWork) / 4
+    }
+}
+
+// ---- The estimate of reads ----
 
 /// The cost is not estimated for transactions with at most this many compares and operations, all
 /// on single keys. Nearly all transactions are this small.
@@ -47,6 +214,17 @@ impl Machine {
         let mut budget = Budget { machine: self, namespace: txn.namespace, depth: 0, spent, puts };
         budget.lists(&txn.compares, &txn.then, &txn.otherwise)?;
         Ok(budget.spent)
+    }
+
+    /// Refuses a transaction whose reply would have this size, if that is too large.
+    pub(crate) fn check_reply_bytes(&self, bytes: u64) -> Result<(), Rejection> {
+        let max = self.limit(Limit::TxnReplyBytes);
+        if bytes <= max {
+            return Ok(());
+        }
+        let reason =
+            format!("the response could have more than {max} bytes (--max-txn-answer-bytes): split the transaction");
+        Err(too_large(reason, max, "--max-txn-answer-bytes"))
     }
 }
 
@@ -93,14 +271,7 @@ impl<'a> Budget<'a> {
             );
             return Err(too_large(reason, keys_max, "--max-txn-keys"));
         }
-        let bytes_max = self.machine.limit(Limit::TxnReplyBytes);
-        if self.spent.bytes > bytes_max {
-            let reason = format!(
-                "the response could have more than {bytes_max} bytes (--max-txn-answer-bytes): split the transaction"
-            );
-            return Err(too_large(reason, bytes_max, "--max-txn-answer-bytes"));
-        }
-        Ok(())
+        self.machine.check_reply_bytes(self.spent.bytes)
     }
 
     fn lists(&mut self, compares: &'a [Compare], then: &'a [Op], otherwise: &'a [Op]) -> Result<(), Rejection> {

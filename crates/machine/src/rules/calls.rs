@@ -50,18 +50,6 @@ pub(crate) trait Rule: Method {
         Ok(())
     }
 
-    /// An upper bound of the bytes that the call adds to the state; zero for calls that only free
-    /// memory.
-    fn growth(&self) -> u64 {
-        if Self::ONLY_FINALIZES { 0 } else { 512 + 2 * self.encoded_len() as u64 }
-    }
-
-    /// Whether, in the current state, the call would only return a stored reply. That needs no
-    /// memory, so the call must be accepted even when memory is full.
-    fn adds_nothing(&self, _: &Machine, _: NamespaceId) -> bool {
-        self.growth() == 0
-    }
-
     /// Whether the reply may come later than the commit itself.
     fn may_wait(&self) -> bool {
         false
@@ -151,14 +139,6 @@ macro_rules! connect_rules {
 
             fn path(&self) -> &'static str {
                 match self { $(Self::$name(_) => <v1::$request as Method>::PATH,)* }
-            }
-
-            pub(crate) fn growth(&self) -> u64 {
-                match self { $(Self::$name(it) => it.growth(),)* }
-            }
-
-            pub(crate) fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
-                match self { $(Self::$name(it) => it.adds_nothing(machine, namespace),)* }
             }
 
             pub fn may_wait(&self) -> bool {

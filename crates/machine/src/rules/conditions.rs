@@ -13,13 +13,16 @@ use std::cmp::Ordering;
 
 use crate::commit::{Commit, fenced};
 use crate::entry::check;
-use crate::entry::command::{Compare, CompareTarget, Condition, CounterWithin, Limit, Op, Relation, RequireLock, Txn};
+use crate::entry::command::{
+    Compare, CompareTarget, Condition, CounterWithin, Limit, Op, Relation, RequireLock, SessionApi, Txn,
+};
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::{FailedCompare, OpReply, Rejection, describe_key};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::rules::registry::reads::check_registered;
 use crate::rules::{configs, schedules};
 use crate::state::Machine;
+use crate::tables::keys::Cost;
 use crate::tables::locks::lock_key;
 use crate::tables::schema::Counter;
 use crate::types::*;
@@ -84,11 +87,11 @@ impl Commit<'_> {
 
 impl Machine {
     /// Runs the checks that precede the compares: stateless validation, required locks and the cost
-    /// budget.
-    pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Rejection> {
+    /// of its reads, which it returns.
+    pub(crate) fn check_txn(&self, txn: &Txn) -> Result<Cost, Rejection> {
         check::check(txn, self.limit(Limit::TxnOps))?;
         txn.requires.iter().try_for_each(|r| self.check_requirement(txn.namespace, r))?;
-        self.cost(txn).map(drop)
+        self.cost(txn)
     }
 
     pub(crate) fn check_requirement(&self, namespace: NamespaceId, required: &RequireLock) -> Result<(), Rejection> {
@@ -150,7 +153,7 @@ impl Machine {
     /// Refuses unless the condition holds. The error describes the actual state.
     fn check_condition(&self, namespace: NamespaceId, condition: &Condition) -> Result<(), Rejection> {
         match condition {
-            Condition::SessionAlive(id) => match self.session_in(namespace, *id) {
+            Condition::SessionAlive(id) => match self.session_for(SessionApi::Native, namespace, *id) {
                 Some(_) => Ok(()),
                 None => Err(Rejection::SessionExpired { session: *id }),
             },

@@ -20,7 +20,6 @@
 //! The selection depends only on the key, the candidate and the instance. An instance that has the
 //! candidate keeps it while the share grows.
 
-use prost::Message;
 use sha2::{Digest, Sha256};
 use tenure_wire::tenure::v1;
 
@@ -32,6 +31,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_b
 use crate::rules::calls::Rule;
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
+use crate::tables::memory::Tier;
 use crate::tables::schema::{Config, ConfigCandidate, ConfigSchema, ConfigVersion, ObjectKey};
 use crate::types::*;
 
@@ -51,8 +51,6 @@ const VERSIONS_MAX: usize = 50;
 const VERSIONS_BYTES_MAX: u64 = 1 << 20;
 /// Separates the key from the number of a version.
 const SEPARATOR: u8 = 0;
-/// The accounted memory overhead of a key or a version, excluding its strings and content.
-const OVERHEAD_BYTES: u64 = 1_024;
 
 impl Config {
     /// A key without versions.
@@ -171,10 +169,6 @@ impl Rule for v1::ConfigPublishRequest {
         self.rollout.iter().try_for_each(check_rollout)
     }
 
-    fn growth(&self) -> u64 {
-        OVERHEAD_BYTES + 2 * self.encoded_len() as u64
-    }
-
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
         let (object_key, config) = commit.config(&self.key);
         let config = config.unwrap_or_else(|| Config::new(commit.at, commit.m.gap));
@@ -195,10 +189,6 @@ impl Rule for v1::ConfigRollbackRequest {
     fn check(&self) -> Result<(), RuleError> {
         ChangeInfo::from(self).check()?;
         ensure(self.version > 0, "version", "specify which version to copy")
-    }
-
-    fn growth(&self) -> u64 {
-        OVERHEAD_BYTES + 2 * (CONTENT_BYTES_MAX + self.encoded_len()) as u64
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
@@ -224,10 +214,6 @@ impl Rule for v1::ConfigDeleteRequest {
         ensure(self.purge_version != Some(0), "purge_version", "versions begin with 1")
     }
 
-    fn growth(&self) -> u64 {
-        if self.purge_version.is_none() { OVERHEAD_BYTES + self.encoded_len() as u64 } else { 0 }
-    }
-
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
         let (object_key, config) = commit.existing_config(&self.key)?;
         if let Some(newest) = self.purge_version {
@@ -246,10 +232,6 @@ impl Rule for v1::ConfigSetSchemaRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_config_key("key", &self.key)?;
         check_size("schema", self.schema.as_bytes(), SCHEMA_BYTES_MAX)
-    }
-
-    fn growth(&self) -> u64 {
-        if self.schema.is_empty() { 0 } else { OVERHEAD_BYTES + self.encoded_len() as u64 }
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
@@ -280,10 +262,6 @@ impl Rule for v1::ConfigStageRequest {
         self.rollout.iter().try_for_each(check_rollout)
     }
 
-    fn growth(&self) -> u64 {
-        0
-    }
-
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
         let (object_key, config, version) = commit.take_candidate(&self.key, self.version)?;
         let candidate = Some(ConfigCandidate { version, rollout: self.rollout.clone().unwrap_or_default() });
@@ -294,10 +272,6 @@ impl Rule for v1::ConfigStageRequest {
 impl Rule for v1::ConfigPromoteRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_candidate(&self.key, self.version)
-    }
-
-    fn growth(&self) -> u64 {
-        0
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
@@ -409,9 +383,10 @@ impl Commit<'_> {
     fn prune_old_versions(&mut self, key: &str, config: &mut Config) {
         let in_use = [config.current_number(), config.newest];
         let mut bytes: u64 = config.kept.iter().map(|(_, size)| size).sum();
-        // Also drop old versions while the namespace is over its quota, so that the new version is
-        // not refused.
-        while config.kept.len() > VERSIONS_MAX || bytes > VERSIONS_BYTES_MAX || self.is_over_quota() {
+        // Also drop old versions while memory or quota is short, so that the new version is not
+        // refused. The margin is for the request id and the configuration's own object.
+        let is_short = |commit: &Self| !commit.m.has_capacity(commit.txn.namespace, Tier::Data, 1_024);
+        while config.kept.len() > VERSIONS_MAX || bytes > VERSIONS_BYTES_MAX || is_short(self) {
             let oldest = config.kept.iter().position(|(number, _)| !in_use.contains(number));
             let Some(oldest) = oldest else { return };
             let (number, size) = config.kept.remove(oldest);

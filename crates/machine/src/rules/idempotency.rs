@@ -34,7 +34,8 @@
 //! # Results that are not stored
 //!
 //! For a body above 256 KiB, only the size and the SHA-256 enter the log. A key can also be
-//! remembered for longer than its result. Later callers are refused then: the work must not run
+//! remembered for longer than its result, and a result is not stored if memory is short and it is
+//! larger than what its attempt has reserved. Later callers are refused then: the work must not run
 //! again.
 //!
 //! # Limits
@@ -64,9 +65,10 @@ use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
+use crate::tables::memory::Tier;
 use crate::tables::schema::{
     AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt, RecordState,
-    SMALL_BODY_BYTES, Stored, Tracked,
+    Stored, Tracked,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -94,9 +96,6 @@ const RETRY_MS: (u64, u64) = (100, 5_000);
 /// The maximum size of the checkpoints that are returned with a new attempt. It keeps the reply
 /// small enough to be stored for retries.
 const GRANTED_CHECKPOINTS_BYTES: usize = 8 << 10;
-/// This many bytes of a result are accepted even if memory is full. Without the result, the work
-/// would run again.
-const RESULT_BYTES_ALWAYS_ACCEPTED: u64 = 16 << 10;
 
 impl RecordName {
     pub fn new(scope: &str, key: &str) -> Self {
@@ -143,21 +142,6 @@ impl Rule for Begin {
         ensure(has_own, "fingerprint", "`older_fingerprints` also needs a `fingerprint`")?;
         ensure(self.older_fingerprints.len() <= 3, "fingerprints", "a request can have at most 4 fingerprints")?;
         fingerprints(self).try_for_each(check_fingerprint)
-    }
-
-    fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
-        let record = machine.idempotency_record(namespace, &RecordName::new(&self.scope, &self.key));
-        record.is_some_and(|record| {
-            // A different request under the same key may replace the result, which adds state.
-            let begins = record.fingerprint_mismatch(self).is_some() && record.is_replaceable();
-            match record.phase() {
-                None => !begins,
-                Some(AttemptPhase::Running) => self.wait_ms == 0,
-                Some(AttemptPhase::Abandoned) => !may_repeat(self),
-                Some(AttemptPhase::NeedsReconcile | AttemptPhase::Skipped) => true,
-                Some(AttemptPhase::Released) => false,
-            }
-        })
     }
 
     fn may_wait(&self) -> bool {
@@ -247,15 +231,6 @@ impl Rule for v1::IdempotencyOnceRequest {
         self.result.as_ref().map_or(Ok(()), |result| check_result("result", result))
     }
 
-    fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
-        let record = machine.idempotency_record(namespace, &RecordName::new(&self.scope, &self.key));
-        record.is_some_and(|record| record.is_claimed(machine.stamp))
-    }
-
-    fn growth(&self) -> u64 {
-        self.result.as_ref().map_or(0, result_growth)
-    }
-
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyOnceReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (begin, now) = (begin_of_once(self), commit.m.stamp);
@@ -285,7 +260,7 @@ impl Rule for v1::IdempotencyOnceRequest {
             let record = commit.object::<IdempotencyRecord>(&key).expect("it was just granted").clone();
             let nothing = v1::IdempotencyResult::default();
             let result = self.result.as_ref().unwrap_or(&nothing);
-            let spared = commit.strip_body_if_full(result, false);
+            let spared = commit.strip_body_if_full(&record, result, Tier::Traffic);
             let result = spared.as_ref().unwrap_or(result).encode_to_vec().into();
             commit.store_attempt_result(&key, record, false, result);
         }
@@ -415,18 +390,12 @@ impl Rule for v1::IdempotencyCompleteRequest {
         self.result.as_ref().map_or(Ok(()), |result| check_result("result", result))
     }
 
-    fn growth(&self) -> u64 {
-        self.result.as_ref().map_or(0, result_growth)
-    }
-
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyCompleteReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let nothing = v1::IdempotencyResult::default();
         let result = self.result.as_ref().unwrap_or(&nothing);
-        let spared = commit.strip_body_if_full(result, commit.server_input == ServerInput::WithoutBody);
-        let result = spared.as_ref().unwrap_or(result);
-        let retention_remaining_ms = commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
-        let not_retained = result.not_retained.is_some();
+        let (retention_remaining_ms, not_retained) =
+            commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
         Ok(v1::IdempotencyCompleteReply { retention_remaining_ms, not_retained, ..Default::default() })
     }
 }
@@ -454,17 +423,11 @@ impl Rule for v1::IdempotencyFailRequest {
         }
     }
 
-    fn growth(&self) -> u64 {
-        if let Some(How::Final(result)) = &self.how { result_growth(result) } else { 0 }
-    }
-
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyFailReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         if let Some(How::Final(result)) = &self.how {
-            let spared = commit.strip_body_if_full(result, false);
-            let result = spared.as_ref().unwrap_or(result);
-            let retention_remaining_ms = commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
-            let not_retained = result.not_retained.is_some();
+            let (retention_remaining_ms, not_retained) =
+                commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
             return Ok(v1::IdempotencyFailReply { retention_remaining_ms, not_retained, ..Default::default() });
         }
         let is_retryable = matches!(self.how, Some(How::Retryable(_)));
@@ -563,6 +526,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
         let mut reply = v1::IdempotencyReconcileReply::default();
         match &self.decision {
             Some(Decision::Complete(result)) => {
+                let spared = commit.strip_body_if_full(&record, result, Tier::Data);
+                let result = spared.as_ref().unwrap_or(result);
                 reply.retention_remaining_ms =
                     commit.store_attempt_result(&key, record, false, result.encode_to_vec().into());
                 reply.not_retained = result.not_retained.is_some();
@@ -729,10 +694,6 @@ fn without_body(result: &v1::IdempotencyResult) -> v1::IdempotencyResult {
 /// Encodes a result without its body.
 fn encoded_without_body(result: &v1::IdempotencyResult) -> Arc<[u8]> {
     without_body(result).encode_to_vec().into()
-}
-
-fn result_growth(result: &v1::IdempotencyResult) -> u64 {
-    (result.encoded_len() as u64).saturating_sub(RESULT_BYTES_ALWAYS_ACCEPTED)
 }
 
 fn fingerprints(begin: &Begin) -> impl Iterator<Item = &v1::Fingerprint> {
@@ -1125,15 +1086,19 @@ impl Commit<'_> {
         }
     }
 
-    /// Returns the result without its body if the body does not fit in memory or quota. The result
-    /// itself is always stored, or the work would run again.
-    fn strip_body_if_full(&mut self, result: &v1::IdempotencyResult, is_short: bool) -> Option<v1::IdempotencyResult> {
-        let body = body_of(result).len();
-        let is_spared = body > SMALL_BODY_BYTES && (is_short || !self.has_quota_for(body as u64));
-        is_spared.then(|| without_body(result))
+    /// Returns the result without its body and headers if they fit neither into what the record has
+    /// reserved, nor into the tier. The outcome is always stored, or the work would run again.
+    fn strip_body_if_full(
+        &mut self,
+        record: &IdempotencyRecord,
+        result: &v1::IdempotencyResult,
+        tier: Tier,
+    ) -> Option<v1::IdempotencyResult> {
+        let more = result.encoded_len().saturating_sub(record.reserved_result_bytes().unwrap_or(0));
+        (more > 0 && !self.reclaim_for(tier, more as u64)).then(|| without_body(result))
     }
 
-    /// Stores the result of an attempt. Returns how long it is kept.
+    /// Stores the result of an attempt. Returns how long it is kept, and whether its body is not.
     fn finish_attempt(
         &mut self,
         key: &ObjectKey,
@@ -1141,18 +1106,22 @@ impl Commit<'_> {
         attempt: u64,
         failed: bool,
         result: &v1::IdempotencyResult,
-    ) -> Result<u64, Rejection> {
-        let (bare, result) = (encoded_without_body(result), Arc::from(result.encode_to_vec()));
-        // A repeated call gets the same reply, even if the body has been dropped since.
+    ) -> Result<(u64, bool), Rejection> {
+        let encoded: Arc<[u8]> = result.encode_to_vec().into();
+        // A repeated call succeeds again, even if the body was not stored or has been dropped.
         if let Some(record) = self.object::<IdempotencyRecord>(key)
             && let RecordState::Done(done) = &record.state
             && (record.attempt.0, done.failed) == (attempt, failed)
-            && [&result, &bare].contains(&&done.result)
+            && (done.result == encoded || done.result == encoded_without_body(result))
         {
-            return Ok(record.remaining_ms(self.m.stamp));
+            return Ok((record.remaining_ms(self.m.stamp), result.not_retained.is_some() || done.result != encoded));
         }
         let (record, _) = self.attempt_of(key, name, attempt)?;
-        Ok(self.store_attempt_result(key, record, failed, result))
+        let (stored, not_retained) = match self.strip_body_if_full(&record, result, Tier::Data) {
+            Some(spared) => (spared.encode_to_vec().into(), true),
+            None => (encoded, result.not_retained.is_some()),
+        };
+        Ok((self.store_attempt_result(key, record, failed, stored), not_retained))
     }
 
     fn store_attempt_result(
@@ -1171,14 +1140,17 @@ impl Commit<'_> {
         }
         let waiters = self.waiting_begins(key);
         let record = self.extend_for_waiters(key, &waiters);
-        if let Some((_, begin)) = waiters.first() {
-            // All waiters share one reply: there may be thousands of them, and the result may be
-            // large.
-            let replay = replay(&begin.key, &record, &done, now);
-            let reply = replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
-            waiters.iter().for_each(|(number, _)| self.end_wait(*number, reply.clone()));
-        }
+        self.replay_to_waiters(&waiters, &record, &done);
         record.retention_ms
+    }
+
+    /// Ends waits with a stored result. They share one reply: there may be thousands of them, and
+    /// the result may be large.
+    fn replay_to_waiters(&mut self, waiters: &[(WaiterNumber, Begin)], record: &IdempotencyRecord, done: &DoneRecord) {
+        let Some((_, begin)) = waiters.first() else { return };
+        let replay = replay(&begin.key, record, done, self.m.stamp);
+        let reply = replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
+        waiters.iter().for_each(|(number, _)| self.end_wait(*number, reply.clone()));
     }
 
     /// Ends an attempt without a result. The first waiter that may repeat the work gets the next
@@ -1253,9 +1225,7 @@ impl Commit<'_> {
             self.waiting_begins(key).into_iter().partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
         let first = Arc::new(self.extend_for_waiters(key, &own));
         if let RecordState::Done(done) = &first.state {
-            for (number, begin) in own {
-                self.end_begin(number, &begin, replay(&begin.key, &first, done, now));
-            }
+            self.replay_to_waiters(&own, &first, done);
         }
         let Some((number, begin)) = others.into_iter().next() else { return Ok(()) };
         let granted = self.grant_correction(key, &begin, first)?;
@@ -1321,7 +1291,8 @@ impl Commit<'_> {
 
     /// The calls that wait for a record, in the order of their arrival.
     fn waiting_begins(&self, key: &ObjectKey) -> Vec<(WaiterNumber, Begin)> {
-        let begins = self.m.waits.queue(key).filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
+        let begins =
+            self.meter.scan(self.m.waits.queue(key)).filter_map(|(number, waiter)| Some((number, begin_of(waiter)?)));
         begins.map(|(number, begin)| (number, begin.clone())).collect()
     }
 

@@ -11,7 +11,7 @@ use crate::types::*;
 impl Commit<'_> {
     pub(crate) fn put(&mut self, put: &Put) -> Result<OpReply, Rejection> {
         let key = put.key.as_bytes();
-        if put.session != SessionId(0) && self.session(put.session).is_none() {
+        if put.session != SessionId(0) && self.live_session(put.session).is_err() {
             return Err(Rejection::SessionNotFound { session: put.session });
         }
         let kept = if put.keep_value || put.keep_session {
@@ -52,8 +52,11 @@ impl Commit<'_> {
     }
 
     pub(crate) fn delete(&mut self, delete: &Delete) -> OpReply {
-        let live: Vec<Record> = self.m.keys.of(&delete.span).live(&delete.span).cloned().collect();
+        let live: Vec<Record> = self.meter.scan(self.m.keys.of(&delete.span).live(&delete.span)).cloned().collect();
         for record in &live {
+            if self.meter.is_exceeded() {
+                break;
+            }
             self.delete_key(record.key());
         }
         let is_wanted = delete.prev && self.needs_reply;

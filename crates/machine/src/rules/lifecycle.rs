@@ -3,7 +3,7 @@
 //!
 //! `tables/schema.rs` declares each object's deadlines and session.
 
-use crate::commit::Commit;
+use crate::commit::{Commit, Deferred};
 use crate::entry::consul::{CatalogCheck, CatalogNode, ConsulKey, ConsulSession, LockDelay};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::text;
@@ -14,11 +14,28 @@ use crate::tables::schema::{
 };
 
 impl Commit<'_> {
+    /// Calls `run`, and then updates each derived object that it has affected once. That keeps the
+    /// work linear if `run` changes many checks of one node, or many instances of one service.
+    /// After an error the derived objects are out of date, so the commit must be undone.
+    pub(crate) fn batched<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Rejection>) -> Result<T, Rejection> {
+        if self.deferred.is_some() {
+            return run(self);
+        }
+        self.deferred = Some(Deferred::default());
+        let result = run(self).and_then(|value| self.update_mirrors().map(|()| value));
+        let Deferred { services, parents, .. } = self.deferred.take().unwrap_or_default();
+        if result.is_ok() {
+            services.into_iter().for_each(|(key, drained)| self.instances_changed(&key, drained));
+            parents.into_iter().for_each(|(key, deleted)| self.record_child_changes(&key, 0, deleted));
+        }
+        result
+    }
+
     /// Handles an object whose deadline has passed, whichever clock it uses (log time, store age or
     /// wall clock). This must remove the object, or leave it with a later deadline or none.
     pub(crate) fn object_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
-            CatalogCheck::KIND => self.check_due(key)?,
+            CatalogCheck::KIND => self.batched(|commit| commit.check_due(key))?,
             CatalogNode::KIND => self.remove_node(&text(key.name()))?,
             Hold::KIND => self.hold_due(key),
             IdempotencyRecord::KIND => self.idempotency_record_due(key),
@@ -38,6 +55,7 @@ impl Commit<'_> {
 
     /// Handles an object whose session has ended.
     pub(crate) fn session_of_object_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
+        self.check_budget()?;
         match key.kind() {
             CatalogNode::KIND => self.agent_session_ended(key)?,
             Hold::KIND => self.release_hold(key, HoldState::Cancelled),

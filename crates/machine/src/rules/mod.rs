@@ -14,6 +14,8 @@ pub(crate) mod idempotency;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod locks;
+pub(crate) mod memory_limit;
+pub(crate) mod memory_use;
 pub(crate) mod pages;
 pub(crate) mod queues;
 pub(crate) mod quota;

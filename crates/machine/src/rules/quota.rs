@@ -1,8 +1,6 @@
 //! Quotas: what a namespace may use, and what is dropped before a request is refused.
 //!
-//! A transaction cannot take a namespace beyond its quota. Only the resulting usage matters, so
-//! replacing a value only needs quota for the difference. Ending, deleting and releasing are never
-//! refused.
+//! `memory_limit.rs` decides which transactions fit into the quota of bytes.
 //!
 //! When quota or memory is short, finished work is dropped first, the oldest first:
 //!
@@ -14,8 +12,8 @@
 //! The fact that the work was done is kept, so nothing runs again. Old versions of keys do not
 //! count towards a quota; compaction drops them.
 //!
-//! All sums come from the log, so members agree on quotas. Memory limits are flags of each member:
-//! the leader applies its own, and proposes `Op::ReclaimMemory`.
+//! A transaction that does not fit drops finished work of its own namespace. The leader starts
+//! earlier and covers all namespaces, with `Op::ReclaimMemory`.
 
 use tenure_wire::tenure::v1;
 
@@ -23,14 +21,11 @@ use crate::commit::Commit;
 use crate::entry::command::Op;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::state::{Machine, Memory};
-use crate::tables::requests::{REMEMBERED_BYTES, SERIES_BYTES};
 use crate::tables::schema::{DropRank, ObjectKey};
 use crate::types::*;
 
 /// The maximum number of items that one commit drops, because all other commits wait for it.
-const STEPS_MAX: usize = 4_096;
-/// The size of a remembered request without the body of its reply.
-const REQUEST_BYTES: u64 = REMEMBERED_BYTES as u64 + SERIES_BYTES + 64;
+pub(super) const STEPS_MAX: usize = 4_096;
 
 /// An item that can be dropped to free memory.
 enum Droppable {
@@ -91,20 +86,13 @@ impl Machine {
     }
 
     /// The quota of a namespace. A field of zero means no limit.
-    fn quota(&self, namespace: NamespaceId) -> v1::NamespaceQuota {
+    pub(super) fn quota(&self, namespace: NamespaceId) -> v1::NamespaceQuota {
         self.objects.indexes.access.namespaces.get(&namespace).map(|(_, quota)| *quota).unwrap_or_default()
     }
 
     /// What the namespace uses, if it can have a quota.
     pub(crate) fn usage_under_quota(&self, namespace: NamespaceId) -> Option<Usage> {
         self.objects.indexes.access.namespaces.contains_key(&namespace).then(|| self.usage(namespace))
-    }
-
-    /// Drops the bodies of older remembered replies if a new reply has taken the namespace beyond
-    /// its quota.
-    pub(crate) fn trim_replies_to_quota(&mut self, namespace: NamespaceId) {
-        let max = self.quota(namespace).bytes;
-        while max > 0 && self.usage(namespace).bytes > max && self.requests.drop_body(namespace).is_some() {}
     }
 }
 
@@ -118,7 +106,7 @@ impl Commit<'_> {
     }
 
     /// Frees about `bytes` of finished work in one namespace. Returns how many bytes were freed.
-    fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, steps: &mut usize) -> u64 {
+    pub(super) fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, steps: &mut usize) -> u64 {
         let before = self.m.usage(namespace).bytes;
         let freed = |m: &Machine| before.saturating_sub(m.usage(namespace).bytes);
         while *steps > 0
@@ -135,46 +123,12 @@ impl Commit<'_> {
         freed(self.m)
     }
 
-    /// Whether `bytes` more fit into the quota of the transaction's namespace. Drops finished work
-    /// if necessary.
-    pub(crate) fn has_quota_for(&mut self, bytes: u64) -> bool {
-        let namespace = self.txn.namespace;
-        let max = self.m.quota(namespace).bytes;
-        let needed = (self.m.usage(namespace).bytes + bytes).saturating_sub(max);
-        let mut steps = STEPS_MAX;
-        max == 0 || needed == 0 || self.reclaim_memory_in(namespace, needed, &mut steps) >= needed
-    }
-
-    /// Whether the transaction's namespace is over its quota now.
-    pub(crate) fn is_over_quota(&self) -> bool {
-        let max = self.m.quota(self.txn.namespace).bytes;
-        max > 0 && self.m.usage(self.txn.namespace).bytes > max
-    }
-
-    /// Refuses the transaction if it has taken its namespace beyond the quota. `before` is the
-    /// usage before the transaction, and `ops` are the operations that it has run.
-    pub(crate) fn enforce_quota(&mut self, before: Usage, ops: &[Op]) -> Result<(), RuleError> {
-        let namespace = self.txn.namespace;
-        let (quota, now) = (self.m.quota(namespace), self.m.usage(namespace));
+    /// Refuses the transaction if it has taken its namespace beyond its quota of sessions or jobs.
+    /// `before` is the usage before the transaction.
+    pub(super) fn check_counts(&self, before: Usage) -> Result<(), RuleError> {
+        let (quota, now) = (self.m.quota(self.txn.namespace), self.m.usage(self.txn.namespace));
         self.check_count("sessions", [before.sessions, now.sessions], quota.sessions)?;
-        self.check_count("unfinished jobs", [before.jobs, now.jobs], quota.jobs)?;
-        let is_remembered = self.txn.request.is_some_and(|request| !request.is_generated());
-        // Allow the quota to be exceeded by an eighth in two cases. Transactions that only replace
-        // data still need memory for their request ids. And a waiting worker may be about to
-        // consume the jobs that fill the quota.
-        let has_slack = now.bytes <= before.bytes || self.has_become_wait();
-        let slack = if has_slack { quota.bytes / 8 } else { 0 };
-        let added = if is_remembered { REQUEST_BYTES } else { 0 };
-        let excess = (now.bytes + added).saturating_sub(quota.bytes + slack);
-        let is_free = now.bytes + added <= before.bytes || self.only_frees(ops);
-        if quota.bytes == 0 || excess == 0 || is_free {
-            return Ok(());
-        }
-        let mut steps = STEPS_MAX;
-        if self.reclaim_memory_in(namespace, excess, &mut steps) >= excess {
-            return Ok(());
-        }
-        Err(self.over_quota("bytes of memory", quota.bytes).fact("used", before.bytes))
+        self.check_count("unfinished jobs", [before.jobs, now.jobs], quota.jobs)
     }
 
     /// Refuses another unfinished job if the namespace has reached its limit.
@@ -187,17 +141,11 @@ impl Commit<'_> {
         if max == 0 || now <= max || now <= before { Ok(()) } else { Err(self.over_quota(subject, max)) }
     }
 
-    fn over_quota(&self, subject: &str, max: u64) -> RuleError {
+    pub(super) fn over_quota(&self, subject: &str, max: u64) -> RuleError {
         let name = self.m.namespace_name(self.txn.namespace);
         let reason = format!(
             "namespace `{name}` has reached its limit of {max} {subject}: delete or release something, or raise the limit with `tenure call namespaces:configure`"
         );
         RuleError::new(RuleErrorCode::Quota, reason).fact("namespace", name).fact("limit", max)
-    }
-
-    /// Whether the operations only end, delete or release data.
-    fn only_frees(&self, ops: &[Op]) -> bool {
-        let only_reads = |op: &Op| matches!(op, Op::Range(_) | Op::Explain | Op::Require(_));
-        !self.has_become_wait() && !ops.iter().all(only_reads) && self.m.ops_growth(self.txn.namespace, ops) == 0
     }
 }

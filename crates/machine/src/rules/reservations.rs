@@ -25,7 +25,6 @@
 
 use std::ops::Bound;
 
-use prost::Message;
 use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, NewWaiter};
@@ -201,11 +200,6 @@ impl Rule for v1::ReserveRequest {
         self.check_wait()?;
         let can_end = self.session != 0 || self.waits() != Wait::Forever;
         ensure(can_end, "forever", "`forever` needs a session, whose end also ends the wait")
-    }
-
-    /// The memory estimate covers both the hold and the wait that may precede it.
-    fn growth(&self) -> u64 {
-        2 * (512 + self.encoded_len() as u64)
     }
 
     fn may_wait(&self) -> bool {
@@ -407,7 +401,7 @@ impl Commit<'_> {
         }
         let pool = Pool { capacity, ..pool };
         let is_hopeless = |waiter: &Waiter| reserve_request(waiter).is_some_and(|reserve| reserve.quantity > capacity);
-        let waiters = self.m.waits.queue(&key).filter(|(_, waiter)| is_hopeless(waiter));
+        let waiters = self.meter.scan(self.m.waits.queue(&key)).filter(|(_, waiter)| is_hopeless(waiter));
         for number in waiters.map(|(number, _)| number).collect::<Vec<_>>() {
             self.end_wait(number, Err(pool.refuse_too_many(name).into()));
         }
@@ -417,6 +411,7 @@ impl Commit<'_> {
     /// Serves waiters in their order while the pool has enough units. Then stores the pool.
     fn serve_pool(&mut self, key: &ObjectKey, mut pool: Pool) -> Pool {
         while let Some(number) = self.m.waits.head(key)
+            && !self.meter.is_exceeded()
             && let Some(waiter) = self.m.waits.get(number)
             && let Some(reserve) =
                 reserve_request(waiter).filter(|reserve| reserve.quantity <= pool.available()).cloned()

@@ -25,15 +25,14 @@ use std::sync::Arc;
 use tenure_wire::tenure::v1::{self, schedule_expect::Fact};
 
 use crate::commit::Commit;
-use crate::entry::calls::Call;
-use crate::entry::command::{Op, ScheduleTick};
+use crate::entry::command::ScheduleTick;
 use crate::entry::reply::{Rejection, TickOutcome};
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::schema::{ObjectKey, Schedule, TickFailure, plan_bytes};
+use crate::tables::schema::{ObjectKey, Schedule, TickFailure};
 use crate::types::*;
 
 /// The byte limit for a schedule's name, which is part of the deduplication key that keeps its jobs
@@ -43,8 +42,6 @@ const NAME_MAX: usize = 240;
 const CALENDAR_MAX: usize = 255;
 const GRACE_MS: u64 = 60_000;
 const GRACE_MAX_MS: u64 = 86_400_000;
-/// The bytes that a manual run or a tick adds to the state, besides its job.
-const GROWTH: u64 = 512;
 /// A tick that is late by no more than this is not shown as late.
 const LATE_MS: u64 = 1_000;
 /// The maximum size of a job payload that is included in listings.
@@ -122,10 +119,6 @@ impl Rule for v1::SchedulePutRequest {
         };
         commit.put_object(&key, schedule);
         Ok(reply(changed))
-    }
-
-    fn growth(&self) -> u64 {
-        GROWTH + self.name.len() as u64 + plan_bytes(&plan_from_request(self))
     }
 }
 
@@ -368,21 +361,6 @@ impl Machine {
         // exclude everything at `now`.
         let first = (now.checked_add(1)?, ObjectKey::of::<Schedule>(NamespaceId(0), b""));
         due.range(first..).next().map(|(at, _)| *at)
-    }
-
-    /// The bytes that the job of a manual run or a tick adds to the state, excluding the operation
-    /// itself.
-    pub(crate) fn scheduled_growth(&self, namespace: NamespaceId, op: &Op) -> u64 {
-        let name = match op {
-            Op::Tick(tick) if tick.run => &*tick.name,
-            Op::Call(logged) => match &logged.call {
-                Call::ScheduleRun(run) => &run.name,
-                _ => return 0,
-            },
-            _ => return 0,
-        };
-        let schedule = self.object::<Schedule>(namespace, name.as_bytes());
-        schedule.map_or(0, |schedule| GROWTH + plan_bytes(&schedule.plan))
     }
 }
 

@@ -5,8 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::commit::{Commit, tombstone};
-use crate::entry::command::{Limit, OnExpire, SessionApi, SessionCreate};
-use crate::entry::consul::Uuid;
+use crate::entry::command::{Limit, NEVER_EXPIRES_MS, OnExpire, SessionApi, SessionCreate};
 use crate::entry::reply::{Change, OpReply, Rejection, SessionEvent, name};
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::tables::schema::LOCKS;
@@ -36,7 +35,7 @@ impl Commit<'_> {
     fn check_create(&self, create: &SessionCreate) -> Result<(), Rejection> {
         let metadata: usize = create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
         // etcd's leases have signed ids, and clients may choose negative ones.
-        if create.id.0 == 0 || (create.api == SessionApi::Native && create.id.0 >> 63 != 0) {
+        if create.id.0 == 0 || (create.api != SessionApi::Etcd && create.id.0 >> 63 != 0) {
             return Err(Rejection::invalid("a session id must be greater than zero, with the top bit clear"));
         }
         if create.ttl_ms == 0 {
@@ -55,7 +54,7 @@ impl Commit<'_> {
     }
 
     fn create(&mut self, create: &SessionCreate) -> SessionToken {
-        let native = create.api == SessionApi::Native;
+        let native = create.api != SessionApi::Etcd;
         let (token, index) = if native { (self.at.0, self.next_index()) } else { (self.m.position.index.0, 0) };
         assert!(self.m.sessions.get(create.id).is_none(), "session {} would lose what it owns", create.id);
         let session = Session::new(SessionAttrs {
@@ -115,6 +114,7 @@ impl Commit<'_> {
 
     /// Ends a live session with its waits, its keys, its locks and its objects.
     pub(crate) fn end_session(&mut self, id: SessionId) -> Result<(), Rejection> {
+        self.check_budget()?;
         let Some(session) = self.m.sessions.get(id).cloned() else { return Ok(()) };
         // Waits end first, so that the session's locks are not granted to its own waits.
         let mut left = BTreeSet::new();
@@ -124,6 +124,7 @@ impl Commit<'_> {
         }
         let keys: Vec<Key> = self.m.sessions.keys(id).cloned().collect();
         for key in keys {
+            self.check_budget()?;
             match session.attrs.create.on_expire {
                 OnExpire::Delete => drop(self.delete_key(key.as_bytes())),
                 OnExpire::Release => self.detach_key(key.as_bytes()),
@@ -133,9 +134,8 @@ impl Commit<'_> {
         // The session's waits may have blocked other waiters, which are served now.
         let (locks, others): (Vec<_>, Vec<_>) = left.into_iter().partition(|key| key.kind() == LOCKS);
         self.serve_lock_waiters(dropped.into_iter().chain(locks))?;
-        for object in self.m.objects.of_session(id) {
-            self.session_of_object_ended(&object)?;
-        }
+        let objects = self.m.objects.of_session(id);
+        self.batched(|commit| objects.iter().try_for_each(|object| commit.session_of_object_ended(object)))?;
         for key in others {
             self.waiter_removed(&key)?;
         }
@@ -151,6 +151,17 @@ impl Commit<'_> {
         self.ended.push(id);
         self.out.sessions.push(SessionEvent::Ended { id, token: session.attrs.token });
         Ok(())
+    }
+
+    /// Ends a deleted user's ZooKeeper sessions, and the Consul sessions that would never expire.
+    /// The other sessions are left to expire, because their clients rely on the TTL for locks.
+    pub(crate) fn end_sessions_of_user(&mut self, user: &str) -> Result<(), Rejection> {
+        let ends = |create: &&SessionCreate| {
+            create.api == SessionApi::ZooKeeper || (create.api, create.ttl_ms) == (SessionApi::Consul, NEVER_EXPIRES_MS)
+        };
+        let own = self.m.sessions.of_user(NamespaceId::DEFAULT, user, SessionId(0));
+        let ids: Vec<_> = own.map(|session| &session.attrs.create).filter(ends).map(|create| create.id).collect();
+        ids.into_iter().try_for_each(|id| self.end_session(id))
     }
 
     /// Rewrites a key to detach it from its session.
@@ -180,13 +191,7 @@ impl Commit<'_> {
         locks: u64,
     ) -> Result<SessionId, Rejection> {
         let Some(create) = create else {
-            let session = self.live_session(id)?;
-            // Refuse Consul sessions: many can end in one commit, but a commit can grant a lock
-            // only once.
-            if session.attrs.create.alias.is_some_and(|bytes| Uuid { bytes }.session() == id) {
-                return Err(Rejection::invalid("a session of Consul's API can only lock keys of that API"));
-            }
-            if session.is_native() {
+            if self.live_session(id)?.is_native() {
                 self.check_session_limit(id, locks)?;
             }
             return Ok(id);

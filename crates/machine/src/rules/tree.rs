@@ -33,6 +33,9 @@ const QUOTAS: &str = "/zookeeper/quota";
 /// The size limit of an ACL, about 300 entries. Each change of a znode or of its children copies
 /// the ACL.
 const ACL_BYTES_MAX: usize = 16 << 10;
+/// When a session ends, a parent changes once for each of its ephemeral children, as in ZooKeeper.
+/// If its ACL is larger than this, it changes only once for all of them.
+const SMALL_ACL_BYTES: usize = 512;
 
 impl Commit<'_> {
     /// Creates the znodes that always exist.
@@ -41,8 +44,15 @@ impl Commit<'_> {
             return;
         }
         for (path, node) in builtin_znodes() {
+            let node = Znode { creations: self.m.first_znode_sequence, ..node };
             self.put_object(&self.object_key::<Znode>(path.as_bytes()), node);
         }
+    }
+
+    /// Looks up a ZooKeeper session. Only those have a secret.
+    fn tree_session(&self, id: SessionId) -> Result<&Session, Rejection> {
+        let session = self.session(id).filter(|session| session.attrs.create.secret.is_some());
+        session.ok_or(Rejection::SessionExpired { session: id })
     }
 
     /// Moves a ZooKeeper session to a new connection. From now on, the older connection cannot
@@ -53,7 +63,7 @@ impl Commit<'_> {
         secret: [u8; 16],
         seen: Revision,
     ) -> Result<OpReply, Rejection> {
-        let session = self.live_session(id)?;
+        let session = self.tree_session(id)?;
         if session.attrs.create.secret != Some(secret) {
             return Err(Rejection::SessionExpired { session: id });
         }
@@ -61,7 +71,11 @@ impl Commit<'_> {
         if seen != Revision(0) && seen < session.connection.0 {
             return Ok(OpReply::SessionCreated { id, token: 0, ttl_ms });
         }
-        let moved = Session { connection: (self.at, 0), ..session.clone() };
+        let mut moved = Session { connection: (self.at, 0), ..session.clone() };
+        // A session from before access control gets its user now, so that it ends with that user.
+        if moved.attrs.principal.is_empty() && !self.txn.principal.is_empty() {
+            Arc::make_mut(&mut moved.attrs).principal = self.txn.principal.clone();
+        }
         // Emit a change of the session, which the older connection watches to learn that it was
         // replaced.
         let index = self.next_index();
@@ -72,7 +86,7 @@ impl Commit<'_> {
     }
 
     pub(crate) fn tree_write(&mut self, write: &TreeWrite) -> Result<OpReply, Rejection> {
-        let session = self.live_session(write.session)?;
+        let session = self.tree_session(write.session)?;
         if session.connection != (write.connection, write.number) {
             let reason = "the session has a newer connection, or an earlier write of this connection was lost";
             return Err(RuleError::new(RuleErrorCode::Fenced, reason).fact("session", write.session).into());
@@ -82,7 +96,10 @@ impl Commit<'_> {
         let before = self.savepoint();
         let mut results = Vec::with_capacity(write.changes.len());
         for (at, change) in write.changes.iter().enumerate() {
-            match self.tree_change(write, change)? {
+            let result = self.tree_change(write, change)?;
+            self.meter.charge(0);
+            self.check_budget()?;
+            match result {
                 Ok(result) => results.push(result),
                 Err(reason) => {
                     self.undo_objects(&before);
@@ -109,7 +126,7 @@ impl Commit<'_> {
                     }
                     let node = Arc::new(node);
                     self.put_znode(&path, node.clone());
-                    self.record_child_change(&parent, true);
+                    self.record_child_changes(&self.object_key::<Znode>(parent.as_bytes()), 1, 0);
                     Ok(TreeResult::Created { path, node })
                 }
                 Err(reason) => Err(reason),
@@ -133,6 +150,7 @@ impl Commit<'_> {
                 changed.map(|node| TreeResult::Set(self.put_znode(path, Arc::new(node))))
             }
             TreeChange::SetAcl { path, acl, version } => {
+                self.charge_acl(acl, identities);
                 let changed = acl_of(acl, identities).and_then(|acl| {
                     let node = self.changeable(identities, path, perms::ADMIN)?;
                     let acl_version = next_version(node.acl_version, *version)?;
@@ -159,8 +177,10 @@ impl Commit<'_> {
         if parent_path.starts_with(QUOTAS) {
             return Err(ZnodeError::Unimplemented);
         }
+        self.charge_acl(&new.acl, &write.identities);
         let acl = acl_of(&new.acl, &write.identities)?;
         let parent = self.znode(parent_path)?;
+        self.charge_acl(&parent.acl, &write.identities);
         check_acl(parent, &write.identities, perms::CREATE)?;
         let path: Box<str> = match new.is_sequential {
             true => format!("{}{:010}", new.path, parent.creations).into(),
@@ -185,7 +205,7 @@ impl Commit<'_> {
             changed_at: self.m.wall,
             version: 0,
             acl_version: 0,
-            creations: 0,
+            creations: self.m.first_znode_sequence,
             children: 0,
             owner: new.lifetime.owner(write.session),
             until,
@@ -201,6 +221,7 @@ impl Commit<'_> {
             return Err(ZnodeError::BadArguments);
         }
         let parent = self.znode(parent_of(path)?)?;
+        self.charge_acl(&parent.acl, identities);
         check_acl(parent, identities, perms::DELETE)?;
         let node = self.znode(path)?;
         next_version(node.version, version)?;
@@ -210,8 +231,14 @@ impl Commit<'_> {
     fn changeable(&self, identities: &[Identity], path: &str, permission: u32) -> Result<&Znode, ZnodeError> {
         check_path(path)?;
         let node = self.znode(path)?;
+        self.charge_acl(&node.acl, identities);
         check_acl(node, identities, permission)?;
         Ok(node)
+    }
+
+    /// Charges for comparing each entry of an ACL with each identity.
+    fn charge_acl(&self, acl: &[AclEntry], identities: &[Identity]) {
+        self.meter.charge_reads(acl.len() as u64 * identities.len().max(1) as u64);
     }
 
     fn znode(&self, path: &str) -> Result<&Znode, ZnodeError> {
@@ -227,23 +254,29 @@ impl Commit<'_> {
     pub(crate) fn delete_znode(&mut self, key: &ObjectKey) {
         self.remove_object(key);
         let path = String::from_utf8_lossy(key.name()).into_owned();
-        if let Ok(parent) = parent_of(&path) {
-            self.record_child_change(parent, false);
+        let Ok(parent) = parent_of(&path) else { return };
+        let parent = ObjectKey::of::<Znode>(key.namespace(), parent.as_bytes());
+        let acl = self.object::<Znode>(&parent).map_or(&[][..], |node| &node.acl);
+        let is_large = acl.iter().map(|it| 16 + it.scheme.len() + it.id.len()).sum::<usize>() > SMALL_ACL_BYTES;
+        match &mut self.deferred {
+            Some(deferred) if is_large => *deferred.parents.entry(parent).or_default() += 1,
+            _ => self.record_child_changes(&parent, 0, 1),
         }
     }
 
-    fn record_child_change(&mut self, parent: &str, is_added: bool) {
-        let Ok(node) = self.znode(parent) else { return };
-        let children = if is_added { node.children + 1 } else { node.children.saturating_sub(1) };
+    /// Updates a znode whose children were created or deleted.
+    pub(crate) fn record_child_changes(&mut self, parent: &ObjectKey, created: u16, deleted: u32) {
+        let Some(node) = self.object::<Znode>(parent) else { return };
+        let children = (node.children + u32::from(created)).saturating_sub(deleted);
         let node = Znode {
             children,
-            creations: node.creations.wrapping_add(i32::from(is_added)),
+            creations: node.creations.wrapping_add(i32::from(created)),
             children_changed: self.at,
             until: expiry_of(self.m.stamp, node, children),
             last_change: ZnodeChangeKind::Children,
             ..node.clone()
         };
-        self.put_znode(parent, Arc::new(node));
+        self.put_object(parent, node);
     }
 }
 
@@ -273,9 +306,11 @@ pub(crate) fn builtin_znodes() -> impl Iterator<Item = (&'static str, Znode)> {
 /// When a TTL znode or a container will be deleted, unless it changes before then. Zero means
 /// never.
 pub(crate) fn expiry_of(now: LogTime, node: &Znode, children: u32) -> LogTime {
+    // `creations` does not show this, because a restore advances it.
+    let had_children = node.children > 0 || node.until != LogTime(0);
     match ZnodeLifetime::of_owner(node.owner) {
         ZnodeLifetime::Unused(ms) if children == 0 => now.plus(ms),
-        ZnodeLifetime::Children if children == 0 && node.creations > 0 => now.plus(CONTAINER_MS),
+        ZnodeLifetime::Children if children == 0 && had_children => now.plus(CONTAINER_MS),
         _ => LogTime(0),
     }
 }

@@ -210,32 +210,22 @@ impl RevisionTimes {
 
 /// The running checksum of everything that changed, and its value at recent indexes.
 ///
-/// The leader proposes an index and its checksum there. When the entry arrives, every member
-/// compares that with its own checksum at the same index, so nothing has to be agreed on before. A
-/// member that started from a later snapshot does not know that index and skips the comparison. But
-/// the snapshot contained the checksum, so the next comparison covers the skipped changes too.
-///
-/// A comparison shows that members differ, not which one is wrong. If the leader is wrong, the
-/// followers stop. That is better than continuing with different states.
+/// Members compare their checksums at an index that the leader chooses (`comparison.rs` in
+/// `tenure-replica`). A member that started from a later snapshot does not know that index. But the
+/// snapshot contained the checksum, so the next comparison covers the earlier changes too.
 pub(crate) struct Checksums {
     now: u64,
     /// (index, checksum after it), for the entries that changed it.
     recent: VecDeque<(Index, u64)>,
-    /// Index, time and checksum of the last comparison. Only `due` reads it, so it is not in
-    /// snapshots.
-    compared: (Index, LogTime, u64),
 }
 
+/// How many checksums are kept. A follower may have applied many entries beyond an index by the
+/// time that it is asked for it.
 const SUMS_KEPT: usize = 4_096;
-/// The number of log entries after which a checksum comparison is due, if anything has changed. It
-/// is well below `SUMS_KEPT`, so that members still have the checksum to compare when the proposal
-/// arrives.
-const COMPARE_EVERY_ENTRIES: u64 = 1_000;
-const COMPARE_EVERY_MS: u64 = 60_000;
 
 impl Checksums {
     pub(crate) fn new(at: Index, now: u64) -> Self {
-        Self { now, recent: VecDeque::from([(at, now)]), compared: (at, LogTime(0), now) }
+        Self { now, recent: VecDeque::from([(at, now)]) }
     }
 
     pub(crate) fn now(&self) -> u64 {
@@ -271,19 +261,6 @@ impl Checksums {
     pub(crate) fn at(&self, at: Index) -> Option<u64> {
         let next = self.recent.partition_point(|(index, _)| *index <= at);
         next.checked_sub(1).map(|i| self.recent[i].1)
-    }
-
-    /// Records that a checksum comparison was applied at this entry.
-    pub(crate) fn record_comparison(&mut self, index: Index, stamp: LogTime) {
-        self.compared = (index, stamp, self.now);
-    }
-
-    /// Whether a leader should propose a comparison now.
-    pub(crate) fn due(&self, index: Index, stamp: LogTime) -> bool {
-        let (at, when, sum) = self.compared;
-        let entries = index.0.saturating_sub(at.0);
-        let ms = stamp.0.saturating_sub(when.0);
-        sum != self.now && (entries >= COMPARE_EVERY_ENTRIES || ms >= COMPARE_EVERY_MS)
     }
 }
 

@@ -2,10 +2,11 @@
 //! They are derived from the object table, which reports every change and every rollback.
 
 use crate::entry::codec;
-use crate::entry::consul::{CatalogCheck, ConsulSession};
+use crate::entry::consul::{CatalogCheck, CatalogNode, ConsulSession};
 use crate::entry::tree::Znode;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::jobs::JobIndex;
+use crate::tables::meter::{STEP_BYTES, logical_bytes};
 use crate::tables::permissions::AccessIndex;
 use crate::tables::queue_settings::default_settings;
 use crate::tables::schema::*;
@@ -22,6 +23,8 @@ pub(crate) struct Indexes {
     pub(crate) schedules: ScheduleIndex,
     /// The number of znodes.
     pub(crate) znodes: u64,
+    /// The number of idempotency records that wait for a reconciliation.
+    pub(crate) undecided_records: u64,
 }
 
 impl Indexes {
@@ -29,6 +32,12 @@ impl Indexes {
     pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         fn both<'a, T: Stored>(old: Option<&'a Object>, new: Option<&'a Object>) -> (Option<&'a T>, Option<&'a T>) {
             (old.and_then(T::of), new.and_then(T::of))
+        }
+        if let Some((node, bytes)) = old.and_then(share_of_node) {
+            self.catalog.node_bytes.remove(&node, bytes);
+        }
+        if let Some((node, bytes)) = new.and_then(share_of_node) {
+            self.catalog.node_bytes.add(node, bytes);
         }
         match key.kind() {
             Access::KIND => self.access.update_settings(new.and_then(Access::of)),
@@ -51,10 +60,17 @@ impl Indexes {
                 self.znodes += u64::from(new.is_some());
                 subtract(&mut self.znodes, u64::from(old.is_some()));
             }
+            IdempotencyRecord::KIND => {
+                let is_undecided = |record: &IdempotencyRecord| matches!(&record.state, RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile);
+                let (old, new) = both(old, new);
+                self.undecided_records += u64::from(new.is_some_and(is_undecided));
+                subtract(&mut self.undecided_records, u64::from(old.is_some_and(is_undecided)));
+            }
             CatalogCheck::KIND => {
                 self.catalog.checks += u64::from(new.is_some());
                 subtract(&mut self.catalog.checks, u64::from(old.is_some()));
             }
+            CatalogNode::KIND => self.catalog.update_node(both(old, new)),
             ConsulSession::KIND => self.catalog.update_session(both(old, new)),
             Service::KIND => self.instances.update_service(key, new.is_some()),
             Schedule::KIND => self.schedules.update(key, both(old, new)),
@@ -63,10 +79,28 @@ impl Indexes {
     }
 }
 
+/// The Consul node that an object belongs to, in lower case, and what it adds to that node's size.
+fn share_of_node(object: &Object) -> Option<(String, u64)> {
+    let node: &str = match object {
+        Object::CatalogService(service) => &service.node,
+        Object::CatalogCheck(check) => &check.node,
+        Object::Instance(instance) if instance.is_mirrored() => &instance.spec.host,
+        _ => return None,
+    };
+    // Outputs change without a registration. If they counted, a restore could exceed the limit.
+    let outputs = CatalogCheck::of(object).map_or(0, |it| it.result.output.len() + it.newest_output.len());
+    Some((node.to_ascii_lowercase(), STEP_BYTES + (logical_bytes(object) - outputs) as u64))
+}
+
 /// Indexes of Consul's catalog and sessions.
 #[derive(Default)]
 pub(crate) struct CatalogIndex {
     pub(crate) checks: u64,
+    /// The logical bytes of each node's services, checks and registry copies, by the node's name in
+    /// lower case.
+    pub(crate) node_bytes: CountBy<String>,
+    /// The addresses and ports of the agents that are attached.
+    pub(crate) agent_listeners: CountBy<(Box<str>, u16)>,
     /// The Consul sessions of each node, by the node's name in lower case.
     pub(crate) sessions: Map<Box<str>, NodeSessions>,
     /// The nodes that have sessions without a TTL, ordered by the number of such sessions.
@@ -76,21 +110,35 @@ pub(crate) struct CatalogIndex {
 #[derive(Default)]
 pub(crate) struct NodeSessions {
     pub(crate) ids: Set<SessionId>,
+    /// The sessions by the id of each check that they depend on.
+    pub(crate) by_check: Set<(Box<str>, SessionId)>,
     /// How many of the node's sessions have no TTL.
     without_ttl: u64,
 }
 
 impl CatalogIndex {
+    fn update_node(&mut self, (old, new): (Option<&CatalogNode>, Option<&CatalogNode>)) {
+        fn listeners(node: Option<&CatalogNode>) -> &[(Box<str>, u16)] {
+            let agent = node.filter(|node| node.is_attached).and_then(|node| node.agent.as_ref());
+            agent.map_or(&[], |agent| &agent.listeners)
+        }
+        listeners(old).iter().for_each(|listener| self.agent_listeners.remove(listener, 1));
+        listeners(new).iter().for_each(|listener| self.agent_listeners.add(listener.clone(), 1));
+    }
+
     /// Updates the index when a Consul session is created or removed. Sessions are never modified.
     fn update_session(&mut self, (old, new): (Option<&ConsulSession>, Option<&ConsulSession>)) {
         let Some(session) = new.or(old) else { return };
         let node: Box<str> = session.node.to_ascii_lowercase().into();
         let (known, without_ttl) = (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
         self.by_sessions_without_ttl.remove(&(known.without_ttl, node.clone()));
+        let checks = session.checks.iter().map(|check| (check.clone(), session.id.session()));
         if new.is_some() {
+            checks.for_each(|check| _ = known.by_check.insert(check));
             known.ids.insert(session.id.session());
             known.without_ttl += without_ttl;
         } else {
+            checks.for_each(|check| _ = known.by_check.remove(&check));
             known.ids.remove(&session.id.session());
             subtract(&mut known.without_ttl, without_ttl);
         }

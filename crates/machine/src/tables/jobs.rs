@@ -32,6 +32,8 @@ pub(crate) struct JobIndex {
     counts: [u64; 8],
     /// Unfinished jobs, by namespace.
     open: ByNamespace,
+    /// Deliveries in progress, by namespace.
+    leased: ByNamespace,
     /// Across all queues: the first ready job for each tenant and priority rank, with its queue's
     /// number.
     heads: Set<(JobId, u64)>,
@@ -195,6 +197,13 @@ impl JobIndex {
         let is_open = |job: Option<&Job>| job.is_some_and(|job| job.state.index() <= LEASED);
         self.open.add(namespace, u64::from(is_open(new)));
         self.open.remove(namespace, u64::from(is_open(old)));
+        let is_leased = |job: Option<&Job>| job.is_some_and(|job| job.state.index() == LEASED);
+        self.leased.add(namespace, u64::from(is_leased(new)));
+        self.leased.remove(namespace, u64::from(is_leased(old)));
+    }
+
+    pub(crate) fn leased_in(&self, namespace: NamespaceId) -> u64 {
+        self.leased.get(namespace)
     }
 
     /// A number for a new queue, above all numbers that queues or jobs still use.

@@ -475,10 +475,11 @@ impl KeyStore {
         if range.count_only || keys > keys_max {
             return Cost { keys, bytes: 0 };
         }
-        let (mut all, mut largest) = (0, 0);
+        let (mut all, mut largest, mut whole) = (0, 0, 0);
         let mut add = |r: &Record| {
             let bytes = if range.keys_only { r.key().len() } else { r.as_bytes().len() } as u64 + RECORD_OVERHEAD;
             all += bytes;
+            whole += r.as_bytes().len() as u64 + RECORD_OVERHEAD;
             largest = bytes.max(largest);
         };
         match last {
@@ -486,7 +487,7 @@ impl KeyStore {
             Some(max) => self.current.slices(from, to).rev().flat_map(|s| s.iter().rev()).take(max).for_each(&mut add),
             None => self.current.iter(from, to).take(fetched).for_each(&mut add),
         }
-        let sorted = if range.sort_by == SortBy::Value { all / SORTED_BYTES } else { 0 };
+        let sorted = if range.sort_by == SortBy::Value { whole / SORTED_BYTES } else { 0 };
         let limit = u64::try_from(range.limit).ok().filter(|&limit| limit > 0).unwrap_or(u64::MAX);
         Cost { keys: keys + sorted, bytes: all.min(limit.saturating_mul(largest)) }
     }
@@ -917,11 +918,6 @@ impl KeyStore {
 
     fn remove_live(&mut self, record: &Record) {
         subtract(&mut self.live_bytes, held_bytes(record));
-    }
-
-    /// Bytes of the live version of a key.
-    pub(crate) fn held_bytes(&self, key: &[u8]) -> u64 {
-        self.get(key).map_or(0, held_bytes)
     }
 
     pub(crate) fn live_bytes(&self) -> u64 {

@@ -41,6 +41,7 @@ pub const MEMBERS_MAX: u64 = 32;
 const TEXT_BYTES_MAX: usize = 512;
 /// The limit of client URLs per member.
 const CLIENTS_MAX: usize = 8;
+const PORTS_MAX: usize = 64;
 /// The accounted size of a member record, excluding its strings.
 const MEMBER_BYTES: usize = 320;
 /// The format versions of a stored member record and of the snapshot's member section.
@@ -57,7 +58,8 @@ pub(crate) struct Members {
 
 fn bytes_of(record: &MemberRecord) -> u64 {
     let clients: usize = record.clients.iter().map(|c| c.len() + 16).sum();
-    (MEMBER_BYTES + record.name.len() + record.peer.len() + record.release.len() + clients) as u64
+    (MEMBER_BYTES + record.name.len() + record.peer.len() + record.release.len() + clients + 2 * record.ports.len())
+        as u64
 }
 
 impl Members {
@@ -87,6 +89,7 @@ impl Members {
                 name: name.clone(),
                 peer: peer.clone(),
                 clients: Vec::new(),
+                ports: Vec::new(),
                 role: *role,
                 replaces: *replaces,
                 storage: [0; 16],
@@ -100,13 +103,14 @@ impl Members {
             Op::MemberRemove { id } => self.removed(*id)?,
             Op::MemberUpdate { id, peer } => self.updated(*id, peer)?,
             Op::MemberInvite { id, join } => self.invited(*id, *join)?,
-            Op::MemberRegister { id, storage, boots, peer, clients, behaviour: supported, release } => {
+            Op::MemberRegister { id, storage, boots, peer, clients, ports, behaviour: supported, release } => {
                 let before = self.live(*id)?;
                 let new = MemberRecord {
                     storage: *storage,
                     boots: *boots,
                     peer: if peer.is_empty() { before.peer.clone() } else { peer.clone() },
                     clients: clients.clone(),
+                    ports: ports.clone(),
                     behaviour: *supported,
                     release: release.clone(),
                     ..before.clone()
@@ -203,6 +207,9 @@ impl Members {
         new.clients.iter().try_for_each(|url| check_text("a URL of a member", url, 1))?;
         if new.clients.len() > CLIENTS_MAX {
             return Err(Rejection::invalid(format!("a member can have at most {CLIENTS_MAX} client URLs")));
+        }
+        if new.ports.len() > PORTS_MAX {
+            return Err(Rejection::invalid(format!("a member can listen on at most {PORTS_MAX} ports")));
         }
         if !new.has_registered() {
             return Err(Rejection::invalid("the data directory of the member has no storage id"));

@@ -28,6 +28,44 @@ pub(crate) fn record_bytes(record: &Record) -> u64 {
     len + len / 16 + RECORD
 }
 
+/// A class of growth. Its value is the percentage of the memory limit, and of a namespace's quota,
+/// at which that growth is refused. So each tier has a reserve that those before it cannot take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    /// Data that grows with traffic: new idempotency records, jobs, reservations and events.
+    Traffic = 85,
+    /// New keys and all other data, and larger values.
+    Data = 88,
+    /// Deliveries of existing jobs, so that full queues can drain.
+    Delivery = 91,
+    /// New request ids, and callers that wait for something other than a lock.
+    Request = 93,
+    /// Values that grow a little, and empty znodes, which clients create as the parents of locks.
+    Growth = 94,
+    /// Sessions, locks, and a session's first small keys and znodes, which may be locks too.
+    Coordination = 95,
+    /// Overwrites that add a few bytes, and the next request of a client that numbers them.
+    Upkeep = 97,
+    /// Operations that end or renew something.
+    Release = 100,
+}
+
+impl Tier {
+    /// The usage in bytes up to which this tier may fill `limit`.
+    pub(crate) fn ceiling(self, limit: u64) -> u64 {
+        (u128::from(limit) * self as u128 / 100) as u64
+    }
+}
+
+/// Formats a size for people, rounded down.
+pub fn format_size(bytes: u64) -> String {
+    match bytes {
+        0..1_024 => format!("{bytes} bytes"),
+        1_024..0x10_0000 => format!("{} KiB", bytes >> 10),
+        _ => format!("{} MiB", bytes >> 20),
+    }
+}
+
 /// The counts and the accounted memory of the key store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeysMemory {

@@ -12,6 +12,7 @@ pub(crate) mod keys;
 pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod memory;
+pub(crate) mod meter;
 pub(crate) mod objects;
 pub(crate) mod ordered;
 pub(crate) mod permissions;

@@ -7,9 +7,11 @@
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::{Coded, decode_all, encoded};
 use crate::entry::record::{Meta, Record};
-use crate::tables::counts::{ByNamespace, CountBy};
+use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::indexes::Indexes;
-use crate::tables::schema::{DropRank, LockEvent, LockEvents, Object, ObjectKey, Stored, is_signal};
+use crate::tables::schema::{
+    DropRank, INDEXED_BYTES, LockEvent, LockEvents, OBJECT_BYTES, Object, ObjectKey, Stored, is_signal,
+};
 use crate::tables::snapmap::SnapMap;
 use crate::tables::steps::Set;
 use crate::types::*;
@@ -18,10 +20,6 @@ use std::sync::Arc;
 
 /// The format version of a stored object.
 const OBJECT_FORMAT: u8 = 1;
-/// The overhead of an object and its table slot, without key and contents.
-const OBJECT_BYTES: u64 = 140;
-/// The size of an entry in one of the indexes.
-const INDEXED_BYTES: u64 = 48;
 
 impl Object {
     /// Decodes an object from the record that its watchers receive.
@@ -53,6 +51,16 @@ pub(crate) struct Objects {
     droppable: Set<((NamespaceId, DropRank, LogTime), ObjectKey)>,
     pub(crate) indexes: Indexes,
     pub(crate) bytes: ByNamespace,
+    /// The same bytes as in `bytes`, by the letter of the kind.
+    kind_bytes: KindBytes,
+}
+
+struct KindBytes([u64; 128]);
+
+impl Default for KindBytes {
+    fn default() -> Self {
+        Self([0; 128])
+    }
 }
 
 impl Objects {
@@ -73,7 +81,7 @@ impl Objects {
         let namespace = key.namespace();
         let drop_order = |object: &Object| object.tracked().droppable().map(|(rank, since)| (namespace, rank, since));
         if let Some(new) = &new {
-            self.bytes.add(namespace, bytes(key, new));
+            self.account(key, bytes(key, new), 0);
             // Reuse the table's copy of the key, so that the indexes share its allocation.
             let key = || self.table.key(key).unwrap_or(key).clone();
             let tracked = new.tracked();
@@ -84,7 +92,7 @@ impl Objects {
         }
         let old = self.table.set(key.clone(), new.clone());
         if let Some(old) = &old {
-            self.bytes.remove(namespace, bytes(key, old));
+            self.account(key, 0, bytes(key, old));
             let (tracked, new) = (old.tracked(), new.as_ref());
             forget(&mut self.deadlines, key, tracked.deadline(), new.and_then(|new| new.tracked().deadline()));
             forget(&mut self.ages, key, tracked.due_age(), new.and_then(|new| new.tracked().due_age()));
@@ -116,9 +124,21 @@ impl Objects {
         self.account_lock_events(key, more, less);
     }
 
-    fn account_lock_events(&mut self, key: &ObjectKey, more: u64, less: u64) {
+    fn account(&mut self, key: &ObjectKey, more: u64, less: u64) {
         self.bytes.add(key.namespace(), more);
         self.bytes.remove(key.namespace(), less);
+        let of_kind = &mut self.kind_bytes.0[usize::from(key.kind())];
+        *of_kind += more;
+        subtract(of_kind, less);
+    }
+
+    /// The accounted memory of all objects of these kinds.
+    pub(crate) fn bytes_of_kinds(&self, kinds: &[u8]) -> u64 {
+        kinds.iter().map(|kind| self.kind_bytes.0[usize::from(*kind)]).sum()
+    }
+
+    fn account_lock_events(&mut self, key: &ObjectKey, more: u64, less: u64) {
+        self.account(key, more, less);
         self.indexes.lock_events.account(key.namespace(), more, less);
     }
 
@@ -214,7 +234,8 @@ fn lock_events_mut(object: &mut Object) -> Option<&mut LockEvents> {
     }
 }
 
-fn bytes(key: &ObjectKey, object: &Object) -> u64 {
+/// The accounted memory of an object.
+pub(crate) fn bytes(key: &ObjectKey, object: &Object) -> u64 {
     let it = object.tracked();
     let times = [it.deadline().is_some(), it.due_age().is_some(), it.due_time().is_some(), it.droppable().is_some()];
     let indexed = times.map(u64::from).iter().sum::<u64>() + u64::from(it.session().is_some());

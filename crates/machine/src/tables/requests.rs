@@ -20,6 +20,8 @@
 //!   state again.
 //! - When memory or a quota is short, the oldest bodies are dropped first: see `drop_body`.
 //! - A refusal for lack of quota is not remembered, so the same request can succeed later.
+//! - Without memory or a slot for its id, a request that is harmless to repeat runs without being
+//!   remembered: see `rules/memory_limit.rs`.
 //! - A client that creates a session again under an old id also starts its request numbers again.
 //!   (Ids are random unless the client chooses one.)
 
@@ -388,7 +390,8 @@ impl Requests {
         self.drop_order.make_contiguous().sort_unstable_by_key(|(order, _)| *order);
     }
 
-    fn kept(&self) -> u64 {
+    /// The number of one-shot requests and series.
+    pub(crate) fn kept(&self) -> u64 {
         (self.one_shot.len() + self.series.len()) as u64
     }
 
@@ -466,6 +469,11 @@ impl Requests {
     pub(crate) fn find(&self, principal: &str, request: &RequestId, digest: [u8; 16], now: LogTime) -> Option<Lookup> {
         let is_one_shot = matches!(request, RequestId::Uuid(_));
         self.known(principal, request).filter(|r| !is_one_shot || !r.is_expired(now)).map(|r| r.lookup(digest))
+    }
+
+    /// Whether remembering the request would take a new slot: it is one-shot, or begins a series.
+    pub(crate) fn takes_slot(&self, principal: &str, request: &RequestId) -> bool {
+        matches!(self.key_of(principal, request), None | Some(RequestKey::OneShot(_)))
     }
 
     /// The remembered request, even if it has expired.
@@ -642,8 +650,11 @@ impl RememberedRequest {
 /// the same result.
 fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     let mut bytes = Vec::new();
-    // If the records alone are too large, the reply need not be encoded.
-    let is_large = reply.result.as_ref().is_ok_and(|whole| record_bytes(&whole.results) > BODY_BYTES_MAX);
+    // A reply that is known to be too large is not encoded. Thousands of waiters may share it.
+    let is_large = reply.result.as_ref().is_ok_and(|whole| match &whole.results[..] {
+        [OpReply::Call(only)] => only.encoded_len() > BODY_BYTES_MAX,
+        results => record_bytes(results) > BODY_BYTES_MAX,
+    });
     if !is_large {
         reply.encode(&mut bytes);
     }

@@ -183,10 +183,16 @@ pub trait Stored: Sized {
     fn into_object(self) -> Object;
 }
 
+/// The overhead of an object and its table slot, without key and contents.
+pub(super) const OBJECT_BYTES: u64 = 140;
+/// The size of an entry in one of the indexes.
+pub(crate) const INDEXED_BYTES: u64 = 48;
+
 /// The properties of an object that the object table indexes: its size, its deadlines and its
 /// session.
 pub(crate) trait Tracked {
-    /// The object's accounted size in bytes, without the key and a fixed overhead.
+    /// The object's accounted size in bytes, without the key and a fixed overhead. It includes what
+    /// a deadline or the end of a session will add, because neither can be refused.
     fn bytes(&self) -> u64 {
         0
     }
@@ -513,8 +519,13 @@ impl Tracked for ConfigVersion {
 
 // ---- Idempotency records ----
 
-/// Bodies up to this size are always stored.
-pub(crate) const SMALL_BODY_BYTES: usize = 1 << 10;
+/// Stored results up to this size are not dropped when memory is short.
+const SMALL_BODY_BYTES: usize = 1 << 10;
+/// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the
+/// request id of the call that ends it.
+const END_RESERVED_BYTES: usize = 448;
+/// The size of an encoded result for which an attempt has memory reserved.
+const RESULT_RESERVED_BYTES: usize = 1_344;
 /// The accounted sizes of an unfinished idempotency record, a finished one and a checkpoint,
 /// excluding their contents.
 const OPEN_BYTES: usize = 128;
@@ -626,13 +637,22 @@ coded_struct! {
     }
 }
 
+impl IdempotencyRecord {
+    /// The size of the result for which memory is reserved, while an attempt can still complete.
+    pub(crate) fn reserved_result_bytes(&self) -> Option<usize> {
+        matches!(&self.state, RecordState::Open(open) if open.phase != AttemptPhase::Released)
+            .then_some(RESULT_RESERVED_BYTES)
+    }
+}
+
 impl Tracked for IdempotencyRecord {
     fn bytes(&self) -> u64 {
         let held = match &self.state {
             RecordState::Open(open) => {
                 let points = open.checkpoints.iter().map(|c| CHECKPOINT_SLOT + c.name.len() + c.data.len());
                 let corrected = open.corrects.as_ref().map_or(0, |first| size_of::<Self>() + first.bytes() as usize);
-                OPEN_BYTES + open.waiter.len() + points.sum::<usize>() + corrected
+                let reserved = self.reserved_result_bytes().map_or(0, |result| result + END_RESERVED_BYTES);
+                OPEN_BYTES + open.waiter.len() + points.sum::<usize>() + corrected + reserved
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
@@ -703,6 +723,9 @@ coded_struct! {
         pub draining: bool,
         /// When the instance will be deregistered.
         pub deregister_at: Option<LogTime>,
+        /// The user whose share of the probe slots the instance uses. Empty without a login, and
+        /// for an instance that is not probed.
+        pub user: Box<str>,
     }
 }
 
@@ -775,11 +798,15 @@ impl Instance {
 /// change when the message gains a field.
 const INSTANCE_SLOT: usize = 536;
 
+/// The longest text with which the state machine itself explains the status of an instance or a
+/// check.
+pub(crate) const STATUS_TEXT_BYTES: usize = 64;
+
 impl Tracked for Instance {
     fn bytes(&self) -> u64 {
         let spec = &self.spec;
         let parts = 32 * (spec.tags.len() + spec.meta.len());
-        (INSTANCE_SLOT + spec.encoded_len() + parts + self.reason.len()) as u64
+        (INSTANCE_SLOT + spec.encoded_len() + parts + self.reason.len().max(STATUS_TEXT_BYTES) + self.user.len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -870,7 +897,7 @@ impl Tracked for Schedule {
 }
 
 /// An upper bound on the size of a schedule's definition, including the job that it enqueues.
-pub(crate) fn plan_bytes(plan: &v1::Schedule) -> u64 {
+fn plan_bytes(plan: &v1::Schedule) -> u64 {
     let job = plan.job.as_ref().map_or(0, job_growth);
     job + (plan.queue.len() + plan.calendar.len() + plan.time_zone.len()) as u64
 }
@@ -1208,7 +1235,13 @@ impl Job {
 
 /// The size of a job's options without their strings.
 const OPTIONS_BYTES: usize = 224;
-const PAST_BYTES: usize = 96;
+pub(crate) const PAST_BYTES: usize = 96;
+/// The size of a job's result for which a delivery has memory reserved.
+pub(crate) const JOB_RESULT_RESERVED_BYTES: usize = 512;
+/// What a delivery adds to a job, without the name of its worker.
+pub(crate) const DELIVERY_BYTES: usize = 96 + JOB_RESULT_RESERVED_BYTES + END_RESERVED_BYTES;
+/// The memory that a waiting job has reserved for becoming a dead letter, which is never refused.
+const DEAD_RESERVED_BYTES: usize = 160;
 /// The size of an entry in one of the queue's indexes.
 const INDEX_ENTRY_BYTES: usize = 40;
 /// The overhead of a payload's allocation, and of the job's entries in its queue's indexes.
@@ -1230,8 +1263,8 @@ impl Tracked for Job {
         let past: usize =
             self.past.iter().flat_map(|past| past.iter()).map(|it| PAST_BYTES + it.worker.len() + it.error.len()).sum();
         let state = match &self.state {
-            JobState::Leased(lease) => 96 + lease.worker.len() + lease.progress.len(),
-            state => state.finished().map_or(0, |end| 64 + end.reason.len() + end.result.len()),
+            JobState::Leased(lease) => DELIVERY_BYTES + lease.worker.len() + lease.progress.len(),
+            state => state.finished().map_or(DEAD_RESERVED_BYTES, |end| 64 + end.reason.len() + end.result.len()),
         };
         (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + self.payload.len() + options + past + state) as u64
     }
@@ -1284,7 +1317,7 @@ impl Tracked for Job {
 }
 
 /// An upper bound on the bytes that a new job adds to the state.
-pub(crate) fn job_growth(new: &v1::NewJob) -> u64 {
+fn job_growth(new: &v1::NewJob) -> u64 {
     (1024 + prost::Message::encoded_len(new) + new.dedup_key.len() + INDEX_ENTRY_BYTES * new.headers.len()) as u64
 }
 
@@ -1466,7 +1499,11 @@ fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
 
 impl Tracked for ConsulKey {
     fn bytes(&self) -> u64 {
-        (size_of::<Self>() + 16 + self.key.len() + self.value.len()) as u64
+        let lock_delay = self.holder.map_or(0, |_| OBJECT_BYTES + INDEXED_BYTES + 16 + self.key.len() as u64);
+        // A tombstone is in two indexes.
+        let tombstone =
+            if self.is_deleted || (self.holder.is_none() && self.until.is_none()) { 0 } else { INDEXED_BYTES };
+        (size_of::<Self>() + 16 + self.key.len() + self.value.len()) as u64 + lock_delay + tombstone
     }
 
     fn due_age(&self) -> Option<Age> {
@@ -1497,7 +1534,7 @@ impl Tracked for LockDelay {
 
 impl Tracked for ConsulSession {
     fn bytes(&self) -> u64 {
-        bytes_of_texts(self)
+        bytes_of_texts(self) + INDEXED_BYTES * self.checks.len() as u64
     }
 
     fn session(&self) -> Option<SessionId> {
@@ -1527,7 +1564,10 @@ impl Tracked for CatalogService {
 
 impl Tracked for CatalogCheck {
     fn bytes(&self) -> u64 {
-        bytes_of_texts(self)
+        // An expired TTL puts a sentence before the newest output, and stores the result twice.
+        let (published, newest) = (self.result.output.len(), self.newest_output.len());
+        let expired = if self.heartbeat_deadline.is_some() { newest + STATUS_TEXT_BYTES } else { STATUS_TEXT_BYTES };
+        bytes_of_texts(self) + 2 * (2 * expired).saturating_sub(published + newest) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {

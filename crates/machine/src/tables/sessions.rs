@@ -111,8 +111,10 @@ impl Session {
         Self { attrs: Arc::new(attrs), remaining_ms: None, released: Vec::new(), connection }
     }
 
+    /// Whether the session has an owner, a limit on its resources and a record for watchers. Only
+    /// etcd's leases do not.
     pub(crate) fn is_native(&self) -> bool {
-        self.attrs.create.api == SessionApi::Native
+        self.attrs.create.api != SessionApi::Etcd
     }
 
     pub(crate) fn has_released(&self, lock: &ObjectKey, token: Revision) -> bool {
@@ -159,15 +161,6 @@ impl Session {
         let metadata: usize = create.metadata.iter().map(|(k, v)| k.len() + v.len() + 64).sum();
         let released: usize = self.released.iter().map(|(lock, _)| lock.as_bytes().len() + 46).sum();
         (SESSION_BYTES + create.name.len() + self.attrs.principal.len() + metadata + released) as u64
-    }
-}
-
-impl SessionCreate {
-    /// An upper bound on the bytes that the session adds to the state, including the change record
-    /// for watchers.
-    pub(crate) fn growth(&self) -> u64 {
-        let metadata: usize = self.metadata.iter().map(|(k, v)| 2 * (k.len() + v.len()) + 96).sum();
-        (2 * SESSION_BYTES + 384 + 2 * self.name.len() + metadata) as u64
     }
 }
 

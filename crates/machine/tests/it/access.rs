@@ -68,7 +68,6 @@ fn session() -> Op {
         on_expire: OnExpire::Delete,
         name: "build-host".into(),
         metadata: Vec::new(),
-        alias: None,
         secret: None,
     })
 }
@@ -184,25 +183,6 @@ fn each_operation_needs_its_permission() {
     assert!(is_denied(log.apply("bob", Txn { requires, ..Txn::of(Op::Put(put("app/a"))) })));
 }
 
-/// A repeated request gets its stored reply even when memory is full.
-#[test]
-fn a_stored_reply_needs_no_free_memory() {
-    let mut log = Log { machine: Machine::new(), index: 0 };
-    let job = v1::NewJob { dedup_key: "k".into(), ..Default::default() };
-    let asked: [Op; 3] = [
-        v1::IdempotencyBeginRequest { key: "k".into(), ..Default::default() }.into(),
-        v1::IdempotencyOnceRequest { key: "mail=1".into(), ..Default::default() }.into(),
-        v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }.into(),
-    ];
-    for op in asked {
-        let txn = Txn::of(op);
-        assert!(!log.machine.adds_no_state(&txn), "{txn:?}");
-        log.apply("", txn.clone()).unwrap();
-        assert!(log.machine.adds_no_state(&txn), "{txn:?}");
-    }
-    assert!(!log.machine.adds_no_state(&Txn::of(Op::Put(put("a")))));
-}
-
 /// Attaching a key to a lease needs write permission on all of the lease's keys. Otherwise two
 /// users of one lease could delete each other's keys by revoking it.
 #[test]
@@ -214,18 +194,9 @@ fn using_a_lease_needs_write_permission_on_all_its_keys() {
     log.add_user("bob", "b");
     let create = |id, face| {
         let (name, ttl_ms) = (Box::default(), 5_000);
-        let (metadata, alias, secret) = (Vec::new(), None, None);
+        let (metadata, secret) = (Vec::new(), None);
         let on_expire = OnExpire::Delete;
-        Op::SessionCreate(SessionCreate {
-            id: SessionId(id),
-            api: face,
-            ttl_ms,
-            on_expire,
-            name,
-            metadata,
-            alias,
-            secret,
-        })
+        Op::SessionCreate(SessionCreate { id: SessionId(id), api: face, ttl_ms, on_expire, name, metadata, secret })
     };
     let on = |name: &str, id| Op::Put(Put { session: SessionId(id), ..put(name) });
     let end = |id| Op::SessionEnd { session: SessionId(id), token: None };
@@ -246,6 +217,121 @@ fn using_a_lease_needs_write_permission_on_all_its_keys() {
     assert!(may_use(&log, "bob", 7).is_err());
     assert!(may_use(&log, "ann", 7).is_ok());
     log.call("ann", end(8)).unwrap();
+}
+
+fn session_of(api: SessionApi, id: u64, ttl_ms: u64) -> Op {
+    let Op::SessionCreate(create) = session() else { unreachable!() };
+    let secret = (api == SessionApi::ZooKeeper).then_some([7; 16]);
+    Op::SessionCreate(SessionCreate { id: SessionId(id), api, ttl_ms, secret, ..create })
+}
+
+#[test]
+fn deleting_a_user_ends_its_zookeeper_sessions_and_those_that_never_expire() {
+    let mut log = Log::with_users();
+    log.add_role("app", vec![may("nodes", "/", "write")]);
+    log.add_user("ann", "app");
+    log.add_user("bob", "app");
+    let sessions = [
+        ("ann", SessionApi::ZooKeeper, 5_000, false),
+        ("ann", SessionApi::Consul, NEVER_EXPIRES_MS, false),
+        ("ann", SessionApi::Consul, 5_000, true),
+        ("ann", SessionApi::Native, 5_000, true),
+        ("bob", SessionApi::ZooKeeper, 5_000, true),
+    ];
+    for (id, (user, api, ttl_ms, _)) in (1..).zip(sessions) {
+        log.call(user, session_of(api, id, ttl_ms)).unwrap();
+    }
+    let connect = || Op::TreeConnect { session: SessionId(1), secret: [7; 16], seen: Revision(0) };
+    assert!(is_denied(log.call("bob", connect())), "the secret is not enough");
+    log.call("ann", connect()).unwrap();
+    let (acl, lifetime) = (vec![AclEntry::anyone(perms::ALL)], ZnodeLifetime::Session);
+    let lock = TreeChange::Create(NewZnode { path: "/lock".into(), data: None, acl, lifetime, is_sequential: false });
+    let (session, connection) = (SessionId(1), log.machine.revision());
+    let write = TreeWrite { session, connection, number: 0, identities: Vec::new(), changes: vec![lock] };
+    log.call("ann", Op::Tree(Box::new(write))).unwrap();
+    assert!(log.machine.znode("/lock", &[], 0).is_ok());
+
+    // This session was created without a login, and is resumed with one.
+    log.call("root", v1::AccessDisableRequest::default()).unwrap();
+    log.call("", session_of(SessionApi::ZooKeeper, 9, 5_000)).unwrap();
+    log.call("", v1::AccessEnableRequest::default()).unwrap();
+    log.call("ann", Op::TreeConnect { session: SessionId(9), secret: [7; 16], seen: Revision(0) }).unwrap();
+
+    log.call("root", v1::UserDeleteRequest { name: "ann".into(), ..Default::default() }).unwrap();
+    assert!(log.machine.znode("/lock", &[], 0).is_err() && log.machine.session(SessionId(9)).is_none());
+    for (id, (user, api, _, lives)) in (1..).zip(sessions) {
+        assert_eq!(log.machine.session(SessionId(id)).is_some(), lives, "{user} {api:?}");
+    }
+}
+
+#[test]
+fn nothing_of_another_api_is_attached_to_a_session_of_zookeeper_or_consul() {
+    let apis = [
+        (SessionApi::Native, true),
+        (SessionApi::Etcd, true),
+        (SessionApi::ZooKeeper, false),
+        (SessionApi::Consul, false),
+    ];
+    for (api, is_shared) in apis {
+        let mut log = Log::with_users();
+        log.call("root", session_of(api, 7, 5_000)).unwrap();
+        let (session, text) = (SessionId(7), || "x".to_owned());
+        let instance = v1::ServiceRegisterRequest {
+            service: text(),
+            instance: text(),
+            address: text(),
+            session: 7,
+            ..Default::default()
+        };
+        let request = Some(RequestId::Session { session, seq: 1, acked_below: 0 });
+        let uses = [
+            Txn::of(Op::Put(Put { session, ..put("a") })),
+            Txn::of(v1::LockAcquireRequest { name: text(), session: 7, ..Default::default() }.into()),
+            Txn::of(instance.into()),
+            Txn::of(Op::Require(Box::new(Condition::SessionAlive(session)))),
+            Txn { request, ..Txn::of(Op::Put(put("b"))) },
+        ];
+        for txn in uses {
+            assert_eq!(log.apply("root", txn.clone()).is_ok(), is_shared, "{api:?}: {txn:?}");
+        }
+        let connect = Op::TreeConnect { session, secret: [7; 16], seen: Revision(0) };
+        assert_eq!(log.call("root", connect).is_ok(), api == SessionApi::ZooKeeper, "{api:?}");
+        log.call("root", Op::SessionEnd { session, token: None }).expect("operators can end every session");
+    }
+}
+
+#[test]
+fn a_permission_for_a_node_does_not_cover_the_services_on_it() {
+    use consul::{Agent, CatalogVerb, ConsulOp, ConsulWrite, NodeSpec, ServiceSpec, Uuid};
+    let mut log = Log::with_users();
+    for (user, prefix) in [("ops", "host"), ("upper", "HOST"), ("vault", "vault"), ("all", "")] {
+        log.add_role(user, vec![may("services", prefix, "read,write")]);
+        log.add_user(user, user);
+    }
+    let spec =
+        |name: &str, address: &str| NodeSpec { name: name.into(), address: address.into(), ..Default::default() };
+    let node = |verb, name, address| ConsulOp::Node { verb, spec: spec(name, address) };
+    let mut write = |user, op| log.call(user, Op::Consul(ConsulWrite::of(op)));
+    let (set, delete) = (CatalogVerb::Set(None), CatalogVerb::Delete(None));
+    write("ops", node(set, "host-1", "10.0.0.1")).unwrap();
+    for verb in [CatalogVerb::Get, CatalogVerb::Ensure, set, delete] {
+        assert!(is_denied(write("vault", node(verb, "host-1", "10.0.0.1"))), "{verb:?}");
+        assert!(is_denied(write("upper", node(verb, "HOST-1", "10.0.0.1"))), "{verb:?} in another spelling");
+    }
+    let vault = ServiceSpec { id: "v".into(), name: "vault".into(), ..Default::default() };
+    let register = ConsulOp::Service { verb: set, node: "host-1".into(), spec: vault };
+    assert!(is_denied(write("vault", register.clone())));
+    write("all", register.clone()).unwrap();
+    write("vault", register).unwrap();
+
+    let agent = Agent { session: Uuid { bytes: [1; 16] }, is_member: false, remove_after_ms: 0, listeners: Vec::new() };
+    let attach = ConsulOp::Attach { spec: spec("host-1", "10.0.0.1"), agent, port: 0 };
+    for op in [node(delete, "host-1", ""), node(set, "host-1", "10.6.6.6"), attach] {
+        let refused = write("ops", op.clone());
+        assert!(!format!("{refused:?}").contains("vault") && is_denied(refused), "{op:?}");
+    }
+    write("ops", node(set, "host-1", "10.0.0.1")).unwrap();
+    write("all", node(delete, "host-1", "")).unwrap();
 }
 
 /// Logins are checked again when the log is applied, because the member that received the request
@@ -796,17 +882,20 @@ fn remembered_replies_stay_within_the_namespace_quota() {
     log.apply("root", put_in(namespace, "k", 10_000)).unwrap();
     let id = |n: u64| Some(RequestId::Uuid((u128::from(n) + 1).to_le_bytes()));
     let read = Op::Range(Range::of(Span::one(Key::new(Space::Keys, namespace, b"k"))));
+    // A transaction that changes something is refused if it cannot be remembered.
+    let then = vec![read, put_in(namespace, "small", 1).then.remove(0)];
+    let read = Txn { namespace, then, ..Txn::default() };
     let mut taken = 0;
-    while log.apply("root", Txn { namespace, request: id(taken), ..Txn::of(read.clone()) }).is_ok() {
+    while log.apply("root", Txn { request: id(taken), ..read.clone() }).is_ok() {
         taken += 1;
     }
-    assert!((100..1_000).contains(&taken) && log.machine.usage(namespace).bytes <= 113_000, "{taken}");
-    let again = log.apply("root", Txn { namespace, request: id(0), ..Txn::of(read.clone()) }).unwrap();
-    assert_eq!(again.results, [OpReply::ResultNotRetained]);
+    assert!((100..1_000).contains(&taken) && log.machine.usage(namespace).bytes <= 100_000, "{taken}");
+    let again = log.apply("root", Txn { request: id(0), ..read.clone() }).unwrap();
+    assert_eq!(again.results[0], OpReply::ResultNotRetained);
     // A refused request does not add to the namespace's usage either.
     let used = log.machine.usage(namespace);
     let request = Some(RequestId::Series { series: 9, seq: 1, acked_below: 0 });
-    assert!(log.apply("root", Txn { namespace, request, ..Txn::of(read) }).is_err());
+    assert!(log.apply("root", Txn { request, ..read }).is_err());
     assert_eq!(log.machine.usage(namespace), used);
     // Other namespaces are not affected.
     log.apply("root", Txn { request: id(taken + 1), ..Txn::of(Op::Put(put("mine"))) }).unwrap();
@@ -821,7 +910,7 @@ fn a_busy_namespace_loses_only_its_own_history() {
     log.call("root", Op::Put(put("mine"))).unwrap();
     let first = log.machine.revision();
     for _ in 0..100 {
-        log.apply("root", put_in(namespace, "k", 9_000)).unwrap();
+        log.apply("root", put_in(namespace, "k", 8_000)).unwrap();
         while let Some(cut) = log.machine.autocompact(3_600_000, 10_000, 25) {
             log.apply(SYSTEM, Txn::of(cut)).unwrap();
             while log.machine.maintain(10) {}

@@ -49,6 +49,7 @@ fn register(id: u64, behaviour: u16) -> Op {
         boots: 1,
         peer: "".into(),
         clients: vec!["http://h:2".into()],
+        ports: vec![2],
         behaviour,
         release: "r".into(),
     }
@@ -142,34 +143,23 @@ fn an_older_release_is_waited_for() {
     assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
 }
 
-/// A checksum comparison is due after a thousand entries or a minute with changes, and detects a
-/// member whose state differs.
 #[test]
-fn comparisons_are_due_from_time_to_time() {
-    let (mut leader, mut other) = (Log::new(), Log::new());
-    for op in std::iter::repeat_with(|| put(1)).take(1_500) {
-        leader.apply(op.clone());
+fn the_checksum_of_an_earlier_entry_shows_since_when_states_differ() {
+    let (mut one, mut other) = (Log::new(), Log::new());
+    one.apply(put(1));
+    other.apply(put(1));
+    let (at, checksum) = (one.machine.position().index, one.machine.checksum());
+    other.machine.apply_unlogged(&Txn::of(put(9)));
+    for op in [put(2), put(3)] {
+        one.apply(op.clone());
         other.apply(op);
     }
-    let due = leader.machine.checksum_due().unwrap();
-    // Other entries may be applied between proposing a checksum comparison and applying it.
-    for log in [&mut leader, &mut other] {
-        log.apply(put(2));
-        log.apply(due.clone());
-        assert_eq!(log.machine.checksum_due(), None);
+    let both = |index: u64| [&one, &other].map(|log| log.machine.checksum_at(Index(index)));
+    assert_eq!(both(at.0), [Some(checksum); 2]);
+    for later in [at.0 + 1, at.0 + 2] {
+        assert!(matches!(both(later), [Some(one), Some(other)] if one != other), "{later}");
     }
-    leader.stamp += 60_000;
-    leader.apply(Op::SetLimit { limit: Limit::LockWaiters, value: 7 });
-    assert_eq!(leader.machine.checksum_due(), None, "nothing has changed");
-    let at = leader.machine.position().index;
-    leader.apply(put(3));
-    other.stamp += 60_000;
-    other.apply(Op::SetLimit { limit: Limit::LockWaiters, value: 7 });
-    other.apply(put(4));
-    let due = leader.machine.checksum_due().unwrap();
-    leader.apply(due.clone());
-    let fault = other.try_apply(due).unwrap_err();
-    assert!(matches!(fault, Fault::ChecksumDiffers { index, .. } if index.0 == at.0 + 1), "{fault}");
+    assert_eq!(both(at.0 + 3), [None; 2], "the entry is not applied yet");
 }
 
 /// One backup is restored twice, at different times and therefore different revisions. Neither
@@ -200,7 +190,8 @@ fn one_backup_restored_twice_gives_no_token_twice() {
     ];
     let mut tokens = BTreeSet::new();
     for log in &mut clusters {
-        assert!(log.machine.lock(NamespaceId::DEFAULT, b"before").is_some());
+        let is_original = log.machine.restored_at() == Revision(0);
+        assert_eq!(log.machine.lock(NamespaceId::DEFAULT, b"before").is_some(), is_original);
         for n in 0..200u64 {
             let reply = log.apply(acquire(&format!("l{n}"), 1_000 + n));
             let [OpReply::Call(call_reply)] = &reply.results[..] else { panic!("{reply:?}") };
@@ -216,7 +207,6 @@ fn one_backup_restored_twice_gives_no_token_twice() {
                 on_expire: OnExpire::Delete,
                 name: "".into(),
                 metadata: Vec::new(),
-                alias: None,
                 secret: None,
             };
             let reply = log.apply(Op::SessionCreate(create));

@@ -89,7 +89,9 @@ fn beat(output: &str) -> ConsulOp {
 
 fn attach() -> ConsulOp {
     let spec = NodeSpec { name: "n".into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
-    ConsulOp::Attach { spec, agent: Agent { session: id(9), is_member: false, remove_after_ms: 60 * MINUTE }, port: 0 }
+    let listeners = vec![("10.0.0.1".into(), 8500)];
+    let agent = Agent { session: id(9), is_member: false, remove_after_ms: 60 * MINUTE, listeners };
+    ConsulOp::Attach { spec, agent, port: 0 }
 }
 
 /// Operations for a store in which session 1 holds the key `held` and depends on the check `c`, and
@@ -141,6 +143,46 @@ fn a_lock_delay_survives_a_snapshot_and_ends_in_log_time() {
 }
 
 #[test]
+fn a_restore_ends_the_sessions_of_agents_and_clients() {
+    let mut store = Store::populated();
+    store.machine.restore(Revision(1 << 20), None).unwrap();
+    store.machine = load(&snapshot(&mut store.machine, 10));
+    let held = store.machine.consul_key("held").unwrap();
+    assert_eq!((store.machine.counts().sessions, held.holder, held.modified), (0, None, Revision(1 << 20)));
+    assert!(store.write(attach()) && store.write(session(4, &[SERF_CHECK, "c"])));
+    assert!(!store.write(key(KeyVerb::Lock, "held", 4)), "the lock delay applies");
+    store.pass(15_000);
+    assert!(store.write(key(KeyVerb::Lock, "held", 4)));
+}
+
+#[test]
+fn numbers_grow_if_an_older_backup_is_restored_before_a_newer_one() {
+    let lock_index_after = |saved_ms: u64, restored_ms: u64| {
+        let mut store = Store::populated();
+        let at = Position { index: Index(100), term: Term(1) };
+        let batch = Batch { behaviour: BEHAVIOUR, wall: tenure_machine::WallTime(saved_ms), ..Batch::default() };
+        store.machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
+        store.machine.restore(tenure_machine::revision_at(restored_ms), None).unwrap();
+        store.machine.consul_key("held").unwrap().lock_index
+    };
+    let now = 1_800_000_000_000;
+    assert!(lock_index_after(now - 60 * MINUTE, now) < lock_index_after(now - MINUTE, now + MINUTE));
+}
+
+/// `PUT /v1/snapshot` must not write the name of an earlier leader into the key of the current one.
+#[test]
+fn restoring_a_key_leaves_a_locked_one_alone_and_keeps_the_lock_index() {
+    let mut store = Store::populated();
+    let before = store.machine.consul_key("held").cloned();
+    for name in ["held", "delayed"] {
+        assert!(store.write(ConsulOp::Key(KeyOp { value: [1].into(), ..KeyOp::new(KeyVerb::SetFree, name) })));
+    }
+    assert_eq!(store.machine.consul_key("held").cloned(), before);
+    let free = store.machine.consul_key("delayed").unwrap();
+    assert_eq!((&free.value[..], free.lock_index), (&[1][..], 1));
+}
+
+#[test]
 fn a_missed_heartbeat_ends_sessions_and_later_the_service() {
     let mut store = Store::populated();
     store.pass(10 * MINUTE);
@@ -181,7 +223,23 @@ fn a_node_whose_agent_is_gone_fails_at_once_and_leaves_later() {
     assert_eq!(store.machine.instance(NamespaceId::DEFAULT, "Web", "w").unwrap().health(), Health::Critical);
     assert!(store.machine.consul_session(id(1)).is_none() && store.machine.consul_session(id(3)).is_some());
     store.pass(60 * MINUTE);
-    assert!(store.machine.node_entries(None).is_empty() && store.machine.consul_session(id(3)).is_none());
+    assert!(store.machine.node_entries(None).next().is_none() && store.machine.consul_session(id(3)).is_none());
+}
+
+#[test]
+fn an_agent_that_is_gone_has_no_ports_and_its_probes_do_not_pass() {
+    let mut store = Store::new();
+    let check = CheckSpec { id: "c".into(), runner: CheckRunner::Agent, ..CheckSpec::default() };
+    store.write(attach());
+    let add = agent(AgentOp::AddCheck((check, result(Health::Passing, ""))));
+    store.write(add.clone());
+    let ports = |store: &Store, only| store.machine.agent_listeners(only).count();
+    assert_eq!([None, Some("10.0.0.1"), Some("10.0.0.0")].map(|only| ports(&store, only)), [1, 1, 0]);
+    store.apply(Some(tenure_machine::Op::SessionEnd { session: id(9).session(), token: None }));
+    assert_eq!((store.status(), ports(&store, None)), (Some(Health::Warning), 0));
+    store.write(agent(AgentOp::RemoveCheck("c".into())));
+    store.write(add);
+    assert_eq!(store.status(), Some(Health::Warning), "a new check cannot run either");
 }
 
 #[test]
@@ -218,4 +276,56 @@ fn the_registry_cannot_change_its_copy_of_a_service() {
     let deregister = v1::ServiceDeregisterRequest { service: "Web".into(), instance: "w".into(), ..Default::default() };
     assert!(store.apply(Some(deregister.into())).unwrap().unwrap_err().to_string().contains("Consul's API"));
     assert_eq!(store.machine.service_entries("Web").count(), 1);
+}
+
+#[test]
+fn keys_that_fill_the_memory_leave_enough_for_a_lock() {
+    use tenure_machine::{Limit, Op};
+    let mut store = Store::new();
+    store.apply(Some(Op::SetLimit { limit: Limit::MemoryBytes, value: 100_000 }));
+    assert!(store.write(attach()));
+    let set = |name: &str| ConsulOp::Key(KeyOp::new(KeyVerb::Set, name));
+    let is_refused =
+        (0..1_000).any(|n| store.apply(Some(Op::Consul(ConsulWrite::of(set(&n.to_string()))))).unwrap().is_err());
+    assert!(is_refused && store.machine.memory().lasting() <= 88_000);
+    for op in [session(1, &[]), key(KeyVerb::Lock, "leader", 1), set("0")] {
+        assert!(store.write(op));
+    }
+}
+
+#[test]
+fn expiry_keeps_a_full_state_within_the_memory_limit() {
+    use tenure_machine::{Limit, Op};
+    const LIMIT: u64 = 400_000;
+    fn check(id: &str, runner: CheckRunner, output: &str) -> (CheckSpec, CheckResult) {
+        (CheckSpec { id: id.into(), runner, ..CheckSpec::default() }, result(Health::Passing, output))
+    }
+    fn service(n: u32, check: Option<(CheckSpec, CheckResult)>) -> ConsulOp {
+        let spec = ServiceSpec { id: n.to_string().into(), name: "w".into(), ..ServiceSpec::default() };
+        let checks = check.map(|(check, result)| (CheckSpec { service: spec.id.clone(), ..check }, result));
+        agent(AgentOp::AddService { spec, checks: Vec::from_iter(checks), replaces: false })
+    }
+    let fillers: [fn(u32) -> ConsulOp; 6] = [
+        |n| key(KeyVerb::Lock, &n.to_string(), 1),
+        |n| key(KeyVerb::Lock, &format!("{n:>5000}"), 1),
+        |n| ConsulOp::Key(KeyOp { ttl_ms: MINUTE, ..KeyOp::new(KeyVerb::Set, &n.to_string()) }),
+        |n| service(n, None),
+        |n| service(n, Some(check(&n.to_string(), CheckRunner::Ttl(MINUTE), ""))),
+        |n| service(n, Some(check(&n.to_string(), CheckRunner::Agent, ""))),
+    ];
+    for (number, filler) in fillers.into_iter().enumerate() {
+        let mut store = Store::new();
+        store.apply(Some(Op::SetLimit { limit: Limit::MemoryBytes, value: LIMIT }));
+        let of_node = agent(AgentOp::AddCheck(check(&"c".repeat(500), CheckRunner::Ttl(MINUTE), "")));
+        assert!([attach(), of_node, session(1, &[SERF_CHECK])].into_iter().all(|op| store.write(op)));
+        assert!((0..10_000).any(|n| store.apply(Some(Op::Consul(ConsulWrite::of(filler(n))))).unwrap().is_err()));
+        let full = store.machine.memory().lasting();
+        assert!(full > LIMIT * 85 / 100, "{number}: {full}");
+        for ends_agent in [false, true] {
+            store.stamp += MINUTE;
+            store.apply(ends_agent.then(|| Op::SessionEnd { session: id(9).session(), token: None }));
+            let now = store.machine.memory().lasting();
+            assert!(now <= full + LIMIT / 50, "{number}: {full} bytes have grown to {now}");
+        }
+    }
 }

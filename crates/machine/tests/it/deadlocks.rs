@@ -24,7 +24,7 @@ impl World {
         let mut world = Self { machine: Machine::new(), random: seed, index: 0 };
         world.run(Op::RaiseBehaviour { to: BEHAVIOUR });
         let (face, on_expire) = (SessionApi::Native, OnExpire::Delete);
-        let (name, metadata, alias, secret) = ("".into(), Vec::new(), None, None);
+        let (name, metadata, secret) = ("".into(), Vec::new(), None);
         world.run(Op::SessionCreate(SessionCreate {
             id: SESSION,
             api: face,
@@ -32,7 +32,6 @@ impl World {
             on_expire,
             name,
             metadata,
-            alias,
             secret,
         }));
         world

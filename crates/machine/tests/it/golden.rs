@@ -20,7 +20,6 @@ fn session(face: SessionApi) -> SessionCreate {
         on_expire: if face == SessionApi::Etcd { OnExpire::Delete } else { OnExpire::Release },
         name: "w".into(),
         metadata: vec![("host".into(), "h1".into())],
-        alias: Some([1; 16]),
         secret: Some([2; 16]),
     }
 }
@@ -102,9 +101,10 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("set limit ring changes", Op::SetLimit { limit: Limit::RingChanges, value: 1 }),
         ("set limit txn keys", Op::SetLimit { limit: Limit::TxnKeys, value: 1 }),
         ("set limit txn reply bytes", Op::SetLimit { limit: Limit::TxnReplyBytes, value: 1 }),
+        ("set limit txn work", Op::SetLimit { limit: Limit::TxnWork, value: 1 }),
+        ("set limit memory bytes", Op::SetLimit { limit: Limit::MemoryBytes, value: 1 }),
         ("cut history", Op::CutHistory { namespace: NamespaceId(300), revision: Revision(301) }),
         ("reclaim memory", Op::ReclaimMemory { bytes: 300 }),
-        ("checksum", Op::Checksum { at: Index(9), sum: 0x0102_0304_0506_0708 }),
         ("member add, learner", member_add(2, MemberRole::Learner, None)),
         ("member add, voter that replaces", member_add(3, MemberRole::Voter, Some(MemberId(2)))),
         ("member promote", Op::MemberPromote { id: MemberId(300) }),
@@ -146,6 +146,7 @@ fn member_register(id: u64) -> Op {
         boots: 3,
         peer: "h8:1".into(),
         clients: vec!["http://h8:2".into(), "http://h8:3".into()],
+        ports: vec![2, 300],
         behaviour: 2,
         release: "0.1".into(),
     }
@@ -157,6 +158,7 @@ fn member() -> MemberRecord {
         name: "n".into(),
         peer: "h:1".into(),
         clients: vec!["http://h:2".into()],
+        ports: vec![2],
         role: MemberRole::Removed,
         replaces: Some(MemberId(7)),
         storage: [5; 16],

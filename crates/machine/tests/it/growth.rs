@@ -63,7 +63,6 @@ impl World {
             on_expire,
             name: "".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         };
         self.run(Op::SessionCreate(create));

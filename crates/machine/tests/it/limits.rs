@@ -37,56 +37,6 @@ impl Log {
     }
 }
 
-/// Above the hard memory limit, only operations that free memory are admitted. The limit is checked
-/// before proposing, never when an entry is applied.
-#[test]
-fn a_full_member_admits_operations_that_free_memory() {
-    let mut log = Log::new();
-    log.machine.set_memory_limits(MemoryLimits { soft: 50_000, hard: 100_000 });
-    let big = Txn::of(put("a", 60_000));
-    log.machine.admit(&big).unwrap();
-    log.apply(put("a", 60_000)).result.unwrap();
-    let refused = log.machine.admit(&big).unwrap_err();
-    assert_eq!((refused.subject, refused.limit), ("bytes of memory", 100_000));
-    log.apply(put("b", 60_000)).result.unwrap();
-    assert!(log.machine.memory().used > 100_000);
-    let span = Span::one(Key::new(Space::Keys, NamespaceId::DEFAULT, b"a"));
-    let freeing = [
-        Op::Delete(Delete { span: span.clone(), prev: false }),
-        Op::Compact { revision: 2 },
-        Op::SessionEnd { session: SessionId(7), token: None },
-        Op::SessionExpire { session: SessionId(7), token: 1, term: Term(1) },
-        v1::LockReleaseRequest { name: "l".into(), session: 7, token: 1, ..Default::default() }.into(),
-        v1::LockCancelWaitRequest { name: "l".into(), session: 7, ..Default::default() }.into(),
-    ];
-    for op in freeing {
-        log.machine.admit(&Txn::of(op)).unwrap();
-    }
-    assert!(log.machine.admit(&Txn::of(put("c", 0))).is_err());
-    log.apply(Op::Delete(Delete { span, prev: false })).result.unwrap();
-    let now = log.machine.revision().0 as i64;
-    log.apply(Op::Compact { revision: now }).result.unwrap();
-    while log.machine.maintain(10) {}
-    log.machine.admit(&Txn::of(put("c", 1_000))).unwrap();
-}
-
-/// With memory full, an existing value can be overwritten although a new key would not fit.
-#[test]
-fn a_full_member_admits_replacements() {
-    let mut log = Log::new();
-    log.machine.set_memory_limits(MemoryLimits { soft: 75_000, hard: 100_000 });
-    let value = |n: usize| put(&format!("k{n}"), 2_000);
-    let full = (0..).find(|n| log.machine.admit(&Txn::of(value(*n))).is_err() || log.apply(value(*n)).result.is_err());
-    for n in 0..full.unwrap() {
-        log.machine.admit(&Txn::of(value(n))).unwrap();
-        log.apply(value(n)).result.unwrap();
-        while let Some(compact) = log.machine.autocompact(3_600_000, 10_000, 25) {
-            log.apply(compact).result.unwrap();
-            while log.machine.maintain(10) {}
-        }
-    }
-}
-
 /// If history takes more than its share of memory, the oldest part is compacted, whatever its age.
 #[test]
 fn history_is_compacted_by_its_share_of_memory() {
@@ -112,13 +62,8 @@ fn a_full_member_takes_large_writes_again_after_everything_is_deleted() {
     let mut log = Log::new();
     log.machine.set_memory_limits(MemoryLimits { soft: 75_000, hard: 100_000 });
     let large = Txn::of(put("new", 50_000));
-    for n in 0.. {
-        let next = put(&format!("k{n:02}"), 4_000);
-        if log.machine.admit(&Txn::of(next.clone())).is_err() {
-            break;
-        }
-        log.apply(next).result.unwrap();
-    }
+    log.apply(log.machine.memory_limit_due().unwrap()).result.unwrap();
+    assert!((0..100).any(|n| log.apply(put(&format!("k{n:02}"), 4_000)).result.is_err()));
     let key = |name: &[u8]| Key::new(Space::Keys, NamespaceId::DEFAULT, name);
     let all = Span { start: key(b"k"), end: Some(key(b"l")) };
     log.apply(Op::Delete(Delete { span: all, prev: false })).result.unwrap();
@@ -130,27 +75,8 @@ fn a_full_member_takes_large_writes_again_after_everything_is_deleted() {
         rounds += 1;
     }
     log.machine.admit(&large).unwrap();
+    log.apply_txn(large).result.unwrap();
     assert!(rounds < 10, "{rounds} rounds");
-}
-
-/// The reply to a request with an id is kept for retries. Reads without an id take no memory.
-#[test]
-fn remembered_replies_count_as_memory() {
-    let mut log = Log::new();
-    log.machine.set_memory_limits(MemoryLimits { soft: 50_000, hard: 50_000 });
-    log.apply(put("a", 15_000)).result.unwrap();
-    let read = Op::Range(Range::of(Span::one(Key::new(Space::Keys, NamespaceId::DEFAULT, b"a"))));
-    let mut admitted = 0;
-    loop {
-        let txn = Txn { request: Some(RequestId::Uuid([admitted; 16])), ..Txn::of(read.clone()) };
-        if log.machine.admit(&txn).is_err() {
-            break;
-        }
-        log.apply_txn(txn).result.unwrap();
-        admitted += 1;
-    }
-    assert_eq!(admitted, 2, "{:?}", log.machine.memory());
-    log.machine.admit(&Txn::of(read)).unwrap();
 }
 
 /// Finished work is dropped before a write is refused: records of finished jobs, their queues,
@@ -174,6 +100,7 @@ fn finished_work_is_dropped_when_memory_is_short() {
     log.apply(put("v", 5_000)).result.unwrap();
     let read = Op::Range(Range::of(Span::one(Key::new(Space::Keys, NamespaceId::DEFAULT, b"v"))));
     log.machine.set_memory_limits(MemoryLimits { soft: 300_000, hard: 400_000 });
+    log.apply(log.machine.memory_limit_due().unwrap()).result.unwrap();
     let mut ask = |txn: Txn| {
         log.machine.admit(&txn).unwrap();
         let reply = log.apply_txn(txn);
@@ -228,7 +155,6 @@ fn the_checksum_sees_every_change() {
             on_expire: OnExpire::Delete,
             name: "".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         })
     };
@@ -274,7 +200,6 @@ fn native_changes_come_in_slices() {
             on_expire: OnExpire::Delete,
             name: "".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         }))
         .result
@@ -304,50 +229,6 @@ fn heartbeats_are_admitted_when_memory_is_nearly_full() {
     assert!(!Call::ConfigPromote(Default::default()).only_finalizes());
 }
 
-/// Every admitted transaction fits in memory; for example, admission counts a session's metadata.
-#[test]
-fn admitted_transactions_fit_in_memory() {
-    for face in [SessionApi::Etcd, SessionApi::Native] {
-        let pairs = |n: usize| (0..n).map(|i| (format!("{i:04}").into(), "v".into())).collect::<Vec<_>>();
-        for metadata in [Vec::new(), pairs(3_000), vec![("k".into(), "v".repeat(16_000).into())]] {
-            let create = SessionCreate {
-                id: SessionId(1),
-                api: face,
-                ttl_ms: 2000,
-                on_expire: OnExpire::Delete,
-                name: "n".repeat(1_000).into(),
-                metadata,
-                alias: None,
-                secret: None,
-            };
-            let mut log = Log::new();
-            let before = log.machine.memory().used;
-            let op = Op::SessionCreate(create.clone());
-            let metadata = create.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
-            let acquire = v1::LockAcquireRequest {
-                name: "l".into(),
-                ttl_ms: 2000,
-                session_name: create.name.to_string(),
-                session_metadata: metadata,
-                owner_id: "o".into(),
-                ..Default::default()
-            };
-            let growth = |log: &mut Log, op: &Op| {
-                let hard = (1..1_000).map(|n| n * 1_024).find(|hard| {
-                    log.machine.set_memory_limits(MemoryLimits { soft: 0, hard: *hard });
-                    log.machine.admit(&Txn::of(op.clone())).is_ok()
-                });
-                hard.unwrap() - before
-            };
-            let needed = growth(&mut log, &op);
-            let locked = growth(&mut log, &acquire.into());
-            log.apply(op).result.unwrap();
-            let used = log.machine.memory().used - before;
-            assert!(used <= needed && needed <= locked, "{used} bytes were used, {needed} were asked for");
-        }
-    }
-}
-
 /// Watchers are not notified when an etcd lease ends, so a watch's initial state must not include
 /// leases.
 #[test]
@@ -362,7 +243,6 @@ fn leases_are_in_no_page_of_the_native_space() {
             on_expire: OnExpire::Delete,
             name: "".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         }))
         .result

@@ -5,13 +5,16 @@
 mod access;
 mod budget;
 mod cluster;
+mod commands;
 mod consul;
 mod deadlocks;
 mod golden;
 mod growth;
 mod limits;
+mod memory;
 mod native;
 mod script;
 #[cfg(debug_assertions)]
 mod steps;
 mod tree;
+mod work;

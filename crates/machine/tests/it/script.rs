@@ -16,7 +16,6 @@
 //! reply to an earlier operation: the Nth of the script.
 
 use crate::native;
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 use tenure_machine::*;
@@ -69,8 +68,6 @@ pub(crate) struct Script {
     namespace: u32,
     tickets: u64,
     batch: Option<Vec<Txn>>,
-    /// The checksum after each entry.
-    sums: BTreeMap<u64, u64>,
     out: String,
 }
 
@@ -153,7 +150,6 @@ impl Script {
             writeln!(self.out, "FAULT {fault}").unwrap();
             return;
         }
-        self.sums.insert(self.index, self.machine.checksum());
         for change in &out.changes {
             writeln!(self.out, "  {}", show_change(change)).unwrap();
         }
@@ -225,7 +221,7 @@ impl Script {
                 ),
             },
             ("keys", [id]) => {
-                let keys = m.session_keys(SessionId(id.parse().unwrap()));
+                let keys = m.session_keys(SessionId(id.parse().unwrap())).cloned().collect::<Vec<_>>();
                 let names: Vec<_> = keys.iter().map(|k| k.name().escape_ascii().to_string()).collect();
                 format!("session {id} owns [{}]", names.join(" "))
             }
@@ -448,11 +444,6 @@ impl Script {
             },
             "behaviour" => Op::RaiseBehaviour { to: plain[0].parse().unwrap() },
             "limit" => Op::SetLimit { limit: limit(plain[0]), value: plain[1].parse().unwrap() },
-            "checksum" => {
-                let at = option("at").map_or(self.machine.position().index.0, |n| n.parse().unwrap());
-                let sum = if has("wrong") { 1 } else { self.sums[&at] };
-                Op::Checksum { at: Index(at), sum }
-            }
             "member" => {
                 let id = MemberId(plain[1].parse().unwrap());
                 let text = |name: &str| -> Box<str> { option(name).unwrap_or_default().into() };
@@ -477,6 +468,7 @@ impl Script {
                         boots: number("boots"),
                         peer,
                         clients: option("url").map(Into::into).into_iter().collect(),
+                        ports: Vec::new(),
                         behaviour: option("behaviour").map_or(BEHAVIOUR, |n| n.parse().unwrap()),
                         release: text("release"),
                     },
@@ -502,7 +494,6 @@ fn create<'a>(word: &str, option: &impl Fn(&str) -> Option<&'a str>, plain: &[&s
         on_expire: if plain.contains(&"keep-keys") { OnExpire::Release } else { OnExpire::Delete },
         name: option("name").unwrap_or_default().into(),
         metadata: Vec::new(),
-        alias: None,
         secret: None,
     }
 }

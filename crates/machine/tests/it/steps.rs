@@ -89,13 +89,16 @@ struct World {
     connection: (Revision, u64),
     /// The method paths of the calls that have been measured, to detect calls without a test case.
     covered: BTreeSet<&'static str>,
+    /// The table steps of the last entry, and the work that it was charged.
+    metered: (usize, u64),
     failures: Vec<String>,
 }
 
 impl World {
     fn new(objects: u64) -> Self {
         let (machine, connection) = (Machine::new(), (Revision(0), 0));
-        let mut w = Self { machine, user: WORKER, connection, covered: BTreeSet::new(), failures: Vec::new() };
+        let mut w =
+            Self { machine, user: WORKER, connection, covered: BTreeSet::new(), metered: (0, 0), failures: Vec::new() };
         w.run(Op::RaiseBehaviour { to: BEHAVIOUR });
         w.run(m!(NamespaceCreateRequest, name: "team"));
         let all = m!(Permission, kind: "all", read: true, write: true, manage: true);
@@ -171,8 +174,9 @@ impl World {
         let origin = Origin { member: MemberId(1), boot: 1, first: index };
         let txns = vec![Txn { principal: self.user.into(), ..txn }];
         let batch = Batch { behaviour: self.machine.behaviour(), origin, txns, ..Batch::default() };
-        let mut out = ApplyOutput::default();
+        let (mut out, before) = (ApplyOutput::default(), steps_taken());
         self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
+        self.metered = (steps_taken() - before, out.work);
         let (_, reply) = out.replies.into_iter().find(|(ticket, _)| ticket.number == index)?;
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
     }
@@ -233,9 +237,12 @@ impl World {
         let txn = Txn { principal: self.user.into(), request: Some(self.request()), ..Txn::of(op) };
         let result = self.count(bound, label, |w| {
             let machine = &w.machine;
-            let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn), machine.adds_no_state(&txn));
+            let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn));
             w.apply(txn)
         })?;
+        let (steps, work) = self.metered;
+        let is_unpaid = steps > FEW + work as usize / 32;
+        self.failures.extend(is_unpaid.then(|| format!("{label} takes {steps} steps, but is charged only {work}")));
         let has_failed = matches!(
             result,
             Err(_)
@@ -333,7 +340,9 @@ fn status_and_metrics(w: &mut World) {
     w.query(FEW, "counts", |m| (m.counts(), m.job_counts(), m.lock_counts(), m.znode_count(), m.checksum()));
     w.query(FEW, "memory", |m| (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes()));
     w.query(FEW, "endless sessions", |m| m.most_sessions_without_ttl().is_some());
-    w.query(FEW, "deadlines", |m| (m.next_deadline(0), m.next_wall_deadline(), m.next_schedule(0), m.checksum_due()));
+    w.query(FEW, "deadlines", |m| {
+        (m.next_deadline(0), m.next_wall_deadline(), m.next_schedule(0), m.checksum_at(m.position().index))
+    });
     w.query(PAGE, "schedules", |m| (m.due_schedules(u64::MAX, None, 100), m.schedules_ahead(0, 100)));
     w.query(PAGE, "probes", |m| m.probed_instances(None, 100));
     w.machine.set_memory_limits(MemoryLimits { soft: 1, hard: 1 });
@@ -371,7 +380,9 @@ fn keys_and_sessions(w: &mut World) {
     }
     let id = SessionId(session_of(20));
     let token = w.machine.session(id).unwrap().token;
-    w.query(FEW, "a session", |m| (m.session(id), m.session_keys(id), m.session_resources(id), m.locks_to_yield(id)));
+    w.query(FEW, "a session", |m| {
+        (m.session(id), m.session_keys(id).count(), m.session_resources(id), m.locks_to_yield(id))
+    });
     w.change(FEW, "create a session", session(3));
     w.change(FEW, "end a session", Op::SessionEnd { session: SessionId(session_of(21)), token: None });
     w.user = SYSTEM;
@@ -539,7 +550,7 @@ fn consul(w: &mut World) {
         (m.consul_key(name).is_some(), m.consul_keys(name).count(), m.consul_keys("nothing").count())
     });
     w.query(FEW, "a service of Consul", |m| (m.services_ignoring_case(name), m.service_entries(name).count()));
-    w.query(FEW, "a node of Consul", |m| (m.node_entries(Some(name)), m.sessions_of_node(name).count()));
+    w.query(FEW, "a node of Consul", |m| (m.node_entries(Some(name)).count(), m.sessions_of_node(name).count()));
     let spec = consul::ServiceSpec { id: "new".into(), name: "web".into(), weights: (1, 1), ..Default::default() };
     let service = consul::ConsulOp::Service { verb: CatalogVerb::Set(None), node: name.into(), spec };
     let lock = consul::KeyOp { session: Some(consul_id(4)), ..consul::KeyOp::new(KeyVerb::Lock, name) };
@@ -595,12 +606,11 @@ fn session_of(i: u64) -> u64 {
 fn session(id: u64) -> Op {
     Op::SessionCreate(SessionCreate {
         id: SessionId(id),
-        api: SessionApi::Native,
+        api: if id == OF_TREE.0 { SessionApi::ZooKeeper } else { SessionApi::Native },
         ttl_ms: 10_000,
         on_expire: OnExpire::Delete,
         name: "".into(),
         metadata: Vec::new(),
-        alias: None,
         secret: (id == OF_TREE.0).then_some([7; 16]),
     })
 }

@@ -35,12 +35,11 @@ impl Tree {
         let secret = [7; 16];
         let new = SessionCreate {
             id: SessionId(session),
-            api: SessionApi::Native,
+            api: SessionApi::ZooKeeper,
             ttl_ms: 10_000,
             on_expire: OnExpire::Delete,
             name: "".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: Some(secret),
         };
         let connect = Op::TreeConnect { session: SessionId(session), secret, seen: Revision(0) };
@@ -118,6 +117,39 @@ fn the_configuration_cannot_be_written_and_an_acl_has_a_limit() {
     assert_eq!(tree.machine.znode("/", &[], 0).unwrap().acl.len(), 200);
 }
 
+/// A restore advances the count of created children, even for containers that never had one.
+#[test]
+fn after_a_restore_only_containers_that_had_children_are_deleted() {
+    let mut tree = Tree::new();
+    let connection = tree.connect(5, true);
+    let container = |path| create(path, ZnodeLifetime::Children);
+    let changes = vec![container("/unused"), container("/used"), create("/used/lock", ZnodeLifetime::Session)];
+    tree.apply(vec![Tree::write(5, connection, 0, changes)]);
+    tree.index = tree.machine.restore(Revision(1 << 20), None).unwrap().index.0;
+    assert!(tree.has("/used") && !tree.has("/used/lock"));
+    let connection = tree.connect(6, true);
+    let set = |path: &str| TreeChange::SetData { path: path.into(), data: None, version: -1 };
+    let changes = vec![container("/new"), set("/new"), set("/unused"), set("/used")];
+    tree.apply(vec![Tree::write(6, connection, 0, changes)]);
+    tree.stamp += 60_000;
+    tree.apply(Vec::new());
+    assert_eq!(["/new", "/unused", "/used"].map(|path| tree.has(path)), [true, true, false]);
+}
+
+#[test]
+fn a_version_from_the_period_that_a_restore_lost_matches_nothing() {
+    let mut tree = Tree::new();
+    let connection = tree.connect(5, true);
+    tree.apply(vec![Tree::write(5, connection, 0, vec![create("/a", ZnodeLifetime::UntilDeleted)])]);
+    tree.index = tree.machine.restore(Revision(1 << 20), None).unwrap().index.0;
+    let connection = tree.connect(6, true);
+    let set = |number, version| {
+        Tree::write(6, connection, number, vec![TreeChange::SetData { path: "/a".into(), data: None, version }])
+    };
+    let stale = Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::BadVersion }));
+    assert_eq!(tree.apply(vec![set(0, -1), set(1, 1)])[1], stale);
+}
+
 #[test]
 fn a_failed_write_changes_nothing() {
     let mut tree = Tree::new();
@@ -130,6 +162,22 @@ fn a_failed_write_changes_nothing() {
     assert_eq!((tree.machine.revision(), (**tree.machine.znode("/", &[], 0).unwrap()).clone()), before);
     assert_eq!(tree.machine.znode_count(), 4);
     assert!(tree.applied.changes.is_empty() && tree.machine.ephemeral_znodes(SessionId(5)).is_empty());
+}
+
+#[test]
+fn a_lock_and_its_parent_fit_when_data_has_filled_the_memory() {
+    let mut tree = Tree::new();
+    tree.apply(vec![Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 200_000 })]);
+    let put = |n: u32| Txn::of(Op::Put(crate::work::put(&n.to_string(), 100)));
+    assert!(tree.apply((0..2_000).map(put).collect()).last().unwrap().is_err());
+    let connection = tree.connect(5, true);
+    tree.apply(vec![Tree::write(
+        5,
+        connection,
+        0,
+        vec![create("/l", ZnodeLifetime::UntilDeleted), create("/l/1", ZnodeLifetime::Session)],
+    )]);
+    assert!(tree.has("/l/1"));
 }
 
 #[test]
@@ -217,4 +265,19 @@ fn the_tree_is_in_snapshots() {
     // The connection's writes continue with the next sequence number.
     assert!(tree.apply(vec![Tree::write(5, connection, 1, vec![create("/c", ZnodeLifetime::Session)])])[0].is_ok());
     assert_eq!(tree.machine.ephemeral_znodes(SessionId(5)), ["/a", "/c"]);
+}
+
+#[test]
+fn znodes_that_fill_the_memory_leave_enough_for_a_lock() {
+    let mut tree = Tree::new();
+    tree.apply(vec![Txn::of(Op::SetLimit { limit: Limit::MemoryBytes, value: 100_000 })]);
+    let first = tree.connect(5, true);
+    let is_refused = (0..1_000).any(|number| {
+        let node = create(&format!("/n{number}"), ZnodeLifetime::UntilDeleted);
+        tree.apply(vec![Tree::write(5, first, number, vec![node])])[0].is_err()
+    });
+    assert!(is_refused && tree.machine.memory().lasting() <= 94_000);
+    let second = tree.connect(6, true);
+    tree.apply(vec![Tree::write(6, second, 0, vec![create("/n0/lock", ZnodeLifetime::Session)])]);
+    assert!(tree.has("/n0/lock"));
 }

@@ -93,6 +93,7 @@ fn read_directory<D: Disk>(
 ) -> Result<DataDirectory, OpenError> {
     let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
     let identity = Identity::check(&bytes, &config.cluster_token, config.member.0, &config.name)?;
+    identity::check_not_diverged(disk)?;
     let fetched = finish_fetched_rename(disk, &identity, names)?;
     let mut indexes: Vec<u64> = names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();

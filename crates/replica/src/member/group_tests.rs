@@ -27,6 +27,8 @@ struct Node {
 struct Group {
     nodes: Vec<Node>,
     cut: BTreeSet<u64>,
+    /// The (sender, receiver) pairs whose messages are lost.
+    lost: BTreeSet<(u64, u64)>,
     /// The (sender, receiver) pairs that can currently deliver messages.
     routes: BTreeSet<(MemberId, MemberId)>,
     now: u64,
@@ -45,6 +47,7 @@ impl Group {
         let mut group = Self {
             nodes: Vec::new(),
             cut: BTreeSet::new(),
+            lost: BTreeSet::new(),
             routes: BTreeSet::new(),
             now: 0,
             boot: 100,
@@ -181,6 +184,7 @@ impl Group {
                     member.job_done(done);
                 }
             }
+            mail.retain(|(from, to, _)| !self.lost.contains(&(from.0, to.0)));
             for (from, to, bytes) in mail {
                 let is_cut =
                     self.cut.contains(&from.0) || self.cut.contains(&to.0) || !self.routes.contains(&(from, to));
@@ -1245,11 +1249,12 @@ fn leader_only_operations_are_not_accepted_from_peers() {
         boots: u64::MAX,
         peer: "evil:1".into(),
         clients: Vec::new(),
+        ports: Vec::new(),
         behaviour: 1,
         release: "".into(),
     };
-    // A forged checksum or behaviour version would stop every member at each start.
-    let ops = [Op::Checksum { at: Index(1), sum: 7 }, Op::RaiseBehaviour { to: u16::MAX }, of_another];
+    // A forged behaviour version would stop every member at each start.
+    let ops = [Op::ReclaimMemory { bytes: u64::MAX }, Op::RaiseBehaviour { to: u16::MAX }, of_another];
     for (count, op) in (1..).zip(ops) {
         let origin = Origin { member: from, boot, first: 1 << 40 };
         let batch = Batch { behaviour: 1, origin, txns: vec![Txn::of(op)], ..Batch::default() };
@@ -1320,4 +1325,257 @@ fn an_unknown_peer_is_accepted_only_while_no_leader_is_known() {
     let before = group.member(alone).outbox.messages.len();
     group.member(alone).receive(MemberId(600), &PeerMessage::GetPiece { index: 1, offset: 0, len: 9 }.encode());
     assert_eq!(group.member(alone).outbox.messages.len(), before, "only members may fetch the state");
+}
+
+impl Group {
+    /// A cluster in which every member reports that all is well, and the id of its leader.
+    fn healthy(size: u64, change: impl Fn(&mut Config)) -> (Self, u64) {
+        let mut group = Self::with(size, change);
+        group.until("all are registered", |g| g.is_registered(size as usize));
+        group.agree();
+        group.until("all are healthy", |g| (1..=size).all(|id| g.member(id).health().problems.is_empty()));
+        let leader = group.leader();
+        (group, leader)
+    }
+
+    fn problems(&mut self, at: u64) -> Vec<(&'static str, String)> {
+        self.member(at).health().problems.into_iter().map(|problem| (problem.kind.name(), problem.member)).collect()
+    }
+}
+
+#[test]
+fn a_voter_that_responds_but_stores_no_entries_does_not_count_at_any_member() {
+    let (mut group, leader) = Group::healthy(3, small_files);
+    let stuck = group.others(leader)[0];
+    let at = group.at(stuck);
+    group.nodes[at].disk.set_capacity(0);
+    group.pass(2 * REFRESH_MS);
+    // The entry does not fit into the log files that the member already has.
+    group.done(leader, put("large", &vec![0; 1 << 20]));
+    group.done(leader, put("larger", &vec![0; 1 << 20]));
+    group.pass(6_000);
+    for id in 1..=3 {
+        assert!(group.problems(id).contains(&("BEHIND", format!("n{stuck}"))), "{:?}", group.problems(id));
+        assert_eq!(group.member(id).health().tolerated_failures, 0);
+    }
+    group.nodes[at].disk.set_capacity(u64::MAX);
+    group.until("it has caught up", |g| (1..=3).all(|id| g.problems(id).is_empty()));
+}
+
+#[test]
+fn a_frozen_voter_does_not_count_although_its_log_is_complete() {
+    let (mut group, leader) = Group::healthy(3, |_| {});
+    let [frozen, other] = group.others(leader)[..] else { unreachable!() };
+    group.cut.insert(frozen);
+    group.pass(5_200);
+    for id in [leader, other] {
+        assert_eq!(group.problems(id), [("DOWN", format!("n{frozen}"))]);
+    }
+    assert_eq!(group.problems(frozen)[0].0, "NO_MAJORITY");
+}
+
+#[test]
+fn writes_and_a_new_leader_raise_no_false_alarm() {
+    let (mut group, leader) = Group::healthy(3, |_| {});
+    for step in 0..800 {
+        if step == 100 {
+            group.member(leader).transfer_leadership(None).unwrap();
+        }
+        let _ = group.member(leader).submit(put("k", b"v"));
+        group.step();
+        for id in 1..=3 {
+            let problems = group.problems(id);
+            assert!(problems.first().is_none_or(|(kind, _)| *kind == "NO_MAJORITY"), "step {step}: {problems:?}");
+        }
+    }
+    assert_ne!(group.leader(), leader);
+}
+
+#[test]
+fn an_alarm_of_one_member_is_a_problem_at_every_member() {
+    let (mut group, leader) = Group::healthy(3, |config| config.disk_reserve_bytes = 64 << 20);
+    let follower = group.others(leader)[0];
+    let at = group.at(follower);
+    group.nodes[at].disk.set_capacity(200 << 20);
+    group.pass(3 * REFRESH_MS);
+    for id in 1..=3 {
+        assert_eq!(group.problems(id), [("DISK_LOW", format!("n{follower}"))]);
+    }
+}
+
+#[test]
+fn the_alarm_about_a_refused_stranger_ends_after_its_last_attempt() {
+    let (mut group, leader) = Group::healthy(1, |_| {});
+    let stranger = Hello { member: MemberId(9), cluster_token: "other".to_owned(), ..group.member(leader).hello(0) };
+    assert!(group.member(leader).handle_hello(&stranger, 0).is_err());
+    group.pass(50_000);
+    assert_eq!(group.problems(leader)[0].0, "PEER");
+    group.pass(12_000);
+    assert_eq!(group.problems(leader), []);
+}
+
+// Members whose states differ.
+
+impl Group {
+    /// A group whose members have all registered, with its leader and the followers.
+    fn settled(size: u64, change: impl Fn(&mut Config)) -> (Self, u64, Vec<u64>) {
+        let mut group = Self::with(size, change);
+        group.until("all are registered", |g| g.is_registered(size as usize));
+        group.agree();
+        let leader = group.leader();
+        let followers = group.others(leader);
+        (group, leader, followers)
+    }
+
+    /// Gives one member a key that the others lack, and commits an entry after that.
+    fn corrupt(&mut self, id: u64) {
+        self.member(id).corrupt(&put("wrong", &id.to_le_bytes()));
+        self.done(id, put("a", b"1"));
+    }
+
+    fn fault(&self, id: u64) -> Option<&str> {
+        self.nodes[self.at(id)].fault.as_deref()
+    }
+
+    fn refuses_writes(&mut self, id: u64) -> bool {
+        self.member(id).status().alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }))
+    }
+}
+
+#[test]
+fn a_member_that_catches_up_does_not_collect_all_changes() {
+    let (mut group, leader, followers) = Group::settled(3, |config| config.poll_work_max = 10_000);
+    group.crash(followers[0]);
+    for _ in 0..20 {
+        group.done(leader, put("a", &[1; 2_000]));
+    }
+    group.done(leader, put("last", b"1"));
+    group.start(followers[0]);
+    group.until("it has caught up", |g| g.member(followers[0]).machine().get(&key("last")).is_some());
+    assert!(group.nodes[group.at(followers[0])].restored > 0 && group.nodes[group.at(leader)].restored == 0);
+    assert_eq!(group.member(followers[0]).status().snapshot_index, 0);
+}
+
+#[test]
+fn only_the_member_whose_state_differs_stops() {
+    for is_leader in [true, false] {
+        let (mut group, leader, followers) = Group::settled(3, |_| {});
+        let wrong = if is_leader { leader } else { followers[0] };
+        group.corrupt(wrong);
+        group.until("it stops", |g| g.fault(wrong).is_some());
+        let advice = format!("tenure member replace n{wrong} NEW-NAME");
+        assert!(group.fault(wrong).unwrap().contains(&advice), "{:?}", group.fault(wrong));
+        group.crash(wrong);
+        let others = group.others(wrong);
+        let alarm = Alarm::Diverged { member: format!("n{wrong}") };
+        group.until("both report it", |g| others.iter().all(|id| g.member(*id).status().alarms.contains(&alarm)));
+        for id in &others {
+            group.crash(*id);
+            group.start(*id);
+        }
+        let leader = group.leader();
+        group.done(leader, put("b", b"2"));
+        assert!(group.value(leader, "a") && !group.value(leader, "wrong"));
+        let node = &group.nodes[group.at(wrong)];
+        let refusal = Member::open(node.disk.clone(), node.config.clone(), Millis(0)).err().unwrap();
+        assert!(refusal.to_string().contains(&advice), "{refusal}");
+    }
+}
+
+#[test]
+fn a_member_that_is_cut_off_from_a_part_of_the_majority_is_outvoted_too() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let (right, wrong) = (followers[0], followers[1]);
+    group.lost.insert((right, wrong));
+    group.corrupt(wrong);
+    group.until("it stops", |g| g.fault(wrong).is_some());
+    group.done(leader, put("b", b"2"));
+}
+
+#[test]
+fn a_tie_refuses_writes_until_the_absent_voter_breaks_it() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let (right, absent) = (followers[0], followers[1]);
+    group.crash(absent);
+    group.pass(5_000);
+    assert!(!group.refuses_writes(leader), "an absent member does not disagree");
+    group.corrupt(leader);
+    group.until("both refuse writes", |g| g.refuses_writes(leader) && g.refuses_writes(right));
+    group.pass(5_000);
+    for id in [leader, right] {
+        assert_eq!(group.member(id).submit(put("b", b"2")), Err(AdmissionError::StatesDiffer));
+        assert!(group.value(id, "a"), "reads still work");
+    }
+    group.start(absent);
+    group.until("the leader stops", |g| g.fault(leader).is_some() && !g.refuses_writes(right));
+    let leader = group.leader();
+    group.done(leader, put("b", b"2"));
+}
+
+#[test]
+fn the_state_that_an_operator_keeps_survives_a_restart() {
+    let (mut group, leader, followers) = Group::settled(2, |_| {});
+    group.corrupt(leader);
+    group.until("the tie", |g| g.refuses_writes(leader));
+    group.member(leader).submit(Txn::of(Op::MemberRemove { id: MemberId(followers[0]) })).unwrap();
+    group.until("writes resume", |g| !g.refuses_writes(leader));
+    group.crash(leader);
+    group.start(leader);
+    assert_eq!(group.leader(), leader);
+    assert!(group.value(leader, "wrong"));
+}
+
+#[test]
+fn a_disputed_state_wins_no_vote_by_a_snapshot() {
+    let (mut group, leader, followers) = Group::settled(3, small_files);
+    let (right, behind) = (followers[0], followers[1]);
+    group.crash(behind);
+    for _ in 0..8 {
+        group.done(leader, put("big", &[7; 40 << 10]));
+    }
+    group.corrupt(leader);
+    let index = group.member(leader).request_snapshot();
+    group.until("the wrong state is in a snapshot", |g| g.member(leader).status().snapshot_index >= index);
+    group.start(behind);
+    group.pass(15_000);
+    assert!(group.member(behind).status().snapshot_progress.is_some(), "it needs the snapshot");
+    assert!(group.member(behind).machine().get(&key("wrong")).is_none());
+    assert_eq!(group.fault(right), None);
+    assert!(group.refuses_writes(leader) && group.refuses_writes(right));
+}
+
+#[test]
+fn a_lagging_voter_gets_a_snapshot_that_no_majority_can_confirm() {
+    let (mut group, leader, followers) = Group::settled(3, small_files);
+    group.crash(followers[0]);
+    for _ in 0..8 {
+        group.done(leader, put("big", &[7; 40 << 10]));
+    }
+    group.crash(followers[1]);
+    group.crash(leader);
+    group.start(leader);
+    group.start(followers[0]);
+    group.until("it has the snapshot", |g| g.nodes[g.at(followers[0])].restored > 0);
+}
+
+#[test]
+fn the_last_voter_survives_a_power_loss_right_after_the_other_has_left() {
+    let (mut group, leader, followers) = Group::settled(2, |_| {});
+    group.member(leader).submit(Txn::of(Op::MemberRemove { id: MemberId(followers[0]) })).unwrap();
+    group.until("the other has stopped", |g| g.fault(followers[0]).is_some());
+    group.crash(leader);
+    group.start(leader);
+    assert_eq!(group.leader(), leader);
+    group.done(leader, put("a", b"1"));
+}
+
+#[test]
+fn the_last_member_gives_up_a_request_that_never_reached_the_former_leader() {
+    let (mut group, leader, followers) = Group::settled(2, |_| {});
+    let (last, now) = (followers[0], Millis(group.now));
+    let lost = group.member(last).submit(put("a", b"1")).unwrap();
+    group.member(last).poll(now, &mut Effects::default(), &mut |_, _, _| {}).unwrap();
+    group.member(leader).submit(Txn::of(Op::MemberRemove { id: MemberId(leader) })).unwrap();
+    assert_eq!(group.wait_for_completion(lost), Completion::Unknown);
+    assert_eq!(group.member(last).status().voters, [MemberId(last)]);
 }

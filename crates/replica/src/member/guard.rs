@@ -383,7 +383,6 @@ pub(super) fn is_leader_only(from: MemberId, txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match op {
         Op::Genesis { .. }
         | Op::RaiseBehaviour { .. }
-        | Op::Checksum { .. }
         | Op::CutHistory { .. }
         | Op::ReclaimMemory { .. }
         | Op::SessionExpire { .. }

@@ -87,7 +87,12 @@ impl<D: Disk> Member<D> {
             // connected.
             if !self.links.connected.contains_key(&hello.member) {
                 let is_known = self.is_known(hello.member);
-                self.links.record_problem(hello.member, format!("refused here: {}", refusal.reason), is_known);
+                self.links.record_problem(
+                    hello.member,
+                    format!("refused here: {}", refusal.reason),
+                    is_known,
+                    self.clock.elapsed,
+                );
             }
             return Err(refusal);
         }
@@ -140,7 +145,7 @@ impl<D: Disk> Member<D> {
         if !self.is_known(by) {
             return;
         }
-        self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), true);
+        self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), true, self.clock.elapsed);
         if refusal.fatal {
             self.registration.refusals.insert(by, (self.clock.elapsed, refusal.reason.clone()));
         }

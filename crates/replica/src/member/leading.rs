@@ -22,7 +22,7 @@
 //! # Time-based operations
 //!
 //! The state machine does nothing by itself. The leader proposes session expiries, history
-//! compaction, state checksums, and entries that only carry the current time.
+//! compaction, and entries that only carry the current time.
 
 use super::requests::{Requester, weight};
 use super::timers::Timer;
@@ -205,11 +205,15 @@ impl<D: Disk> Member<D> {
         self.propose_batch(origin, vec![Txn::of(genesis)], self.clock.elapsed).map(|_| ())
     }
 
-    /// Starts the deadlines of all sessions, once an entry of this leader's term has been applied.
+    /// Starts the deadlines of all sessions, and puts this member's memory limit into the state,
+    /// once an entry of this leader's term has been applied.
     pub(super) fn start_serving(&mut self) {
         let now = self.clock.elapsed;
         for (id, token, ttl_ms, checkpoint) in self.machine.session_times() {
             self.deadlines.start(now, id, token, ttl_ms, checkpoint);
+        }
+        if let Some(op) = self.machine.memory_limit_due() {
+            self.propose_soon(op);
         }
     }
 
@@ -302,8 +306,7 @@ impl<D: Disk> Member<D> {
         Some(self.deadlines.next().map_or(stamp, |at| at.min(stamp)))
     }
 
-    /// Proposes the leader's time-based operations that are due: session expiries, compaction and
-    /// state checksums.
+    /// Proposes the leader's time-based operations that are due: session expiries and compaction.
     pub(super) fn propose_due(&mut self) {
         if self.stopping || !self.is_leader() {
             return;
@@ -318,15 +321,7 @@ impl<D: Disk> Member<D> {
                 self.machine.autocompact(keep.keep_ms, keep.keep_revisions, keep.history_share_percent)
             }));
             due.extend(self.machine.reclaim_due());
-        }
-        // Makes the members compare their states. A member whose state differs stops.
-        if self.timers.is_due(Timer::CompareStates, now)
-            && let Some(op) = self.machine.checksum_due()
-        {
-            // The state machine keeps reporting a checksum comparison as due until one is applied,
-            // so use a timer to avoid proposing duplicates.
-            self.timers.reset(Timer::CompareStates, now);
-            due.push(op);
+            due.extend(self.machine.memory_limit_due());
         }
         due.into_iter().for_each(|op| self.propose_soon(op));
     }

@@ -52,8 +52,8 @@ pub(super) struct Link {
 #[derive(Default)]
 pub(super) struct Links {
     pub(super) connected: BTreeMap<MemberId, Link>,
-    /// Problems with peers that an operator should know about.
-    pub(super) problems: BTreeMap<MemberId, String>,
+    /// Problems with peers that an operator should know about, and when each last occurred.
+    pub(super) problems: BTreeMap<MemberId, (String, u64)>,
     /// The names and addresses that peers report for themselves. The membership table may lack a
     /// peer, or have an outdated address for it.
     pub(super) reported_addresses: BTreeMap<MemberId, (String, Vec<String>)>,
@@ -128,13 +128,15 @@ impl Links {
 
     // Problems with peers that are reported to the operator.
 
-    pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, is_known: bool) {
+    pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, is_known: bool, now: u64) {
         let max = if is_known { PROBLEMS_MAX } else { PROBLEMS_MAX / 4 };
-        let is_present = self.problems.contains_key(&peer);
-        // Only the first problem with an unknown peer is recorded.
-        let should_record = if is_present { is_known } else { self.problems.len() < max };
-        if should_record {
-            self.problems.insert(peer, problem);
+        let has_space = self.problems.len() < max;
+        match self.problems.get_mut(&peer) {
+            Some(known) if is_known => *known = (problem, now),
+            // Only the first problem with an unknown peer is recorded.
+            Some((_, at)) => *at = now,
+            None if has_space => drop(self.problems.insert(peer, (problem, now))),
+            None => {}
         }
     }
 }

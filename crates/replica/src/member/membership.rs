@@ -120,6 +120,7 @@ impl<D: Disk> Member<D> {
             && record.boots == boots
             && peer.is_none()
             && record.clients == clients
+            && record.ports == self.config.ports
             && record.behaviour == self.config.behaviour
             && *record.release == *self.config.release;
         self.timers.reset(Timer::Register, now);
@@ -132,6 +133,7 @@ impl<D: Disk> Member<D> {
             boots,
             peer: peer.unwrap_or_default(),
             clients,
+            ports: self.config.ports.clone(),
             behaviour: self.config.behaviour,
             release: self.config.release.as_str().into(),
         };

@@ -41,7 +41,9 @@
 //! | `inbox` and `decoded` (`guard.rs`), `outbox` | messages |
 //! | `raft` (`consensus.rs`), `lead`, `leader_tracker`, `early_vote` | who leads |
 //! | `links`, `registration` | the other members, and whether they accept this one |
+//! | `synced` | which members keep up with the leader |
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
+//! | `comparison` (`votes.rs`) | whether the members have the same state |
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
 //! `directory.rs` opens the data directory. `leading.rs` has the leader's work, `handshake.rs`
@@ -76,12 +78,17 @@ use sha2::Digest as _;
 use snapshot_fetch::SnapshotFetch;
 use snapshot_sender::SnapshotSender;
 use snapshots::Snapshots;
+use synced::SyncedMembers;
 use tenure_machine::{
     ApplyOutput, Batch, Index, Machine, MemberId, Origin, Position, Rejection, SessionId, SessionToken, Term, Ticket,
     Txn, WallTime,
 };
 use timers::{Timer, Timers};
+use votes::{Comparison, allowed_in_stalemate};
 
+pub use votes::removals_to_keep;
+
+mod comparison;
 mod consensus;
 mod directory;
 mod following;
@@ -90,6 +97,7 @@ mod handshake;
 mod leading;
 mod links;
 mod membership;
+mod memory_trend;
 mod outbox;
 mod reads;
 mod registration;
@@ -98,7 +106,9 @@ mod snapshot_fetch;
 mod snapshot_sender;
 mod snapshots;
 mod status;
+mod synced;
 mod timers;
+mod votes;
 
 /// Ticket numbers of reads and renewals start at this value, so that the ticket numbers of
 /// transactions have no gaps.
@@ -145,6 +155,8 @@ pub struct Member<D: Disk> {
     applied_at: u64,
     /// The output buffer for applying an entry, kept to reuse its allocations.
     applied: ApplyOutput,
+    /// The work of the entries that this poll has applied, in logical bytes.
+    work_in_poll: u64,
     clock: Clock,
 
     raft: Consensus,
@@ -162,15 +174,22 @@ pub struct Member<D: Disk> {
 
     links: Links,
     registration: Registration,
+    synced: SyncedMembers,
+    /// The lists `synced` and `unheard` of the stats that were sent last.
+    sent_lists: [Vec<u64>; 2],
+    comparison: Comparison,
 
     snapshots: Snapshots,
     sender: SnapshotSender,
     fetch: SnapshotFetch,
 
     space: FreeSpace,
+    memory_trend: memory_trend::MemoryTrend,
     timers: Timers,
     /// Alarms about this member's own disk and jobs, as opposed to its peers.
     alarms: Vec<Alarm>,
+    /// Alarms that the server has found outside of the data directory.
+    server_alarms: Vec<Alarm>,
     stopping: bool,
     faulty: bool,
 }
@@ -201,6 +220,7 @@ impl<D: Disk> Member<D> {
             outbox: Outbox::new(config.member, config.boot),
             reads: Reads::new(config.max_queued),
             space: FreeSpace::unknown(config.disk_reserve_bytes),
+            memory_trend: memory_trend::MemoryTrend::default(),
             disk,
             config,
             identity,
@@ -210,6 +230,7 @@ impl<D: Disk> Member<D> {
             wrote_at: 0,
             machine,
             applied_at: 0,
+            work_in_poll: 0,
             lead: None,
             deadlines: SessionDeadlines::default(),
             leader_tracker: LeaderTracker::new(),
@@ -217,11 +238,15 @@ impl<D: Disk> Member<D> {
             inbox: Inbox::default(),
             decoded: DecodedEntries::default(),
             links: Links::default(),
+            synced: SyncedMembers::default(),
+            sent_lists: Default::default(),
+            comparison: Comparison::default(),
             snapshots,
             sender: SnapshotSender::default(),
             fetch: SnapshotFetch::default(),
             timers: Timers::new(),
             alarms,
+            server_alarms: Vec::new(),
             stopping: false,
             faulty: false,
         })
@@ -261,6 +286,9 @@ impl<D: Disk> Member<D> {
 
     fn check_request(&self, txn: &Txn, size: usize) -> Result<(), AdmissionError> {
         self.check_available()?;
+        if self.comparison.stalemate.is_some() && !allowed_in_stalemate(txn) {
+            return Err(AdmissionError::StatesDiffer);
+        }
         if size > self.config.max_request_bytes {
             return Err(AdmissionError::TooLarge { bytes: size, max: self.config.max_request_bytes });
         }
@@ -278,11 +306,7 @@ impl<D: Disk> Member<D> {
         if is_overloaded {
             return Err(AdmissionError::Overloaded);
         }
-        if let Err(full) = self.machine.admit(txn)
-            && !self.machine.adds_no_state(txn)
-        {
-            return Err(AdmissionError::Memory(full));
-        }
+        self.machine.admit(txn).map_err(AdmissionError::Memory)?;
         self.machine.cost(txn).map_err(too_expensive)?;
         // Only the leader refuses requests because of a full disk. A follower forwards them, since
         // it has to write the resulting entries in any case.
@@ -381,7 +405,13 @@ impl<D: Disk> Member<D> {
             PeerMessage::Piece { index, offset, bytes } => self.fetch.piece(from, index, offset, bytes, now),
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
             PeerMessage::CannotFetch { .. } => self.raft.report_snapshot(from, raft::SnapshotStatus::Failure),
-            PeerMessage::Stats { stats: facts } => link.stats = Some(facts),
+            PeerMessage::Stats { stats } => {
+                if is_leader && !stats.synced.is_empty() {
+                    self.synced.adopt(&stats.synced, now + self.config.synced_window_ms());
+                }
+                link.stats = Some(stats);
+                self.handle_checksums(from);
+            }
             // Errors are ignored: the sender detects a failed leadership transfer by seeing that
             // the leader has not changed.
             PeerMessage::TransferLeadership { term, to } if term == self.raft.term() => {
@@ -425,6 +455,7 @@ impl<D: Disk> Member<D> {
                 Err(AdmissionError::Memory(_)) => ForwardRefusal::Memory,
                 Err(AdmissionError::TooExpensive(_)) => ForwardRefusal::TooExpensive,
                 Err(AdmissionError::DiskFull) => ForwardRefusal::DiskFull,
+                Err(AdmissionError::StatesDiffer) => ForwardRefusal::StatesDiffer,
                 Err(AdmissionError::Stopping) => ForwardRefusal::Stopping,
                 // `NotYet` means that this leader has applied fewer entries than the forwarding
                 // member, which is only temporary.
@@ -446,6 +477,7 @@ impl<D: Disk> Member<D> {
             ForwardRefusal::TooExpensive => {
                 Some(machine.cost(txn).map_or_else(too_expensive, |_| AdmissionError::Overloaded))
             }
+            ForwardRefusal::StatesDiffer => Some(AdmissionError::StatesDiffer),
             ForwardRefusal::DiskFull => Some(AdmissionError::DiskFull),
             ForwardRefusal::Overloaded => Some(AdmissionError::Overloaded),
         };
@@ -462,10 +494,11 @@ impl<D: Disk> Member<D> {
         if !self.raft.is_configured(from) || len == 0 {
             return;
         }
-        if self.snapshots.files.iter().any(|(kept, _)| *kept == index) {
-            self.sender.request_piece(from, index, offset, len, self.clock.elapsed);
-        } else {
+        if !self.snapshots.files.iter().any(|(kept, _)| *kept == index) {
             self.outbox.enqueue(from, Lane::Bulk, &PeerMessage::NoPiece { index });
+        } else if self.may_send_snapshot(index) {
+            // Otherwise the peer asks again after a while.
+            self.sender.request_piece(from, index, offset, len, self.clock.elapsed);
         }
     }
 
@@ -499,6 +532,8 @@ impl<D: Disk> Member<D> {
                     // The new snapshot is intact, so clear any alarm about a damaged one.
                     self.alarms.retain(|alarm| !matches!(alarm, Alarm::SnapshotDamaged { .. }));
                     self.raft.mut_store().newest = Some(offer);
+                    // A peer may be waiting for this snapshot, which is sent only after a round.
+                    self.timers.make_urgent(Timer::CompareStates);
                 }
                 SNAPSHOT_JOB
             }
@@ -591,6 +626,7 @@ impl<D: Disk> Member<D> {
         send: &mut SendFn<'_>,
     ) -> Result<PollToken, Fault> {
         let ticks = self.clock.advance(now);
+        self.work_in_poll = 0;
         if self.reads.is_paused {
             self.leader_tracker.leader_refused_at = Some(self.clock.elapsed);
         }
@@ -619,11 +655,13 @@ impl<D: Disk> Member<D> {
         send: &mut SendFn<'_>,
     ) -> Result<(), Fault> {
         self.refresh_free_space();
+        self.memory_trend.record(self.clock.elapsed, &self.machine.memory());
         self.propose_due();
         self.reconcile()?;
         self.register();
         self.propose()?;
         self.run_consensus(out, send)?;
+        self.compare_states(token.ticks > 0, send)?;
         self.complete_reads();
         if token.ticks > 0 {
             self.fail_overdue();
@@ -632,6 +670,8 @@ impl<D: Disk> Member<D> {
             }
             self.transfer_leadership_if_disk_full();
             self.report_snapshot_offers();
+        }
+        if self.track_synced() || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
             self.send_stats();
         }
         let more = self.housekeeping(out)?;
@@ -786,7 +826,9 @@ impl<D: Disk> Member<D> {
         // own sync. But a new term or vote must be on disk first.
         let mut messages = ready.take_messages();
         let sabotaged = self.config.sabotage == Some(Sabotage::SendBeforeSync);
-        if !is_vote || sabotaged {
+        // So must a change of the members: see `apply_conf_change`.
+        let changes_members = ready.committed_entries().iter().any(|e| e.entry_type != EntryType::EntryNormal);
+        if !(is_vote || changes_members) || sabotaged {
             self.outbox.enqueue_raft(std::mem::take(&mut messages))?;
             if self.config.sabotage == Some(Sabotage::AckBeforeSync) || sabotaged {
                 self.outbox.enqueue_raft(ready.take_persisted_messages())?;
@@ -921,6 +963,7 @@ impl<D: Disk> Member<D> {
         assert!(meta.index > applied, "a snapshot of entry {} would undo entry {applied}", meta.index);
         self.snapshots.abort(&mut self.machine);
         self.decoded.clear();
+        self.comparison = Comparison::default();
         let conf = metadata.get_conf_state().clone();
         self.log.reset(meta.index, meta.term, &conf);
         self.raft.mut_store().reset(meta.index, meta.term, conf);
@@ -1015,7 +1058,14 @@ impl<D: Disk> Member<D> {
         if (origin.member, origin.boot) == (self.config.member, self.config.boot) {
             self.requests.record_applied(origin.first, count);
         }
-        out.changes.append(&mut applied.changes);
+        // A member that catches up applies in one poll what took the leader minutes.
+        if self.work_in_poll < self.config.poll_work_max {
+            out.changes.append(&mut applied.changes);
+        } else {
+            out.restored |= !std::mem::take(&mut applied.changes).is_empty();
+        }
+        self.work_in_poll += applied.work;
+        self.snapshots.record_work(applied.work);
         let (leads, now) = (self.is_leader(), self.clock.elapsed);
         let events = applied.sessions.drain(..).filter(|_| leads);
         for (ticket, session, reply) in events.flat_map(|event| self.deadlines.handle_event(now, &event)) {
@@ -1048,6 +1098,11 @@ impl<D: Disk> Member<D> {
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fault> {
         let Some(conf) = self.raft.apply_change(entry)? else { return Ok(()) };
         self.log.conf_state(entry.index, &conf);
+        // A removed member stops for good when it learns of this commit. If a crash then took the
+        // leader back to the old configuration, it could wait for that member's vote forever.
+        if self.lead.is_some() {
+            self.flush()?;
+        }
         self.raft.mut_store().conf = (entry.index, conf);
         self.links.version += 1;
         self.timers.make_urgent(Timer::Reconcile);
@@ -1138,7 +1193,8 @@ impl<D: Disk> Member<D> {
 
     /// Fails requests that have waited for a quorum for longer than an election timeout.
     fn fail_overdue(&mut self) {
-        if self.raft.is_alone() {
+        // A member that has just become the only one may still wait for a former leader.
+        if self.raft.is_alone() && self.requests.sent.is_empty() {
             return;
         }
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
@@ -1176,6 +1232,10 @@ impl<D: Disk> Member<D> {
         self.sender.send(now, &mut out.jobs);
         out.jobs.iter().skip(jobs_before).for_each(|job| self.space.job_started(job));
         if now >= self.wrote_at + QUIET_MS {
+            if self.disk.wants_sample() && !self.disk_full() {
+                self.log.append_sync_marker();
+                self.flush()?;
+            }
             self.mark_synced()?;
         }
         let deadlines_are_due = self.is_leader() && self.deadlines.next().is_some_and(|at| at <= now);

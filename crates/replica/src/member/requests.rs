@@ -531,8 +531,8 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
         | Op::MemberInvite { .. }
         | Op::MemberRegister { .. } => true,
         Op::Explain | Op::Require(_) | Op::TreeConnect { .. } => true,
-        Op::Tree(write) => write.growth() == 0,
-        Op::Consul(write) => write.growth() == 0,
+        Op::Tree(write) => write.only_finalizes(),
+        Op::Consul(write) => write.only_finalizes(),
         Op::Call(logged) => logged.call.only_finalizes(),
         _ => false,
     })

@@ -61,6 +61,11 @@ impl Snapshots {
         self.files.last().copied().unwrap_or_default()
     }
 
+    /// Counts an expensive entry as a longer one, so that the replay after a restart stays short.
+    pub(super) fn record_work(&mut self, work: u64) {
+        self.log_bytes += work.saturating_sub(1 << 20) / 32;
+    }
+
     /// Starts a snapshot if one was requested, if `is_due` is set, or if the log has grown by
     /// `log_bytes_max` since the last snapshot.
     pub(super) fn start_if_due(

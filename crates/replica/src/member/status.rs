@@ -2,15 +2,25 @@
 
 use super::Member;
 use super::links::{SILENT_MS, SKEW_MS};
+use super::synced::Follower;
 use super::timers::Timer;
 use crate::clock::Millis;
 use crate::disk::Disk;
 use crate::effects::{Alarm, PeerStatus, Role, Status};
-use crate::peer::{Lane, MEMBERS_MAX, PeerMessage, PeerStats};
+use crate::health::{Health, MemberView, ProblemKind, assess};
+use crate::peer::{ALARMS_MAX, Lane, MEMBERS_MAX, PeerMessage, PeerStats, TEXT_MAX};
 use crate::store::all_members;
 use raft::StateRole;
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{Machine, MemberId, SessionId, WallTime};
+use tenure_machine::{Machine, MemberId, MemoryLevel, SessionId, WallTime};
+
+/// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
+/// itself, or the cluster would never be healthy again.
+const TORN_TAIL_ALARM_MS: u64 = 600_000;
+/// How long after its last attempt to connect a refused stranger is an alarm.
+const STRANGER_ALARM_MS: u64 = 60_000;
+/// A disk is nearly full if it has less space than this many reserves and another snapshot.
+const DISK_LOW_RESERVES: u64 = 4;
 
 impl<D: Disk> Member<D> {
     pub fn machine(&self) -> &Machine {
@@ -58,20 +68,41 @@ impl<D: Disk> Member<D> {
         self.inbox.take_reports()
     }
 
-    fn own_alarms(&self) -> Vec<Alarm> {
-        let mut alarms = self.alarms.clone();
+    /// Replaces the alarms that the server has found outside of the data directory, such as those
+    /// about certificates.
+    pub fn set_server_alarms(&mut self, alarms: Vec<Alarm>) {
+        self.server_alarms = alarms;
+    }
+
+    fn all_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = [&self.alarms[..], &self.server_alarms, &self.peer_alarms()].concat();
+        alarms.retain(|alarm| !matches!(alarm, Alarm::TornTail { .. }) || self.clock.elapsed < TORN_TAIL_ALARM_MS);
+        let (free, reserve) = (self.space.free(), self.config.disk_reserve_bytes);
         if self.disk_full() {
-            alarms.push(Alarm::DiskFull { free: self.space.free(), reserve: self.config.disk_reserve_bytes });
+            alarms.push(Alarm::DiskFull { free, reserve });
+        } else if free.saturating_sub(self.snapshots.newest().1) < reserve.saturating_mul(DISK_LOW_RESERVES) {
+            alarms.push(Alarm::DiskLow { free, reserve });
         }
+        let memory = self.machine.memory();
+        let level = memory.level();
+        if level > MemoryLevel::Normal {
+            let (largest, full_in_s) = (self.machine.largest_memory_use(), self.memory_full_in_s());
+            alarms.push(Alarm::Memory { level, used: memory.used, limit: memory.hard, largest, full_in_s });
+        }
+        alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
+        alarms.extend(self.stalemate_alarm().into_iter().chain(self.diverged_alarms()));
+        alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
+    }
+
+    fn memory_full_in_s(&self) -> Option<u64> {
+        self.memory_trend.full_in_s(self.clock.elapsed, &self.machine.memory(), self.config.autocompact.is_some())
     }
 
     pub fn status(&self) -> Status {
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let (store, conf) = (self.raft.store(), self.raft.conf());
         let (snapshot_index, snapshot_bytes) = self.snapshots.newest();
-        let mut alarms = self.own_alarms();
-        alarms.extend(self.peer_alarms());
         Status {
             member: self.config.member,
             name: self.config.name.clone(),
@@ -106,14 +137,93 @@ impl<D: Disk> Member<D> {
             waiting: self.requests.waiting.len(),
             leader_changes: self.leader_tracker.changes,
             refused_messages: self.inbox.invalid,
-            alarms,
+            memory_full_in_s: self.memory_full_in_s(),
+            alarms: self.all_alarms(),
         }
     }
 
+    /// Judges the health of the cluster from what this member knows. Sends no message.
+    pub fn health(&self) -> Health {
+        let (own, conf) = (self.config.member, self.raft.conf());
+        let live = self.machine.members().filter(|record| record.is_live()).map(|record| record.id.0);
+        let ids: BTreeSet<u64> = conf.voters.iter().copied().chain(live).chain([own.0]).collect();
+        let view = |id: MemberId| {
+            let is_connected = self.is_connected(id);
+            let (unheard, alarms) = match self.links.connected.get(&id).and_then(|link| link.stats.as_ref()) {
+                _ if id == own => (self.unheard_voters(), self.alarm_texts()),
+                Some(stats) if is_connected => (stats.unheard.clone(), stats.alarms.clone()),
+                _ => Default::default(),
+            };
+            let (name, is_voter) = (self.name_of(id), conf.voters.contains(&id.0));
+            MemberView { id, name, is_voter, is_connected, is_synced: self.is_synced(id), unheard, alarms }
+        };
+        let leader = self.raft.leader().filter(|_| self.raft.is_alone() || self.has_quorum_contact());
+        assess(leader, ids.into_iter().map(MemberId).map(view).collect())
+    }
+
+    /// On the leader, updates which members are synced. Returns whether that has changed.
+    pub(super) fn track_synced(&mut self) -> bool {
+        if self.lead.is_none() {
+            return false;
+        }
+        let (now, window_ms) = (self.clock.elapsed, self.config.synced_window_ms());
+        let (links, last_index) = (&self.links.connected, self.raft.store().last_index());
+        let own = Follower { id: self.config.member, matched: last_index, last_response_at: now };
+        let mut has_changed = self.synced.record(&own, last_index, now, window_ms);
+        has_changed |= self.synced.expire(now, |id| id == own.id || links.contains_key(&id));
+        for (&id, link) in links {
+            if let Some(last_response_at) = link.last_response_at {
+                let follower = Follower { id, matched: self.raft.matched(id), last_response_at };
+                has_changed |= self.synced.record(&follower, last_index, now, window_ms);
+            }
+        }
+        has_changed
+    }
+
+    fn is_synced(&self, id: MemberId) -> bool {
+        match self.raft.leader() {
+            None => false,
+            Some(leader) if leader == id => true,
+            // The leader's first list is on its way.
+            Some(_) if self.lead.is_none() && self.synced.is_empty() => self.is_connected(id),
+            Some(_) => self.synced.contains(id),
+        }
+    }
+
+    fn is_connected(&self, id: MemberId) -> bool {
+        let last_message_at = self.links.connected.get(&id).map(|link| link.last_message_at);
+        id == self.config.member || last_message_at.is_some_and(|at| self.clock.elapsed < at + SILENT_MS)
+    }
+
+    fn unheard_voters(&self) -> Vec<u64> {
+        let voters = self.raft.conf().voters.iter().copied();
+        voters.filter(|id| !self.is_connected(MemberId(*id))).take(MEMBERS_MAX).collect()
+    }
+
+    /// The kind and the text of the worst alarms, within the limits of a peer message.
+    fn alarm_texts(&self) -> Vec<(ProblemKind, String)> {
+        let mut alarms = self.all_alarms();
+        alarms.sort_by_key(|alarm| std::cmp::Reverse(alarm.kind().level()));
+        let text = |alarm: &Alarm| {
+            let text = alarm.to_string();
+            text.char_indices().take_while(|(at, c)| at + c.len_utf8() <= TEXT_MAX).map(|(_, c)| c).collect()
+        };
+        alarms.iter().take(ALARMS_MAX).map(|alarm| (alarm.kind(), text(alarm))).collect()
+    }
+
+    /// Sends the stats if they are due, or if a member's standing has changed.
     pub(super) fn send_stats(&mut self) {
-        if !self.timers.fire_if_due(Timer::SendStats, self.clock.elapsed) {
+        let now = self.clock.elapsed;
+        let synced = self.synced.ids().filter(|_| self.lead.is_some());
+        let lists = [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), self.unheard_voters()];
+        if !self.timers.fire_if_due(Timer::SendStats, now) && lists == self.sent_lists {
             return;
         }
+        self.sent_lists.clone_from(&lists);
+        let [synced, unheard] = lists;
+        let mut problems = std::mem::take(&mut self.links.problems);
+        problems.retain(|id, (_, at)| self.is_known(*id) || now < *at + STRANGER_ALARM_MS);
+        self.links.problems = problems;
         let live = self.machine.members().filter(|r| r.is_live()).map(|r| r.id.0);
         let members: BTreeSet<u64> = all_members(self.raft.conf()).chain(live).collect();
         let stats = PeerStats {
@@ -124,23 +234,31 @@ impl<D: Disk> Member<D> {
             disk_full: self.disk_full(),
             log_bytes: self.log.file_bytes(),
             memory: self.machine.memory().used,
-            alarms: self.own_alarms().iter().map(|a| a.to_string().chars().take(200).collect()).take(8).collect(),
+            alarms: self.alarm_texts(),
+            synced,
+            unheard,
+            checksums: self.comparison.report(),
+            confirmed: self.comparison.confirmed,
         };
         for peer in self.links.connected.keys() {
             self.outbox.enqueue(*peer, Lane::Messages, &PeerMessage::Stats { stats: stats.clone() });
         }
     }
 
+    pub(super) fn name_of(&self, id: MemberId) -> String {
+        let known = self.machine.member(id).map(|r| r.name.to_string());
+        let configured = || self.config.peers.iter().find(|(p, ..)| *p == id).map(|p| p.1.clone());
+        known.or_else(configured).unwrap_or_else(|| id.to_string())
+    }
+
     fn peer_alarms(&self) -> Vec<Alarm> {
-        let name = |id: MemberId| {
-            let known = self.machine.member(id).map(|r| r.name.to_string());
-            let configured = || self.config.peers.iter().find(|(p, ..)| *p == id).map(|p| p.1.clone());
-            known.or_else(configured).unwrap_or_else(|| id.to_string())
-        };
+        let name = |id: MemberId| self.name_of(id);
         let skewed = self.links.connected.iter().filter(|(_, link)| link.skew_ms.unsigned_abs() > SKEW_MS);
         let skewed = skewed.map(|(id, link)| Alarm::ClockSkew { member: name(*id), ms: link.skew_ms });
         let problems = self.links.problems.iter().filter(|(id, _)| !self.is_removed(**id));
-        skewed.chain(problems.map(|(id, reason)| Alarm::Peer { member: name(*id), reason: reason.clone() })).collect()
+        skewed
+            .chain(problems.map(|(id, (reason, _))| Alarm::Peer { member: name(*id), reason: reason.clone() }))
+            .collect()
     }
 
     /// The status of every member in the table, as this member sees it.
@@ -155,11 +273,13 @@ impl<D: Disk> Member<D> {
                 let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at));
                 PeerStatus {
                     record: r.clone(),
-                    is_connected: r.id == self.config.member || last_contact_ms.is_some_and(|ms| ms < SILENT_MS),
+                    is_connected: self.is_connected(r.id),
+                    is_synced: self.is_synced(r.id),
                     last_contact_ms,
                     matched: self.lead.as_ref().and_then(|_| self.raft.progress(r.id)).map(|p| p.matched),
                     stats: link.and_then(|l| l.stats.clone()),
                     skew_ms: link.map_or(0, |l| l.skew_ms),
+                    checksum: self.comparison.stalemate.as_ref().and_then(|votes| votes.get(&r.id).copied()),
                 }
             })
             .collect()

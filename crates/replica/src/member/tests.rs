@@ -53,7 +53,6 @@ pub(super) fn session(id: u64, ttl_ms: u64) -> SessionCreate {
         on_expire: OnExpire::Delete,
         name: "".into(),
         metadata: Vec::new(),
-        alias: None,
         secret: None,
     }
 }
@@ -875,6 +874,18 @@ fn history_is_compacted_by_age() {
 }
 
 // Tickets and limits.
+
+/// A replay must refuse the same writes as the first run, whatever the flags are by then.
+#[test]
+fn the_leaders_memory_limit_is_part_of_the_log() {
+    let memory = tenure_machine::MemoryLimits { soft: 0, hard: 50_000 };
+    let mut rig = Rig::new(Config { memory, ..config(1) });
+    assert!(rig.run(put("large", &vec![0; 60_000])).result.is_err());
+    rig.ok(put("small", b"v"));
+    let mut rig = Rig::on(rig.crash(), config(2));
+    assert!(rig.value("large").is_none() && rig.value("small").is_some());
+    rig.ok(put("large", &vec![0; 60_000]));
+}
 
 #[test]
 fn tickets_from_before_a_restart_never_reach_new_callers() {

@@ -14,7 +14,7 @@ pub(super) enum Timer {
     SendStats,
     /// Transfers leadership to another member if the leader's disk is full.
     TransferOnFullDisk,
-    /// Makes all members compare checksums of their states.
+    /// Begins a round in which all members compare checksums of their states.
     CompareStates,
     /// Removes old history and other obsolete state.
     CompactHistory,
@@ -32,8 +32,13 @@ impl Timer {
         match self {
             Self::ReclaimMemory => 20,
             Self::Reconcile => 200,
-            Self::Register | Self::AddFounders | Self::RaiseBehaviour | Self::SendStats | Self::CompactHistory => 1_000,
-            Self::CompareStates | Self::RetryJobs => 5_000,
+            Self::Register
+            | Self::AddFounders
+            | Self::RaiseBehaviour
+            | Self::SendStats
+            | Self::CompactHistory
+            | Self::CompareStates => 1_000,
+            Self::RetryJobs => 5_000,
             Self::TransferOnFullDisk => 10_000,
         }
     }

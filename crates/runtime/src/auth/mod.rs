@@ -172,8 +172,9 @@ impl Context {
     /// Authenticates and authorizes the caller of a call, and returns this context with the caller
     /// as the principal.
     pub async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
-        self.audit_entry.clone_from(&call.audit_entry);
+        self.handle.audit_entry.clone_from(&call.audit_entry);
         self.peer = call.peer;
+        self.budget = call.budget.clone();
         // The caller may have logged in at a member that has already enabled access control. If
         // this lagging member treated the caller as anonymous, the caller would be refused once the
         // member caught up.

@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::Disk;
 
+use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
 use crate::metrics::DurationHistogram;
 
@@ -76,6 +77,7 @@ struct DiskShared {
     fsync: bool,
     files: Mutex<BTreeMap<String, Arc<File>>>,
     syncs: Arc<DurationHistogram>,
+    recent_syncs: Mutex<RecentSyncs>,
     /// Set once the path refers to another directory, or no longer exists.
     is_replaced: AtomicBool,
     /// The current size of the reserve file.
@@ -107,6 +109,7 @@ impl FsDisk {
                 fsync,
                 files: Mutex::default(),
                 syncs: Arc::new(DurationHistogram::new(SYNC_BOUNDS)),
+                recent_syncs: Mutex::default(),
                 is_replaced: AtomicBool::new(false),
                 reserve: Mutex::new(0),
             }),
@@ -335,7 +338,12 @@ impl Disk for FsDisk {
         }
         let started = std::time::Instant::now();
         let synced = self.file(name)?.sync_data();
-        self.shared.syncs.record(started.elapsed());
+        let took = started.elapsed();
+        self.shared.syncs.record(took);
+        // Jobs sync whole snapshots, which takes long on any disk.
+        if self.uses_reserve {
+            lock(&self.shared.recent_syncs).record(started + took, took);
+        }
         synced
     }
 
@@ -371,6 +379,14 @@ impl Disk for FsDisk {
 
     fn reserved_bytes(&mut self) -> u64 {
         *self.reserve()
+    }
+
+    fn slow_sync_ms(&self) -> Option<u64> {
+        lock(&self.shared.recent_syncs).slow_median().map(|took| took.as_millis() as u64)
+    }
+
+    fn wants_sample(&self) -> bool {
+        lock(&self.shared.recent_syncs).wants_sample()
     }
 }
 

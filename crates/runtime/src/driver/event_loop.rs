@@ -64,9 +64,8 @@ pub enum DriverEvent {
     },
     /// A batch of requests that arrived together on one stream.
     Requests {
-        response_queue: Arc<ResponseQueue>,
         principal: Principal,
-        requests: Vec<(Tag, Request)>,
+        requests: Vec<(Request, ReplyTo)>,
     },
     Query {
         query: QueryFn,
@@ -97,6 +96,8 @@ pub enum DriverEvent {
     WantSnapshot {
         reply: oneshot::Sender<u64>,
     },
+    /// The alarms that the server has found outside of the data directory.
+    ServerAlarms(Vec<Alarm>),
     /// Wakes the driver, because the channel of a long read may have capacity again.
     Wake,
     /// The majority is lost: fail all pending writes with an unknown outcome.
@@ -330,7 +331,9 @@ async fn deliver_responses(mut responses: tokio::sync::mpsc::UnboundedReceiver<R
 /// space.
 fn is_same(one: &Alarm, other: &Alarm) -> bool {
     match (one, other) {
-        (Alarm::DiskFull { .. }, Alarm::DiskFull { .. }) => true,
+        (Alarm::DiskFull { .. } | Alarm::DiskLow { .. } | Alarm::SlowDisk { .. } | Alarm::Memory { .. }, _) => {
+            one.kind() == other.kind()
+        }
         (Alarm::ClockSkew { member: one, .. }, Alarm::ClockSkew { member: other, .. }) => one == other,
         _ => one == other,
     }
@@ -495,7 +498,21 @@ impl DriverLoop {
         }
     }
 
+    /// Marks the audited writes that have changed something that watchers see. That
+    /// distinguishes a heartbeat that changes the health of a service from a mere renewal.
+    fn mark_visible_writes(&mut self, effects: &Effects) {
+        for (ticket, completion) in &effects.completions {
+            if let Completion::Done(reply) = completion
+                && let Some(TicketWaiter::Write(ReplyTo::Audited(audited))) = self.waiters.get_mut(&ticket.number)
+            {
+                let found = effects.changes.binary_search_by_key(&reply.revision, |it| it.record.mod_revision());
+                audited.0.is_visible = found.is_ok();
+            }
+        }
+    }
+
     fn publish(&mut self, effects: &mut Effects) {
+        self.mark_visible_writes(effects);
         let revision = self.member.machine().revision();
         debug_assert!(revision >= self.published, "the revision went back from {} to {}", self.published.0, revision.0);
         debug_assert!(
@@ -605,7 +622,6 @@ impl DriverLoop {
             self.member.contact_at(),
         );
         self.handle.identity.set_dropped(machine.dropped_bytes());
-        self.handle.identity.set_memory(machine.memory());
     }
 
     /// Publishes users and namespaces before any reply of this iteration, and ends the watches of
@@ -633,29 +649,34 @@ impl DriverLoop {
     }
 
     /// Logs each alarm once when it begins, and once when it ends.
-    fn log_alarms(&mut self, alarms: &[Alarm]) {
+    fn log_alarms(&mut self, mut alarms: Vec<Alarm>) {
+        // The audit log reports its own trouble. It may be blocked on the stream of this log.
+        alarms.retain(|alarm| !matches!(alarm, Alarm::AuditLog { .. }));
         for alarm in alarms.iter().filter(|alarm| !self.logged_alarms.iter().any(|known| is_same(known, alarm))) {
             tracing::warn!("{alarm}");
         }
         for known in self.logged_alarms.iter().filter(|known| !alarms.iter().any(|alarm| is_same(known, alarm))) {
             tracing::info!("resolved: {known}");
         }
-        self.logged_alarms = alarms.to_vec();
+        self.logged_alarms = alarms;
     }
 
     fn publish_stats(&mut self) {
         let status = self.member.status();
-        self.log_alarms(&status.alarms);
+        self.log_alarms(status.alarms.clone());
         let machine = self.member.machine();
         let namespaces = machine.namespaces().iter();
         let namespaces = namespaces.map(|(id, (name, _))| (name.clone(), machine.usage(*id), machine.open_jobs(*id)));
         let stats = MemberStats {
             status: Some(status),
+            health: Some((self.member.health(), std::time::Instant::now())),
             counts: machine.counts(),
             lock_counts: machine.lock_counts(),
             jobs: machine.job_counts(),
             counters: machine.metrics().clone(),
             memory: machine.memory(),
+            memory_by_kind: machine.memory_by_kind(),
+            undecided_records: machine.undecided_records(),
             znodes: machine.znode_count(),
             znode_watches: self.dispatcher.znode_watch_count(),
             namespaces: namespaces.collect(),
@@ -669,9 +690,9 @@ impl DriverLoop {
     fn handle_event(&mut self, event: DriverEvent) {
         match event {
             DriverEvent::Request { request, principal, caller } => self.request(request, &principal, caller),
-            DriverEvent::Requests { response_queue, principal, requests } => {
-                for (tag, request) in requests {
-                    self.request(request, &principal, ReplyTo::Stream(response_queue.clone(), tag));
+            DriverEvent::Requests { principal, requests } => {
+                for (request, caller) in requests {
+                    self.request(request, &principal, caller);
                 }
             }
             DriverEvent::Query { query, is_expensive, consistency, principal } => {
@@ -698,6 +719,7 @@ impl DriverLoop {
             DriverEvent::WantSnapshot { reply } => {
                 let _ = reply.send(self.member.request_snapshot());
             }
+            DriverEvent::ServerAlarms(alarms) => self.member.set_server_alarms(alarms),
             DriverEvent::Wake => {}
             DriverEvent::FailPendingWrites => self.fail_pending_writes(),
             DriverEvent::Stop => self.stopping = true,
@@ -763,7 +785,7 @@ impl DriverLoop {
     /// could affect the result, the renewals wait at the read barrier.
     fn renew(&mut self, renewals: Renewals, principal: &Principal, caller: ReplyTo) {
         let machine = self.member.machine();
-        let is_known = |(session, _): &SessionRef| machine.session_exists(renewals.namespace, *session);
+        let is_known = |(session, _): &SessionRef| machine.session_exists(renewals.api, renewals.namespace, *session);
         let can_authorize = machine.access_mode() == AccessMode::Off || self.member.is_leader();
         if can_authorize && renewals.sessions.iter().all(is_known) {
             self.renew_now(&renewals, principal, caller);
@@ -772,7 +794,7 @@ impl DriverLoop {
         }
     }
 
-    fn renew_now(&mut self, Renewals { namespace, sessions }: &Renewals, principal: &Principal, caller: ReplyTo) {
+    fn renew_now(&mut self, Renewals { api, namespace, sessions }: &Renewals, principal: &Principal, caller: ReplyTo) {
         self.next_renewal += 1;
         let number = self.next_renewal;
         let (left, revision) = (sessions.len(), self.member.machine().revision());
@@ -786,7 +808,7 @@ impl DriverLoop {
             let checked = match token {
                 // Querying the remaining time of a session needs no permission.
                 TTL_QUERY => Ok(()),
-                _ if !machine.session_exists(*namespace, session) => Err(Rejection::SessionExpired { session }),
+                _ if !machine.session_exists(*api, *namespace, session) => Err(Rejection::SessionExpired { session }),
                 _ => machine.may_use(principal.principal_ref_in(machine), *namespace, session).map_err(Rejection::from),
             };
             if let Err(refusal) = checked {
@@ -995,9 +1017,9 @@ impl DriverLoop {
         for event in queue.ready() {
             match event {
                 DriverEvent::Request { caller, .. } => self.responses.reply(caller, Err(RequestError::Stopping)),
-                DriverEvent::Requests { response_queue, requests, .. } => {
-                    for (tag, _) in requests {
-                        self.responses.reply(ReplyTo::Stream(response_queue.clone(), tag), Err(RequestError::Stopping));
+                DriverEvent::Requests { requests, .. } => {
+                    for (_, caller) in requests {
+                        self.responses.reply(caller, Err(RequestError::Stopping));
                     }
                 }
                 DriverEvent::Query { query, .. } => query(Err(RequestError::Stopping)),

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use tenure_machine::{
     Counts, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NamespaceId, PrincipalRef, Range,
-    RangeReply, Record, Rejection, Reply, Revision, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
+    RangeReply, Record, Rejection, Reply, Revision, SessionApi, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
 };
-use tenure_replica::{AdmissionError, Member, Millis, Renewal, Status, TTL_QUERY};
+use tenure_replica::{AdmissionError, Alarm, Health, Member, Millis, Renewal, Status, TTL_QUERY};
 use tokio::sync::oneshot;
 
+use crate::audit::AuditEntry;
 use crate::driver::disk_fs::FsDisk;
 use crate::driver::event_loop::{DriverEvent, DriverLoop};
 #[cfg(test)]
@@ -60,7 +61,10 @@ impl std::fmt::Display for RequestError {
             Self::Unknown => f.write_str("the response was lost: the call may or may not have taken effect"),
             Self::Refused(AdmissionError::NoQuorum) => f.write_str("this member knows no leader with a majority"),
             Self::Refused(AdmissionError::Memory(overload)) => {
-                write!(f, "the state is full ({overload}, --memory-hard-limit); deleting and releasing still work")
+                write!(
+                    f,
+                    "the state is full ({overload}, --memory-hard-limit), because its history is not compacted yet: try again, or compact it; deleting and releasing still work"
+                )
             }
             Self::Refused(AdmissionError::DiskFull) => {
                 f.write_str("the disk of this member is full; deleting and releasing still work")
@@ -108,7 +112,18 @@ impl Request {
         }
         self
     }
+
+    /// The destination of the reply. For a write, that includes the audit log.
+    fn reply_to(&self, caller: ReplyTo, entry: Option<&Arc<AuditEntry>>) -> ReplyTo {
+        match (self, entry) {
+            (Self::Write(txn), Some(entry)) => ReplyTo::Audited(Box::new((entry.begin_write(txn.may_wait()), caller))),
+            _ => caller,
+        }
+    }
 }
+
+/// A request of a stream, with its tag and its own audit log entry, if it has one.
+pub type AuditedRequest = (Tag, Request, Option<Arc<AuditEntry>>);
 
 pub enum Read {
     Get(Key),
@@ -196,14 +211,16 @@ pub type SessionRef = (SessionId, SessionToken);
 
 /// Sessions of one namespace to renew.
 pub struct Renewals {
+    /// The caller's API. Sessions that it cannot use count as ended.
+    pub api: SessionApi,
     pub namespace: NamespaceId,
     pub sessions: Vec<SessionRef>,
 }
 
-/// Renews sessions in the default namespace, which holds all etcd leases.
-impl From<Vec<SessionRef>> for Renewals {
-    fn from(sessions: Vec<SessionRef>) -> Self {
-        Self { namespace: NamespaceId::DEFAULT, sessions }
+impl Renewals {
+    /// Renews sessions in the default namespace, which holds those of all compatible APIs.
+    pub fn of(api: SessionApi, sessions: Vec<SessionRef>) -> Self {
+        Self { api, namespace: NamespaceId::DEFAULT, sessions }
     }
 }
 
@@ -272,11 +289,15 @@ pub struct DriverMetrics {
 #[derive(Clone, Debug, Default)]
 pub struct MemberStats {
     pub status: Option<Status>,
+    /// The health of the cluster, and when this member judged it.
+    pub health: Option<(Health, std::time::Instant)>,
     pub counts: Counts,
     pub lock_counts: LockCounts,
     pub jobs: JobCounts,
     pub counters: MachineMetrics,
     pub memory: Memory,
+    pub memory_by_kind: [(&'static str, u64); 10],
+    pub undecided_records: u64,
     pub znodes: u64,
     pub znode_watches: u64,
     /// Name, usage and open jobs of each namespace except `default`.
@@ -292,6 +313,8 @@ pub struct Handle {
     shared: Arc<DriverShared>,
     /// The principal on whose behalf requests are sent.
     pub principal: Principal,
+    /// The current call's audit log entry, if it has one. It gets the outcome of each write.
+    pub audit_entry: Option<Arc<AuditEntry>>,
 }
 
 impl std::ops::Deref for Handle {
@@ -342,7 +365,7 @@ impl Handle {
 
 impl Handle {
     pub(crate) fn new(shared: DriverShared) -> Self {
-        Self { shared: Arc::new(shared), principal: Principal::default() }
+        Self { shared: Arc::new(shared), principal: Principal::default(), audit_entry: None }
     }
 
     fn send(&self, event: DriverEvent) -> Result<(), RequestError> {
@@ -384,19 +407,29 @@ impl Handle {
 
     /// Sends one request and waits for its reply.
     pub async fn request(&self, request: Request) -> Outcome {
+        let is_write = matches!(request, Request::Write(_));
         // The driver replies to every caller before it ends, unless it panicked. After a panic, a
         // write may have been applied.
-        let lost = if matches!(request, Request::Write(_)) { RequestError::Unknown } else { RequestError::Stopping };
+        let lost = if is_write { RequestError::Unknown } else { RequestError::Stopping };
         let (reply, receiver) = oneshot::channel();
-        let caller = ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() };
+        let entry = self.audit_entry.as_ref().filter(|_| is_write);
+        let caller = request.reply_to(ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() }, entry);
         let event = DriverEvent::Request {
             request: request.with_principal(&self.principal),
             principal: self.principal.clone(),
             caller,
         };
-        let iteration = self.count(self.events.gather(event))?;
-        iteration.await;
-        receiver.await.unwrap_or(Err(lost))
+        let outcome = match self.count(self.events.gather(event)) {
+            Ok(iteration) => {
+                iteration.await;
+                receiver.await.unwrap_or(Err(lost))
+            }
+            Err(failure) => Err(failure),
+        };
+        if let Some(entry) = entry.filter(|_| !matches!(outcome, Err(RequestError::Unknown))) {
+            entry.outcome_received();
+        }
+        outcome
     }
 
     pub async fn write(&self, txn: Txn) -> Result<Reply, RequestError> {
@@ -412,12 +445,14 @@ impl Handle {
     }
 
     /// Sends a write for a caller that has already disconnected. Waits for queue capacity in the
-    /// background, and drops the reply.
+    /// background, and drops the reply. The audit log shows it as a cleanup after the call.
     pub fn write_detached(&self, txn: Txn) {
         let handle = self.clone();
+        let entry = self.audit_entry.as_ref().map(|entry| Arc::new(entry.for_cleanup()));
         tokio::spawn(async move {
             let request = Request::Write(txn).with_principal(&handle.principal);
             let caller = ReplyTo::Call { sender: oneshot::channel().0, _memory: None };
+            let caller = request.reply_to(caller, entry.as_ref());
             handle.send_waiting(DriverEvent::Request { request, principal: handle.principal.clone(), caller }).await
         });
     }
@@ -466,7 +501,7 @@ impl Handle {
         sessions: impl IntoIterator<Item = SessionId>,
     ) -> Result<BTreeMap<SessionId, u64>, RequestError> {
         let queries: Vec<_> = sessions.into_iter().map(|session| (session, TTL_QUERY)).collect();
-        let (replies, _) = self.renew(queries.into()).await?;
+        let (replies, _) = self.renew(Renewals::of(SessionApi::Native, queries)).await?;
         Ok(replies.iter().flatten().map(|it| (it.renewal.session, it.renewal.ttl_ms)).collect())
     }
 
@@ -476,15 +511,25 @@ impl Handle {
         queue: &Arc<ResponseQueue>,
         requests: Vec<(Tag, Request)>,
     ) -> Result<(), RequestError> {
-        let requests: Vec<_> =
-            requests.into_iter().map(|(tag, request)| (tag, request.with_principal(&self.principal))).collect();
+        let requests = requests.into_iter().map(|(tag, request)| (tag, request, None));
+        self.request_all_audited(queue, requests.collect()).await
+    }
+
+    /// Like `request_all`, for requests that have their own lines in the audit log. A write without
+    /// an entry of its own uses the stream's.
+    pub async fn request_all_audited(
+        &self,
+        queue: &Arc<ResponseQueue>,
+        requests: Vec<AuditedRequest>,
+    ) -> Result<(), RequestError> {
+        let prepare = |(tag, request, entry): AuditedRequest| {
+            let entry = entry.as_ref().or(self.audit_entry.as_ref());
+            let caller = request.reply_to(ReplyTo::Stream(queue.clone(), tag), entry);
+            (request.with_principal(&self.principal), caller)
+        };
+        let requests: Vec<_> = requests.into_iter().map(prepare).collect();
         self.metrics.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
-        self.send_low_priority(DriverEvent::Requests {
-            response_queue: queue.clone(),
-            principal: self.principal.clone(),
-            requests,
-        })
-        .await
+        self.send_low_priority(DriverEvent::Requests { principal: self.principal.clone(), requests }).await
     }
 
     /// Starts watches, or requests their next slices of history.
@@ -577,6 +622,11 @@ impl Handle {
     /// their results.
     pub(crate) async fn fail_pending_writes(&self) {
         let _ = self.send_waiting(DriverEvent::FailPendingWrites).await;
+    }
+
+    /// Replaces the alarms that the server has found outside of the data directory.
+    pub async fn set_server_alarms(&self, alarms: Vec<Alarm>) {
+        let _ = self.send_waiting(DriverEvent::ServerAlarms(alarms)).await;
     }
 
     /// Returns the member's statistics, which are updated about once a second.

@@ -1,8 +1,8 @@
 //! The member's fields in response headers, and the age of its data.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use tenure_machine::{LogTime, Memory};
+use tenure_machine::LogTime;
 use tenure_replica::Millis;
 
 use crate::clock::now;
@@ -32,7 +32,6 @@ pub struct Identity {
     contact_at: AtomicU64,
     /// The total bytes of old key versions that compaction has dropped.
     dropped: AtomicU64,
-    is_short_of_memory: AtomicBool,
 }
 
 impl Identity {
@@ -49,16 +48,6 @@ impl Identity {
 
     pub fn set_dropped(&self, bytes: u64) {
         self.dropped.store(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn set_memory(&self, memory: Memory) {
-        let is_short = memory.hard > 0 && memory.used > memory.hard / 4 * 3;
-        self.is_short_of_memory.store(is_short, Ordering::Relaxed);
-    }
-
-    /// True if the state uses more than three quarters of its limit.
-    pub fn is_short_of_memory(&self) -> bool {
-        self.is_short_of_memory.load(Ordering::Relaxed)
     }
 
     /// The total bytes of old key versions that compaction has dropped.

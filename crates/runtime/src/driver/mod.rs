@@ -15,3 +15,4 @@ pub mod peer_rtt;
 pub mod principal;
 pub mod reads;
 pub mod response_queue;
+mod slow_syncs;

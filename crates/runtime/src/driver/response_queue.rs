@@ -16,9 +16,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use tenure_machine::{Change, Revision};
+use tenure_machine::{Change, OpReply, Rejection, Revision, RuleErrorCode, TreeReply, ZnodeError};
+use tenure_replica::AdmissionError;
 use tokio::sync::{Notify, oneshot};
 
+use crate::audit::AuditedWrite;
+use crate::call::Code;
 use crate::driver::handle::{DriverReply, ReadResult, RequestError};
 use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::limits::offload::drop_in_background;
@@ -47,6 +50,8 @@ pub enum ReplyTo {
         _memory: Option<Arc<MemoryPermit>>,
     },
     Stream(Arc<ResponseQueue>, Tag),
+    /// The audit log gets the outcome first, even if the caller has stopped waiting.
+    Audited(Box<(AuditedWrite, ReplyTo)>),
 }
 
 impl ReplyTo {
@@ -55,8 +60,34 @@ impl ReplyTo {
         match self {
             Self::Call { sender, .. } => sender.is_closed(),
             Self::Stream(queue, _) => queue.is_closed(),
+            Self::Audited(audited) => audited.1.is_closed(),
         }
     }
+}
+
+/// The outcome of a write in any protocol, for the audit log: its revision, or a gRPC code.
+fn audited_outcome(outcome: &Outcome) -> Result<u64, Code> {
+    let reply = match outcome {
+        Ok(DriverReply::Write(written)) => &written.reply,
+        Ok(_) | Err(RequestError::Unknown) => return Err(Code::Unknown),
+        Err(RequestError::Denied(_)) => return Err(Code::PermissionDenied),
+        Err(RequestError::Refused(AdmissionError::DiskFull)) => return Err(Code::ResourceExhausted),
+        Err(_) => return Err(Code::Unavailable),
+    };
+    Err(match reply.result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause) {
+        Ok(Some(OpReply::Tree(TreeReply::Failed { reason: ZnodeError::NoAuth, .. }))) => Code::PermissionDenied,
+        Ok(Some(OpReply::Tree(TreeReply::Failed { .. }))) => Code::FailedPrecondition,
+        Ok(_) => return Ok(reply.revision.0),
+        Err(Rejection::Cancelled { .. }) => Code::Cancelled,
+        Err(Rejection::Refused(refusal)) => match refusal.code {
+            RuleErrorCode::Denied => Code::PermissionDenied,
+            RuleErrorCode::Unauthenticated => Code::Unauthenticated,
+            RuleErrorCode::Quota | RuleErrorCode::TooLarge | RuleErrorCode::RateLimited => Code::ResourceExhausted,
+            RuleErrorCode::Cancelled => Code::Cancelled,
+            _ => Code::FailedPrecondition,
+        },
+        Err(_) => Code::FailedPrecondition,
+    })
 }
 
 pub enum StreamItem {
@@ -159,6 +190,11 @@ impl ResponseBatch {
         match caller {
             ReplyTo::Call { sender, .. } => self.replies.push((sender, outcome)),
             ReplyTo::Stream(queue, tag) => self.add(&queue, tag, StreamItem::Reply(outcome)),
+            ReplyTo::Audited(audited) => {
+                let (write, caller) = *audited;
+                write.finish(audited_outcome(&outcome));
+                self.reply(caller, outcome);
+            }
         }
     }
 

@@ -15,6 +15,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
+
 use crate::limits::recv_backlog::RecvBacklog;
 use crate::limits::send_backlog::SendBacklog;
 use crate::metrics::{Counter, Exposition};
@@ -174,6 +176,22 @@ impl MemoryPermit {
         }
         self.bytes = bytes;
         Ok(())
+    }
+
+    /// Ties the reservation to `data`: it ends when the last clone of the result is dropped.
+    pub fn attach(self, data: Bytes) -> Bytes {
+        Bytes::from_owner(ReservedBytes { data, _permit: self })
+    }
+}
+
+struct ReservedBytes {
+    data: Bytes,
+    _permit: MemoryPermit,
+}
+
+impl AsRef<[u8]> for ReservedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
     }
 }
 

@@ -3,9 +3,11 @@
 pub(crate) mod fair_queue;
 pub mod memory_budget;
 pub mod offload;
+pub(crate) mod probe_slots;
 pub mod probe_targets;
 pub(crate) mod rates;
 pub mod recv_backlog;
+pub mod request_budget;
 pub mod send_backlog;
 pub mod shared;
 pub mod watch_slots;

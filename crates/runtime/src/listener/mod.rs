@@ -241,7 +241,7 @@ async fn connection<P: Protocol>(
 
 /// Makes the socket send responses at once, and detect clients that have disappeared or stopped
 /// reading. HTTP/1.1 has no ping of its own, and only the kernel can see how much was really sent.
-fn configure_socket(stream: &TcpStream, unread_timeout: Duration) {
+pub fn configure_socket(stream: &TcpStream, unread_timeout: Duration) {
     /// The idle time before TCP keepalive probes start. The kernel closes a silent connection at
     /// the first probe after `unread_timeout`; three probes precede that.
     const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);

@@ -902,6 +902,7 @@ mod secret {
             name: format!("n{id}").into(),
             peer: "h:1".into(),
             clients: Vec::new(),
+            ports: Vec::new(),
             role: MemberRole::Voter,
             replaces: None,
             storage: [0; 16],

@@ -2,7 +2,9 @@
 //!
 //! Each check has its own task, which probes once per interval and reports only changes of health.
 //! Probes are spread over their intervals, and each ends with its timeout. At most `PROBES_MAX`
-//! probes of a source run at once, and the others wait in order.
+//! probes of a source run at once, and `probe_slots.rs` shares these slots among users. A passing
+//! check whose probe cannot run becomes a warning. It does not become critical, which would end
+//! sessions and remove services only because the prober is busy.
 //!
 //! - Instances in the native registry are probed by the leader. A result names the term and the
 //!   registration, so it changes nothing if either has ended. A new leader begins within
@@ -15,7 +17,8 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::net::SocketAddr;
+use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,26 +26,32 @@ use futures_util::future::BoxFuture;
 use tenure_machine::consul::{AgentOp, CatalogCheck, CheckResult, CheckRunner, ConsulOp, ConsulWrite, TableIndex};
 use tenure_machine::{Health, Machine, NamespaceId, Op, ProbeResult, ProbedInstance, Revision, Txn};
 use tenure_replica::is_loopback;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::probes::{Probe, ProbeOutcome};
 use crate::Context;
 use crate::driver::handle::{Consistency, View};
-use crate::limits::probe_targets::ProbePolicy;
+use crate::limits::probe_slots::{ProbeSlot, ProbeSlots};
+use crate::limits::probe_targets::{ClusterPorts, ProbePolicy, cluster_ports};
 
 /// How often a member looks for new and removed checks.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 const PROBES_MAX: usize = 256;
-/// A critical check is first probed within this time, so that a new instance is listed quickly.
+/// A probe counts as not run if it waits for a slot for this long, and for its whole interval.
+const SLOT_WAIT_MIN: Duration = Duration::from_secs(5);
+/// A check that is not passing is first probed within this time, so that a new instance is listed
+/// quickly.
 const FIRST_PROBE_WITHIN: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of instances that one query reads.
 const PAGE: usize = 1_000;
 
-/// Runs the health checks assigned to this member until the server stops.
-pub async fn run(context: Context) {
-    tokio::join!(run_instance_checks(&context), run_consul_checks(&context));
+/// Runs the health checks assigned to this member until the server stops. `own_ports` are the
+/// member's TCP ports. Unless `is_active`, no probe runs, and so no probed check stays passing.
+pub async fn run(context: Context, own_ports: Vec<u16>, is_active: bool) {
+    let ports = ClusterPorts::new(own_ports);
+    tokio::join!(run_instance_checks(&context, &ports, is_active), run_consul_checks(&context, &ports, is_active));
 }
 
 /// True if the members run on several machines, so that a loopback address means a different
@@ -68,12 +77,16 @@ pub trait Check: Send + Sync + 'static {
 
     fn probe(&self) -> Option<Arc<Probe>>;
 
+    /// The name of the check's service. Without logins, the slots are shared among services.
+    fn service(&self) -> &str;
+
     /// The addresses to which the probe may connect. A host name is resolved again for each probe.
     fn resolve(
         &self,
         probe: &Probe,
         policy: &ProbePolicy,
-    ) -> impl Future<Output = Result<Vec<SocketAddr>, String>> + Send;
+        user: &Arc<str>,
+    ) -> impl Future<Output = Result<Vec<IpAddr>, String>> + Send;
 
     /// Returns the result to report, if any. `streak` is the number of consecutive successes or
     /// failures, including this outcome.
@@ -93,13 +106,16 @@ pub struct Scheduler<C: Check> {
 /// The state that the tasks of a scheduler share.
 struct Prober<C> {
     policy: ProbePolicy,
-    permits: Semaphore,
+    ports: Arc<ClusterPorts>,
+    /// `None` if probes are turned off.
+    slots: Option<Arc<ProbeSlots>>,
     report: Reporter<C>,
 }
 
 impl<C: Check> Scheduler<C> {
-    pub(crate) fn new(policy: ProbePolicy, report: Reporter<C>) -> Self {
-        Self { prober: Arc::new(Prober { policy, permits: Semaphore::new(PROBES_MAX), report }), tasks: HashMap::new() }
+    fn new(policy: ProbePolicy, ports: Arc<ClusterPorts>, is_active: bool, report: Reporter<C>) -> Self {
+        let slots = is_active.then(|| ProbeSlots::new(PROBES_MAX));
+        Self { prober: Arc::new(Prober { policy, ports, slots, report }), tasks: HashMap::new() }
     }
 
     /// Replaces the set of running health checks with the given one.
@@ -130,25 +146,67 @@ impl<C: Check> Scheduler<C> {
 impl<C: Check> Prober<C> {
     async fn probe_regularly(&self, check: C, stored: watch::Receiver<CheckResult>) {
         let Some(probe) = check.probe() else { return };
-        let is_critical = stored.borrow().status == Health::Critical;
-        sleep(random_part(if is_critical { probe.interval.min(FIRST_PROBE_WITHIN) } else { probe.interval })).await;
+        let user: Arc<str> = if probe.user.is_empty() { check.service() } else { &probe.user }.into();
+        let is_passing = stored.borrow().status == Health::Passing;
+        sleep(random_part(if is_passing { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) })).await;
         let mut streak = Streak::default();
         loop {
-            let outcome = {
-                // The semaphore is never closed.
-                let _permit = self.permits.acquire().await;
-                let probing = async { probe.run(&check.resolve(&probe, &self.policy).await?).await };
-                let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
-                timeout(probe.timeout, probing).await.unwrap_or_else(late)
+            let slot = self.wait_for_slot(&check, &probe, &user, &stored).await;
+            let mut has_target = false;
+            let probing = async {
+                let targets = check.resolve(&probe, &self.policy, &user).await?;
+                let targets = self.ports.check(&targets, probe.port, &user).await?;
+                has_target = true;
+                probe.run(&targets).await
             };
+            let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
+            let outcome = timeout(probe.timeout, probing).await.unwrap_or_else(late);
+            drop(slot);
+            let not_run = outcome.as_ref().err().filter(|_| !has_target).cloned();
             let length = streak.count(&outcome);
             let result = C::evaluate(&probe, outcome, length, &stored.borrow());
-            if let Some(result) = result {
-                let _ = timeout(REPORT_TIMEOUT, (self.report)(&check, result)).await;
-            }
+            let result = result.or_else(|| not_run_result(&not_run?, &stored.borrow()));
+            self.report(&check, result).await;
             sleep(probe.interval - random_part(probe.interval.mul_f64(C::JITTER))).await;
         }
     }
+
+    /// Waits for a slot. If that takes too long, reports that the check is not being run.
+    async fn wait_for_slot(
+        &self,
+        check: &C,
+        probe: &Probe,
+        user: &Arc<str>,
+        stored: &watch::Receiver<CheckResult>,
+    ) -> ProbeSlot {
+        let Some(slots) = &self.slots else {
+            loop {
+                let result = not_run_result("the member has --no-active-checks", &stored.borrow());
+                self.report(check, result).await;
+                sleep(probe.interval).await;
+            }
+        };
+        let mut slot = pin!(slots.acquire(user));
+        loop {
+            if let Ok(slot) = timeout(probe.interval.max(SLOT_WAIT_MIN), &mut slot).await {
+                return slot;
+            }
+            let result = not_run_result("too many other probes are running", &stored.borrow());
+            self.report(check, result).await;
+        }
+    }
+
+    async fn report(&self, check: &C, result: Option<CheckResult>) {
+        if let Some(result) = result {
+            let _ = timeout(REPORT_TIMEOUT, (self.report)(check, result)).await;
+        }
+    }
+}
+
+/// The result to report, if any, for a check whose probe could not run.
+fn not_run_result(reason: &str, stored: &CheckResult) -> Option<CheckResult> {
+    let output = format!("the check could not run: {reason}").into();
+    (stored.status == Health::Passing).then_some(CheckResult { status: Health::Warning, output })
 }
 
 /// Consecutive successes, or consecutive failures.
@@ -174,6 +232,13 @@ fn random_part(whole: Duration) -> Duration {
 fn propose(context: &Context, txn: Txn) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move { drop(context.write(txn).await) })
+}
+
+/// Reads the ports of members and agents. Returns false if the query was refused. New checks must
+/// start after this, because they may name a port that is just as new.
+async fn update_ports(context: &Context, ports: &ClusterPorts) -> bool {
+    let listed = context.query(Consistency::Stale, |view| cluster_ports(view.machine, None)).await;
+    listed.map(|listed| ports.update(listed)).is_ok()
 }
 
 // ---- Instances in the native registry ----
@@ -211,8 +276,12 @@ impl Check for InstanceCheck {
         self.probe.clone()
     }
 
-    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy) -> Result<Vec<SocketAddr>, String> {
-        Ok(vec![policy.find(&probe.host, probe.port, self.key.is_multi_host).await?])
+    fn service(&self) -> &str {
+        &self.key.service
+    }
+
+    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy, user: &Arc<str>) -> Result<Vec<IpAddr>, String> {
+        Ok(vec![policy.find(&probe.host, self.key.is_multi_host, user).await?])
     }
 
     fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult> {
@@ -233,7 +302,7 @@ impl Check for InstanceCheck {
 
 /// Probes the registered instances while this member is the leader. If a query is refused, the
 /// checks keep running: the state machine rejects results from an old term anyway.
-async fn run_instance_checks(context: &Context) {
+async fn run_instance_checks(context: &Context, ports: &Arc<ClusterPorts>, is_active: bool) {
     let writer = context.clone();
     let report: Reporter<InstanceCheck> = Box::new(move |check, CheckResult { status: health, output: reason }| {
         let InstanceKey { namespace, service, instance, token, term, .. } = check.key();
@@ -241,7 +310,8 @@ async fn run_instance_checks(context: &Context) {
         let probed = ProbeResult { service, instance, token, term, health, reason };
         propose(&writer, Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) })
     });
-    let (mut scheduler, mut seen) = (Scheduler::new(context.settings.probe_targets.clone(), report), None);
+    let (mut scheduler, mut seen) =
+        (Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report), None);
     while !context.is_stopping() {
         let query = |View { machine, member, .. }: &View<'_>| {
             member.is_leader().then(|| (member.leader().1, is_multi_host(machine), machine.probes_version()))
@@ -252,7 +322,9 @@ async fn run_instance_checks(context: &Context) {
                 Some((term, is_multi_host, _)) => read_instances(context, term, is_multi_host).await,
                 None => Some(Vec::new()),
             };
-            if let Some(checks) = checks {
+            if let Some(checks) = checks
+                && update_ports(context, ports).await
+            {
                 scheduler.update(checks);
                 seen = now;
             }
@@ -270,7 +342,7 @@ async fn read_instances(context: &Context, term: u64, is_multi_host: bool) -> Op
         after = page.get(PAGE - 1).cloned();
         checks.extend(page.into_iter().map(|ProbedInstance { namespace, service, id, instance }| InstanceCheck {
             key: InstanceKey { namespace, service, instance: id, token: instance.token, term, is_multi_host },
-            probe: Probe::of_instance(&instance.spec).map(Arc::new),
+            probe: Probe::of_instance(&instance.spec, &instance.user).map(Arc::new),
             stored: CheckResult { status: instance.checked, output: instance.reason },
         }));
         if after.is_none() {
@@ -285,6 +357,8 @@ async fn read_instances(context: &Context, term: u64, is_multi_host: bool) -> Op
 pub struct ConsulCheck {
     pub node: Box<str>,
     pub id: Box<str>,
+    /// The name of the check's service. Empty for a node's own check.
+    pub service: Box<str>,
     pub token: u64,
     pub result: CheckResult,
     pub details: Box<str>,
@@ -306,8 +380,12 @@ impl Check for ConsulCheck {
         Probe::of_details(&self.details).map(Arc::new)
     }
 
-    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy) -> Result<Vec<SocketAddr>, String> {
-        policy.find_for(&probe.host, probe.port, probe.caller).await
+    fn service(&self) -> &str {
+        &self.service
+    }
+
+    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy, user: &Arc<str>) -> Result<Vec<IpAddr>, String> {
+        policy.find_for(&probe.host, probe.caller, user).await
     }
 
     fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult> {
@@ -325,22 +403,23 @@ impl Check for ConsulCheck {
 
 impl Scheduler<ConsulCheck> {
     /// Creates the scheduler for an agent. Only local programs can register checks there, so they
-    /// may name any target.
-    pub fn of_agent(report: Reporter<ConsulCheck>) -> Self {
+    /// may name any target except `ports`.
+    pub fn of_agent(ports: Arc<ClusterPorts>, report: Reporter<ConsulCheck>) -> Self {
         let everywhere = ["0.0.0.0/0".to_owned(), "::/0".to_owned()];
-        Self::new(ProbePolicy::new(&everywhere, [0; 2]).expect("these are networks"), report)
+        Self::new(ProbePolicy::new(&everywhere).expect("these are networks"), ports, true, report)
     }
 }
 
 /// Runs the checks of this member's own node and, while it is the leader, the checks that are
 /// assigned to the leader.
-async fn run_consul_checks(context: &Context) {
+async fn run_consul_checks(context: &Context, ports: &Arc<ClusterPorts>, is_active: bool) {
     let writer = context.clone();
     let report: Reporter<ConsulCheck> = Box::new(move |check, result| {
         let request = AgentOp::Probed { check: check.id.clone(), token: Revision(check.token), result };
         propose(&writer, Txn::of(Op::Consul(ConsulWrite::of(ConsulOp::Agent { node: check.node.clone(), request }))))
     });
-    let (mut scheduler, mut seen) = (Scheduler::new(context.settings.probe_targets.clone(), report), (false, 0));
+    let (mut scheduler, mut seen) =
+        (Scheduler::new(context.settings.probe_targets.clone(), ports.clone(), is_active, report), (false, 0));
     while !context.is_stopping() {
         let settings = context.settings.clone();
         let query = move |View { machine, member, .. }: &View<'_>| {
@@ -352,11 +431,21 @@ async fn run_consul_checks(context: &Context) {
             };
             (now != seen).then(|| (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>()))
         };
-        if let Ok(Some((now, checks))) = context.expensive_query(Consistency::Stale, query).await {
+        let changed = context.expensive_query(Consistency::Stale, query).await;
+        if update_ports(context, ports).await
+            && let Ok(Some((now, checks))) = changed
+        {
             seen = now;
             let probed = |it: &Arc<CatalogCheck>| {
-                let (id, details) = (it.spec.id.clone(), it.spec.details.clone());
-                ConsulCheck { node: it.node.clone(), id, token: it.token.0, result: it.result.clone(), details }
+                let (id, service, details) = (it.spec.id.clone(), it.service_name.clone(), it.spec.details.clone());
+                ConsulCheck {
+                    node: it.node.clone(),
+                    id,
+                    service,
+                    token: it.token.0,
+                    result: it.result.clone(),
+                    details,
+                }
             };
             scheduler.update(checks.iter().map(probed).collect());
         }
@@ -378,7 +467,7 @@ mod tests {
             success_before_passing: Some(2),
             ..Default::default()
         };
-        let probe = Probe::of_instance(&v1::ServiceInstance { check: Some(check), ..Default::default() }).unwrap();
+        let probe = Probe::of_instance(&v1::ServiceInstance { check: Some(check), ..Default::default() }, "").unwrap();
         let mut streak = Streak::default();
         move |outcome, &(status, reason)| {
             let (length, stored) = (streak.count(&outcome), CheckResult { status, output: reason.into() });

@@ -25,6 +25,7 @@ use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertSt
 use tonic_health::pb;
 
 use crate::call::{FRAME_HEAD, frame_message};
+use crate::limits::probe_targets::PROBE_HEADER;
 
 /// The maximum number of bytes read from an HTTP response to find its status.
 const HEAD_BYTES_MAX: usize = 4 << 10;
@@ -75,11 +76,13 @@ pub struct Probe {
     pub failures: (u16, u16),
     /// The address of the caller that registered a Consul check.
     pub caller: Option<IpAddr>,
+    /// The user who registered the check. Empty without a login.
+    pub user: Box<str>,
 }
 
 impl Probe {
     /// The probe of an instance in the native registry. `None` if the instance is not probed.
-    pub(super) fn of_instance(spec: &v1::ServiceInstance) -> Option<Self> {
+    pub(super) fn of_instance(spec: &v1::ServiceInstance, user: &str) -> Option<Self> {
         let check = spec.check.as_ref()?;
         let (host, port) =
             (spec.address.trim_matches(['[', ']']), u16::try_from(check.port.unwrap_or(spec.port)).ok()?);
@@ -102,6 +105,7 @@ impl Probe {
             successes: u16::try_from(check.success_before_passing()).ok()?,
             failures: (failures, failures),
             caller: None,
+            user: user.into(),
         })
     }
 
@@ -115,6 +119,7 @@ impl Probe {
             "tls": self.uses_tls, "server_name": self.server_name, "skip_verify": self.skips_verify,
             "interval_ms": self.interval.as_millis() as u64, "timeout_ms": self.timeout.as_millis() as u64,
             "successes": self.successes, "warning": self.failures.0, "critical": self.failures.1, "caller": self.caller,
+            "user": self.user,
         })
     }
 
@@ -139,6 +144,7 @@ impl Probe {
             successes: number("successes")?,
             failures: (number("warning")?, number("critical")?),
             caller: text("caller").and_then(|caller| caller.parse().ok()),
+            user: text("user")?.into(),
         })
     }
 
@@ -194,6 +200,8 @@ fn get_request(address: &str, port: u16, path: &str) -> String {
 
 async fn http(mut stream: Box<dyn ProbeStream>, request: &str) -> ProbeOutcome {
     let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
+    // The mark is the first header, so that no other part of the request can hide it.
+    let request = request.replacen("\r\n", &format!("\r\n{PROBE_HEADER}: 1\r\n"), 1);
     stream.write_all(request.as_bytes()).await.map_err(failed)?;
     stream.flush().await.map_err(failed)?;
     let mut head = BytesMut::with_capacity(512);

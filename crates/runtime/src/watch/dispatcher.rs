@@ -46,6 +46,9 @@ const SLICE_TIME: Duration = Duration::from_micros(500);
 /// The maximum number of changes dispatched in one iteration. Watches read further changes from
 /// history.
 const DISPATCH_MAX: usize = 1 << 16;
+/// The same limit for the entries of znode watches that one iteration visits. It is higher, because
+/// a connection with a persistent watch must then be closed.
+const ZNODE_VISITS_MAX: usize = 1 << 21;
 /// After this many revisions, watches without changes get a progress notification.
 const PROGRESS_REVISIONS: u64 = 1_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -268,7 +271,8 @@ impl Dispatcher {
             self.found = found;
         }
         if self.znodes.len() > 0 {
-            changes.iter().for_each(|change| self.fire(change, machine, responses));
+            let mut visits_left = ZNODE_VISITS_MAX;
+            changes.iter().for_each(|change| self.fire(change, &mut visits_left, machine, responses));
         }
         if let Some(published) = replaced {
             for (id, (queue, _)) in self.znode_queues.drain() {
@@ -289,9 +293,9 @@ impl Dispatcher {
     }
 
     /// Sends a znode change to its watchers. A response queue that is full loses all its znode
-    /// watches.
-    fn fire(&mut self, change: &Change, machine: &Machine, responses: &mut ResponseBatch) {
-        let Some((event, watchers)) = self.znodes.fire(change) else { return };
+    /// watches. So does a queue with a persistent watch, when no visits are left.
+    fn fire(&mut self, change: &Change, visits_left: &mut usize, machine: &Machine, responses: &mut ResponseBatch) {
+        let Some((event, watchers)) = self.znodes.fire(change, visits_left) else { return };
         let name = || NameSet::One(event.path.as_bytes());
         for (id, is_persistent) in watchers {
             let Some((queue, principal)) = self.znode_queues.get(&id) else { continue };
@@ -300,7 +304,7 @@ impl Dispatcher {
             let bytes = if is_persistent { size_of::<usize>() + event.path.len() } else { 0 };
             let may_read =
                 machine.may_read(principal.as_principal_ref(), NamespaceId::DEFAULT, Kind::Znodes, name()).is_ok();
-            if may_read && !responses.add_znode_event(queue, &event, bytes) {
+            if (is_persistent && *visits_left == 0) || (may_read && !responses.add_znode_event(queue, &event, bytes)) {
                 responses.add(queue, 0, StreamItem::Behind(event.revision));
                 self.znode_queues.remove(&id);
                 self.znodes.remove_watcher(id);
@@ -320,14 +324,15 @@ impl Dispatcher {
         responses: &mut ResponseBatch,
     ) {
         let Some(live) = &mut self.live[at as usize] else { return };
-        if revision < live.from || !live.wants(change.record.key(), machine) {
+        // Even a watch that skips the change must leave the index, or each change would visit it.
+        if fits && (revision < live.from || !live.wants(change.record.key(), machine)) {
             return;
         }
         if fits && responses.add_change(&live.queue, live.tag, change) {
             live.last_sent = revision;
             return;
         }
-        responses.fall_behind(&live.queue, live.tag, revision, live.last_sent == revision);
+        responses.fall_behind(&live.queue, live.tag, revision.max(live.from), live.last_sent == revision);
         self.remove(at);
     }
 
@@ -538,5 +543,17 @@ mod tests {
         assert_eq!(account.used(), 0);
         server.dispatcher.tick(1, Revision(newest), &mut server.responses);
         assert!(server.dispatcher.index.is_empty(), "closed lines are forgotten");
+    }
+
+    #[test]
+    fn watches_of_the_future_leave_the_index_when_an_iteration_has_too_many_changes() {
+        let (mut server, budget) = (Harness::new(), ConnectionBudget::unlimited());
+        let (receiver, next) = (ResponseReceiver::new(None), Revision(1 << 40));
+        let mut reader = TestWatcher { receiver, budget, next, has_asked: false, received: Vec::new() };
+        (0..1_000).for_each(|_| server.request_history(&mut reader));
+        server.iterate(&[1; DISPATCH_MAX / 1_000 + 2]);
+        assert!(server.dispatcher.index.is_empty());
+        server.read(&mut reader);
+        assert_eq!((reader.next, reader.received.len()), (next, 0));
     }
 }

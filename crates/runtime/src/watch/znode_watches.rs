@@ -135,8 +135,9 @@ impl ZnodeWatches {
     }
 
     /// Returns a change's znode event and its watchers, if there are any, and removes their
-    /// one-shot watches. The list may include watchers that have been removed.
-    pub(crate) fn fire(&mut self, change: &Change) -> Option<(Arc<ZnodeEvent>, Watchers)> {
+    /// one-shot watches. The list may include watchers that have been removed. The entries that
+    /// were visited are subtracted from `visits_left`.
+    pub(crate) fn fire(&mut self, change: &Change, visits_left: &mut usize) -> Option<(Arc<ZnodeEvent>, Watchers)> {
         if kind_of(change.record.key()) != Some(Znode::KIND) {
             return None;
         }
@@ -146,11 +147,11 @@ impl ZnodeWatches {
             return None;
         }
         let event = event_of(change, path)?;
-        let watchers = self.watchers_of(path, event.kind);
+        let watchers = self.watchers_of(path, event.kind, visits_left);
         (!watchers.is_empty()).then(|| (Arc::new(event), watchers))
     }
 
-    fn watchers_of(&mut self, path: &str, kind: EventKind) -> Watchers {
+    fn watchers_of(&mut self, path: &str, kind: EventKind, visits_left: &mut usize) -> Watchers {
         let (once, persistent) = match kind {
             EventKind::Created | EventKind::DataChanged => (DATA, PERSISTENT | RECURSIVE),
             EventKind::Deleted => (DATA | CHILDREN, PERSISTENT | RECURSIVE),
@@ -165,8 +166,15 @@ impl ZnodeWatches {
         });
         if self.has_recursive && persistent & RECURSIVE != 0 {
             let ancestors = path.match_indices('/').map(|(end, _)| &path[..end.max(1)]);
+            if *visits_left == 0 {
+                // Their watchers are being removed, and later changes must not visit them again.
+                ancestors.clone().for_each(|ancestor| self.retain(ancestor, WatchEntry::kinds));
+            }
             let entries = ancestors.filter_map(|ancestor| self.lists.get(ancestor)).flatten();
             found.extend(entries.filter(|entry| entry.kinds() & RECURSIVE != 0).map(|entry| (entry.watcher(), true)));
+        }
+        *visits_left = visits_left.saturating_sub(found.len());
+        if self.has_recursive {
             found.sort_by_key(|&(watcher, stays)| (watcher, !stays));
             found.dedup_by_key(|(watcher, _)| *watcher);
         }
@@ -304,11 +312,14 @@ mod tests {
         all.of(2).add("/", RECURSIVE);
         all.of(3).add("/a/b", PERSISTENT);
         all.of(4).add("/a/bc", RECURSIVE);
-        assert_eq!(all.watchers_of("/a/b", EventKind::DataChanged), [(1, false), (2, true), (3, true)]);
-        assert_eq!(all.watchers_of("/a/b", EventKind::DataChanged), [(2, true), (3, true)]);
+        assert_eq!(
+            all.watchers_of("/a/b", EventKind::DataChanged, &mut { usize::MAX }),
+            [(1, false), (2, true), (3, true)]
+        );
+        assert_eq!(all.watchers_of("/a/b", EventKind::DataChanged, &mut { usize::MAX }), [(2, true), (3, true)]);
         assert_eq!(all.of(2).remove("/a/b", 0), 0, "its one-shot watch has fired, too");
-        assert_eq!(all.watchers_of("/a/b", EventKind::ChildrenChanged), [(1, false), (3, true)]);
-        assert_eq!(all.watchers_of("/a/b/c", EventKind::Created), [(2, true)]);
+        assert_eq!(all.watchers_of("/a/b", EventKind::ChildrenChanged, &mut { usize::MAX }), [(1, false), (3, true)]);
+        assert_eq!(all.watchers_of("/a/b/c", EventKind::Created, &mut { usize::MAX }), [(2, true)]);
         assert_eq!((all.len(), all.of(1).bytes()), (4, 0));
     }
 
@@ -330,5 +341,19 @@ mod tests {
         all.remove_watcher(3);
         while all.sweep() {}
         assert!(all.lists.is_empty() && all.len() == 0 && all.costs.wasted == 0);
+    }
+
+    #[test]
+    fn nested_watches_use_up_the_visits_and_are_then_removed_at_once() {
+        let (mut watches, mut visits_left) = (ZnodeWatches::default(), 5);
+        ["/", "/a", "/a/b"].iter().for_each(|path| watches.of(1).add(path, RECURSIVE));
+        for left in [2, 0] {
+            assert_eq!(watches.watchers_of("/a/b/c", EventKind::Created, &mut visits_left), [(1, true)]);
+            assert_eq!(visits_left, left);
+        }
+        watches.remove_watcher(1);
+        assert!(
+            watches.watchers_of("/a/b/c", EventKind::Created, &mut visits_left).is_empty() && watches.lists.is_empty()
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! The audit log: its entries for the calls of all APIs, and what happens to calls when it cannot
 //! be written.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::access::{by, text, with_users_and};
 use crate::caller::{Caller, piped};
 use crate::{Fixture, TIMEOUT, checks_time_limits, until};
 
-fn lines(path: &Path) -> Vec<Value> {
+pub(crate) fn lines(path: &Path) -> Vec<Value> {
     let read = std::fs::read_to_string(path).unwrap();
     assert!(read.is_empty() || read.ends_with('\n'));
     read.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"))).collect()
@@ -127,6 +128,71 @@ async fn every_api_logs_the_caller_and_the_call() {
     for secret in ["hidden", "bob!", "root!", "$2a$", "Ym9i", &bob, &root] {
         assert!(!all.contains(secret), "{secret} is in the log");
     }
+}
+
+/// HTTP/1.1 drops a handler as soon as its caller has closed the connection.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_that_hangs_up_leaves_no_change_without_its_line() {
+    use std::io::Write as _;
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("audit.log");
+    let fixture = Fixture::start_with(|config| {
+        (config.audit_log, config.consul) = (Some(log.clone()), Some("127.0.0.1:0".to_owned()));
+    });
+    let fixture = fixture.await;
+    let mut all = Caller::new(fixture.channel().await);
+    let consul = all.call(v1::StatusGetRequest {}).await.unwrap().into_inner().consul.unwrap().address;
+    let own = fixture.server.address().to_string();
+    let ways = [
+        (&own, "PUT /v1/kv/KEY", r#"{"value":"x"}"#),
+        (&own, "POST /v1/batch", r#"{"calls":[{"method":"PUT","path":"/v1/kv/KEY","body":{"value":"x"}}]}"#),
+        (&consul, "PUT /v1/kv/KEY", "x"),
+        (&consul, "PUT /v1/txn", r#"[{"KV":{"Verb":"set","Key":"KEY"}}]"#),
+    ];
+    let mut made = BTreeSet::new();
+    for (way, (address, start, body)) in ways.into_iter().enumerate() {
+        let (mut round, before) = (0, made.len());
+        // Only some of the requests run at all, so continue until enough of them have.
+        until("changes of callers that hang up", async || {
+            for delay_us in (0..1_000).step_by(100) {
+                let key = format!("quiet-{way}-{round}-{delay_us}");
+                let (start, body) = (start.replace("KEY", &key), body.replace("KEY", &key));
+                let head =
+                    format!("host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+                let mut socket = std::net::TcpStream::connect(address).unwrap();
+                socket.write_all(format!("{start} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).unwrap();
+                std::thread::sleep(Duration::from_micros(delay_us << round.min(5)));
+            }
+            round += 1;
+            let range = v1::RangeRequest { key: text("quiet-"), prefix: true, ..Default::default() };
+            made.extend(all.call(range).await.unwrap().into_inner().records.into_iter().map(|record| record.key));
+            let get = "GET /v1/kv/?keys HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nx-tenure-agent:\r\n\r\n";
+            made.extend(sent(&fixture, get).await.split('"').filter(|part| part.starts_with("quiet-")).map(text));
+            made.len() >= before + 20
+        })
+        .await;
+    }
+    fixture.server.stop().await;
+    let lines = lines(&log);
+    let changes = lines.iter().filter(|line| line["code"] == "OK" && line["revision"].is_u64());
+    let logged: BTreeSet<_> = changes.filter_map(|line| line["names"]["key"][0].as_str().map(text)).collect();
+    assert_eq!(made.difference(&logged).collect::<Vec<_>>(), [""; 0]);
+}
+
+/// A caller must not be able to hide its change behind a refusal, whose line may be omitted.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_with_the_same_id_on_a_pipeline_keep_their_own_outcomes() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("audit.log");
+    let (fixture, _, bob, _) = with_users_and(|config| config.audit_log = Some(log.clone())).await;
+    let once = tokio_stream::once(v1::Requests { requests: vec![piped(1, &put("app/a")), piped(1, &put("x/b"))] });
+    let mut all = Caller::new(fixture.channel().await);
+    let mut responses = all.exchange(by(&bob, ()).map(|()| once)).await.unwrap().into_inner();
+    while responses.message().await.unwrap().is_some() {}
+    fixture.server.stop().await;
+    let logged: Vec<_> = lines(&log).iter().map(short).filter(|line| line.contains("Kv/Put")).collect();
+    let expected = [r#"bob token Kv/Put key=["app/a"] OK"#, r#"bob token Kv/Put key=["x/b"] PermissionDenied refused"#];
+    assert_eq!(logged, expected);
 }
 
 async fn sent(fixture: &Fixture, request: &str) -> String {

@@ -6,6 +6,7 @@ mod access;
 mod audit;
 mod caller;
 mod clocks;
+mod coverage;
 mod directory;
 mod entries;
 mod etcd;

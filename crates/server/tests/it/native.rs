@@ -625,7 +625,12 @@ async fn keyed_requests_succeed_when_remembered_responses_fill_the_memory() {
         let complete = v1::IdempotencyCompleteRequest { key, attempt: granted.attempt, result, ..Default::default() };
         kept.push(!keys.call(complete).await.unwrap().into_inner().not_retained);
     }
-    assert!(kept[0] && !kept[99], "{kept:?}");
+    assert!(kept.iter().all(|is_kept| *is_kept), "{kept:?}");
+    for (key, is_dropped) in [("k0", true), ("k99", false)] {
+        let get = v1::IdempotencyGetRequest { key: key.to_owned(), ..Default::default() };
+        let result = keys.call(get).await.unwrap().into_inner().record.unwrap().result.unwrap();
+        assert_eq!(result.not_retained.is_some(), is_dropped, "{key}");
+    }
     fixture.server.stop().await;
 }
 

@@ -274,3 +274,16 @@ async fn a_client_that_reads_nothing_is_disconnected() {
     tokio::time::timeout(TIMEOUT, ended).await.unwrap();
     fixture.until_metric(HELD, |held| held == 0.0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_keys_of_a_lease_are_charged_before_they_are_copied() {
+    let fixture = Fixture::start_with(|config| config.http.buffer_bytes_max = 24 << 20).await;
+    let mut caller = Caller::new(fixture.channel().await);
+    caller.call(pb::LeaseGrantRequest { id: 7, ttl: 3_600 }).await.unwrap();
+    for number in 0..8 {
+        caller.call(pb::PutRequest { key: value(number, 1 << 20), lease: 7, ..Default::default() }).await.unwrap();
+    }
+    let refused = caller.call(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await.unwrap_err();
+    assert!(refused.message().contains("no memory"), "{refused}");
+    caller.call(pb::LeaseTimeToLiveRequest { id: 7, keys: false }).await.unwrap();
+}

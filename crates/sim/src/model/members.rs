@@ -37,7 +37,7 @@ impl Members {
             Op::MemberRemove { .. } => (new.role, new.clients) = (MemberRole::Removed, Vec::new()),
             Op::MemberUpdate { peer, .. } if peer.is_empty() => return invalid("an address"),
             Op::MemberUpdate { peer, .. } => new.peer = peer.clone(),
-            Op::MemberRegister { storage, boots, peer, clients, behaviour, release, .. } => {
+            Op::MemberRegister { storage, boots, peer, clients, ports, behaviour, release, .. } => {
                 match () {
                     () if *storage == [0; 16] => return invalid("a storage id"),
                     () if new.has_registered() && new.storage != *storage => {
@@ -50,7 +50,7 @@ impl Members {
                     () => {}
                 }
                 (new.storage, new.boots, new.behaviour) = (*storage, *boots, *behaviour);
-                (new.clients, new.release) = (clients.clone(), release.clone());
+                (new.clients, new.ports, new.release) = (clients.clone(), ports.clone(), release.clone());
                 if !peer.is_empty() {
                     new.peer = peer.clone();
                 }
@@ -84,6 +84,7 @@ impl Members {
             name: name.clone(),
             peer: peer.clone(),
             clients: Vec::new(),
+            ports: Vec::new(),
             role: *role,
             replaces: *replaces,
             storage: [0; 16],

@@ -229,6 +229,9 @@ impl Model {
         if let Some(request) = txn.request
             && let Err(rejection) = self.acknowledge(request)
         {
+            if rejection == rate_limited() && needs_no_slot(txn) {
+                return self.run(txn, ticket, None, expected);
+            }
             return Some(self.reply(Err(rejection)));
         }
         let bare = Txn { request: None, ..txn.clone() };
@@ -257,7 +260,9 @@ impl Model {
                 open as u64 >= self.limit(Limit::SessionRequests)
             }
         };
-        if is_full {
+        if is_full && needs_no_slot(txn) {
+            return self.run(txn, ticket, None, expected);
+        } else if is_full {
             return Some(self.reply(Err(rate_limited())));
         }
         let incarnation = |model: &Self| match key {
@@ -586,7 +591,7 @@ impl Model {
 
     fn create(&mut self, create: &SessionCreate) -> SessionToken {
         let token = match create.api {
-            SessionApi::Native => {
+            SessionApi::Native | SessionApi::ZooKeeper | SessionApi::Consul => {
                 self.next_index();
                 self.at_commit().0
             }
@@ -642,7 +647,6 @@ impl Model {
             on_expire: OnExpire::Delete,
             name: Box::default(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         });
         let session = create.as_ref().map_or(SessionId(a.session), |create| create.id);
@@ -780,6 +784,16 @@ fn request_key(id: RequestId) -> RequestKey {
         RequestId::Session { session, seq, .. } => (Scope::Session(session), seq),
         RequestId::Series { series, seq, .. } => (Scope::Series(series), seq),
     }
+}
+
+/// Whether a transaction only ends sessions and holds, so that it runs even if its request id
+/// cannot be remembered.
+fn needs_no_slot(txn: &Txn) -> bool {
+    let ends = |op: &Op| match op {
+        Op::Call(it) => matches!(&it.call, Call::LockRelease(it) if it.token != 0 && it.owner_id.is_empty()),
+        op => matches!(op, Op::SessionEnd { .. }),
+    };
+    txn.compares.is_empty() && txn.requires.is_empty() && !txn.then.is_empty() && txn.then.iter().all(ends)
 }
 
 fn rate_limited() -> Rejection {

@@ -53,7 +53,9 @@ impl World {
                 self.known_voters =
                     KnownVoters { index: at, voters, future_voters: table.map(|member| member.id).collect() };
             }
-            self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
+            if !n.corrupted {
+                self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
+            }
             self.primitives.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
             if self.options.consul {
                 self.consul.oracle.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;

@@ -323,7 +323,6 @@ fn create_session(requester: &Requester<'_>, random: &mut Random) -> Txn {
         on_expire: if random.chance(3, 4) { OnExpire::Delete } else { OnExpire::Release },
         name: "simulated".into(),
         metadata: Vec::new(),
-        alias: None,
         secret: None,
     }))
 }

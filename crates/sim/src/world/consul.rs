@@ -132,7 +132,12 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
 /// late.
 fn registration(node: &str, random: &mut Random) -> Vec<ConsulOp> {
     let spec = NodeSpec { name: node.into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
-    let agent = Agent { session: Uuid { bytes: random.bytes() }, is_member: false, remove_after_ms: 2_000 };
+    let agent = Agent {
+        session: Uuid { bytes: random.bytes() },
+        is_member: false,
+        remove_after_ms: 2_000,
+        listeners: Vec::new(),
+    };
     let service = ServiceSpec { id: SERVICE.into(), name: SERVICE.into(), weights: (1, 1), ..ServiceSpec::default() };
     let runner = CheckRunner::Ttl(random.between(1_000, 4_000));
     let check = CheckSpec {

@@ -99,7 +99,7 @@ impl World {
         Ok(())
     }
 
-    fn describe_members(&self) -> String {
+    pub(super) fn describe_members(&self) -> String {
         let lines = self.nodes.iter().enumerate().map(|(i, n)| match n.member.as_ref().map(Member::status) {
             None => format!("{} {:?} does not run", n.name, n.condition),
             Some(s) => {

@@ -197,7 +197,7 @@ impl Guarantees {
                 continue;
             }
             let reached = match lease.api {
-                SessionApi::Native => machine.revision().0,
+                SessionApi::Native | SessionApi::ZooKeeper | SessionApi::Consul => machine.revision().0,
                 SessionApi::Etcd => machine.position().index.0,
             };
             // A lagging member may not have applied the session's creation yet.
@@ -292,7 +292,6 @@ mod tests {
             on_expire: OnExpire::Delete,
             name: "".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: None,
         };
         let mut guarantees = Guarantees::default();

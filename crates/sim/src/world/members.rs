@@ -90,7 +90,7 @@ impl World {
         self.request_change(MemberChange::Add { id, name, secret }, op)
     }
 
-    fn request_change(&mut self, change: MemberChange, op: Op) -> Result<(), String> {
+    pub(super) fn request_change(&mut self, change: MemberChange, op: Op) -> Result<(), String> {
         let number = self.new_call();
         let mut txn = Txn::of(op);
         txn.request = Some(RequestId::Uuid(self.random.bytes()));

@@ -24,6 +24,7 @@
 //! - `leader_tasks.rs`: the leader's own work: schedules and health checks.
 //! - `faults.rs`, `directories.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   directories, and changes of the members.
+//! - `divergence.rs`: members whose state is changed behind their backs.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
 //!   `crate::oracle`.
 //! - `ending.rs`: repairs everything, and checks that every promise was kept.
@@ -42,6 +43,7 @@ mod clients;
 mod cluster;
 mod consul;
 mod directories;
+mod divergence;
 mod ending;
 mod faults;
 mod guarantees;
@@ -56,6 +58,7 @@ mod tree;
 
 pub use bugs::{ApiRequest, Bug};
 pub use cluster::{Cluster, Fault, RunReport, play};
+pub use divergence::run_divergence;
 pub use timeline::{CallOutcome, CallStats, EventKind, Subject, TimelineEvent};
 
 use self::consul::ConsulClients;

@@ -65,6 +65,8 @@ pub(super) struct Node {
     pub(super) boots: u64,
     /// Whether a flipped bit has corrupted the member's directory.
     pub(super) flipped: bool,
+    /// Whether the member's state was changed behind its back.
+    pub(super) corrupted: bool,
     pub(super) led: bool,
     /// The log index at which the member's state was last checked.
     pub(super) inspected_at: u64,
@@ -349,6 +351,11 @@ impl World {
                 self.end(node, ExitKind::Killed)
             }
             Fault::Expelled { .. } if n.condition == NodeCondition::Removed => self.end(node, ExitKind::Killed),
+            Fault::Diverged { .. } if n.corrupted => {
+                self.counts.add("outvoted members", 1);
+                self.nodes[node].condition = NodeCondition::Damaged;
+                self.end(node, ExitKind::Power)
+            }
             _ => Err(format!("n{node} ({:?}) stopped: {fault}", n.condition)),
         }
     }

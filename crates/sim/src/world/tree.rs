@@ -142,12 +142,11 @@ impl World {
         let session = client.session.unwrap_or(SessionId(FIRST_SESSION + id as u64));
         let create = client.session.is_none().then(|| SessionCreate {
             id: session,
-            api: SessionApi::Native,
+            api: SessionApi::ZooKeeper,
             ttl_ms: TIMEOUT_MS,
             on_expire: OnExpire::Delete,
             name: "zookeeper".into(),
             metadata: Vec::new(),
-            alias: None,
             secret: Some(SECRET),
         });
         (client.connection, client.last_reply_us) = (Some(id), self.now);

@@ -95,7 +95,7 @@ async fn save(server: &Server, file: &Path) -> Result<()> {
 fn restore(file: PathBuf, data_dir: PathBuf) -> Result<PathBuf> {
     let Config { name, cluster_token, .. } = Config::default();
     let config = RestoreConfig { file, data_dir, name, cluster_token, clone: false, revision: None };
-    backup::restore(&config)?;
+    backup::restore(backup::read(&config.file)?.machine, &config)?;
     Ok(config.data_dir)
 }
 

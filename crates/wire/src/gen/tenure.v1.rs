@@ -3083,6 +3083,14 @@ pub struct Member {
     /// The members use TLS with each other, and check certificates. False: plain text.
     #[prost(bool, tag = "20")]
     pub encrypted: bool,
+    /// The member leads, or it responds to the leader and keeps up with the log. Only such voters
+    /// count for the health of the cluster.
+    #[prost(bool, tag = "22")]
+    pub synced: bool,
+    /// The checksum of a voter's state. Only present while writes are refused because no majority
+    /// has the same state, and absent for a voter that is down.
+    #[prost(uint64, optional, tag = "21")]
+    pub checksum: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberListRequest {}
@@ -5667,6 +5675,46 @@ pub struct StatusGetReply {
     /// sessions without a TTL.
     #[prost(message, optional, tag = "40")]
     pub consul: ::core::option::Option<ConsulStatus>,
+    /// The health of the whole cluster, as this member judges it.
+    #[prost(message, optional, tag = "45")]
+    pub health: ::core::option::Option<ClusterHealth>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClusterHealth {
+    /// `healthy`: a write would succeed now, and all voters are synced. `warning`: the same, but
+    /// something needs attention. `degraded`: the cluster survives fewer failures than it should,
+    /// or refuses some requests. `unavailable`: writes fail.
+    #[prost(string, tag = "1")]
+    pub level: ::prost::alloc::string::String,
+    /// One line for people, as in `tenure status`.
+    #[prost(string, tag = "2")]
+    pub summary: ::prost::alloc::string::String,
+    /// The worst first. Empty if the cluster is healthy.
+    #[prost(message, repeated, tag = "3")]
+    pub problems: ::prost::alloc::vec::Vec<HealthProblem>,
+    /// The number of voters, and how many of them are synced. Without a majority, none is.
+    #[prost(uint32, tag = "4")]
+    pub voters: u32,
+    #[prost(uint32, tag = "5")]
+    pub synced_voters: u32,
+    /// How many more voters may fail before writes stop.
+    #[prost(uint32, tag = "6")]
+    pub tolerated_failures: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthProblem {
+    /// A stable name, such as DOWN, BEHIND or the name of an alarm.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// `warning`, `degraded` or `unavailable`.
+    #[prost(string, tag = "2")]
+    pub level: ::prost::alloc::string::String,
+    /// The name of the member. Empty for a problem of the whole cluster.
+    #[prost(string, tag = "3")]
+    pub member: ::prost::alloc::string::String,
+    /// What is wrong, and what to do.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsulStatus {

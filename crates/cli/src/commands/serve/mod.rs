@@ -147,6 +147,11 @@ pub(crate) struct ServeArgs {
     /// own authority]
     #[arg(long, env = "TENURE_TRUSTED_CA_FILE", value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
+    /// Warn this long before a certificate in one of the given files expires
+    ///
+    /// For short-lived certificates, set less than the time that is left when they are renewed.
+    #[arg(long, env = "TENURE_CERT_EXPIRY_WARNING", default_value = "14d", value_parser = duration, value_name = "DURATION")]
+    cert_expiry_warning: Duration,
     /// List of revoked client certificates (CRL)
     #[arg(long, env = "TENURE_CLIENT_CRL_FILE", value_name = "FILE")]
     client_crl_file: Option<PathBuf>,
@@ -544,7 +549,7 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
         audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
         watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
-        zookeeper_max_client_connections consul dns consul_datacenter consul_max_wait
+        zookeeper_max_client_connections consul dns consul_datacenter consul_max_wait cert_expiry_warning
     })
 }
 

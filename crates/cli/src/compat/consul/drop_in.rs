@@ -205,9 +205,18 @@ fn start(mut settings: ConsulConfig) -> CommandResult {
         let advertise = settings.take("advertise_addr").or(settings.take("bind_addr")).and_then(|it| it.parse().ok());
         let advertise = advertise.filter(|address: &IpAddr| !address.is_unspecified());
         let (dns, node_meta) = (dns.unwrap_or("127.0.0.1:0".to_owned()), meta.into_iter().collect());
-        let deregister_after = Duration::from_secs(3_600);
+        let (deregister_after, memory_buffer_limit) = (Duration::from_secs(3_600), 512 << 20);
         settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
-        let args = AgentArgs { join, name: Some(name), advertise, consul: http, dns, node_meta, deregister_after };
+        let args = AgentArgs {
+            join,
+            name: Some(name),
+            advertise,
+            consul: http,
+            dns,
+            node_meta,
+            deregister_after,
+            memory_buffer_limit,
+        };
         return crate::block_on(agent::run(&CommonArgs::from_env()?, args));
     }
     // As in Consul, `-dev` does not persist any data.

@@ -22,8 +22,10 @@ use crate::error::Failure;
 /// lock holder learns that its machine is cut off long before its session ends.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const TOKEN_HEADER: &str = "x-consul-token";
+const TURNED_OFF: &str = "Consul's API is turned off there: start that member with --consul";
 
-/// Connections to members, over HTTP/2. Both of a member's ports accept these requests.
+/// Connections to members, over HTTP/2. Both ports of a member with `--consul` accept these
+/// requests.
 pub(super) struct MemberPool {
     tls: Option<TlsOptions>,
     /// The name of the agent's node. Empty if the requests are not sent by an agent.
@@ -97,6 +99,9 @@ impl MemberPool {
             // Move the failed member to the end of the list.
             locked(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
+        if reason.iter().all(|reason| reason.contains(TURNED_OFF)) {
+            return Err(reason.join("; "));
+        }
         Err(format!("{NO_LEADER}: no member with a majority responds ({})", reason.join("; ")))
     }
 
@@ -127,6 +132,9 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
     };
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.map_err(|error| (failed(error).0, false))?;
     let response = channel.call(request).await.map_err(failed)?;
+    if response.status() == StatusCode::NOT_IMPLEMENTED {
+        return Err((TURNED_OFF.to_owned(), false));
+    }
     if response.status() != StatusCode::INTERNAL_SERVER_ERROR {
         return Ok(response);
     }

@@ -368,6 +368,19 @@ pub(crate) fn ok(endpoints: &str, args: &[&str]) -> String {
     output.out
 }
 
+/// The output of `tenure status` with `args`, for a cluster that must work. It may have a warning,
+/// because the disk of a busy machine can be slow.
+pub(crate) fn status(endpoints: &str, args: &[&str]) -> String {
+    let output = tenure(endpoints, &[&["status"], args].concat());
+    assert!([0, 22].contains(&output.code), "{args:?}: {output:?}");
+    output.out
+}
+
+/// Like [`status`], as JSON.
+pub(crate) fn status_json(endpoints: &str) -> Value {
+    serde_json::from_str(&status(endpoints, &["-o", "json"])).unwrap()
+}
+
 pub(crate) fn json(endpoints: &str, args: &[&str]) -> Value {
     let text = ok(endpoints, &[args, &["-o", "json"]].concat());
     serde_json::from_str(&text).unwrap_or_else(|e| panic!("{args:?} printed no JSON ({e}): {text}"))

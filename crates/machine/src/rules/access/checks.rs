@@ -205,9 +205,9 @@ impl Machine {
         self.caller(principal, namespace).session(session)
     }
 
-    /// Whether the session exists in this namespace.
-    pub fn session_exists(&self, namespace: NamespaceId, session: SessionId) -> bool {
-        self.session_in(namespace, session).is_some()
+    /// Whether the session exists in this namespace, and `api` can use it.
+    pub fn session_exists(&self, api: SessionApi, namespace: NamespaceId, session: SessionId) -> bool {
+        self.session_for(api, namespace, session).is_some()
     }
 
     /// Whether the caller may see this object in a listing of the default namespace.
@@ -542,7 +542,6 @@ impl<'a> Caller<'a> {
             | Op::CutHistory { .. }
             | Op::ReclaimMemory { .. }
             | Op::EndLogin { .. }
-            | Op::Checksum { .. }
             | Op::MemberRegister { .. }
             | Op::MemberSeen { .. } => self.is_root(),
         }
@@ -552,18 +551,23 @@ impl<'a> Caller<'a> {
     /// need permissions on `services`.
     pub(crate) fn consul_ops(&self, ops: &[consul::ConsulOp]) -> Result<(), RuleError> {
         self.logged_in()?;
-        ops.iter().try_for_each(|op| self.consul_op(op))
+        ops.iter().try_for_each(|op| self.consul_op(op))?;
+        match self.allowed {
+            AccessLevel::Everything => Ok(()),
+            _ => self.may_change_services_of_nodes(self.machine, ops),
+        }
     }
 
     fn consul_op(&self, op: &consul::ConsulOp) -> Result<(), RuleError> {
         use consul::ConsulOp;
         let (m, verb) = (self.machine, if op.only_reads() { Verb::Read } else { Verb::Write });
         let may = |name: &str| self.may(Kind::Services, verb, NameSet::One(name.as_bytes()));
+        let may_node = |name: &str| self.may_use_node(m, verb, name);
         // A service or check that does not exist needs no permission: the operation either fails or
         // adds it.
         let service = |node: &str, id: &str| match m.catalog_service(node, id) {
             Some(service) => may(&service.spec.name),
-            None if id.is_empty() => may(node),
+            None if id.is_empty() => may_node(node),
             None => Ok(()),
         };
         let check =
@@ -574,30 +578,47 @@ impl<'a> Caller<'a> {
                 self.may(Kind::Keys, verb, if op.verb.is_tree() { NameSet::Prefix(key) } else { NameSet::One(key) })?;
                 op.session.filter(|_| verb == Verb::Write).map_or(Ok(()), |id| self.session(id.session()))
             }
-            ConsulOp::Node { verb: consul::CatalogVerb::Ensure, spec } if m.catalog_node(&spec.name).is_some() => {
-                Ok(())
+            // These also store the name in the caller's spelling.
+            ConsulOp::Node { verb: consul::CatalogVerb::Set(_), spec } | ConsulOp::Attach { spec, .. } => {
+                may_node(&spec.name).and_then(|()| may(&spec.name))
             }
-            ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. } => may(&spec.name),
-            ConsulOp::Service { verb: consul::CatalogVerb::Set(_), node, spec } => {
+            ConsulOp::Node { spec, .. } => may_node(&spec.name),
+            ConsulOp::Service { verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure, node, spec } => {
+                if m.catalog_service(node, &spec.id).is_none() {
+                    may_node(node)?;
+                }
                 service(node, &spec.id).and_then(|()| may(&spec.name))
             }
             ConsulOp::Service { node, spec, .. } => service(node, &spec.id),
-            ConsulOp::Check { verb: consul::CatalogVerb::Set(_), node, spec, .. } => {
+            ConsulOp::Check { verb: consul::CatalogVerb::Set(_) | consul::CatalogVerb::Ensure, node, spec, .. } => {
                 check(node, &spec.id).and_then(|()| service(node, &spec.service))
             }
             ConsulOp::Check { node, spec, .. } => check(node, &spec.id),
             ConsulOp::Invalid(_) => Ok(()),
-            ConsulOp::SessionCreate(_) => self.require_namespace_access(),
+            ConsulOp::SessionCreate(session) => {
+                self.require_namespace_access()?;
+                // The session would reveal the status of these checks.
+                let named = session.checks.iter().filter(|id| &***id != consul::SERF_CHECK);
+                named.filter_map(|id| m.catalog_check(&session.node, id)).try_for_each(|check| {
+                    let owner = if check.spec.service.is_empty() { &check.node } else { &check.service_name };
+                    let may = |verb| self.may(Kind::Services, verb, NameSet::One(owner.as_bytes()));
+                    may(Verb::Write).or_else(|_| may(Verb::Read))
+                })
+            }
             ConsulOp::SessionDestroy(id) => self.session(id.session()),
             ConsulOp::SessionsDestroy { .. } => self.may(Kind::Sessions, Verb::Manage, NameSet::Prefix(b"")),
             ConsulOp::Fire(event) => self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes())),
             ConsulOp::Agent { node, request } => {
                 let node = m.node_for(node, request);
+                // Only a node with an agent accepts services from every user.
+                if m.catalog_node(node).is_some_and(|node| node.agent.is_none()) {
+                    may_node(node)?;
+                }
                 // A check that an agent probes can reach everything that the agent's machine can,
                 // so registering it needs permission on the node.
                 let new_check = |spec: &consul::CheckSpec| {
                     check(node, &spec.id)
-                        .and_then(|()| if spec.runner == consul::CheckRunner::Agent { may(node) } else { Ok(()) })
+                        .and_then(|()| if spec.runner == consul::CheckRunner::Agent { may_node(node) } else { Ok(()) })
                 };
                 match request {
                     AgentOp::AddService { spec, checks, .. } => {
@@ -607,7 +628,10 @@ impl<'a> Caller<'a> {
                     AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => service(node, id),
                     AgentOp::AddCheck((spec, _)) => new_check(spec).and_then(|()| service(node, &spec.service)),
                     AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => check(node, id),
-                    AgentOp::Probed { .. } => may(node),
+                    AgentOp::Probed { check: id, .. } => match m.catalog_check(node, id) {
+                        Some(it) if it.spec.runner != consul::CheckRunner::Agent => check(node, id),
+                        _ => may_node(node),
+                    },
                 }
             }
         }

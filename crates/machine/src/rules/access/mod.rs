@@ -16,6 +16,7 @@
 //! Users and roles are those of etcd, and so are the rules for keys and leases.
 //!
 //! - `checks`: the check, and what each part of a transaction needs
+//! - `nodes`: what a caller may see of the nodes in Consul's catalog, and change with them
 //! - `multi_object`: the permissions for calls that refer to several objects
 //! - `users`: the calls that change users and roles
 //! - `permissions`: converts permissions to and from API messages
@@ -24,5 +25,6 @@
 pub(crate) mod checks;
 mod multi_object;
 pub(crate) mod namespaces;
+mod nodes;
 mod permissions;
 mod users;

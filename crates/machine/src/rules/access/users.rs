@@ -207,6 +207,7 @@ impl Rule for v1::UserDeleteRequest {
         commit.user(&self.name)?;
         commit.set_global::<User>(&self.name, None);
         commit.set_global::<Logouts>(&self.name, None);
+        commit.end_sessions_of_user(&self.name)?;
         commit.set_access(|_| {});
         Ok(v1::UserDeleteReply::default())
     }

@@ -59,6 +59,10 @@ impl Commit<'_> {
         let remove_at = node.agent.as_ref().filter(|_| !stays).map(|agent| self.m.stamp.plus(agent.remove_after_ms));
         self.set_node(&spec, Some(CatalogNode { is_attached: false, remove_at, ..node }));
         if !stays {
+            let result = agent_is_away();
+            let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == CheckRunner::Agent);
+            let passing: Vec<_> = own.filter(|check| check.result.status == Health::Passing).cloned().collect();
+            passing.iter().try_for_each(|check| self.report(check, &result))?;
             return self.set_serf_health(name, Health::Critical, "Agent not live or unreachable");
         }
         self.remove_service(name, MEMBERS_SERVICE)?;
@@ -130,14 +134,32 @@ impl Commit<'_> {
 
     /// Registers a check. A re-registered check keeps its result, so that its service stays listed.
     fn add_check(&mut self, node: &str, spec: &CheckSpec, first: &CheckResult) -> Result<(), Rejection> {
+        self.check_budget()?;
         let result = self.m.catalog_check(node, &spec.id).map_or(first, |old| &old.result).clone();
-        self.set_check(node, spec, &result)
+        let cannot_run = spec.runner == CheckRunner::Agent && !self.m.registered_node(node)?.is_attached;
+        self.set_check(
+            node,
+            spec,
+            &if cannot_run && result.status == Health::Passing { agent_is_away() } else { result },
+        )
     }
 }
 
+/// The result of a check that was passing, and has no agent to run it. It is not critical, which
+/// could deregister a service whose agent is only restarting.
+fn agent_is_away() -> CheckResult {
+    CheckResult { status: Health::Warning, output: "the agent that runs this check is away".into() }
+}
+
 impl Machine {
-    fn is_member_name(&self, name: &str) -> bool {
+    pub(super) fn is_member_name(&self, name: &str) -> bool {
         self.members().any(|member| member.is_live() && member.name.eq_ignore_ascii_case(name))
+    }
+
+    /// The addresses and ports on which live agents listen: all, or only those at one IP address.
+    pub fn agent_listeners<'a>(&'a self, only: Option<&'a str>) -> impl Iterator<Item = &'a (Box<str>, u16)> {
+        let from = self.objects.indexes.catalog.agent_listeners.range((only.unwrap_or_default().into(), 0)..);
+        from.map(|(listener, _)| listener).take_while(move |(address, _)| only.is_none_or(|only| **address == *only))
     }
 
     /// The node that a request applies to, when it is sent to the agent of node `own`.

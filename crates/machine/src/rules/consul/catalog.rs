@@ -7,6 +7,10 @@
 //! A check that becomes critical, or is removed, ends the sessions that depend on it in the same
 //! commit.
 //! Names of nodes ignore case.
+//!
+//! A change of a node, or of one of its checks, rewrites the copies of all its services. That
+//! happens once for each write (see `Commit::batched`). It also happens on expiry, which cannot be
+//! refused, so the size of a node is limited.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,14 +19,14 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckRunner, CheckSpec, NodeSpec, SERF_CHECK,
-    ServiceSpec, TableIndex,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckRunner, CheckSpec, MEMBERS_SERVICE,
+    NodeSpec, SERF_CHECK, ServiceSpec, TableIndex,
 };
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
-use crate::tables::schema::{Health, Instance, ObjectKey, Stored, instance_name};
+use crate::tables::schema::{Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name};
 use crate::types::*;
 
 /// The maximum number of checks per service or node. `CHECKS_MAX` limits the whole catalog.
@@ -60,16 +64,15 @@ impl Commit<'_> {
             self.bump_table_index(TableIndex::CATALOG);
         }
         if is_new {
-            self.mirror_all(&spec.name);
+            self.defer_mirror(&spec.name, "");
         }
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) -> Result<(), Rejection> {
         let Some(node) = self.m.catalog_node(name).cloned() else { return Ok(()) };
         self.end_sessions_of(name, |_| true)?;
-        for service in self.m.on_node::<CatalogService>(name).cloned().collect::<Vec<_>>() {
-            self.remove_service(name, &service.spec.id)?;
-        }
+        let services: Vec<_> = self.m.on_node::<CatalogService>(name).cloned().collect();
+        self.batched(|commit| services.iter().try_for_each(|service| commit.remove_service(name, &service.spec.id)))?;
         node.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(name, id)));
         self.remove_object(&node_key(name));
         self.bump_table_index(TableIndex::CATALOG);
@@ -102,7 +105,7 @@ impl Commit<'_> {
 
     pub(super) fn set_service(&mut self, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
         let node = self.m.registered_node(node)?.spec.name.clone();
-        let old = self.m.catalog_service(&node, &spec.id).cloned();
+        let (old, before) = (self.m.catalog_service(&node, &spec.id).cloned(), self.m.node_bytes(&node));
         let instance = match &old {
             Some(old) if old.spec == *spec => return Ok(()),
             Some(old) if old.spec.name == spec.name => old.instance.clone(),
@@ -113,6 +116,7 @@ impl Commit<'_> {
         }
         let (checks, created) = old.map_or((Vec::new(), self.at), |old| (old.checks.clone(), old.created));
         for id in &checks {
+            self.check_budget()?;
             let check = self.m.catalog_check(&node, id).expect("a service lists the checks that exist");
             if (&check.service_name, &check.service_tags) != (&spec.name, &spec.tags) {
                 let (service_name, service_tags) = (spec.name.clone(), spec.tags.clone());
@@ -123,41 +127,91 @@ impl Commit<'_> {
         let service = CatalogService { node, spec: spec.clone(), instance, checks, created, modified: self.at };
         self.put_object(&key_on::<CatalogService>(&service.node, &spec.id), service.clone());
         self.bump_table_index(TableIndex::CATALOG);
-        self.mirror(&service);
-        Ok(())
+        self.mirror(&service, &self.node_checks(&service.node));
+        if &*spec.id == MEMBERS_SERVICE { Ok(()) } else { self.check_node_size(&service.node, before) }
     }
 
-    /// The registry id for a new service: its Consul id, or `ID@NODE` if that id is in use.
+    /// Refuses a registration that has grown a node from `before` bytes to more than its limit.
+    fn check_node_size(&self, node: &str, before: u64) -> Result<(), Rejection> {
+        let max = self.m.work_portion();
+        if self.m.node_bytes(node) <= max.max(before) {
+            return Ok(());
+        }
+        let reason = format!("the services and checks of node {node:?} take more than {max} bytes: use more nodes");
+        Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", max).into())
+    }
+
+    /// The registry id for a new service: the first of `ID`, `ID@NODE`, `ID@NODE#2`, ... that is
+    /// free. So no registration can keep another one out by taking its id.
     fn free_instance(&self, node: &str, spec: &ServiceSpec) -> Result<Box<str>, Rejection> {
-        self.check_instances(&key_of::<Instance>(instance_name(&spec.name, "")))?;
-        let is_free = |id: &str| self.m.instance(NamespaceId::DEFAULT, &spec.name, id).is_none();
-        let ids = [spec.id.clone(), format!("{}@{node}", spec.id).into()];
-        ids.into_iter()
-            .find(|id| is_free(id))
-            .ok_or_else(|| invalid(format!("the registry already has an instance {:?}", spec.id)))
+        // A member must be able to list itself, even if others have filled its service.
+        if (&*spec.id, &*spec.name) != (MEMBERS_SERVICE, MEMBERS_SERVICE) || !self.m.is_member_name(node) {
+            self.check_instances(&key_of::<Instance>(instance_name(&spec.name, "")))?;
+        }
+        let mut ids = (0u64..).map(|number| match number {
+            0 => spec.id.to_string(),
+            1 => format!("{}@{node}", spec.id),
+            _ => format!("{}@{node}#{number}", spec.id),
+        });
+        let free = ids.find(|id| self.m.instance(NamespaceId::DEFAULT, &spec.name, id).is_none());
+        Ok(free.expect("a service has a limited number of instances").into())
     }
 
     pub(super) fn remove_service(&mut self, node: &str, id: &str) -> Result<(), Rejection> {
+        self.check_budget()?;
         let Some(service) = self.m.catalog_service(node, id).cloned() else { return Ok(()) };
-        if !service.checks.is_empty() {
-            self.end_sessions_of(node, |session| session.checks.iter().any(|id| service.checks.contains(id)))?;
-        }
+        service.checks.iter().try_for_each(|id| self.end_sessions_of_check(node, id))?;
         service.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(node, id)));
         self.remove_object(&key_on::<CatalogService>(node, id));
         self.remove_instance(&instance_key(&service));
         Ok(())
     }
 
-    fn mirror_all(&mut self, node: &str) {
-        for service in self.m.on_node::<CatalogService>(node).cloned().collect::<Vec<_>>() {
-            self.mirror(&service);
+    /// Notes that the registry copy of a service is out of date. An empty `id` means all services
+    /// of the node.
+    fn defer_mirror(&mut self, node: &str, id: &str) {
+        let deferred = self.deferred.as_mut().expect("the catalog only changes in a batch");
+        match id {
+            "" => deferred.nodes.insert(node.to_ascii_lowercase()),
+            id => deferred.mirrors.insert((node.to_ascii_lowercase(), id.into())),
+        };
+    }
+
+    /// Rewrites the registry copies that are out of date.
+    pub(crate) fn update_mirrors(&mut self) -> Result<(), Rejection> {
+        let Some(deferred) = &mut self.deferred else { return Ok(()) };
+        let (nodes, mirrors) = (std::mem::take(&mut deferred.nodes), std::mem::take(&mut deferred.mirrors));
+        for node in &nodes {
+            let checks = self.node_checks(node);
+            for service in self.m.on_node::<CatalogService>(node).cloned().collect::<Vec<_>>() {
+                self.check_budget()?;
+                self.mirror(&service, &checks);
+            }
         }
+        for (node, id) in mirrors.iter().filter(|(node, _)| !nodes.contains(node)) {
+            self.check_budget()?;
+            if let Some(service) = self.m.catalog_service(node, id).cloned() {
+                self.mirror(&service, &self.node_checks(node));
+            }
+        }
+        Ok(())
+    }
+
+    /// The checks of a node that belong to no service.
+    fn node_checks(&self, node: &str) -> Vec<Arc<CatalogCheck>> {
+        self.m.catalog_node(node).map_or_else(Vec::new, |it| self.find_checks(node, &it.checks))
+    }
+
+    fn find_checks(&self, node: &str, ids: &[Box<str>]) -> Vec<Arc<CatalogCheck>> {
+        self.meter.charge_reads(ids.len() as u64);
+        ids.iter().filter_map(|id| self.m.catalog_check(node, id)).cloned().collect()
     }
 
     /// Mirrors a Consul service into Tenure's native service registry.
-    fn mirror(&mut self, service: &CatalogService) {
+    fn mirror(&mut self, service: &CatalogService, node_checks: &[Arc<CatalogCheck>]) {
         let node = self.m.catalog_node(&service.node).expect("a service has a node");
-        let checks = || self.m.checks_of(node, service);
+        let own = self.find_checks(&service.node, &service.checks);
+        let checks = || node_checks.iter().chain(&own);
         let with_status = |status| checks().find(|check| check.result.status == status && !check.is_maintenance());
         let worst = with_status(Health::Critical).or_else(|| with_status(Health::Warning));
         let checked = worst.map_or(Health::Passing, |check| check.result.status);
@@ -179,11 +233,12 @@ impl Commit<'_> {
             revision: self.at,
             registered: old.map_or(self.m.stamp, |old| old.registered),
             checked,
-            reason: worst.map(|check| format!("check `{}`", check.spec.id).into()).unwrap_or_default(),
+            reason: worst.map(|check| reason_for(&check.spec.id)).unwrap_or_default(),
             since: old.filter(|old| old.checked == checked).map_or(self.m.stamp, |old| old.since),
             was_up: checked == Health::Critical && old.is_some_and(|old| old.checked != Health::Critical || old.was_up),
             draining: checks().any(|check| check.is_maintenance()),
             deregister_at: None,
+            user: Box::default(),
         };
         self.put_object(&key, instance);
         self.touch_service(&key);
@@ -218,11 +273,10 @@ impl Commit<'_> {
 
     pub(super) fn set_check(&mut self, node: &str, spec: &CheckSpec, result: &CheckResult) -> Result<(), Rejection> {
         let node = &self.m.registered_node(node)?.spec.name.clone();
-        let (service_name, service_tags) = match self.m.catalog_service(node, &spec.service) {
-            Some(service) => (service.spec.name.clone(), service.spec.tags.clone()),
-            None if spec.service.is_empty() => Default::default(),
-            None => return Err(invalid(format!("Missing service registration: {:?}", spec.service))),
-        };
+        let (service, before) = (self.m.catalog_service(node, &spec.service).cloned(), self.m.node_bytes(node));
+        if service.is_none() && !spec.service.is_empty() {
+            return Err(invalid(format!("Missing service registration: {:?}", spec.service)));
+        }
         if self.m.catalog_check(node, &spec.id).is_some_and(|old| old.spec.service != spec.service) {
             self.remove_check(node, &spec.id)?;
         }
@@ -232,6 +286,9 @@ impl Commit<'_> {
             Some(_) => {}
             None => self.list_check(node, spec, true)?,
         }
+        let (service_name, service_tags) =
+            service.map(|service| (service.spec.name.clone(), service.spec.tags.clone())).unwrap_or_default();
+        let is_registration = &*spec.id != SERF_CHECK && old.as_ref().is_none_or(|old| old.spec != *spec);
         let check = CatalogCheck {
             node: node.clone(),
             spec: spec.clone(),
@@ -246,7 +303,8 @@ impl Commit<'_> {
             created: old.map_or(self.at, |old| old.created),
             modified: self.at,
         };
-        self.publish_check(check)
+        self.publish_check(check)?;
+        if is_registration { self.check_node_size(node, before) } else { Ok(()) }
     }
 
     /// Records the result of a heartbeat or a probe. If only the output has changed, blocking
@@ -290,12 +348,9 @@ impl Commit<'_> {
 
     fn check_changed(&mut self, node: &str, spec: &CheckSpec, ends_sessions: bool) -> Result<(), Rejection> {
         self.bump_table_index(TableIndex::CATALOG);
-        match self.m.catalog_service(node, &spec.service).cloned() {
-            Some(service) => self.mirror(&service),
-            None => self.mirror_all(node),
-        }
+        self.defer_mirror(node, &spec.service);
         if ends_sessions {
-            self.end_sessions_of(node, |session| session.checks.contains(&spec.id))?;
+            self.end_sessions_of_check(node, &spec.id)?;
         }
         Ok(())
     }
@@ -371,6 +426,10 @@ impl Machine {
         self.objects.shared(&node_key(name))
     }
 
+    fn node_bytes(&self, name: &str) -> u64 {
+        self.objects.indexes.catalog.node_bytes.get(&name.to_ascii_lowercase())
+    }
+
     pub(super) fn registered_node(&self, name: &str) -> Result<&Arc<CatalogNode>, Rejection> {
         self.catalog_node(name).ok_or_else(|| invalid(format!("Missing node registration: {name:?}")))
     }
@@ -409,6 +468,12 @@ fn check_index(verb: CatalogVerb, modified: Option<Revision>, describe: impl Fn(
         _ => return Ok(()),
     };
     Err(precondition_failed(format!("failed to {action} {}, index is stale", describe())))
+}
+
+/// Names the check that decides the health of an instance. A long id is cut, because a check of a
+/// node is repeated in all of its instances.
+fn reason_for(check: &str) -> Box<str> {
+    format!("check `{}`", &check[..check.floor_char_boundary(STATUS_TEXT_BYTES - "check ``".len())]).into()
 }
 
 fn node_key(name: &str) -> ObjectKey {

@@ -35,6 +35,8 @@ impl Commit<'_> {
             }
             // As in Consul, a plain write resets the key's `LockIndex`.
             KeyVerb::Set | KeyVerb::Cas => (holder, 0),
+            KeyVerb::SetFree if holder.is_some() => return Ok(Vec::new()),
+            KeyVerb::SetFree => (None, lock_index),
             KeyVerb::Lock => {
                 let session = session()?;
                 if self.m.consul_session(session).is_none() {
@@ -47,7 +49,7 @@ impl Commit<'_> {
                     }
                     None => {
                         self.check_session_limit(session.session(), 1)?;
-                        (Some(session), lock_index + 1)
+                        (Some(session), lock_index.max(self.m.gap) + 1)
                     }
                 }
             }
@@ -65,7 +67,10 @@ impl Commit<'_> {
                     KeyVerb::DeleteFree if holder.is_some() => Vec::new(),
                     _ => Vec::from_iter(old),
                 };
-                doomed.iter().for_each(|pair| self.delete_consul_key(&pair.key));
+                for pair in &doomed {
+                    self.check_budget()?;
+                    self.delete_consul_key(&pair.key);
+                }
                 return Ok(Vec::new());
             }
         };

@@ -1,7 +1,6 @@
 //! Reads of the Consul catalog. They return the catalog's own entries, and the instances of
 //! Tenure's registry in the same shape.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -52,7 +51,7 @@ impl Machine {
     /// The instances of a service, in the order of their ids in the registry.
     pub fn service_entries(&self, name: &str) -> impl Iterator<Item = ServiceEntry> {
         let instances = self.instances(NamespaceId::DEFAULT, name).into_iter();
-        instances.map(move |(id, instance, is_kept)| match self.original_of(id, instance) {
+        instances.map(move |(id, instance, is_kept)| match self.original_of(name, id, instance) {
             Some((node, service)) => ServiceEntry {
                 node: node.clone(),
                 service: service.clone(),
@@ -69,44 +68,42 @@ impl Machine {
         NodeEntry { node: node.clone(), services, checks }
     }
 
-    /// All nodes in name order, or just the node named by `only`.
-    pub fn node_entries(&self, only: Option<&str>) -> Vec<NodeEntry> {
-        let stored: Vec<_> = match only {
-            Some(name) => self.catalog_node(name).into_iter().collect(),
-            None => self.consul_objects::<CatalogNode>().collect(),
-        };
-        let mut nodes = BTreeMap::new();
-        for node in stored {
-            nodes.insert(node.spec.name.to_ascii_lowercase(), self.stored_node_entry(node));
-        }
+    /// All nodes, or just the node named by `only`: first the stored nodes in name order, then one
+    /// entry for each native instance. So a node may appear several times.
+    pub fn node_entries<'a>(&'a self, only: Option<&'a str>) -> impl Iterator<Item = NodeEntry> {
         let objects = &self.objects;
-        let instances: Vec<_> = match only {
-            Some(name) => {
-                objects.indexes.instances.on_host(name).filter_map(|key| Some((key, objects.get(key)?))).collect()
-            }
-            None => objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded).collect(),
-        };
-        for (key, instance) in instances {
+        let all_nodes = only.is_none().then(|| self.consul_objects::<CatalogNode>()).into_iter().flatten();
+        let stored = all_nodes.chain(only.and_then(|name| self.catalog_node(name)));
+        let all_instances =
+            only.is_none().then(|| objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded));
+        let on_host = only.into_iter().flat_map(|name| objects.indexes.instances.on_host(name));
+        let instances =
+            all_instances.into_iter().flatten().chain(on_host.filter_map(|key| Some((key, objects.get(key)?))));
+        let native = instances.filter_map(move |(key, instance)| {
             let is_wanted =
                 !instance.is_mirrored() && only.is_none_or(|name| name.eq_ignore_ascii_case(instance.host()));
-            let Some((name, id)) = instance_parts(key.name()).filter(|_| is_wanted) else { continue };
+            let (name, id) = instance_parts(key.name()).filter(|_| is_wanted)?;
             let is_kept =
                 self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes()).is_some_and(|it| it.keeps(instance));
             let ServiceEntry { node, service, checks } = self.native_service_entry(name, id, instance, is_kept);
-            let name = node.spec.name.to_ascii_lowercase();
-            let entry = nodes.entry(name).or_insert(NodeEntry { node, services: Vec::new(), checks: Vec::new() });
-            entry.services.push(service);
-            entry.checks.extend(checks);
-        }
-        nodes.into_values().collect()
+            Some(NodeEntry { node, services: vec![service], checks })
+        });
+        stored.map(|node| self.stored_node_entry(node)).chain(native)
     }
 
-    /// The Consul catalog entry that a registry instance mirrors.
-    fn original_of(&self, id: &str, instance: &Instance) -> Option<(&Arc<CatalogNode>, &Arc<CatalogService>)> {
+    /// The Consul catalog entry that a registry instance mirrors. `free_instance` chooses the ids.
+    fn original_of(
+        &self,
+        name: &str,
+        id: &str,
+        instance: &Instance,
+    ) -> Option<(&Arc<CatalogNode>, &Arc<CatalogService>)> {
         let host = Some(&*instance.spec.host).filter(|_| instance.is_mirrored())?;
-        let ids = [Some(id), id.strip_suffix(host).and_then(|id| id.strip_suffix('@'))];
-        let mut services = ids.into_iter().filter_map(|own| self.catalog_service(host, own?));
-        Some((self.catalog_node(host)?, services.find(|service| *service.instance == *id)?))
+        let with_host = [Some(id), id.rsplit_once('#').map(|(id, _)| id)].into_iter().flatten();
+        let ids = [id].into_iter().chain(with_host.filter_map(|id| id.strip_suffix(host)?.strip_suffix('@')));
+        let mut services = ids.filter_map(|own| self.catalog_service(host, own));
+        let is_original = |service: &&Arc<CatalogService>| *service.instance == *id && *service.spec.name == *name;
+        Some((self.catalog_node(host)?, services.find(is_original)?))
     }
 
     /// Builds a catalog entry for an instance that was registered through the native API.

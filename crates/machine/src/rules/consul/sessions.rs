@@ -15,9 +15,14 @@ use crate::state::Machine;
 use crate::tables::schema::{Health, ObjectKey};
 use crate::types::*;
 
+const SESSION_CHECKS_MAX: usize = 64;
+
 impl Commit<'_> {
     pub(super) fn create_consul_session(&mut self, new: &ConsulSession) -> Result<(), Rejection> {
         self.m.registered_node(&new.node)?;
+        if new.checks.len() > SESSION_CHECKS_MAX {
+            return Err(invalid(format!("a session can depend on at most {SESSION_CHECKS_MAX} checks")));
+        }
         for id in &new.checks {
             match self.m.catalog_check(&new.node, id).map(|check| check.result.status) {
                 None => return Err(invalid(format!("Missing check '{id}' registration"))),
@@ -42,12 +47,11 @@ impl Commit<'_> {
     ) -> Result<(), Rejection> {
         let create = SessionCreate {
             id: id.session(),
-            api: SessionApi::Native,
+            api: SessionApi::Consul,
             ttl_ms,
             on_expire: OnExpire::Delete,
             name: name.into(),
             metadata: vec![("host".into(), node.into())],
-            alias: Some(id.bytes),
             secret: None,
         };
         self.session_create(&create).map(drop)
@@ -63,9 +67,19 @@ impl Commit<'_> {
         node: &str,
         ends: impl Fn(&ConsulSession) -> bool,
     ) -> Result<u64, Rejection> {
-        let doomed: Vec<_> = self.m.sessions_of_node(node).filter(|it| ends(it)).map(|it| it.id.session()).collect();
+        let all = self.meter.scan(self.m.sessions_of_node(node));
+        let all = all.inspect(|it| self.meter.charge_reads(it.checks.len() as u64));
+        let doomed: Vec<_> = all.filter(|it| ends(it)).map(|it| it.id.session()).collect();
         doomed.iter().try_for_each(|id| self.end_session(*id))?;
         Ok(doomed.len() as u64)
+    }
+
+    /// Ends the sessions that depend on a check of a node.
+    pub(super) fn end_sessions_of_check(&mut self, node: &str, check: &str) -> Result<(), Rejection> {
+        let of_node = self.m.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
+        let all = of_node.into_iter().flat_map(|it| it.by_check.range((check.into(), SessionId(0))..));
+        let doomed: Vec<_> = self.meter.scan(all.take_while(|(id, _)| **id == *check)).map(|(_, id)| *id).collect();
+        doomed.into_iter().try_for_each(|id| self.end_session(id))
     }
 
     pub(crate) fn consul_session_ended(&mut self, key: &ObjectKey) {

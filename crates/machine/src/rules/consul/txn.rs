@@ -4,12 +4,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::commit::Commit;
+use crate::entry::coded::encoded;
 use crate::entry::command::Limit;
-use crate::entry::consul::{CatalogVerb, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex};
+use crate::entry::consul::{CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::rules::consul::{key_of, precondition_failed};
 use crate::state::Machine;
+use crate::tables::meter::logical_bytes;
 use crate::tables::schema::{Object, Stored};
 use crate::types::*;
 
@@ -21,24 +23,59 @@ impl Commit<'_> {
         if !self.alone || self.txn.namespace != NamespaceId::DEFAULT {
             return Err(Rejection::invalid("a write of Consul must be alone, and in the default namespace"));
         }
-        if write.is_txn {
-            self.m.check_consul_txn(&write.ops)?;
-            let results = write.ops.iter().map(|op| self.consul_op(op));
-            return Ok(OpReply::Consul(ConsulReply::Done(all_or_failures(results)?)));
+        self.meter.scan(self.m.keys_in_trees(&write.ops)).for_each(drop);
+        self.check_budget()?;
+        let run = if write.is_txn { Self::consul_txn } else { Self::consul_ops };
+        self.batched(|commit| run(commit, &write.ops)).map(OpReply::Consul)
+    }
+
+    fn consul_txn(&mut self, ops: &[ConsulOp]) -> Result<ConsulReply, Rejection> {
+        self.m.check_consul_txn(ops)?;
+        let (mut results, mut reply_bytes) = (Vec::new(), 0);
+        for op in ops {
+            let result = self.consul_op(op);
+            self.meter.charge(0);
+            self.check_budget()?;
+            for row in result.iter().flatten() {
+                reply_bytes += self.charge_row(row)?;
+                self.m.check_reply_bytes(reply_bytes)?;
+            }
+            results.push(result);
         }
+        all_or_failures(results.into_iter()).map(ConsulReply::Done)
+    }
+
+    fn consul_ops(&mut self, ops: &[ConsulOp]) -> Result<ConsulReply, Rejection> {
         let mut rows = Vec::new();
-        for op in &write.ops {
+        for op in ops {
+            self.meter.charge(0);
+            self.check_budget()?;
             match self.m.check_key(op).and_then(|()| self.consul_op(op)) {
-                Ok(more) => rows.extend(more),
+                Ok(more) => {
+                    more.iter().try_for_each(|row| self.charge_row(row).map(drop))?;
+                    rows.extend(more);
+                }
                 // A conflict needs no rollback: a compare fails before its operation has changed
                 // anything.
-                Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Conflict && write.ops.len() == 1 => {
-                    return Ok(OpReply::Consul(ConsulReply::PreconditionFailed));
+                Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Conflict && ops.len() == 1 => {
+                    return Ok(ConsulReply::PreconditionFailed);
                 }
                 Err(rejection) => return Err(rejection),
             }
         }
-        Ok(OpReply::Consul(ConsulReply::Done(rows)))
+        Ok(ConsulReply::Done(rows))
+    }
+
+    /// Charges for a row of the reply, and returns its size in logical bytes.
+    fn charge_row(&self, row: &Row) -> Result<u64, Rejection> {
+        let bytes = match row {
+            Row::Key(pair) => 64 + pair.key.len() + pair.value.len(),
+            Row::Service(service) => logical_bytes(&Object::CatalogService(service.clone())),
+            Row::Check(check) => logical_bytes(&Object::CatalogCheck(check.clone())),
+            other => encoded(other).len(),
+        };
+        self.meter.charge(bytes);
+        self.check_budget().map(|()| bytes as u64)
     }
 
     fn consul_op(&mut self, op: &ConsulOp) -> Result<Vec<Row>, Rejection> {
@@ -102,15 +139,20 @@ impl Machine {
     /// names, only those errors are reported.
     fn check_consul_txn(&self, ops: &[ConsulOp]) -> Result<(), Rejection> {
         let limit = self.limit(Limit::TxnKeys);
-        let trees = ops.iter().filter_map(|op| match op {
-            ConsulOp::Key(op) if op.verb.is_tree() => Some(&op.key),
-            _ => None,
-        });
-        if trees.flat_map(|prefix| self.consul_keys(prefix)).nth(limit as usize).is_some() {
+        if self.keys_in_trees(ops).nth(limit as usize).is_some() {
             let reason = format!("the transaction covers more than {limit} keys: split it");
             return Err(RuleError::new(RuleErrorCode::TooLarge, reason).into());
         }
         all_or_failures(ops.iter().map(|op| self.check_key(op).map(|()| Vec::new()))).map(drop)
+    }
+
+    /// The keys and tombstones that the operations on trees cover.
+    fn keys_in_trees<'a>(&'a self, ops: &'a [ConsulOp]) -> impl Iterator<Item = &'a Arc<ConsulKey>> {
+        let trees = ops.iter().filter_map(|op| match op {
+            ConsulOp::Key(op) if op.verb.is_tree() => Some(&op.key),
+            _ => None,
+        });
+        trees.flat_map(|prefix| self.consul_keys(prefix))
     }
 
     /// Reads the key, node, service or check that an operation refers to.

@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 
 use crate::commit::Commit;
 use crate::tables::locks::lock_key;
+use crate::tables::memory::Tier;
 use crate::tables::schema::{Actor, LOCK_EVENTS_KEPT_MS, LockEvent, LockEvents, ObjectKey, Stored};
 use crate::types::SessionId;
 
@@ -28,8 +29,11 @@ const SKIP_MS: u64 = 10 * 60_000;
 const ACTOR_TEXT_BYTES: usize = 128;
 
 impl Commit<'_> {
-    /// Stores an event of a lock.
+    /// Stores an event of a lock, unless memory is short: most events cannot be refused.
     pub(crate) fn lock_event(&mut self, lock: &ObjectKey, event: LockEvent) {
+        if !self.m.has_capacity(lock.namespace(), Tier::Growth, 0) {
+            return;
+        }
         let key = lock.sibling::<LockEvents>();
         let event = LockEvent { wall: self.m.wall, actor: self.actor(event.session), ..event };
         if let Err(event) = self.push_lock_event(&key, event) {

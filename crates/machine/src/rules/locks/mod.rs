@@ -144,14 +144,8 @@ impl AcquireParams<'_> {
                 .iter()
                 .map(|(key, value)| (key.as_str().into(), value.as_str().into()))
                 .collect(),
-            alias: None,
             secret: None,
         })
-    }
-
-    fn growth(&self, permits: u32) -> u64 {
-        let session = self.create(SessionId(0)).map_or(0, |create| create.growth());
-        1_024 + 12 * u64::from(permits) + 3 * (self.owner_id.len() + self.value.len()) as u64 + session
     }
 }
 
@@ -164,10 +158,6 @@ impl Rule for v1::LockAcquireRequest {
         ensure(may_publish, "value", "only an exclusive holder can publish a value")?;
         self.check_wait()?;
         params!(self, self.reentrant, value).check()
-    }
-
-    fn growth(&self) -> u64 {
-        3 * self.name.len() as u64 + params!(self, false, given_value(self)).growth(self.of)
     }
 
     fn may_wait(&self) -> bool {
@@ -222,11 +212,6 @@ impl Rule for v1::LockAcquireManyRequest {
         }
         self.check_wait()?;
         params!(self, false, &[]).check()
-    }
-
-    fn growth(&self) -> u64 {
-        let locks = self.locks.iter().map(|lock| 1_024 + 3 * lock.name.len() as u64 + 12 * u64::from(lock.of));
-        locks.sum::<u64>() + params!(self, false, &[]).growth(0)
     }
 
     fn may_wait(&self) -> bool {
@@ -320,10 +305,6 @@ impl Rule for v1::LockResizeRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         ensure((1..=PERMITS_MAX).contains(&self.of), "of", "a lock must have 1 to 10,000 permits")
-    }
-
-    fn growth(&self) -> u64 {
-        12 * u64::from(self.of)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockResizeReply, Rejection> {
@@ -792,7 +773,10 @@ impl Commit<'_> {
 
     fn free_slots(&mut self, key: &ObjectKey, permits: Permits) -> Result<Vec<u32>, Rejection> {
         let wide = self.m.locks.wide(key).expect("the lock has a shape");
-        let given = |slot: &u32| self.granted_slots.contains(&(key.clone(), *slot));
+        let given = |slot: &u32| {
+            self.meter.charge_reads(1);
+            self.granted_slots.contains(&(key.clone(), *slot))
+        };
         let slots: Vec<u32> = wide.free().filter(|slot| !given(slot)).take(permits.count as usize).collect();
         if slots.len() < permits.count as usize {
             return Err(Rejection::invalid(format!(
@@ -870,6 +854,7 @@ impl Commit<'_> {
                 if !self.is_next(number, &want) {
                     break;
                 }
+                self.check_budget()?;
                 self.grant_wait(number, &want)?;
                 left.extend(want.items.into_iter().map(|(other, _)| other).filter(|other| *other != key));
             }
@@ -1012,6 +997,7 @@ impl Commit<'_> {
     pub(crate) fn drop_holds_of(&mut self, session: SessionId) -> Result<Vec<ObjectKey>, Rejection> {
         let mut wide = Vec::new();
         for key in self.m.locks.locks_of(session) {
+            self.check_budget()?;
             let Some(lock) = self.m.locks.wide(&key) else {
                 self.free(&key, LockEventKind::Lost, "", None)?;
                 continue;
@@ -1120,7 +1106,8 @@ impl Commit<'_> {
         let mut left = Vec::new();
         let asks_more =
             |waiter: &Waiter| matches!(waiter.mode_of(key), Some(HoldMode::Permits(p)) if p.count > permits);
-        let all = self.m.waits.queue(key).filter(|(_, waiter)| asks_more(waiter)).map(|(number, _)| number);
+        let all =
+            self.meter.scan(self.m.waits.queue(key)).filter(|(_, waiter)| asks_more(waiter)).map(|(number, _)| number);
         for number in all.collect::<Vec<_>>() {
             let reason = format!("lock `{}` has only {permits} permits now", text(key.name()));
             let refusal = refuse(RuleErrorCode::Mismatch, key, reason).fact("permits", permits);

@@ -76,10 +76,6 @@ impl Rule for v1::RedriveRequest {
         after_job(&self.after).map(drop)
     }
 
-    fn growth(&self) -> u64 {
-        0
-    }
-
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
         COST
     }
@@ -149,6 +145,7 @@ impl Commit<'_> {
         redrive: &v1::RedriveRequest,
     ) -> Result<(Vec<JobId>, Option<JobId>), RuleError> {
         let fits = |id: &JobId| {
+            self.meter.charge_reads(1);
             let job = self.object::<Job>(&id.key(self.txn.namespace)).filter(|job| job.queue == number);
             let Some(Job { state: JobState::Dead(end), .. }) = job else { return false };
             let group = job.and_then(Job::group).map_or("", |group| group);

@@ -11,7 +11,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_f
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl};
 use crate::state::Machine;
-use crate::tables::schema::{DueTime, Job, JobOptions, JobState, LEASED, ObjectKey, Queue, job_growth};
+use crate::tables::schema::{DueTime, Job, JobOptions, JobState, LEASED, ObjectKey};
 use crate::types::*;
 
 impl Rule for v1::EnqueueRequest {
@@ -19,18 +19,6 @@ impl Rule for v1::EnqueueRequest {
         check_queue_name("queue", &self.queue)?;
         ensure((1..=JOBS_PER_CALL).contains(&self.jobs.len()), "jobs", "a call must enqueue 1 to 100 jobs")?;
         self.jobs.iter().try_for_each(check_job)
-    }
-
-    fn growth(&self) -> u64 {
-        1024 + self.jobs.iter().map(job_growth).sum::<u64>()
-    }
-
-    fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
-        let Some(queue) = machine.object::<Queue>(namespace, self.queue.as_bytes()) else { return false };
-        self.jobs.iter().all(|new| {
-            let is_there = || machine.job_with_key(namespace, queue.number, &new.dedup_key.as_str().into()).is_some();
-            !new.dedup_key.is_empty() && new.on_duplicate() != v1::OnDuplicate::ReplacePayload && is_there()
-        })
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::EnqueueReply, Rejection> {

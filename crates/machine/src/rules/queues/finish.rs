@@ -11,12 +11,15 @@ use crate::entry::command::{JobId, Receipt};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::rules::calls::Rule;
+use crate::rules::memory_limit::SMALL_BYTES;
 use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_visibility, job_id, max_attempts};
 use crate::rules::queues::receive::{COST, check_receive};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
+use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    CANCELLED, DEAD, DeliveryOutcome, JOB_STATES, Job, JobEnd, JobLease, JobState, ObjectKey, PastDelivery, Queue,
+    CANCELLED, DEAD, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job, JobEnd, JobLease, JobState,
+    ObjectKey, PAST_BYTES, PastDelivery, Queue,
 };
 use crate::types::*;
 
@@ -54,6 +57,8 @@ struct DeliveryEnd<'a> {
 pub(super) enum JobOutcome<'a> {
     /// The job succeeded, with this result.
     Done(&'a [u8]),
+    /// The job succeeded, but its result does not fit into the memory.
+    DoneWithoutResult,
     Dead(&'a str),
     Cancelled(&'a str),
 }
@@ -94,6 +99,12 @@ impl Rule for v1::AckRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReceiveReply, Rejection> {
         let (mut settled, mut touched) = (Vec::with_capacity(self.receipts.len()), Vec::new());
         let mut refused = None;
+        // Free memory for the results first: that may remove finished jobs and their queues.
+        let more =
+            |it: &v1::JobReceipt| (it.result.len() + it.result_bytes.len()).saturating_sub(JOB_RESULT_RESERVED_BYTES);
+        if let bytes @ 1.. = self.receipts.iter().map(more).sum::<usize>() {
+            commit.reclaim_for(Tier::Data, bytes as u64);
+        }
         for receipt in &self.receipts {
             let (again, error) = match commit.ack_job(receipt, &mut touched) {
                 Ok(again) => (again, None),
@@ -184,7 +195,10 @@ impl Rule for v1::JobHeartbeatRequest {
         let now = commit.m.stamp;
         let extend_ms = self.extend_ms.unwrap_or(lease.visibility_ms);
         lease.until = now.plus(extend_ms).min(lease.run_until);
-        if !self.progress.is_empty() {
+        let more = self.progress.len().saturating_sub(lease.progress.len().max(SMALL_BYTES));
+        if !self.progress.is_empty()
+            && (more == 0 || commit.m.has_capacity(commit.txn.namespace, Tier::Data, more as u64))
+        {
             lease.progress = self.progress.as_str().into();
         }
         let is_paused = commit.queue(&commit.queue_of(&job)).settings.paused();
@@ -214,7 +228,7 @@ impl Commit<'_> {
             {
                 Ok((job, lease))
             }
-            _ => Err(fenced(receipt, job, self.m.stamp)),
+            _ => Err(fenced(receipt, job, self.m)),
         }
     }
 
@@ -247,11 +261,16 @@ impl Commit<'_> {
         // once later jobs of its group may have run.
         let is_in_order = |job: &&Job| self.alone || !self.m.is_overtaken_in_group(job);
         let found = known.filter(counts).filter(is_in_order).cloned();
-        let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m.stamp))?;
+        let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m))?;
         let key = self.queue_of(&job);
         let group = job.group().cloned();
         let expired_at = forget_expiry(&mut job);
-        self.finish_job(&key, receipt.id, job, JobOutcome::Done(result));
+        // A late acknowledgement has lost its reservation.
+        let reserved = if expired_at.is_none() { JOB_RESULT_RESERVED_BYTES } else { 0 };
+        let more = result.len().saturating_sub(reserved + job.payload.len());
+        let fits = more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more as u64);
+        let outcome = if fits { JobOutcome::Done(result) } else { JobOutcome::DoneWithoutResult };
+        self.finish_job(&key, receipt.id, job, outcome);
         self.trim_done(&key);
         match expired_at {
             Some(at) => self.retract_failure(&key, at),
@@ -273,13 +292,16 @@ impl Commit<'_> {
             JobOutcome::Cancelled(_) => at.plus(retention_ms),
             // Keep the finished job until its deduplication window ends, or its deduplication key
             // would be freed too early.
-            JobOutcome::Done(_) | JobOutcome::Dead(_) => at.plus(retention_ms).max(job.window_end().unwrap_or(at)),
+            JobOutcome::Done(_) | JobOutcome::DoneWithoutResult | JobOutcome::Dead(_) => {
+                at.plus(retention_ms).max(job.window_end().unwrap_or(at))
+            }
         };
         let end = |reason: &str, result: &[u8]| {
             Arc::new(JobEnd { at, remove_at, reason: reason.into(), result: result.into() })
         };
         job.state = match outcome {
             JobOutcome::Done(result) => JobState::Done(end("", result)),
+            JobOutcome::DoneWithoutResult => JobState::Done(end("no memory for its result", b"")),
             JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
             JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
         };
@@ -336,7 +358,12 @@ impl Commit<'_> {
             outcome: end.how,
             error: end.error.into(),
         };
-        record_delivery(&mut job, past);
+        // The history of deliveries is left out if it does not fit. An expiry has a later tier, as
+        // a late acknowledgement depends on its record.
+        let tier = if end.how == DeliveryOutcome::Expired { Tier::Request } else { Tier::Data };
+        if self.m.has_capacity(key.namespace(), tier, (PAST_BYTES + past.worker.len() + past.error.len()) as u64) {
+            record_delivery(&mut job, past);
+        }
         if is_released {
             job.attempt = job.attempt.saturating_sub(1);
             // A release by a worker that is shutting down does not count against the job.
@@ -446,7 +473,7 @@ impl Machine {
     pub(crate) fn check_receipt(&self, namespace: NamespaceId, receipt: &Receipt) -> Result<(), Rejection> {
         match self.objects.get::<Job>(&receipt.id.key(namespace)) {
             Some(job) if job.awaits_ack(receipt.token) && !self.is_overtaken_in_group(job) => Ok(()),
-            job => Err(fenced(receipt, job, self.stamp).into()),
+            job => Err(fenced(receipt, job, self).into()),
         }
     }
 
@@ -462,10 +489,15 @@ impl Machine {
     }
 }
 
-fn fenced(receipt: &Receipt, job: Option<&Job>, now: LogTime) -> RuleError {
-    let (id, presented) = (receipt.id, receipt.token);
+fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) -> RuleError {
+    let (id, presented, now) = (receipt.id, receipt.token, machine.stamp);
     let start = format!("receipt {presented} of job {id} is stale");
     let refusal = match job {
+        // Clients take "gone" as proof that an earlier try of their ack has succeeded.
+        None if presented < machine.restored_at => {
+            let reason = format!("{start}: the cluster was restored from a backup, and does not have the job");
+            RuleError::new(RuleErrorCode::Fenced, reason).fact("state", "lost")
+        }
         None => RuleError::new(RuleErrorCode::Fenced, format!("{start}: the job is gone")).fact("state", "gone"),
         Some(job) => {
             let (state, attempt) = (job.state.name(), job.attempt);

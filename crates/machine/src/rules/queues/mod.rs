@@ -32,6 +32,9 @@
 //!
 //! # Limits
 //!
+//! A delivery reserves the memory for its end. While memory is short, fewer jobs are delivered at a
+//! time, and large results, progress reports and the history of deliveries are not stored.
+//!
 //! A job may run twice, if its worker was slow or cut off: let the effect check the token or a
 //! key. If a caller disconnects during a delivery, that attempt is used up, and the job is
 //! delivered again after its visibility timeout.

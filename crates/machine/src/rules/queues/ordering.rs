@@ -173,8 +173,13 @@ impl Commit<'_> {
     pub(super) fn advance_all_groups(&mut self, key: &ObjectKey) {
         let queued = self.jobs_of_queue(self.queue(key).number);
         let groups: Vec<Arc<str>> =
-            queued.into_iter().flat_map(QueueJobs::groups).map(|(name, _)| name.clone()).collect();
-        groups.iter().for_each(|group| self.advance_group(key, group, None));
+            self.meter.scan(queued.into_iter().flat_map(QueueJobs::groups)).map(|(name, _)| name.clone()).collect();
+        for group in &groups {
+            if self.meter.is_exceeded() {
+                return;
+            }
+            self.advance_group(key, group, None);
+        }
     }
 
     /// Delivers ready jobs after a change that affects the whole queue.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use prost::Message;
 use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, NewWaiter};
@@ -16,7 +17,8 @@ use crate::rules::queues::job::{
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
-use crate::tables::schema::{Job, JobLease, JobState, ObjectKey, Queue};
+use crate::tables::memory::Tier;
+use crate::tables::schema::{DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue};
 use crate::tables::waits::{WaitTarget, WaiterNumber, WaitingReceive};
 use crate::types::*;
 
@@ -35,10 +37,6 @@ pub(super) const COST: Cost = Cost { keys: 1_000, bytes: 2 << 20 };
 impl Rule for v1::ReceiveRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_receive("", self)
-    }
-
-    fn growth(&self) -> u64 {
-        0
     }
 
     fn may_wait(&self) -> bool {
@@ -132,6 +130,16 @@ impl Commit<'_> {
             let reason = format!("too many receivers wait for queue `{name}`: the limit is {limit}");
             return Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", limit).into());
         }
+        // An upper bound for the request, the reply so far, and an index entry per queue.
+        let bytes = (512 + 4 * receive.encoded_len() + 2 * reply.encoded_len() + 256 * on.len()) as u64;
+        if !self.reclaim_for(Tier::Request, bytes) {
+            // The acknowledgements of the same call must succeed, so it returns without waiting.
+            return if reply.settled.is_empty() {
+                Err(self.capacity_error(Tier::Request, bytes).into())
+            } else {
+                Ok(reply)
+            };
+        }
         let waiting = WaitingReceive { receive: receive.clone(), reply: kind(reply) };
         self.wait(NewWaiter {
             on,
@@ -146,8 +154,13 @@ impl Commit<'_> {
     }
 
     /// Delivers ready jobs to the receivers in one of a queue's waiting lists.
+    ///
+    /// Each receiver gets a copy of its payloads, so one commit only serves a portion. The others
+    /// are served by the next change of the queue, or ask again when their wait ends.
     pub(super) fn serve_receivers(&mut self, queue: &ObjectKey, wait_key: &ObjectKey) {
+        self.meter.charge_reads(1);
         while let Some(number) = self.m.waits.head(wait_key)
+            && self.meter.spent() <= self.m.work_portion().min(self.meter.limit)
             && self.has_ready_job(queue)
             && let Some((waiting, waited_ms)) = self.waiting(number)
         {
@@ -155,6 +168,7 @@ impl Commit<'_> {
             if jobs.is_empty() {
                 return;
             }
+            self.meter.charge(jobs.iter().map(prost::Message::encoded_len).sum());
             self.end_wait(number, Ok(waiting.reply_with(jobs, waited_ms)));
         }
     }
@@ -170,6 +184,7 @@ impl Commit<'_> {
         let mut left = 0;
         let receiver = OwnerKey::new(receiver.as_bytes(), SessionId(0));
         for number in self.m.waits.of_owner(self.txn.namespace, &receiver) {
+            self.meter.charge_reads(1);
             let Some((waiting, waited_ms)) = self.waiting(number) else { continue };
             // Another user's receiver may have the same name.
             let is_own = self.m.waits.get(number).is_some_and(|waiter| waiter.principal == self.txn.principal);
@@ -189,6 +204,7 @@ impl Commit<'_> {
             while jobs.len() < receive.max.unwrap_or(1) as usize
                 && bytes < REPLY_BYTES_MAX
                 && let Some(id) = self.next_job(&key, &receive.groups)
+                && self.has_capacity_for_delivery(namespace, receive)
                 && let Some(job) = self.deliver_job(&key, name, id, receive)
             {
                 bytes += job.payload.len() + job.payload_bytes.len();
@@ -196,6 +212,13 @@ impl Commit<'_> {
             }
         }
         jobs
+    }
+
+    /// Whether the memory for a delivery and its end can be reserved. One delivery per namespace is
+    /// always possible, or queues that have filled the memory could never drain.
+    fn has_capacity_for_delivery(&self, namespace: NamespaceId, receive: &v1::ReceiveRequest) -> bool {
+        self.m.has_capacity(namespace, Tier::Delivery, (DELIVERY_BYTES + receive.worker.len()) as u64)
+            || self.m.objects.indexes.jobs.leased_in(namespace) == 0
     }
 
     fn deliver_job(

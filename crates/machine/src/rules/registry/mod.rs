@@ -30,7 +30,6 @@
 //!
 //! The health is that of the last check. A passing instance may have failed since.
 
-use prost::Message;
 use tenure_wire::tenure::v1::{self, Health};
 
 use crate::commit::Commit;
@@ -40,7 +39,6 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::rules::calls::Rule;
 use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
-use crate::state::Machine;
 use crate::tables::schema::{
     CheckDeadline, Instance, ObjectKey, Service, Stored, instance_name, instance_parts, is_probed, service_key, ttl_of,
 };
@@ -69,15 +67,6 @@ pub const NOT_CHECKED: &str = "not checked yet";
 impl Rule for v1::ServiceRegisterRequest {
     fn check(&self) -> Result<(), RuleError> {
         description::check(self)
-    }
-
-    fn growth(&self) -> u64 {
-        (2_048 + 3 * self.encoded_len() + 64 * (self.tags.len() + self.meta.len())) as u64
-    }
-
-    fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
-        let known = machine.object::<Instance>(namespace, &instance_name(&self.service, &self.instance));
-        known.is_some_and(|known| *known.spec == instance_spec(self))
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceRegisterReply, Rejection> {
@@ -269,9 +258,10 @@ impl Commit<'_> {
             is_there && (old.spec.check == spec.check || old.is_orphaned()) && is_probed
         };
         let draining = old.as_ref().is_some_and(|old| old.draining);
+        let user = if is_probed { self.txn.principal.clone() } else { Box::default() };
         if let Some(old) = old.filter(is_known) {
             let deregister_at = old.deregister_at.map(|_| stamp.plus(deregister_after_ms));
-            return Instance { spec: spec.into(), token, revision: self.at, deregister_at, ..old };
+            return Instance { spec: spec.into(), token, revision: self.at, deregister_at, user, ..old };
         }
         Instance {
             spec: spec.into(),
@@ -284,6 +274,7 @@ impl Commit<'_> {
             was_up: false,
             draining,
             deregister_at: is_probed.then(|| stamp.plus(deregister_after_ms)),
+            user,
         }
     }
 
@@ -335,17 +326,10 @@ impl Commit<'_> {
     /// it was drained.
     pub(crate) fn evict_instance(&mut self, key: &ObjectKey) {
         let Some(instance) = self.object::<Instance>(key) else { return };
-        if let Some((_, instance_id)) = instance_parts(key.name()).filter(|_| instance.draining) {
-            let service_key = service_key(key);
-            let mut service = self.object(&service_key).cloned().unwrap_or(Service::new(self.at));
-            service.drained.retain(|(_, until)| *until > self.m.stamp);
-            if service.drained.len() == DRAINED_MAX {
-                service.drained.remove(0);
-            }
-            service.drained.push((instance_id.into(), self.m.stamp.plus(DRAINED_KEPT_MS)));
-            self.put_object(&service_key, service);
-        }
-        self.remove_instance(key);
+        let drained = instance_parts(key.name()).filter(|_| instance.draining).map(|(_, id)| id.into());
+        self.remove_object(&key.sibling::<CheckDeadline>());
+        self.remove_object(key);
+        self.instances_changed(&service_key(key), Vec::from_iter(drained));
     }
 
     /// Returns whether an evicted instance was drained, and removes that entry.
@@ -394,9 +378,24 @@ impl Commit<'_> {
     /// After a change of an instance: raises the index of its service, and updates the service's
     /// mass-failure guard.
     pub(crate) fn touch_service(&mut self, instance: &ObjectKey) {
-        let key = service_key(instance);
-        let service = self.object(&key).cloned().unwrap_or(Service::new(self.at));
-        self.update_service(&key, service);
+        self.instances_changed(&service_key(instance), Vec::new());
+    }
+
+    /// Like `touch_service`, by the key of the service. Also remembers the ids of evicted instances
+    /// that were `drained`.
+    pub(crate) fn instances_changed(&mut self, key: &ObjectKey, drained: Vec<Box<str>>) {
+        if let Some(deferred) = &mut self.deferred {
+            return deferred.services.entry(key.clone()).or_default().extend(drained);
+        }
+        let mut service = self.object(key).cloned().unwrap_or(Service::new(self.at));
+        self.meter.charge_reads(service.drained.len() as u64);
+        if !drained.is_empty() {
+            let now = self.m.stamp;
+            service.drained.retain(|(_, until)| *until > now);
+            service.drained.extend(drained.into_iter().map(|id| (id, now.plus(DRAINED_KEPT_MS))));
+            service.drained.drain(..service.drained.len().saturating_sub(DRAINED_MAX));
+        }
+        self.update_service(key, service);
     }
 
     fn update_service(&mut self, key: &ObjectKey, service: Service) {
@@ -406,6 +405,8 @@ impl Commit<'_> {
         // There may be thousands of failures, so count them only if the service has a mass-failure
         // guard.
         let failures = if service.guard_percent > 0 { index.failures_since(key, from) } else { 0 };
+        // Adding up a count is much cheaper than examining an object.
+        self.meter.charge_reads(failures / 16);
         let since = service.guarded.map_or(self.m.stamp, |(_, since)| since);
         let all: u64 = counts.iter().sum();
         let up = all - counts[Health::Critical as usize];

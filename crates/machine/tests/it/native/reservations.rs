@@ -177,7 +177,6 @@ impl Buyers {
                 on_expire: OnExpire::Delete,
                 name: "".into(),
                 metadata: Vec::new(),
-                alias: None,
                 secret: None,
             }),
         }

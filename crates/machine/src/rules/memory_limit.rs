@@ -1,0 +1,349 @@
+//! The memory limit and the byte quotas of namespaces: which transactions fit.
+//!
+//! Nothing is estimated from the request. After the operations have run, the size of the state is
+//! compared with its size before, and a transaction that has added too much is undone. So no
+//! command of any protocol can bypass the limits, and an overwrite only pays for the difference.
+//!
+//! How full the state may become depends on what has grown: see [`Tier`]. Records and jobs are
+//! refused first, while there is still memory for keys, sessions and locks. The same tiers apply to
+//! the memory limit and to a quota. Finished work is dropped before anything is refused.
+//!
+//! # Work that was granted
+//!
+//! A completion or an acknowledgement is never refused, or the work would run again. So a running
+//! attempt and a delivered job count as larger than they are (see `schema.rs`), which reserves the
+//! memory for their end. Anything that a worker sends beyond that is only stored if it fits.
+//!
+//! Expiry is never refused either. So an object also reserves what its deadline or the end of its
+//! session will add, such as the lock delay of a Consul key.
+//!
+//! # Request ids
+//!
+//! A remembered request takes memory too. If that is not available, a transaction that changed
+//! nothing, or is harmless to repeat, succeeds without being remembered. Others are refused.
+//!
+//! # History
+//!
+//! Each member frees compacted history at its own pace, so apply must not count it. The leader
+//! compacts early. If that is turned off or falls behind, writes are refused before they are
+//! proposed. That check does not count writes that are proposed but not yet applied.
+//!
+//! # Limits
+//!
+//! What frees memory must work even if the limit was lowered below the usage. So a namespace
+//! can always have one job delivered at a time.
+
+use crate::commit::{Commit, Undo};
+use crate::entry::calls::Call;
+use crate::entry::command::{Limit, Op, Put, Txn};
+use crate::entry::reply::Change;
+use crate::entry::request_id::RequestId;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::rules::quota::{STEPS_MAX, Usage};
+use crate::state::{Machine, Memory};
+use crate::tables::memory::Tier;
+use crate::tables::objects;
+use crate::tables::requests::{REMEMBERED_BYTES, SERIES_BYTES};
+use crate::tables::schema::{INDEXED_BYTES, JobState, Object, ObjectKey};
+use crate::types::*;
+
+/// The size of a remembered request without the body of its reply.
+const REQUEST_BYTES: u64 = REMEMBERED_BYTES as u64 + SERIES_BYTES + 64;
+/// An overwrite that adds at most this many bytes counts as one of the same size: the numbers in a
+/// renewed lease vary in length.
+const JITTER_BYTES: u64 = 8;
+/// Only this many keys of a session, and as many objects, count as locks.
+const LOCKS_PER_SESSION: u64 = 128;
+/// An overwrite may add this many bytes, such as the name of a lease's new holder, after new keys
+/// are refused. A session's key with such a value counts as a lock.
+pub(crate) const SMALL_BYTES: usize = 256;
+/// A session's object of up to this accounted size, such as an ephemeral znode, counts as a lock.
+const LOCK_OBJECT_BYTES: u64 = 1_280;
+/// The most bodies of replies that one transaction drops: enough to make up for its own.
+const TRIMMED_MAX: usize = 64;
+
+/// The size of the state, and the usage of a namespace that can have a quota.
+#[derive(Clone, Copy)]
+pub(crate) struct Footprint {
+    bytes: u64,
+    namespace: Option<Usage>,
+}
+
+impl Txn {
+    /// Whether the transaction only takes, renews or ends a worker's work, or ends a hold or a
+    /// session. Repeating it does no harm: it has the same effect, is fenced, or gets another job.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        let is_harmless = |op: &Op| match op {
+            Op::Call(logged) => match &logged.call {
+                // Otherwise a repeat could release a later hold, or an outer one.
+                Call::LockRelease(release) => release.token != 0 && release.owner_id.is_empty(),
+                call => matches!(call, Call::ServiceHeartbeat(_)) || is_worker_call(op),
+            },
+            _ => matches!(op, Op::SessionEnd { .. }),
+        };
+        let is_plain = self.compares.is_empty() && self.requires.is_empty() && !self.then.is_empty();
+        is_plain && self.then.iter().all(is_harmless)
+    }
+}
+
+/// Whether the operation is a call of a worker. Its rule stores only what is reserved or fits.
+fn is_worker_call(op: &Op) -> bool {
+    let Op::Call(logged) = op else { return false };
+    matches!(
+        logged.call,
+        Call::IdempotencyHeartbeat(_)
+            | Call::IdempotencyComplete(_)
+            | Call::IdempotencyFail(_)
+            | Call::JobReceive(_)
+            | Call::JobHeartbeat(_)
+            | Call::JobAck(_)
+            | Call::JobNack(_)
+            | Call::JobRelease(_)
+    )
+}
+
+/// Whether the operation only ends, renews or reads something, or is the cluster's own. System
+/// operations must be among these, because they cannot be undone.
+fn only_finalizes(op: &Op) -> bool {
+    match op {
+        Op::Put(_) | Op::SessionCreate(_) | Op::Tick(_) => false,
+        Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).all(only_finalizes),
+        Op::Tree(write) => write.only_finalizes(),
+        Op::Consul(write) => write.only_finalizes(),
+        Op::Call(logged) => logged.call.only_finalizes() || is_worker_call(op),
+        _ => true,
+    }
+}
+
+impl Machine {
+    /// The tier of writing a value of `len` bytes over one of `old` bytes. `None` if it does not
+    /// grow.
+    fn tier_of_key(&self, old: Option<usize>, len: usize, owner: SessionId) -> Option<Tier> {
+        let is_lock =
+            owner != SessionId(0) && len <= SMALL_BYTES && self.sessions.key_count(owner) <= LOCKS_PER_SESSION;
+        match old {
+            Some(old) if len <= old => None,
+            Some(old) if len <= old + JITTER_BYTES as usize => Some(Tier::Upkeep),
+            _ if is_lock => Some(Tier::Coordination),
+            Some(old) if len <= old + SMALL_BYTES => Some(Tier::Growth),
+            _ => Some(Tier::Data),
+        }
+    }
+
+    /// The tier of replacing `old` with `new`. `None` if the object has not grown.
+    fn tier_of_object(&self, key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
+        let bytes = objects::bytes(key, new);
+        let added = bytes.checked_sub(old.map_or(0, |old| objects::bytes(key, old))).filter(|added| *added > 0)?;
+        let is_lock = |session| bytes <= LOCK_OBJECT_BYTES && self.objects.session_count(session) <= LOCKS_PER_SESSION;
+        Some(match new {
+            Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_) => Tier::Coordination,
+            // These small objects come with instances, and with Consul's sessions.
+            Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_) if old.is_none() => {
+                Tier::Coordination
+            }
+            Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_) if old.is_none() => {
+                Tier::Traffic
+            }
+            Object::Job(job) if matches!(job.state, JobState::Leased(_)) => Tier::Delivery,
+            // An object that gets a deadline grows by its entry in the index.
+            _ if old.is_some() && added <= JITTER_BYTES + INDEXED_BYTES => Tier::Upkeep,
+            _ if new.tracked().session().is_some_and(is_lock) => Tier::Coordination,
+            _ if old.is_some() && added <= SMALL_BYTES as u64 => Tier::Growth,
+            Object::Znode(it) if it.data.as_deref().is_none_or(<[u8]>::is_empty) && bytes <= LOCK_OBJECT_BYTES => {
+                Tier::Growth
+            }
+            _ => Tier::Data,
+        })
+    }
+
+    pub(crate) fn footprint(&self, namespace: NamespaceId) -> Footprint {
+        Footprint { bytes: self.memory().lasting(), namespace: self.usage_under_quota(namespace) }
+    }
+
+    /// By how much `more` bytes would exceed the tier's share of the namespace's quota, and of the
+    /// memory limit.
+    fn excess(&self, namespace: NamespaceId, tier: Tier, more: u64) -> [u64; 2] {
+        let excess = |used: u64, limit| (used + more).saturating_sub(tier.ceiling(limit));
+        let quota = self.quota(namespace).bytes;
+        let over_quota = if quota > 0 { excess(self.usage(namespace).bytes, quota) } else { 0 };
+        [over_quota, excess(self.memory().lasting(), self.limit(Limit::MemoryBytes))]
+    }
+
+    /// Whether `more` bytes of this tier fit into the namespace's quota and the memory limit.
+    pub(crate) fn has_capacity(&self, namespace: NamespaceId, tier: Tier, more: u64) -> bool {
+        self.excess(namespace, tier, more) == [0, 0]
+    }
+
+    /// Whether there is memory to remember a request that adds nothing else.
+    pub(crate) fn has_capacity_for_id(&self, txn: &Txn, request: &RequestId) -> bool {
+        let fits = |tier| self.has_capacity(txn.namespace, tier, REQUEST_BYTES);
+        fits(Tier::Request) || fits(self.tier_of_id(txn, request))
+    }
+
+    fn tier_of_id(&self, txn: &Txn, request: &RequestId) -> Tier {
+        match self.requests.takes_slot(&txn.principal, request) {
+            // The ids of other traffic must not stop overwrites.
+            true if matches!(txn.then[..], [Op::Put(_)]) => Tier::Growth,
+            true => Tier::Request,
+            false => Tier::Upkeep,
+        }
+    }
+
+    /// Drops the bodies of remembered replies, the oldest first, so that they do not take the
+    /// reserves.
+    pub(crate) fn trim_replies(&mut self, namespace: NamespaceId) {
+        for _ in 0..TRIMMED_MAX {
+            if self.has_capacity(namespace, Tier::Data, 0) || self.requests.drop_body(namespace).is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Whether history takes the memory that a write needs, so that it must not be proposed. New
+    /// data is blocked before overwrites, sessions and locks are.
+    pub(crate) fn is_blocked_by_history(&self, txn: &Txn) -> bool {
+        let Memory { used, history, hard, .. } = self.memory();
+        // The leader does not compact less history than this.
+        if hard == 0 || history <= hard / 64 || txn.then.iter().chain(&txn.otherwise).all(only_finalizes) {
+            return false;
+        }
+        // The changes of the newest revision cannot be compacted until another write follows.
+        if self.compacted_anywhere() >= self.revision {
+            return false;
+        }
+        let fits = |ops: &[Op]| {
+            let (tier, bytes) = self.puts_in(ops);
+            used + bytes <= tier.ceiling(hard)
+        };
+        !fits(&txn.then) || !fits(&txn.otherwise)
+    }
+
+    /// The tier and the bytes of the puts among the operations.
+    fn puts_in(&self, ops: &[Op]) -> (Tier, u64) {
+        let of_put = |put: &Put| {
+            let old = self.keys.get(put.key.as_bytes()).map(|old| old.value().len());
+            let tier = self.tier_of_key(old, put.value.len(), put.session).filter(|tier| *tier == Tier::Data);
+            (tier.unwrap_or(Tier::Release), (put.key.as_bytes().len() + put.value.len()) as u64)
+        };
+        let sum = |a: (Tier, u64), b: (Tier, u64)| (a.0.min(b.0), a.1 + b.1);
+        ops.iter().fold((Tier::Release, 0), |total, op| match op {
+            Op::Put(put) => sum(total, of_put(put)),
+            Op::Txn(sub) => sum(total, sum(self.puts_in(&sub.then), self.puts_in(&sub.otherwise))),
+            _ => total,
+        })
+    }
+}
+
+impl Commit<'_> {
+    /// Refuses the transaction if it has added more than the memory limit or its namespace's quota
+    /// allows. `ops` are the operations that it has run. Returns whether it may be remembered under
+    /// `request`.
+    pub(crate) fn enforce_limits(
+        &mut self,
+        before: Footprint,
+        ops: &[Op],
+        request: Option<&RequestId>,
+    ) -> Result<bool, RuleError> {
+        before.namespace.map_or(Ok(()), |usage| self.check_counts(usage))?;
+        let id_bytes = if request.is_some() { REQUEST_BYTES } else { 0 };
+        let now = self.m.memory().lasting();
+        if now + id_bytes <= before.bytes || self.m.has_capacity(self.txn.namespace, Tier::Traffic, id_bytes) {
+            return Ok(true);
+        }
+        let is_unchanged = matches!(self.done(), ([], []));
+        let finalizes = ops.iter().all(only_finalizes);
+        let added = now.saturating_sub(before.bytes);
+        if added > 0 && finalizes {
+            let is_exempt =
+                |op: &Op| is_worker_call(op) || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. });
+            if !ops.iter().all(is_exempt) && self.tiers_of_growth().any(|tier| tier != Tier::Coordination) {
+                self.require_capacity(Tier::Release, 0)?;
+            }
+        } else if added > 0 {
+            // Without a tier, only indexes or the revision numbers in records have grown.
+            let unexplained = (added > SMALL_BYTES as u64).then_some(Tier::Upkeep);
+            if let Some(tier) = self.tiers_of_growth().min().or(unexplained) {
+                self.require_capacity(tier, id_bytes)?;
+                if !matches!(tier, Tier::Growth | Tier::Upkeep) {
+                    return Ok(true);
+                }
+            }
+        }
+        let Some(request) = request else { return Ok(true) };
+        let tier = self.m.tier_of_id(self.txn, request);
+        if self.reclaim_for(tier, id_bytes) {
+            Ok(true)
+        } else if is_unchanged || self.txn.is_repeatable() {
+            Ok(false)
+        } else if !finalizes {
+            Err(self.capacity_error(tier, id_bytes))
+        } else if self.reclaim_for(Tier::Release, id_bytes) {
+            Ok(true)
+        } else if added > 0 || now < before.bytes {
+            // The transaction has released or deleted something, which must work in any case.
+            Ok(false)
+        } else {
+            Err(self.capacity_error(Tier::Release, id_bytes))
+        }
+    }
+
+    /// The tier of each step of the transaction that has added something.
+    fn tiers_of_growth(&self) -> impl Iterator<Item = Tier> {
+        let (steps, changes) = self.done();
+        let steps = steps.iter().filter_map(|step| match step {
+            Undo::Object(key, old) => self.m.tier_of_object(key, old.as_ref(), self.m.objects.any(key)?),
+            Undo::Waiter(number, None) => {
+                let is_for_lock = !self.m.waits.get(*number)?.lock_items().is_empty();
+                Some(if is_for_lock { Tier::Coordination } else { Tier::Request })
+            }
+            Undo::Session(_, None)
+            | Undo::Lock(..)
+            | Undo::LockShape(..)
+            | Undo::LockHold(..)
+            | Undo::LockEvent(..) => Some(Tier::Coordination),
+            Undo::Attach(..) => Some(Tier::Upkeep),
+            Undo::Session(..) | Undo::Detach(..) | Undo::Waiter(..) => None,
+        });
+        let is_put = |change: &&Change| change.record.key()[0] != Space::Native as u8 && !change.record.is_tombstone();
+        let keys = changes.iter().filter(is_put).filter_map(|Change { record, before }| {
+            self.m.tier_of_key(before.as_ref().map(|old| old.value().len()), record.value().len(), record.meta().owner)
+        });
+        steps.chain(keys)
+    }
+
+    /// Whether `more` bytes of this tier fit, after dropping finished work of the transaction's
+    /// namespace if necessary. That may remove finished jobs and empty queues.
+    pub(crate) fn reclaim_for(&mut self, tier: Tier, more: u64) -> bool {
+        let [over_quota, over_limit] = self.m.excess(self.txn.namespace, tier, more);
+        let (needed, mut steps) = (over_quota.max(over_limit), STEPS_MAX);
+        needed == 0 || self.reclaim_memory_in(self.txn.namespace, needed, &mut steps) >= needed
+    }
+
+    fn require_capacity(&mut self, tier: Tier, more: u64) -> Result<(), RuleError> {
+        if self.reclaim_for(tier, more) { Ok(()) } else { Err(self.capacity_error(tier, more)) }
+    }
+
+    /// The error for `more` bytes of this tier that do not fit.
+    pub(crate) fn capacity_error(&self, tier: Tier, more: u64) -> RuleError {
+        let refused = match tier {
+            Tier::Traffic => "new records and jobs",
+            Tier::Data => "new keys and other data",
+            Tier::Delivery => "deliveries of jobs",
+            Tier::Request => "new request ids and waiting calls",
+            Tier::Growth => "values that grow",
+            Tier::Coordination => "new sessions and locks",
+            Tier::Upkeep | Tier::Release => "all changes that need memory",
+        };
+        let (namespace, percent) = (self.txn.namespace, tier as u8);
+        if self.m.excess(namespace, tier, more)[0] > 0 {
+            let subject = format!("bytes of memory ({refused} are refused at {percent}% of it)");
+            return self.over_quota(&subject, self.m.quota(namespace).bytes);
+        }
+        let (limit, flag) = (self.m.limit(Limit::MemoryBytes), RuleError::MEMORY_FLAG);
+        let reason = format!(
+            "the state is full: {refused} are refused at {percent}% of its {limit} bytes of memory, which are mostly used by {}; delete data, shorten its retention, or raise {flag}",
+            self.m.largest_lasting_use()
+        );
+        RuleError::new(RuleErrorCode::Quota, reason).fact("limit", limit).fact("flag", flag)
+    }
+}

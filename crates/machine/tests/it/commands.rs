@@ -1,0 +1,546 @@
+//! No command bypasses the work budget, the memory limit or the permission check.
+//!
+//! One script runs every command: each `Op`, each call of `entry/calls.rs`, and each write of
+//! ZooKeeper and Consul. Before a command runs, each test tries it on copies of the state. The list
+//! of commands comes from their declarations, so a new command fails all three tests until it has a
+//! line in the script. An exemption must be named in one of the lists below.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use tenure_machine::consul::*;
+use tenure_machine::*;
+
+use crate::script::{meta, snapshot};
+use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
+
+/// The operations that only members and operators propose. They cannot be undone, or are small.
+const OF_MEMBERS: &str = "Compact Genesis RaiseBehaviour SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
+    MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen \
+    SessionCheckpoint";
+
+/// The commands that end, delete or renew something. Alone, they may exceed the work budget.
+const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete \
+    CounterDelete PoolDelete PoolResize PoolRestock PoolReturn \
+    ReservationConfirm ReservationCancel ReservationExtend ReservationCancelWait \
+    IdempotencyHeartbeat IdempotencyComplete IdempotencyFail IdempotencyReconcile IdempotencyDelete \
+    IdempotencyCancelWait JobAck JobNack JobRelease JobHeartbeat JobCancel JobPurge QueueCancelWait \
+    ServiceDeregister ServiceHeartbeat ServiceDrain ScheduleDelete SchedulePause ConfigAbort ConfigDelete \
+    LockRelease LockCancelWait LockForceRelease ZnodeDelete Tree/Delete \
+    Consul/Key/Unlock Consul/Key/Delete Consul/Key/DeleteCas Consul/Key/DeleteTree Consul/Node/Delete \
+    Consul/Service/Delete Consul/Check/Delete Consul/SessionDestroy Consul/SessionsDestroy \
+    Consul/Agent/RemoveService Consul/Agent/RemoveCheck Consul/Agent/Probed";
+
+/// The commands that need only a login. They read and change nothing of other users.
+const FOR_ANY_USER: &str = "QueueCancelWait Consul/Invalid";
+
+/// A user who is logged in, and has no permissions.
+const GUEST: &str = "guest";
+const NS: NamespaceId = NamespaceId::DEFAULT;
+const OWN: u64 = 1;
+const HOUR_MS: u64 = 3_600_000;
+/// The size of values. It is far above the fixed charges, which would hide an uncounted value.
+const VALUE_BYTES: usize = 10_000;
+
+#[test]
+fn every_command_is_metered_and_rolled_back_above_the_budget() {
+    walk(|log, name, txn| {
+        let (mut ran, mut idle) = (log.fork(), log.fork());
+        let _ = ran.submit(txn.clone());
+        idle.apply(0, Vec::new());
+        let (work, before) = (ran.out.work, contents(&mut idle));
+        let events: usize = ran.out.changes.iter().map(|change| change.record.as_bytes().len()).sum();
+        let written = contents(&mut ran).len().saturating_sub(before.len()).max(events);
+        if work < written.max(1) as u64 {
+            return Err(format!("is charged {work} for writing {written} bytes"));
+        }
+        let is_exempt = is_in(UNLIMITED, name) || is_in(OF_MEMBERS, name);
+        // The first budget stops the command at its beginning, and the second at its end.
+        for budget in [1, work - 1] {
+            let mut limited = log.fork();
+            limited.set_budget(budget);
+            let mut idle = limited.fork();
+            idle.apply(0, Vec::new());
+            let result = limited.submit(txn.clone());
+            let is_refused = result.as_ref().is_err_and(|it| code_of(it) == Some(RuleErrorCode::TooLarge));
+            if is_refused == is_exempt {
+                return Err(format!("has work {work}, and with a budget of {budget} returns {:.200}", debug(&result)));
+            }
+            if is_refused && traces(&mut limited) != traces(&mut idle) {
+                return Err(format!("leaves a trace when it is refused at a budget of {budget}"));
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn no_command_grows_the_state_beyond_the_memory_limit() {
+    walk(|log, name, txn| {
+        // These must work when the memory is full, and may add a small record such as a lock event.
+        let must_work = is_in(UNLIMITED, name) || is_in(OF_MEMBERS, name) || name == "JobReceive";
+        for request in [None, Some(RequestId::Uuid([0xfe; 16]))] {
+            let mut full = log.fork();
+            let limit = full.machine.memory().lasting();
+            full.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: limit })).unwrap();
+            let _ = full.submit(Txn { request, ..txn.clone() });
+            let excess = full.machine.memory().lasting().saturating_sub(limit);
+            if excess > if must_work { 1 << 10 } else { 0 } {
+                return Err(format!("passes the memory limit by {excess} bytes, with the request id {request:?}"));
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn every_command_needs_a_permission() {
+    walk(|log, name, txn| {
+        let mut log = log.fork();
+        if log.machine.access_mode() != AccessMode::On {
+            log.run(m!(AccessEnableRequest));
+        }
+        let result = log.submit(Txn { principal: GUEST.into(), ..txn.clone() });
+        // The command succeeds for `root`, so `NotFound` hides an object from this user.
+        let code = result.as_ref().err().and_then(code_of);
+        let is_denied = matches!(code, Some(RuleErrorCode::Denied | RuleErrorCode::NotFound));
+        if is_denied == is_in(FOR_ANY_USER, name) {
+            return Err(format!("returns {:.200} to a user without permissions", debug(&result)));
+        }
+        Ok(())
+    });
+}
+
+fn is_in(list: &str, name: &str) -> bool {
+    list.split_whitespace().any(|listed| listed == name)
+}
+
+fn debug(value: &impl Debug) -> String {
+    format!("{value:?}")
+}
+
+/// All tables, as in a snapshot. The header is left out because it has the work debts, and the last
+/// block because it has a checksum of the header.
+fn contents(log: &mut Log) -> Vec<u8> {
+    let blocks = snapshot(&mut log.machine, usize::MAX);
+    blocks[1..blocks.len() - 1].concat()
+}
+
+/// Everything that the last entry could have changed or sent.
+fn traces(log: &mut Log) -> impl PartialEq + use<> {
+    let (machine, out) = (&log.machine, &log.out);
+    let of_others = out.replies.iter().filter(|(ticket, _)| ticket.number != machine.position().index.0 << 16).count();
+    let sent = (out.changes.clone(), out.sessions.clone(), of_others);
+    (machine.revision(), machine.checksum(), machine.memory().used, sent, contents(log))
+}
+
+// ---- The list of commands ----
+
+/// The names of all commands, such as `Put`, `LockAcquire` and `Consul/Key/Set`.
+fn all_commands() -> BTreeSet<String> {
+    fn below(prefix: &str, variants: &[&str]) -> Vec<String> {
+        variants.iter().map(|variant| format!("{prefix}/{variant}")).collect()
+    }
+    let of_consul = |op: &&str| match *op {
+        "Key" => below("Consul/Key", KeyVerb::VARIANTS),
+        "Node" | "Service" | "Check" => below(&format!("Consul/{op}"), CatalogVerb::VARIANTS),
+        "Agent" => below("Consul/Agent", AgentOp::VARIANTS),
+        op => below("Consul", &[op]),
+    };
+    let call = |(_, number): &(&str, u64)| variant(&Call::read(*number, Default::default()).unwrap().0);
+    let of_op = |op: &&str| match *op {
+        "Call" => Call::PATHS.iter().map(call).collect(),
+        "Tree" => below("Tree", TreeChange::VARIANTS),
+        "Consul" => ConsulOp::VARIANTS.iter().flat_map(of_consul).collect(),
+        op => vec![op.to_owned()],
+    };
+    Op::VARIANTS.iter().flat_map(of_op).collect()
+}
+
+fn name_of(op: &Op) -> String {
+    match op {
+        Op::Call(logged) => variant(&logged.call),
+        Op::Tree(write) => format!("Tree/{}", variant(&write.changes[0])),
+        Op::Consul(write) => match &write.ops[0] {
+            ConsulOp::Key(op) => format!("Consul/Key/{}", variant(&op.verb)),
+            op @ (ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. } | ConsulOp::Check { verb, .. }) => {
+                format!("Consul/{}/{}", variant(op), variant(verb))
+            }
+            ConsulOp::Agent { request, .. } => format!("Consul/Agent/{}", variant(request)),
+            op => format!("Consul/{}", variant(op)),
+        },
+        op => variant(op),
+    }
+}
+
+fn variant(value: &impl Debug) -> String {
+    debug(value).chars().take_while(char::is_ascii_alphanumeric).collect()
+}
+
+/// Tries a command, which has this name, on copies of the state. The error says what is wrong.
+type Check = fn(&mut Log, &str, &Txn) -> Result<(), String>;
+
+struct Walk {
+    log: Log,
+    check: Check,
+    missing: BTreeSet<String>,
+    failures: Vec<String>,
+}
+
+fn walk(check: Check) {
+    let all = all_commands();
+    let listed = [OF_MEMBERS, UNLIMITED, FOR_ANY_USER].into_iter().flat_map(str::split_whitespace);
+    let failures = listed.filter(|name| !all.contains(*name)).map(|name| format!("{name} is not a command")).collect();
+    let w = &mut Walk { log: Log::default(), check, missing: all, failures };
+    w.log.run(m!(RoleAddRequest, name: ROOT));
+    w.log.run(m!(UserAddRequest, name: ROOT, no_password: true, roles: [ROOT.to_owned()]));
+    w.log.run(m!(UserAddRequest, name: GUEST, no_password: true));
+    w.run(m!(AccessEnableRequest));
+    for part in [members, keys, counters_and_pools, idempotency, queues, services, configs, locks, tree] {
+        part(w);
+    }
+    for part in [consul_catalog, consul_agent, consul_keys, access] {
+        part(w);
+    }
+    w.failures.extend(w.missing.iter().map(|name| format!("{name} has no line in the script")));
+    assert!(w.failures.is_empty(), "{}", w.failures.join("\n"));
+}
+
+impl Walk {
+    /// Checks a transaction as the command `name`, and then applies it.
+    fn submit(&mut self, name: &str, txn: Txn) -> Result<OpReply, Rejection> {
+        let txn = Txn { principal: ROOT.into(), ..txn };
+        self.missing.remove(name);
+        // Time passes, so that the work debt of earlier commands is repaid.
+        self.log.apply(4, Vec::new());
+        self.failures.extend((self.check)(&mut self.log, name, &txn).err().map(|wrong| format!("{name} {wrong}")));
+        self.log.submit(txn)
+    }
+
+    /// Checks and applies an operation. It must succeed, because a refusal would prove nothing.
+    fn run(&mut self, op: impl Into<Op>) -> OpReply {
+        let op = op.into();
+        let name = name_of(&op);
+        match self.submit(&name, Txn::of(op)) {
+            Ok(OpReply::Tree(TreeReply::Failed { reason, .. })) => self.failures.push(format!("{name}: {reason:?}")),
+            Ok(OpReply::Consul(ConsulReply::PreconditionFailed)) => self.failures.push(format!("{name} has failed")),
+            Ok(reply) => return reply,
+            Err(rejection) => self.failures.push(format!("{name} has failed: {rejection}")),
+        }
+        OpReply::Done
+    }
+
+    /// Starts a wait, and returns the request id by which it can be cancelled.
+    fn start_wait(&mut self, op: impl Into<Op>) -> v1::RequestMeta {
+        let id = RequestId::Uuid([self.log.machine.position().index.0 as u8 | 1; 16]);
+        self.log.submit(Txn { principal: ROOT.into(), request: Some(id), ..Txn::of(op.into()) }).unwrap();
+        meta(id)
+    }
+
+    fn consul(&mut self, op: ConsulOp) {
+        self.run(of_consul(vec![op]));
+    }
+
+    /// The token that the last command has granted.
+    fn token(&self) -> u64 {
+        self.log.machine.revision().0
+    }
+}
+
+fn value(letter: char) -> String {
+    letter.to_string().repeat(VALUE_BYTES)
+}
+
+// ---- The script ----
+
+fn members(w: &mut Walk) {
+    w.run(Op::Genesis { cluster: 1, issuer: [1; 16], behaviour: BEHAVIOUR });
+    w.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+    w.run(Op::SetLimit { limit: Limit::LockWaiters, value: 100 });
+    w.run(Op::SetTokenKey { key: [1; 32].into() });
+    w.run(Op::ReclaimMemory { bytes: 1 });
+    for (n, role) in [(1, MemberRole::Voter), (2, MemberRole::Learner)] {
+        let (id, name, peer) = (MemberId(n), format!("m{n}").into(), format!("h:{n}").into());
+        w.run(Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] });
+        w.run(Op::MemberInvite { id, join: [1; 32] });
+        let (storage, peer, clients, release) = ([n as u8; 16], "".into(), Vec::new(), "1".into());
+        w.run(Op::MemberRegister {
+            id,
+            storage,
+            boots: 1,
+            peer,
+            clients,
+            behaviour: BEHAVIOUR,
+            release,
+            ports: Vec::new(),
+        });
+    }
+    let id = MemberId(2);
+    w.run(Op::MemberSeen { id, index: Index(1) });
+    w.run(Op::MemberUpdate { id, peer: "h:3".into() });
+    w.run(Op::MemberPromote { id });
+    w.run(Op::MemberRemove { id });
+}
+
+fn keys(w: &mut Walk) {
+    let span = Span::etcd(Space::Keys, NS, b"a", b"z");
+    w.run(session(SessionId(OWN)));
+    w.run(Op::Put(put("a", VALUE_BYTES as u64)));
+    w.run(Op::Put(Put { keep_value: true, ..put("a", 0) }));
+    w.run(Op::Range(Range::of(span.clone())));
+    let then = vec![Op::Put(put("b", VALUE_BYTES as u64))];
+    w.run(Op::Txn(Box::new(SubTxn { compares: Vec::new(), then, otherwise: Vec::new() })));
+    w.run(Op::Require(Box::new(Condition::CounterWithin(CounterWithin { name: (*b"c").into(), min: 0, max: 0 }))));
+    let compares = vec![Compare { span: span.clone(), relation: Relation::Equal, target: CompareTarget::Version(9) }];
+    w.submit("Explain", Txn { compares, otherwise: vec![Op::Explain], ..Txn::default() }).unwrap();
+    w.run(Op::Delete(Delete { span, prev: true }));
+    w.run(Op::CutHistory { namespace: NS, revision: Revision(2) });
+    w.run(Op::Compact { revision: 3 });
+
+    let id = SessionId(2);
+    w.run(session(id));
+    let token = w.token();
+    w.run(Op::Put(Put { session: id, ..put("owned", VALUE_BYTES as u64) }));
+    w.run(Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) });
+    w.run(Op::SessionExpire { session: id, token, term: Term(1) });
+    w.run(session(id));
+    w.run(Op::SessionEnd { session: id, token: None });
+}
+
+fn counters_and_pools(w: &mut Walk) {
+    w.run(m!(CounterAddRequest, name: "c", delta: 1i64));
+    w.run(m!(CounterSetRequest, name: "d", value: 5i64));
+    w.run(m!(CounterDeleteRequest, name: "c"));
+    w.run(m!(SequenceNextRequest, name: "s"));
+
+    w.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
+    w.run(m!(PoolDeleteRequest, name: "p"));
+    w.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
+    w.run(m!(PoolRestockRequest, name: "p", quantity: 2u64));
+    w.run(m!(PoolResizeRequest, name: "p", capacity: 2u64));
+    let reserve = m!(ReserveRequest, pool: "p", quantity: 1u64, wait: v1::reserve_request::Wait::WaitMs(HOUR_MS));
+    let [(id, token), other] = [(); 2].map(|()| {
+        let OpReply::Call(reply) = w.run(reserve.clone()) else { panic!("{:?}", w.failures) };
+        let CallReply::Reserve(hold) = &*reply else { panic!("{reply:?}") };
+        (hold.id, hold.token)
+    });
+    let waiting = w.start_wait(reserve.clone());
+    w.run(m!(ReservationCancelWaitRequest, pool: "p", reserve: waiting));
+    w.run(reserve);
+    w.run(m!(ReservationCancelRequest, pool: "p", id: other.0, token: other.1));
+    w.run(m!(ReservationExtendRequest, pool: "p", id: id, token: token, hold_ms: HOUR_MS));
+    w.run(m!(ReservationConfirmRequest, pool: "p", id: id, token: token));
+    w.run(m!(PoolReturnRequest, name: "p", quantity: 1u64));
+}
+
+fn idempotency(w: &mut Walk) {
+    use v1::idempotency_fail_request::How;
+    use v1::idempotency_reconcile_request::Decision;
+    let result = || m!(IdempotencyResult, body: value('r'));
+    w.run(m!(IdempotencyBeginRequest, key: "a"));
+    let attempt = w.token();
+    w.run(m!(IdempotencyBeginRequest, key: "a", wait_ms: 1_000u64, waiter: "other"));
+    w.run(m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
+    w.run(m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
+    let checkpoint = m!(IdempotencyCheckpoint, name: "half", data: value('c'));
+    w.run(m!(IdempotencyCheckpointRequest, key: "a", attempt: attempt, checkpoint: checkpoint));
+    w.run(m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: result()));
+    w.run(m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
+    for (key, how) in [("b", How::Final(result())), ("c", How::Unknown(true))] {
+        w.run(m!(IdempotencyBeginRequest, key: key));
+        w.run(m!(IdempotencyFailRequest, key: key, attempt: w.token(), how: how));
+    }
+    w.run(m!(IdempotencyReconcileRequest, key: "c", decision: Decision::Complete(result())));
+    w.run(m!(IdempotencyOnceRequest, key: "d", result: result()));
+}
+
+fn queues(w: &mut Walk) {
+    let receive = || m!(ReceiveRequest, queues: ["q".to_owned()], wait_ms: 1_000u64, receiver: "r");
+    let deliver = |w: &mut Walk| {
+        w.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: value('p'))]));
+        let OpReply::Call(reply) = w.run(receive()) else { panic!("{:?}", w.failures) };
+        let CallReply::JobReceive(received) = &*reply else { panic!("{reply:?}") };
+        (received.jobs[0].id.clone(), received.jobs[0].token)
+    };
+    w.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, paused: false)));
+    w.run(receive());
+    w.run(m!(QueueCancelWaitRequest, receiver: "r"));
+    let (id, token) = deliver(w);
+    w.run(m!(JobHeartbeatRequest, id: &id, token: token, progress: value('h')));
+    w.run(m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token, result: value('r'))]));
+    let (id, token) = deliver(w);
+    w.run(m!(JobReleaseRequest, id: &id, token: token));
+    w.run(m!(JobCancelRequest, id: id, reason: value('c')));
+    let (id, token) = deliver(w);
+    w.run(m!(NackRequest, id: id, token: token, dead: true, reason: value('n')));
+    w.run(m!(RedriveRequest, queue: "q"));
+    w.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+
+    w.run(m!(SchedulePutRequest, name: "s", calendar: "@every 1h", queue: "q", job: m!(NewJob, payload: value('s'))));
+    let (name, changed) = ("s".into(), w.log.machine.revision());
+    w.run(Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })));
+    w.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    w.run(m!(ScheduleRunRequest, name: "s"));
+    w.run(m!(SchedulePauseRequest, name: "s"));
+    w.run(m!(ScheduleResumeRequest, name: "s"));
+    w.run(m!(ScheduleDeleteRequest, name: "s"));
+}
+
+fn services(w: &mut Walk) {
+    use v1::service_check::Kind;
+    let register = |instance: &str, kind: Kind| {
+        let (check, tags) = (m!(ServiceCheck, kind: kind), Vec::from_iter((0..8).map(|n| format!("{n:0250}"))));
+        m!(ServiceRegisterRequest, service: "s", instance: instance, address: "h", port: 80u32, check: check, tags: tags)
+    };
+    w.run(m!(ServiceGuardRequest, service: "s", percent: 50u32));
+    w.run(register("beats", Kind::TtlMs(10_000)));
+    w.run(m!(ServiceHeartbeatRequest, service: "s", instance: "beats", health: Health::Critical, reason: "down"));
+    w.run(m!(ServiceDrainRequest, service: "s", instance: "beats"));
+    w.run(m!(ServiceDeregisterRequest, service: "s", instance: "beats"));
+    w.run(register("probed", Kind::Tcp(m!(TcpProbe))));
+    let (service, instance, token) = ("s".into(), "probed".into(), w.log.machine.revision());
+    let result = ProbeResult { service, instance, token, term: 1, health: Health::Passing, reason: "up".into() };
+    w.run(Op::Probed(Box::new(result)));
+}
+
+fn configs(w: &mut Walk) {
+    let publish = |letter| m!(ConfigPublishRequest, key: "c", content: value(letter));
+    let candidate =
+        |letter| v1::ConfigPublishRequest { rollout: Some(m!(ConfigRollout, share: 1u32)), ..publish(letter) };
+    w.run(publish('1'));
+    w.run(candidate('2'));
+    w.run(m!(ConfigStageRequest, key: "c", version: 2u64, rollout: m!(ConfigRollout, share: 2u32)));
+    w.run(m!(ConfigAbortRequest, key: "c", version: 2u64));
+    w.run(candidate('3'));
+    w.run(m!(ConfigPromoteRequest, key: "c", version: 3u64));
+    w.run(m!(ConfigRollbackRequest, key: "c", version: 1u64));
+    // The server has checked version 4 against the schema.
+    let call = m!(ConfigSetSchemaRequest, key: "c", schema: format!(r#"{{"title":"{}"}}"#, value('s'))).into_call();
+    w.run(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(4) })));
+    w.run(m!(ConfigDeleteRequest, key: "c"));
+}
+
+fn locks(w: &mut Walk) {
+    let acquire = |owner: &str| m!(LockAcquireRequest, name: "l", owner_id: owner, session: OWN, wait: Wait::Forever, value: value('a'));
+    w.run(acquire("first"));
+    let token = w.token();
+    w.run(m!(LockPublishRequest, name: "l", session: OWN, token: token, value: value('p').repeat(2)));
+    let waiting = w.start_wait(acquire("second"));
+    w.run(m!(LockCancelWaitRequest, name: "l", session: OWN, acquire: waiting));
+    w.run(acquire("third"));
+    w.run(m!(LockReleaseRequest, name: "l", session: OWN, token: token, owner_id: "first"));
+    w.run(m!(LockForceReleaseRequest, name: "l", expected_token: w.token(), reason: "test"));
+    let permits = m!(LockItem, name: "permits", mode: v1::LockMode::Permits, permits: 1_000u32, of: 1_000u32);
+    w.run(m!(LockAcquireManyRequest, locks: [m!(LockItem, name: "l"), permits], session: OWN, owner_id: "all"));
+    w.run(m!(LockResizeRequest, name: "permits", of: 2_000u32));
+}
+
+fn tree(w: &mut Walk) {
+    let id = SessionId(3);
+    w.run(session(id));
+    w.run(Op::TreeConnect { session: id, secret: [7; 16], seen: Revision(0) });
+    let connection = w.log.machine.revision();
+    let (acl, data) = (vec![AclEntry::anyone(perms::ALL)], |text: String| Some(text.as_bytes().into()));
+    let create = |path: &str| {
+        let lifetime = ZnodeLifetime::UntilDeleted;
+        let (path, data, acl) = (path.into(), data(value('c')), acl.clone());
+        TreeChange::Create(NewZnode { path, data, acl, lifetime, is_sequential: false })
+    };
+    let user = AclEntry { perms: perms::ALL, scheme: "digest".into(), id: format!("{}:x", value('u')).into() };
+    let changes = [
+        create("/a"),
+        create("/b"),
+        TreeChange::SetData { path: "/a".into(), data: data(value('s').repeat(2)), version: -1 },
+        TreeChange::SetAcl { path: "/a".into(), acl: [acl.clone(), vec![user]].concat(), version: -1 },
+        TreeChange::Check { path: "/a".into(), version: -1 },
+        TreeChange::Delete { path: "/a".into(), version: -1 },
+    ];
+    for (number, change) in (0..).zip(changes) {
+        let write = TreeWrite { session: id, connection, number, identities: Vec::new(), changes: vec![change] };
+        w.run(Op::Tree(Box::new(write)));
+    }
+    w.run(m!(ZnodeDeleteRequest, path: "/b"));
+}
+
+fn check_spec(id: &str, service: &str, runner: CheckRunner) -> CheckSpec {
+    CheckSpec { id: id.into(), service: service.into(), runner, notes: value('n').into(), ..CheckSpec::default() }
+}
+
+fn passing(output: &str) -> CheckResult {
+    CheckResult { status: Health::Passing, output: output.into() }
+}
+
+fn consul_catalog(w: &mut Walk) {
+    let service = |verb, id: &str| ConsulOp::Service { verb, node: "n".into(), spec: service_spec(id, 40) };
+    let check = |verb, id: &str| {
+        let spec = check_spec(id, "", CheckRunner::External);
+        ConsulOp::Check { verb, node: "n".into(), spec, result: passing("") }
+    };
+    w.consul(node(CatalogVerb::Ensure));
+    for (verb, id) in [(CatalogVerb::Set(None), "a"), (CatalogVerb::Get, "a"), (CatalogVerb::Ensure, "b")] {
+        [node(verb), service(verb, id), check(verb, id)].into_iter().for_each(|op| w.consul(op));
+    }
+    let verb = CatalogVerb::Delete(None);
+    [check(verb, "a"), service(verb, "a"), node(verb)].into_iter().for_each(|op| w.consul(op));
+    let invalid = of_consul(vec![ConsulOp::Invalid("unknown verb".into())]);
+    w.submit("Consul/Invalid", Txn::of(invalid)).unwrap();
+}
+
+fn consul_agent(w: &mut Walk) {
+    let spec = NodeSpec { name: "n".into(), details: value('d').into(), ..NodeSpec::default() };
+    let agent =
+        Agent { session: Uuid { bytes: [9; 16] }, is_member: false, remove_after_ms: HOUR_MS, listeners: Vec::new() };
+    w.consul(ConsulOp::Attach { spec, agent, port: 0 });
+    let run = |w: &mut Walk, request| w.consul(ConsulOp::Agent { node: "n".into(), request });
+    let checks = vec![(check_spec("beats", "a", CheckRunner::Ttl(HOUR_MS)), passing(""))];
+    run(w, AgentOp::AddService { spec: service_spec("a", 40), checks, replaces: true });
+    run(w, AgentOp::Heartbeat { check: "beats".into(), result: passing(&"o".repeat(4_000)) });
+    run(w, AgentOp::AddCheck((check_spec("probed", "a", CheckRunner::Agent), passing(""))));
+    let token = w.log.machine.revision();
+    run(w, AgentOp::Probed { check: "probed".into(), token, result: passing(&"o".repeat(4_000)) });
+    run(w, AgentOp::Maintenance { service: "a".into(), reason: Some(value('m').into()) });
+    run(w, AgentOp::RemoveCheck("probed".into()));
+    run(w, AgentOp::RemoveService("a".into()));
+}
+
+fn consul_keys(w: &mut Walk) {
+    let ids = [1, 2].map(|byte| Uuid { bytes: [byte; 16] });
+    for id in ids {
+        let (name, node, checks, details) = ("".into(), "n".into(), Vec::new(), value('d').into());
+        let (lock_delay_ns, deletes, ttl_ms, created) = (0, false, 0, Revision(0));
+        let session = ConsulSession { id, name, node, lock_delay_ns, deletes, ttl_ms, checks, details, created };
+        w.consul(ConsulOp::SessionCreate(session));
+    }
+    use KeyVerb::*;
+    let of_a = [CheckNotExists, Cas, Get, GetOrEmpty, GetTree, CheckIndex, Lock, CheckSession, Unlock, Delete];
+    let others = [Set, DeleteCas, Lock, DeleteTree, SetFree, DeleteFree];
+    for (n, verb) in of_a.into_iter().chain(others).enumerate() {
+        let live = w.log.machine.consul_key("a").filter(|pair| !pair.is_deleted);
+        // Each value is larger than the last, so that each write grows the state.
+        let (index, value) = (live.map_or(Revision(0), |pair| pair.modified), vec![1; n * VALUE_BYTES / 4].into());
+        w.consul(ConsulOp::Key(KeyOp { index, value, session: Some(ids[0]), ..KeyOp::new(verb, "a") }));
+    }
+    w.consul(ConsulOp::SessionDestroy(ids[0]));
+    w.consul(ConsulOp::SessionsDestroy { node: "n".into() });
+    let [name, node_filter, service_filter, tag_filter] = ["e", "", "", ""].map(Box::from);
+    let (id, payload, fired) = (ids[0], value('e').as_bytes().into(), Revision(0));
+    w.consul(ConsulOp::Fire(Event { id, name, payload, node_filter, service_filter, tag_filter, fired }));
+}
+
+fn access(w: &mut Walk) {
+    let permission = || m!(Permission, kind: "locks", name: "n".repeat(1_000), write: true);
+    w.run(m!(RoleAddRequest, name: "new"));
+    w.run(m!(UserAddRequest, name: "new", no_password: true));
+    w.run(m!(UserGrantRequest, name: "new", role: "new"));
+    w.run(m!(RoleGrantRequest, name: "new", permission: permission()));
+    w.run(m!(RoleRevokeRequest, name: "new", permission: permission()));
+    w.run(m!(UserSetPasswordRequest, name: "new", password_hash: format!("$2{:58}", "")));
+    w.run(Op::EndLogin { user: "new".into(), login: 1, for_ms: HOUR_MS });
+    w.run(m!(UserRevokeRequest, name: "new", role: "new"));
+    w.run(m!(RoleDeleteRequest, name: "new"));
+    w.run(m!(UserDeleteRequest, name: "new"));
+    w.run(m!(NamespaceCreateRequest, name: "new"));
+    w.run(m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)));
+    w.run(m!(NamespaceDeleteRequest, name: "new"));
+    w.run(m!(AccessDisableRequest));
+}

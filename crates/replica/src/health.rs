@@ -1,0 +1,458 @@
+//! The judgement of a cluster's health. `tenure status`, the web page, the metrics and ZooKeeper's
+//! `mntr` all show its result, so they cannot disagree.
+//!
+//! "Healthy" is a promise: a write would succeed now, and the cluster survives the loss of any
+//! minority of its voters. So a voter counts only if it is *synced*: it responds to the leader, and
+//! keeps up with the log (`member/synced.rs`). Members send each other their alarms, and the leader
+//! sends the list of synced members, so every member reaches the same result within a second.
+//!
+//! The result never decides whether a member serves. `/readyz`, `/livez` and `ruok` ignore it: a
+//! problem that all members share, such as an expiring certificate, would remove all of them.
+
+use crate::effects::Alarm;
+use tenure_machine::{MemberId, MemoryLevel};
+
+/// How well a cluster works, from best to worst. The numbers are the values of a metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HealthLevel {
+    Healthy = 0,
+    /// Everything works, but something needs attention.
+    Warning = 1,
+    /// The cluster works, but survives fewer failures than it should, or refuses some requests.
+    Degraded = 2,
+    /// Writes fail.
+    Unavailable = 3,
+}
+
+impl HealthLevel {
+    /// The stable name in the API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Warning => "warning",
+            Self::Degraded => "degraded",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// Declares each kind of problem: its number in peer messages, its stable name, its lowest level,
+/// and its words in the summary, where `{}` stands for the names of the members.
+macro_rules! problem_kinds {
+    ($($number:literal $kind:ident $name:literal $level:ident $phrase:literal)*) => {
+        /// A kind of problem. `docs/operating.md` explains each under its [name](Self::name).
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemKind {
+            $($kind = $number,)*
+        }
+
+        impl ProblemKind {
+            pub const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// The stable name in the API and the metrics.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+
+            pub(crate) fn level(self) -> HealthLevel {
+                match self {
+                    $(Self::$kind => HealthLevel::$level,)*
+                }
+            }
+
+            fn phrase(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $phrase,)*
+                }
+            }
+        }
+    };
+}
+
+problem_kinds! {
+    0 Other "OTHER" Warning "an alarm of a newer release at {}"
+    1 NoMajority "NO_MAJORITY" Unavailable "no majority"
+    2 Stalled "STALLED" Unavailable "{} is stalled"
+    3 Down "DOWN" Degraded "{} down"
+    4 Behind "BEHIND" Degraded "{} behind"
+    5 Partitioned "PARTITIONED" Degraded "{} cannot hear another voter"
+    6 LearnerBehind "LEARNER_BEHIND" Warning "learner {} not caught up"
+    7 DiskFull "NOSPACE" Degraded "full disk at {}"
+    8 DiskLow "DISK_LOW" Warning "nearly full disk at {}"
+    9 SlowDisk "SLOW_DISK" Warning "slow disk at {}"
+    10 CertificateExpired "CERT_EXPIRED" Degraded "expired certificate at {}"
+    11 CertificateExpiring "CERT_EXPIRING" Warning "expiring certificate at {}"
+    12 AuditLog "AUDIT_LOG" Degraded "unwritable audit log at {}"
+    13 JobFailed "JOB_FAILED" Warning "failed disk job at {}"
+    14 SnapshotDamaged "SNAPSHOT_DAMAGED" Warning "damaged snapshot at {}"
+    15 TornTail "TORN_TAIL" Warning "torn log at {}"
+    16 ClockSkew "CLOCK_SKEW" Warning "clock skew at {}"
+    17 Peer "PEER" Warning "refused peer connection at {}"
+    18 MemoryFull "MEMORY_FULL" Unavailable "the memory is full"
+    19 MemoryDataRefused "MEMORY_DATA_REFUSED" Degraded "the memory is full for new data"
+    20 MemoryFilling "MEMORY_FILLING" Warning "the memory is filling up"
+    21 RequestIdsFull "REQUEST_IDS_FULL" Degraded "the table of request ids is full"
+    22 StatesDiffer "STATES_DIFFER" Unavailable "the members have different states"
+    23 Diverged "DIVERGED" Degraded "a member with a different state has stopped"
+    24 AuditLogRequired "AUDIT_LOG_REQUIRED" Degraded "no changes without the audit log at {}"
+}
+
+impl ProblemKind {
+    /// Whether the problem is one of the replicated state, which every member reports alike.
+    fn is_shared(self) -> bool {
+        !self.phrase().contains("{}")
+    }
+}
+
+impl Alarm {
+    /// The kind of problem that this alarm is.
+    pub fn kind(&self) -> ProblemKind {
+        match self {
+            Self::DiskFull { .. } => ProblemKind::DiskFull,
+            Self::DiskLow { .. } => ProblemKind::DiskLow,
+            Self::SlowDisk { .. } => ProblemKind::SlowDisk,
+            Self::Certificate { has_expired: true, .. } => ProblemKind::CertificateExpired,
+            Self::Certificate { has_expired: false, .. } => ProblemKind::CertificateExpiring,
+            Self::Memory { level: MemoryLevel::Full, .. } => ProblemKind::MemoryFull,
+            Self::Memory { level: MemoryLevel::DataRefused, .. } => ProblemKind::MemoryDataRefused,
+            Self::Memory { .. } => ProblemKind::MemoryFilling,
+            Self::RequestIdsFull { .. } => ProblemKind::RequestIdsFull,
+            Self::AuditLog { is_required: false } => ProblemKind::AuditLog,
+            Self::AuditLog { is_required: true } => ProblemKind::AuditLogRequired,
+            Self::JobFailed { .. } => ProblemKind::JobFailed,
+            Self::SnapshotDamaged { .. } => ProblemKind::SnapshotDamaged,
+            Self::TornTail { .. } => ProblemKind::TornTail,
+            Self::ClockSkew { .. } => ProblemKind::ClockSkew,
+            Self::Peer { .. } => ProblemKind::Peer,
+            Self::StatesDiffer { .. } => ProblemKind::StatesDiffer,
+            Self::Diverged { .. } => ProblemKind::Diverged,
+        }
+    }
+}
+
+/// One reason why a cluster is not healthy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    pub kind: ProblemKind,
+    pub level: HealthLevel,
+    /// The name of the member. Empty for a problem of the whole cluster.
+    pub member: String,
+    /// What is wrong, and what to do.
+    pub text: String,
+}
+
+impl Problem {
+    fn new(kind: ProblemKind, member: &str, text: impl Into<String>) -> Self {
+        Self { kind, level: kind.level(), member: member.to_owned(), text: text.into() }
+    }
+}
+
+/// The health of a cluster, as one member judges it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    /// The level of the worst problem.
+    pub level: HealthLevel,
+    /// One line that mentions every kind of problem. It contains "healthy" only if there is none.
+    pub summary: String,
+    /// The worst first.
+    pub problems: Vec<Problem>,
+    pub voters: usize,
+    /// The voters that count, including the leader. Zero without a majority.
+    pub synced_voters: usize,
+    /// How many more voters may fail before writes stop.
+    pub tolerated_failures: usize,
+}
+
+impl Health {
+    /// Revises this judgement, because the member that made it has done nothing for `seconds`.
+    #[must_use]
+    pub fn stalled(mut self, member: &str, seconds: u64) -> Self {
+        let text = format!("it has served no request for {seconds} s: check whether its disk hangs");
+        self.problems.insert(0, Problem::new(ProblemKind::Stalled, member, text));
+        let summary = format!("WRITES REFUSED: {}", phrases(&self.problems[..1]).join("; "));
+        Self { level: HealthLevel::Unavailable, summary, tolerated_failures: 0, ..self }
+    }
+}
+
+/// What the judging member knows about one member, which may be itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemberView {
+    pub(crate) id: MemberId,
+    pub(crate) name: String,
+    pub(crate) is_voter: bool,
+    /// Whether the judging member has received a message from it recently.
+    pub(crate) is_connected: bool,
+    pub(crate) is_synced: bool,
+    /// The ids of the voters from which it has received no message recently.
+    pub(crate) unheard: Vec<u64>,
+    pub(crate) alarms: Vec<(ProblemKind, String)>,
+}
+
+impl MemberView {
+    fn has(&self, kind: ProblemKind) -> bool {
+        self.alarms.iter().any(|(own, _)| *own == kind)
+    }
+}
+
+/// Judges a cluster. `leader` is `None` unless the judging member knows a leader with a majority.
+pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> Health {
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let voters: Vec<&MemberView> = members.iter().filter(|member| member.is_voter).collect();
+    let (all, quorum) = (voters.len(), voters.len() / 2 + 1);
+    let Some(leader) = leader else { return without_majority(&voters, alarms(&members, None)) };
+
+    let synced: Vec<&MemberView> = voters.iter().copied().filter(|voter| voter.is_synced).collect();
+    let mut problems: Vec<Problem> = members.iter().filter(|member| !member.is_synced).map(not_synced).collect();
+    if synced.len() < quorum {
+        let of_voters = problems.iter_mut().filter(|problem| problem.kind != ProblemKind::LearnerBehind);
+        of_voters.for_each(|problem| problem.level = HealthLevel::Unavailable);
+    }
+    // Two followers that cannot talk to each other work now, but cannot elect the next leader
+    // together. So only one of them counts.
+    let mut connected = synced.clone();
+    for voter in &synced {
+        for other in synced.iter().filter(|other| voter.unheard.contains(&other.id.0)) {
+            let text = format!("it receives no messages from {}: check the network between the two", other.name);
+            problems.push(Problem::new(ProblemKind::Partitioned, &voter.name, text));
+            if connected.iter().any(|counted| counted.id == other.id) {
+                connected.retain(|counted| counted.id != voter.id);
+            }
+        }
+    }
+    problems.extend(alarms(&members, Some(leader)));
+    problems.sort_by_key(|problem| (std::cmp::Reverse(problem.level), problem.kind));
+
+    let level = problems.first().map_or(HealthLevel::Healthy, |worst| worst.level);
+    // A full voter still counts for a quorum, but would accept no writes as the leader.
+    let is_full = |voter: &MemberView| voter.has(ProblemKind::DiskFull) || voter.has(ProblemKind::MemoryFull);
+    let possible_leaders = connected.iter().filter(|voter| !is_full(voter)).count();
+    let tolerated_failures = connected.len().saturating_sub(quorum).min(possible_leaders.saturating_sub(1));
+    let (of_voters, others): (Vec<_>, Vec<_>) = problems
+        .iter()
+        .cloned()
+        .partition(|it| matches!(it.kind, ProblemKind::Down | ProblemKind::Behind | ProblemKind::Partitioned));
+    let mut parts = phrases(&others);
+    let lost = phrases(&of_voters).join(", ");
+    match tolerated_failures {
+        _ if of_voters.is_empty() => parts.push(format!("{all} of {all} voters are up")),
+        _ if synced.len() < quorum => parts.insert(0, format!("{lost}, so too few voters store new entries")),
+        _ if level == HealthLevel::Unavailable => parts.push(lost),
+        0 => parts.insert(0, format!("{lost}, and losing ONE MORE voter stops the cluster")),
+        more => parts.insert(0, format!("{lost}, and {more} more may fail")),
+    }
+    let verdict = match level {
+        HealthLevel::Healthy => "healthy,",
+        HealthLevel::Warning => "WARNING:",
+        HealthLevel::Degraded => "DEGRADED:",
+        HealthLevel::Unavailable => "WRITES REFUSED:",
+    };
+    let summary = format!("{verdict} {}", parts.join("; "));
+    Health { level, summary, problems, voters: all, synced_voters: synced.len(), tolerated_failures }
+}
+
+fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health {
+    let down: Vec<&MemberView> = voters.iter().copied().filter(|voter| !voter.is_connected).collect();
+    let (all, up, quorum) = (voters.len(), voters.len() - down.len(), voters.len() / 2 + 1);
+    let names: Vec<&str> = down.iter().map(|voter| voter.name.as_str()).collect();
+    let missing = if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
+    let consequence = if up >= quorum {
+        "an election is under way, or the members do not reach each other".to_owned()
+    } else {
+        format!("writes and consistent reads are refused until {quorum} are up")
+    };
+    let text = format!("{up} of {all} voters are up{missing}; {consequence}");
+    alarms.sort_by_key(|problem| (std::cmp::Reverse(problem.level), problem.kind));
+    let summary = [vec![format!("NO MAJORITY: {text}")], phrases(&alarms)].concat().join("; ");
+    let mut problems = vec![Problem::new(ProblemKind::NoMajority, "", text)];
+    problems.extend(down.into_iter().map(not_synced).chain(alarms));
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    let level = HealthLevel::Unavailable;
+    Health { level, summary, problems, voters: all, synced_voters: 0, tolerated_failures: 0 }
+}
+
+fn not_synced(member: &MemberView) -> Problem {
+    let kind = match (member.is_voter, member.is_connected) {
+        (true, true) => ProblemKind::Behind,
+        (true, false) => ProblemKind::Down,
+        (false, _) => ProblemKind::LearnerBehind,
+    };
+    let text = if member.is_connected {
+        "it does not keep up with the leader's log: if that lasts, check its disk, and that it and the leader can \
+         connect to each other"
+    } else {
+        "no messages arrive from it: check that it runs, and that it can connect to the peer ports of the others"
+    };
+    Problem::new(kind, &member.name, text)
+}
+
+fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = Vec::new();
+    for member in members {
+        for (kind, text) in &member.alarms {
+            // Several members can have diverged. For other kinds, only the figures vary.
+            let is_same =
+                |known: &Problem| known.kind == *kind && (*kind != ProblemKind::Diverged || known.text == *text);
+            if kind.is_shared() && problems.iter().any(is_same) {
+                continue;
+            }
+            let mut problem = Problem::new(*kind, if kind.is_shared() { "" } else { &member.name }, text);
+            let stops_all_writes = match kind {
+                ProblemKind::DiskFull => leader == Some(member.id),
+                ProblemKind::AuditLogRequired => members.iter().all(|it| !it.is_connected || it.has(*kind)),
+                _ => false,
+            };
+            if stops_all_writes {
+                problem.level = HealthLevel::Unavailable;
+            }
+            // Only the leader's memory limit refuses writes, and it may be higher.
+            if *kind == ProblemKind::MemoryFull && members.iter().any(|it| Some(it.id) == leader && !it.has(*kind)) {
+                problem.level = HealthLevel::Degraded;
+            }
+            problems.push(problem);
+        }
+    }
+    problems
+}
+
+/// A few words for each kind of problem, in the order of the problems.
+fn phrases(problems: &[Problem]) -> Vec<String> {
+    let mut kinds: Vec<ProblemKind> = Vec::new();
+    for problem in problems {
+        if !kinds.contains(&problem.kind) {
+            kinds.push(problem.kind);
+        }
+    }
+    let phrase = |kind: ProblemKind| {
+        let mut names: Vec<&str> = problems.iter().filter(|it| it.kind == kind).map(|it| it.member.as_str()).collect();
+        names.dedup();
+        let verb = match kind {
+            ProblemKind::Down | ProblemKind::Behind if names.len() == 1 => " is",
+            ProblemKind::Down | ProblemKind::Behind => " are",
+            _ => "",
+        };
+        kind.phrase().replace("{}", &format!("{}{verb}", names.join(", ")))
+    };
+    kinds.into_iter().map(phrase).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges a cluster that `n0` leads, in which all is well until `change`.
+    fn assessed(size: u64, change: impl FnOnce(&mut [MemberView])) -> Health {
+        let mut members = voters(size);
+        change(&mut members);
+        assess(Some(MemberId(0)), members)
+    }
+
+    fn voters(size: u64) -> Vec<MemberView> {
+        let voter = |n| MemberView {
+            id: MemberId(n),
+            name: format!("n{n}"),
+            is_voter: true,
+            is_connected: true,
+            is_synced: true,
+            ..MemberView::default()
+        };
+        (0..size).map(voter).collect()
+    }
+
+    fn stop(member: &mut MemberView) {
+        (member.is_connected, member.is_synced) = (false, false);
+    }
+
+    #[test]
+    fn only_synced_voters_count() {
+        assert_eq!(assessed(1, |_| {}).summary, "healthy, 1 of 1 voters are up");
+        let whole = assessed(5, |_| {});
+        assert_eq!((whole.level, whole.synced_voters, whole.tolerated_failures), (HealthLevel::Healthy, 5, 2));
+        assert_eq!(assessed(5, |all| stop(&mut all[4])).summary, "DEGRADED: n4 is down, and 1 more may fail");
+        let behind = assessed(3, |all| all[2].is_synced = false);
+        assert_eq!(behind.summary, "DEGRADED: n2 is behind, and losing ONE MORE voter stops the cluster");
+        let stuck = assessed(3, |all| all[1..].iter_mut().for_each(|member| member.is_synced = false));
+        assert_eq!(stuck.summary, "WRITES REFUSED: n1, n2 are behind, so too few voters store new entries");
+        let learner = assessed(2, |all| (all[1].is_voter, all[1].is_synced) = (false, false));
+        assert_eq!(learner.summary, "WARNING: learner n1 not caught up; 1 of 1 voters are up");
+    }
+
+    #[test]
+    fn followers_that_cannot_talk_to_each_other_count_once() {
+        let cut = |all: &mut [MemberView]| (all[1].unheard, all[2].unheard) = (vec![2], vec![1]);
+        let three = assessed(3, cut);
+        assert_eq!((three.level, three.synced_voters, three.tolerated_failures), (HealthLevel::Degraded, 3, 0));
+        assert_eq!(assessed(5, cut).tolerated_failures, 1);
+        let down = assessed(3, |all| {
+            stop(&mut all[2]);
+            all[1].unheard = vec![2];
+        });
+        assert_eq!(down.problems.len(), 1, "a member that is down is not also partitioned");
+    }
+
+    #[test]
+    fn every_kind_of_problem_changes_the_summary_and_is_in_the_manual() {
+        let manual = include_str!("../../../docs/operating.md");
+        for &kind in ProblemKind::ALL {
+            let health = assessed(3, |all| all[0].alarms.push((kind, "text".to_owned())));
+            assert!(health.level > HealthLevel::Healthy && !health.summary.contains("healthy"), "{health:?}");
+            assert!(manual.contains(&format!("`{}`", kind.name())), "{kind:?} is not in the manual");
+        }
+        let two = assessed(3, |all| {
+            stop(&mut all[2]);
+            all[..2].iter_mut().for_each(|member| member.alarms.push((ProblemKind::SlowDisk, String::new())));
+        });
+        assert_eq!(
+            two.summary,
+            "DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster; slow disk at n0, n1"
+        );
+    }
+
+    #[test]
+    fn full_memory_is_one_problem_of_the_whole_cluster() {
+        let report = |member: &mut MemberView| member.alarms.push((ProblemKind::MemoryFull, String::new()));
+        let health = assessed(3, |all| all.iter_mut().for_each(report));
+        assert_eq!(health.summary, "WRITES REFUSED: the memory is full; 3 of 3 voters are up");
+        assert!(matches!(&health.problems[..], [only] if only.member.is_empty()), "{health:?}");
+        let with_higher_limit = assessed(3, |all| all[1..].iter_mut().for_each(report));
+        assert_eq!((with_higher_limit.level, with_higher_limit.tolerated_failures), (HealthLevel::Degraded, 0));
+    }
+
+    #[test]
+    fn a_full_disk_stops_writes_only_at_the_leader() {
+        let full = |n: usize| assessed(3, |all| all[n].alarms.push((ProblemKind::DiskFull, String::new()))).summary;
+        assert_eq!(full(0), "WRITES REFUSED: full disk at n0; 3 of 3 voters are up");
+        assert_eq!(full(1), "DEGRADED: full disk at n1; 3 of 3 voters are up");
+        let fill = |member: &mut MemberView| member.alarms.push((ProblemKind::DiskFull, String::new()));
+        assert_eq!(
+            [2, 1].map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fill)).tolerated_failures),
+            [1, 0]
+        );
+    }
+
+    #[test]
+    fn a_required_audit_log_stops_writes_if_it_fails_at_all_members() {
+        let fail = |member: &mut MemberView| member.alarms.push((ProblemKind::AuditLogRequired, String::new()));
+        let levels = [1, 0].map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fail)).level);
+        assert_eq!(levels, [HealthLevel::Degraded, HealthLevel::Unavailable]);
+    }
+
+    #[test]
+    fn without_a_majority_the_summary_names_the_missing_voters() {
+        let mut members = voters(3);
+        stop(&mut members[2]);
+        let summary = assess(None, members.clone()).summary;
+        assert!(summary.starts_with("NO MAJORITY: 2 of 3 voters are up (not n2); an election"), "{summary}");
+        stop(&mut members[1]);
+        let health = assess(None, members);
+        assert!(health.summary.starts_with("NO MAJORITY: 1 of 3 voters are up (not n1, n2); writes"), "{health:?}");
+        assert_eq!(health.level, HealthLevel::Unavailable);
+    }
+
+    #[test]
+    fn a_stalled_member_is_not_healthy() {
+        let health = assessed(1, |_| {}).stalled("n0", 7);
+        assert_eq!((health.level, &*health.summary), (HealthLevel::Unavailable, "WRITES REFUSED: n0 is stalled"));
+    }
+}

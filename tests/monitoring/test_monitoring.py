@@ -1,0 +1,147 @@
+"""The alert rules and the dashboard, evaluated by promtool.
+
+Every test starts from the metrics of three real members, so a rule or a panel that names a metric
+or a label which the members do not have fails here. A test of an alert then changes a few series.
+"""
+
+import json
+import pathlib
+import re
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+
+ROOT = pathlib.Path(__file__).parents[2]
+sys.path.insert(0, str(ROOT / "tests"))
+import launch
+
+RULES = ROOT / "packaging/monitoring/alerts.yaml"
+ALERTS = dict(re.findall(r"- alert: (\w+).*?runbook_url: (\S+)", RULES.read_text(), re.DOTALL))
+# Each series has one sample per minute. Alerts are read after the last one.
+MINUTES = 40
+
+
+def problem(kind):
+    return {f'tenure_health_problems{{kind="{kind}"': 1}
+
+
+def per_minute(increase):
+    return f"0+{increase}x{MINUTES}"
+
+
+# For each alert, the changes that must fire it: a pattern of series, and their new values.
+CAUSES = {
+    "TenureClusterDown": {"up{": 0},
+    "TenureUnavailable": {"tenure_health_level": 3},
+    "TenureMemberWithoutMajority": problem("NO_MAJORITY"),
+    "TenureMemberUnreachable": {'up{.*"n1"': 0},
+    "TenureMemberDownOrBehind": problem("BEHIND"),
+    "TenureFrequentElections": {"etcd_server_leader_changes_seen_total": per_minute(1)},
+    "TenureMemberDiverged": problem("DIVERGED"),
+    "TenureStatesDiffer": problem("STATES_DIFFER"),
+    "TenureDiskLow": problem("DISK_LOW"),
+    "TenureDiskFull": problem("NOSPACE"),
+    "TenureDiskSlow": problem("SLOW_DISK"),
+    "TenureCertificateExpiring": problem("CERT_EXPIRING"),
+    "TenureCertificateExpired": problem("CERT_EXPIRED"),
+    "TenureAuditLogFails": problem("AUDIT_LOG"),
+    "TenureAlarm": problem("CLOCK_SKEW"),
+    "TenureMemoryFilling": problem("MEMORY_FILLING"),
+    "TenureMemoryFullSoon": {"tenure_memory_level": 1, "tenure_memory_full_in_seconds": 600},
+    "TenureMemoryFull": problem("MEMORY_DATA_REFUSED"),
+    "TenureRequestIdsFull": problem("REQUEST_IDS_FULL"),
+    "TenureBuffersFull": {"tenure_buffer_refused_total": per_minute(1)},
+    "TenureLockWaitsLong": {r'tenure_lock_wait_seconds_bucket{le="\+Inf"': per_minute(1)},
+    "TenureDeadlocks": {"tenure_lock_deadlocks_total": per_minute(1)},
+    "TenureQueueStuck": {"tenure_job_oldest_ready_seconds": per_minute(60)},
+    "TenureDeadJobs": {'tenure_jobs{state="dead"': 1},
+    "TenureUndecidedRecords": {"tenure_idempotency_undecided": 1},
+    "TenureNativeRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"tenure.v1': per_minute(1)},
+    "TenureEtcdRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"etcdserverpb': per_minute(1)},
+    "TenureZooKeeperSlow": {"tenure_zookeeper_request(s|_seconds)_total": per_minute(60)},
+    "TenureZooKeeperConnectionsRefused": {"tenure_zookeeper_connections_refused_total": per_minute(1)},
+    "TenureConsulRequestsFail": {'tenure_consul_requests_total{code="5xx"': per_minute(1)},
+}
+
+
+class Member(launch.Member):
+    LISTENERS = ["--listen", "--zookeeper", "--consul", "--dns"]
+
+
+class Cluster(launch.Cluster):
+    MEMBER = Member
+
+
+@pytest.fixture(scope="module")
+def healthy():
+    """The value of each series that Prometheus would scrape from a healthy cluster."""
+    with Cluster(3) as cluster:
+        for path in "v1/kv:put", "v3/kv/put":
+            urllib.request.urlopen(f"http://{cluster[0].endpoint}/{path}", b'{"key": "YQ=="}', launch.WAIT).close()
+
+        def scrape():
+            pages = {member.name: "up 1\n" + member.read("metrics") for member in cluster}
+            return all("\ntenure_health_level 0\n" in page for page in pages.values()) and pages
+
+        pages = launch.until(scrape, "all members to be healthy")
+    series = {}
+    for member, page in pages.items():
+        # A member estimates this only after its state has grown for a while.
+        page += "tenure_memory_full_in_seconds 1000000\n"
+        # A member lists a status code only after a call has ended with it.
+        page += "".join(re.findall(r"^grpc_server_handled_total.*\n", page, re.MULTILINE)).replace("OK", "Unavailable")
+        for name, labels, value in re.findall(r"^(\w+)(?:\{(.*)\})? (\S+)$", page, re.MULTILINE):
+            series[f'{name}{{{labels}{labels and ","}job="tenure",instance="{member}"}}'] = value
+    return series
+
+
+def changed(series, changes):
+    series = dict(series)
+    for pattern, values in changes.items():
+        names = [name for name in series if re.match(pattern, name)]
+        assert names, f"no member has a series {pattern}"
+        series.update(dict.fromkeys(names, values))
+    return series
+
+
+def check(directory, series, queries, rules=(RULES,)):
+    """Fails unless each of the queries has a result after the last minute."""
+    inputs = [{"series": name, "values": it if "x" in str(it) else f"{it}+0x{MINUTES}"} for name, it in series.items()]
+    one = [{"labels": "{}", "value": 1}]
+    tests = [{"expr": f"count({it}) > bool 0", "eval_time": f"{MINUTES}m", "exp_samples": one} for it in queries]
+    file = directory / "test.json"
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": tests}
+    file.write_text(json.dumps({"rule_files": [str(it) for it in rules], "tests": [test]}))
+    result = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_a_healthy_cluster_has_no_alert(healthy, tmp_path):
+    check(tmp_path, healthy, ["absent(ALERTS)"])
+
+
+@pytest.mark.parametrize("alert", ALERTS)
+def test_each_alert_fires(healthy, tmp_path, alert):
+    check(tmp_path, changed(healthy, CAUSES[alert]), [f'ALERTS{{alertname="{alert}", alertstate="firing"}}'])
+
+
+def test_each_kind_of_problem_has_an_alert(healthy, tmp_path):
+    kinds = set(re.findall(r'tenure_health_problems{kind="(\w+)"', "".join(healthy)))
+    queries = [f'ALERTS{{kind="{kind}", alertstate="firing"}}' for kind in kinds]
+    check(tmp_path, changed(healthy, {"tenure_health_problems": 1}), queries)
+
+
+def test_each_alert_links_to_a_section_of_the_manual():
+    for link in ALERTS.values():
+        file, anchor = link.split("#")
+        headings = re.findall(r"^#+ (.+)$", (ROOT / file).read_text(), re.MULTILINE)
+        assert anchor in [re.sub(r"[^\w -]", "", it).lower().replace(" ", "-") for it in headings], link
+
+
+def test_each_panel_shows_something(healthy, tmp_path):
+    panels = json.loads(RULES.with_name("dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
+    queries = [it.replace("$job", "tenure").replace("$__rate_interval", "5m") for it in queries]
+    check(tmp_path, changed(healthy, problem("DOWN")), queries, rules=())
