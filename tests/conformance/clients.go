@@ -21,7 +21,7 @@ type client struct {
 var ours = []client{
 	{Name: "Python", Command: strings.Fields("target/conformance/python/bin/python clients/python/conformance.py"), build: []string{
 		"python3 -m venv target/conformance/python",
-		"target/conformance/python/bin/pip install --quiet --editable clients/python flask",
+		"target/conformance/python/bin/pip install --quiet --editable clients/python flask --constraint=clients/python/constraints.txt",
 	}},
 	{Name: "TypeScript", Command: strings.Fields("node clients/typescript/build/conformance.js"), build: []string{
 		// Unlike `npm ci`, this keeps the packages that are installed already.

@@ -116,14 +116,14 @@ pub(crate) fn etcd3_py(t: &Runner) -> Result<String> {
 
 /// A directory with the Python client of this repository and the dependencies of its tests.
 pub(crate) fn own_python(t: &Runner) -> Result<String> {
-    python(t, "python", "--editable clients/python[test] Django==5.2.*")
+    python(t, "python", "--editable clients/python[test] --constraint=clients/python/constraints.txt")
 }
 
 /// Like `own_python`, with the other supported major version of each web framework. `FastAPI` has
 /// no other major version, so this uses its last release that cleans up dependencies before the
 /// response is sent.
 pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
-    let packages = "--editable clients/python[test-web] Django==6.* Flask==2.* Werkzeug==2.* fastapi==0.117.*";
+    let packages = "--editable clients/python[test-web] --constraint=clients/python/constraints-frameworks.txt";
     let t = t.plain().with("PYENV_VERSION", "3.12");
     virtual_environment(&t, "python3.12", "python-frameworks", packages)
 }
@@ -203,7 +203,9 @@ fn python(t: &Runner, name: &str, packages: &str) -> Result<String> {
 }
 
 fn virtual_environment(t: &Runner, interpreter: &str, name: &str, packages: &str) -> Result<String> {
-    installed(&format!("target/tools/{name}"), packages, |directory| {
+    let constraints = packages.split_whitespace().find_map(|word| word.strip_prefix("--constraint="));
+    let contents = packages.to_owned() + &constraints.map(read).transpose()?.unwrap_or_default();
+    installed(&format!("target/tools/{name}"), &contents, |directory| {
         t.run(interpreter, "-m venv", &[directory])?;
         let pip = format!("install {QUIET_PIP} {packages}");
         t.run(&format!("{directory}/bin/pip"), &pip, &[])
