@@ -12,7 +12,7 @@ use tenure_api_consul::{ConsulAddresses, ConsulApi};
 use tenure_api_zookeeper::ZooKeeperApi;
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
-use tenure_machine::MemberId;
+use tenure_machine::{MemberId, Memory};
 use tenure_replica::{Member, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
@@ -242,6 +242,11 @@ impl Server {
     /// The newest revision that this member knows of.
     pub async fn revision(&self) -> u64 {
         self.driver.handle.query(Consistency::Stale, |view| view.machine.revision().0).await.unwrap_or(0)
+    }
+
+    /// The accounted memory of this member's state, or `None` if the member does not respond.
+    pub async fn memory(&self) -> Option<Memory> {
+        self.driver.handle.query(Consistency::Stale, |view| view.machine.memory()).await.ok()
     }
 
     /// Returns when the member has stopped by itself, which happens only after a fault.

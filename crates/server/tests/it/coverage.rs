@@ -193,14 +193,13 @@ async fn no_request_grows_a_full_state() {
             let may_write = step.is_change() || step.effect == Effect::Renews;
             if may_write && !step.has("fails") && !step.has("not when full") {
                 member.set_full(true).await;
-                let before = member.memory_used().await;
+                let before = member.lasting_bytes().await;
                 let (response, _) = member.send(&step, User::Root).await;
                 let is_done = response.outcome == Outcome::Done;
                 if !step.has("reserved") {
                     faults.check(!is_done || step.effect != Effect::Grows, &step, "it was not refused");
-                    // A change may add history, which a full member compacts a moment later.
-                    let has_not_grown = async || member.memory_used().await <= before + BOOKKEEPING_BYTES;
-                    until(&format!("the memory that {step} has added to be freed"), has_not_grown).await;
+                    let added = member.lasting_bytes().await.saturating_sub(before);
+                    faults.check(added <= BOOKKEEPING_BYTES, &step, format!("it has added {added} bytes"));
                 }
                 faults.check(is_done || step.is_change(), &step, format!("a renewal must still work: {response}"));
                 if is_done {

@@ -218,8 +218,10 @@ impl Member {
         v1::StatusGetReply::decode(response.body).unwrap()
     }
 
-    pub(super) async fn memory_used(&self) -> u64 {
-        self.status().await.memory_used_bytes
+    /// The size of the state without its history. The member compacts history at its own pace, and
+    /// always keeps that of the newest revision.
+    pub(super) async fn lasting_bytes(&self) -> u64 {
+        self.server.memory().await.unwrap().lasting()
     }
 
     /// The bytes of responses and watches that are charged to the memory budget.
