@@ -40,7 +40,6 @@ Suites:
   rust              the tests in Rust, including the ignored ones; `lock::` selects some
   docs              the examples and links in the documentation
   sim               simulated members: `cluster --seeds 2000`, `cluster --seed 17 --trace`
-  fuzz              a short run of libFuzzer on the decoders and the state machine; a FILE repeats a crash
   page              the web page in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
   diff-etcd         the same random operations against the real etcd and Tenure: `-seed 17`
   e2e               a sample of etcd's own end-to-end tests
@@ -99,7 +98,7 @@ fn tests() -> Vec<Suite> {
         etcd::CLIENTS,
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
-        &[fuzz::TEST, etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::GENERATED],
+        &[etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::GENERATED],
     ];
     groups.concat()
 }

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use tenure_fuzz::{TARGETS, Target};
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
-    let name = std::env::var("FUZZ_TARGET").expect("`cargo xtask fuzz` sets FUZZ_TARGET");
+    let name = std::env::var("FUZZ_TARGET").expect("`cargo xtask proof fuzz` sets FUZZ_TARGET");
     TARGETS.iter().find(|target| target.name == name).expect("FUZZ_TARGET names a target")
 });
 

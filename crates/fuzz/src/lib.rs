@@ -1,4 +1,4 @@
-//! Targets for coverage-guided fuzzing: `cargo xtask fuzz`, and `cargo xtask proof fuzz`.
+//! Targets for coverage-guided fuzzing: `cargo xtask proof fuzz`.
 //!
 //! A target takes any bytes, and panics if they break a promise. libFuzzer adds the limits on
 //! memory and time. A panic in a decoder would end one member. A panic in `apply` would end all of
