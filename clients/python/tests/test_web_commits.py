@@ -262,8 +262,19 @@ def test_a_background_task_neither_delays_a_retry_nor_changes_the_outcome(
 ) -> None:
     app = fastapi.FastAPI()
     retries: List[Response] = []
+    has_response = threading.Event()
+
+    async def observed(scope: Any, receive: Any, send: Any) -> None:
+        async def forward(message: Any) -> None:
+            await send(message)
+            if message["type"] == "http.response.body" and not message.get("more_body"):
+                has_response.set()
+
+        await app(scope, receive, forward)
 
     def send_mail() -> None:
+        # Behind a middleware, this task can begin before the response has been stored and sent.
+        assert has_response.wait(SOON)
         retry = threading.Thread(target=lambda: retries.append(order(asgi(app), KNOWN)))
         retry.start()
         retry.join(SOON)
@@ -275,7 +286,7 @@ def test_a_background_task_neither_delays_a_retry_nor_changes_the_outcome(
     app.post("/orders/1", status_code=201)(idempotent(view))
     if has_middleware:
         app.middleware("http")(lambda request, call_next: call_next(request))
-    responses = [order(asgi(app), KNOWN), *retries, order(asgi(app), KNOWN)]
+    responses = [order(asgi(observed), KNOWN), *retries, order(asgi(app), KNOWN)]
     assert [one.status for one in responses] == [201, 201, 201]
 
 
