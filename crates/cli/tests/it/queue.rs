@@ -1,15 +1,16 @@
 //! Queues on the command line, over HTTP and with the Rust client, against a real server.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, assert_fast, json, ok, tenure, wait_for};
+use crate::common::{LIMIT, Server, assert_fast, json, ok, tenure, wait_for};
 use crate::rust_client::{HOUR, SHORT_LEASE, connect, until, within_limit};
 use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, is_alive, tenure_at};
+use prost::Message as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_client::{Client, ClientOptions, JobFailure, WorkStats, v1};
+use tenure_runtime::config::Config;
 use tokio::sync::{Notify, mpsc};
 
 /// The longest wait that the server accepts for a receive call.
@@ -411,51 +412,35 @@ async fn set_up(client: &Client, settings: v1::QueueSettings) {
     client.change(v1::QueueConfigureRequest { queue, settings, ..Default::default() }).await.unwrap();
 }
 
+/// A queue with too many waiting receivers refuses a receive, together with the ack that it
+/// carries. Real waits would end and free their slots, so the test injects that refusal.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
-    let server = Server::start(&[]);
-    let client = connect(&server);
+    let directory = tempfile::tempdir().unwrap();
+    let config = Config { data_dir: directory.path().into(), listen: "127.0.0.1:0".into(), ..Config::default() };
+    let server = tenure_server::Server::start(config).await.unwrap();
+    let (member, refused) = (server.in_process(), Arc::new(Notify::new()));
+    let refusing = refused.clone();
+    let options = ClientOptions::default().timeout(LIMIT).in_process(move |path, body| {
+        if path != "/tenure.v1.Queues/Ack" || v1::AckRequest::decode(body.clone()).unwrap().receive.is_none() {
+            return member(path, body);
+        }
+        refusing.notify_one();
+        let outcome = v1::Outcome::NotApplied.into();
+        let error =
+            v1::Error { code: "QUOTA".into(), retryable: true, retry_after_ms: 5_000, outcome, ..Default::default() };
+        Box::pin(async { Err(error) })
+    });
+    let client = Client::with_options([server.address().to_string()], options).unwrap();
     let queue = client.queue("q");
     queue.enqueue("one").await.unwrap();
-    let (taken, go, stop) = (Arc::new(Notify::new()), Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (taking, going, stopping) = (taken.clone(), go.clone(), stop.clone());
-    let work = queue.work(move |_| {
-        let (taking, going) = (taking.clone(), going.clone());
-        async move {
-            taking.notify_one();
-            going.notified().await;
-            Ok::<(), JobFailure>(())
-        }
+    let work = queue.work(|_| async { Ok::<(), JobFailure>(()) }).visibility(HOUR);
+    let working = work.run_until(async move {
+        refused.notified().await;
+        until("the job is done", async || counts(&client).await.done > 0).await;
     });
-    let working = tokio::spawn(work.visibility(HOUR).run_until(async move { stopping.notified().await }));
-    within_limit(taken.notified()).await;
-    // Open as many waiting receives as the server allows. One connection carries at most 4,000.
-    let mut crowd = tokio::task::JoinSet::new();
-    let (opened, was_slot_freed) = (Instant::now(), Arc::new(AtomicBool::new(false)));
-    for _ in 0..4 {
-        let client = connect(&server);
-        for _ in 0..2_500 {
-            let (queue, was_slot_freed) = (client.queue("q"), was_slot_freed.clone());
-            // On a busy machine, the first waits may end before the last ones have begun.
-            crowd.spawn(async move {
-                while queue.receive().wait(WAIT_MAX).await.is_ok() {
-                    was_slot_freed.store(true, Ordering::SeqCst);
-                }
-            });
-        }
-    }
-    until("the list is full", async || counts(&client).await.receivers == 10_000).await;
-    let began = Instant::now();
-    go.notify_one();
-    until("the job is done", async || counts(&client).await.done > 0).await;
-    // If the ack were blocked behind the worker's receive, it would get through only when another
-    // receiver's wait ends. Skip that check if the receivers were slow to start, because the first
-    // waits are then about to end anyway.
-    let was_slow = began - opened > WAIT_MAX / 2;
-    assert!(was_slow || !was_slot_freed.load(Ordering::SeqCst), "the ack has waited for a slot");
-    assert_fast("the ack", began.elapsed(), Duration::from_secs(5));
-    stop.notify_one();
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { acked: 1, ..WorkStats::default() });
+    assert_eq!(within_limit(working).await.unwrap(), WorkStats { acked: 1, ..WorkStats::default() });
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
