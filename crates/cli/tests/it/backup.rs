@@ -106,11 +106,11 @@ fn restoring_a_backup_twice_repeats_no_token() {
 
 /// Starts a member that serves all protocols, and returns the addresses for ZooKeeper and Consul
 /// too. With a backup, it restores that first.
-fn with_all_protocols(backup: Option<&Path>) -> (Server, String, String) {
+fn with_all_protocols(backup: Option<(&Path, &[&str])>) -> (Server, String, String) {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    if let Some(file) = backup {
-        assert_eq!(restore(file, &data, &["--replace"]).code, 0);
+    if let Some((file, flags)) = backup {
+        assert_eq!(restore(file, &data, flags).code, 0);
     }
     let flags = ["--name=r", "--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m", "--consul=127.0.0.1:0"];
     let mut server = Server::start_in(directory, data, &flags);
@@ -156,7 +156,9 @@ fn a_zookeeper_client_loses_its_session_and_no_sequential_name_repeats() {
     // The same backup twice, and then a backup of the restored cluster.
     let (mut backup, mut clusters) = (file, Vec::new());
     for round in 0..3 {
-        let (new, address, _) = with_all_protocols(Some(&backup));
+        // Restores one second apart. By the real clock, the gap in names starts over now and then.
+        let revision = format!("--revision={}", (1_u64 << 40) + (round << 20));
+        let (new, address, _) = with_all_protocols(Some((&backup, &["--replace", &revision])));
         assert_eq!(holder.resume(&address).session, 0, "the session has expired");
         let mut client = ZooKeeperClient::connect(&address);
         assert!(client.exists("/"));
@@ -230,7 +232,7 @@ fn a_consul_client_loses_its_session_and_blocking_queries_return() {
     let (_, lost) = lock(&address, "lost");
     old.kill();
 
-    let (_new, _, address) = with_all_protocols(Some(&file));
+    let (_new, _, address) = with_all_protocols(Some((&file, &["--replace"])));
     let status = |method: &str, path: &str| http(&address, method, &format!("/v1/{path}"), "", b"").unwrap().status;
     assert_eq!(status("PUT", &format!("session/renew/{session}")), 404);
     // A query that blocks fails the test, because it waits longer than the client.
