@@ -373,7 +373,7 @@ def test_status_names_a_node_that_leaks_sessions_and_one_request_ends_them(clust
     external(member, "leaky-node", "app")
     kept = session(member), session(member, Node="leaky-node", NodeChecks=[], TTL="1h")
     status = cluster.tenure("status", check=False)
-    assert status.returncode in (0, 22) and "leaky-node" not in status.stdout
+    assert status.returncode == 0 and "leaky-node" not in status.stdout
 
     def leak(_):
         with contextlib.closing(http.client.HTTPConnection(member.http, timeout=WAIT)) as it:

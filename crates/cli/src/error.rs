@@ -32,14 +32,14 @@ pub(crate) mod exit {
     pub(crate) const CANCELLED: u8 = 20;
     /// The work was done, but its result is no longer kept.
     pub(crate) const NOT_RETAINED: u8 = 21;
-    /// `tenure status`: the cluster works, but has a warning or is degraded.
+    /// `tenure status --check`: the cluster works, but has a warning or is degraded.
     pub(crate) const UNHEALTHY: u8 = 22;
     /// Invalid flags, names or sizes (EX_USAGE).
     pub(crate) const USAGE: u8 = 64;
     /// A backup is damaged, or of another format (EX_DATAERR).
     pub(crate) const DAMAGED: u8 = 65;
-    /// The server cannot be reached, or has no majority (EX_UNAVAILABLE). `tenure status` also
-    /// uses it if the cluster refuses writes for another reason.
+    /// The server cannot be reached, or has no majority (EX_UNAVAILABLE). `tenure status --check`
+    /// also uses it if the cluster refuses writes for another reason.
     pub(crate) const UNAVAILABLE: u8 = 69;
     /// The lock was lost while the command ran.
     pub(crate) const LOST: u8 = 76;

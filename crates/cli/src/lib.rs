@@ -119,9 +119,13 @@ enum CliCommand {
     Agent(consul::agent::AgentArgs),
     /// Show the state of the cluster and of each member
     ///
-    /// Exit codes: 0 healthy; 22 the cluster works, but has a warning or is degraded; 69 writes
-    /// fail, or no member responds.
-    Status,
+    /// Exits with 69 if no member responds or the cluster has no majority.
+    Status {
+        /// Succeed only if healthy: exit with 22 for a warning or a degraded cluster, and with 69
+        /// if writes fail
+        #[arg(long)]
+        check: bool,
+    },
     /// List, add, replace and remove members
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -419,7 +423,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Etcd { words } => etcd::run(&words),
         CliCommand::Zookeeper(args) => zookeeper::run(args),
         CliCommand::Agent(args) => block_on(consul::agent::run(common, args)),
-        CliCommand::Status => block_on(status::run(common)),
+        CliCommand::Status { check } => block_on(status::run(common, check)),
         CliCommand::Member(args) => block_on(member::run(common, args)),
         CliCommand::User(args) => block_on(access::user(common, args)),
         CliCommand::Role(args) => block_on(access::role(common, args)),

@@ -2,8 +2,8 @@
 //!
 //! It queries every endpoint, and every member that the responses mention. If a member does not
 //! respond, its row shows what another member reports about it. The first line and the exit code
-//! are the judgement of the best informed member (`tenure_replica::Health`). The command adds only
-//! what no member can know: that the endpoints belong to different clusters.
+//! of `--check` are the judgement of the best informed member (`tenure_replica::Health`). The
+//! command adds only what no member can know: that the endpoints belong to different clusters.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct Probe {
     response: Result<StatusGetReply, String>,
 }
 
-pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
+pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResult {
     // Logging in needs a majority, but members may still report their status, so continue without a
     // login.
     let proof = match tokio::time::timeout(common.command_timeout, common.credentials()).await {
@@ -59,6 +59,9 @@ pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
             all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
         return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
     };
+    if !checks_health {
+        return Ok(if view.has_majority { exit_code } else { ExitCode::from(exit::UNAVAILABLE) });
+    }
     Ok(match view.health.as_ref().map(|health| health.level.as_str()) {
         Some(level) if level == HealthLevel::Healthy.name() => exit_code,
         Some(level) if level != HealthLevel::Unavailable.name() => ExitCode::from(exit::UNHEALTHY),

@@ -61,7 +61,7 @@ fn an_audit_log_that_cannot_be_written_is_not_healthy() {
     let server = Server::start(&["--audit-log", "/dev/full"]);
     ok(&server.address, &["put", "a", "1"]);
     wait_for("the alarm", || {
-        let status = tenure(&server.address, &["status"]);
+        let status = tenure(&server.address, &["status", "--check"]);
         status.code == 22 && status.out.lines().next().unwrap().contains("unwritable audit log")
     });
 }

@@ -180,7 +180,7 @@ fn a_watch_replays_history_and_survives_a_restart() {
 #[test]
 fn status_and_sessions_for_programs() {
     let server = Server::start(&["--name", "alpha"]);
-    let status = &crate::common::status_json(&server.address)[0];
+    let status = &json(&server.address, &["status"])[0];
     assert_eq!((status["name"].as_str(), &status["leader"]), (Some("alpha"), &status["member_id"]));
     let session = server.post("/v1/sessions:create", r#"{"ttl_ms":600000,"name":"me"}"#);
     let session: Value = serde_json::from_str(&session.body).unwrap();
@@ -199,11 +199,11 @@ fn settings_come_from_flag_then_environment_then_file() {
     std::fs::write(&file, "name = \"from-file\"\nmax-txn-ops = 2\n").unwrap();
     let config = file.to_str().unwrap();
     let server = Server::start(&["--config", config]);
-    assert_eq!(crate::common::status_json(&server.address)[0]["name"].as_str(), Some("from-file"));
+    assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-file"));
     let three = r#"{"then": [{"put": {"key": "a"}}, {"put": {"key": "b"}}, {"put": {"key": "c"}}]}"#;
     assert_eq!(tenure_with_input(&server.address, &["txn"], three).code, 64, "the file's limit holds");
     let server = Server::start(&["--config", config, "--name", "from-flag"]);
-    assert_eq!(crate::common::status_json(&server.address)[0]["name"].as_str(), Some("from-flag"));
+    assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-flag"));
 }
 
 /// A pipe without a reader.

@@ -3,7 +3,8 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 
-use crate::common::{STABLE_LEADER, Server, free_address, json, metric, ok, tenure, wait_for};
+use crate::common::{Server, free_address, json, metric, ok, tenure, wait_for};
+use crate::members::Member;
 
 const PRICE: &str = "one-hundred-and-five";
 
@@ -32,68 +33,69 @@ fn flip_in_memory(server: &Server) {
 }
 
 /// Starts a cluster, stops `absent` followers, and makes the leader's state differ. Returns the
-/// members with their names: first the leader, and last the absent ones.
-fn with_a_wrong_leader(size: usize, absent: usize) -> Vec<(String, Server)> {
+/// members: first the leader, and last the absent ones.
+fn with_a_wrong_leader(size: usize, absent: usize) -> Vec<Member> {
     let peers: Vec<_> = (0..size).map(|n| (format!("n{n}"), free_address())).collect();
     let cluster = peers.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let begin = |(name, peer): &(String, String)| {
-        (name.clone(), Server::begin(&["--name", name, "--peer-listen", peer, "--cluster", &cluster, STABLE_LEADER]))
-    };
+    let begin = |(name, peer): &(String, String)| Member::begin(name, peer, &["--cluster", &cluster]);
     let mut members: Vec<_> = peers.iter().map(begin).collect();
-    members.iter_mut().for_each(|(_, server)| server.await_ready());
-    members.sort_by_cached_key(|(_, server)| metric(&server.address, "etcd_server_is_leader") < 1.0);
-    members[size - absent..].iter_mut().for_each(|(_, server)| server.stop());
-    let leader = &members[0].1;
+    members.iter_mut().for_each(|Member { server, .. }| server.await_ready());
+    // The metrics can be a second behind the election.
+    let leads = |member: &Member| metric(member.address(), "etcd_server_is_leader") == 1.0;
+    wait_for("the leader's metric", || members.iter().any(leads));
+    members.sort_by_cached_key(|member| !leads(member));
+    members[size - absent..].iter_mut().for_each(|Member { server, .. }| server.stop());
+    let leader = &members[0].server;
     ok(&leader.address, &["put", "price", PRICE]);
     // A follower must have received the entry before the leader's copy of it changes.
     members[..size - absent]
         .iter()
-        .for_each(|(_, server)| assert!(ok(&server.address, &["get", "price"]).contains(PRICE)));
+        .for_each(|Member { server, .. }| assert!(ok(&server.address, &["get", "price"]).contains(PRICE)));
     flip_in_memory(leader);
     // In base64: if `price` is the original value, set it to `new`.
     let txn = r#"{"compare": [{"key": "cHJpY2U=", "target": "VALUE", "value": "b25lLWh1bmRyZWQtYW5kLWZpdmU="}],
         "success": [{"request_put": {"key": "cHJpY2U=", "value": "bmV3"}}]}"#;
-    members[1].1.post("/v3/kv/txn", txn);
+    members[1].server.post("/v3/kv/txn", txn);
     members
 }
 
 #[test]
 fn a_leader_whose_state_differs_stops_alone() {
     let mut members = with_a_wrong_leader(3, 0);
-    let (name, wrong) = &mut members[0];
-    let advice = format!("tenure member replace {name} NEW-NAME");
-    let (code, log) = wrong.await_end();
+    let wrong = &mut members[0];
+    let advice = format!("tenure member replace {} NEW-NAME", wrong.name);
+    let (code, log) = wrong.server.await_end();
     assert!(code != 0 && log.contains(&advice), "{code}: {log}");
-    wrong.begin_again(&["--name", name]);
-    let (code, log) = wrong.await_end();
+    wrong.begin_again(&[]);
+    let (code, log) = wrong.server.await_end();
     assert!(code != 0 && log.contains("this data directory is not used any more"), "{code}: {log}");
-    for (_, server) in &members[1..] {
+    for Member { server, .. } in &members[1..] {
         wait_for("a write", || tenure(&server.address, &["put", "after", "1"]).code == 0);
         assert!(ok(&server.address, &["get", "price"]).contains("new"));
         server.await_log(&advice);
         wait_for("the metric", || metric(&server.address, "tenure_diverged_members") > 0.0);
     }
-    let status = tenure(&members[1].1.address, &["status"]);
+    let status = tenure(&members[1].server.address, &["status"]);
     let marked: Vec<_> = status.out.lines().filter(|line| line.contains(" DIVERGED ")).collect();
-    assert!(marked.len() == 1 && marked[0].starts_with(&members[0].0), "{status:?}");
+    assert!(marked.len() == 1 && marked[0].starts_with(&members[0].name), "{status:?}");
     assert!(!status.err.contains("again, with the same flags"), "{status:?}");
 }
 
 #[test]
 fn an_operator_chooses_a_state_if_none_has_a_majority() {
     let mut members = with_a_wrong_leader(2, 0);
-    let (name, right) = (members[1].0.clone(), members[1].1.address.clone());
-    for (_, server) in &members {
+    let (name, right) = (members[1].name.clone(), members[1].server.address.clone());
+    for Member { server, .. } in &members {
         server.await_log(&format!("`tenure member keep {name}`"));
         wait_for("the metric", || metric(&server.address, "tenure_states_differ") > 0.0);
-        let status = tenure(&server.address, &["status"]);
-        assert!(status.code != 0 && status.out.contains("tenure member keep"), "{status:?}");
+        let status = tenure(&server.address, &["status", "--check"]);
+        assert!(status.code == 69 && status.out.contains("tenure member keep"), "{status:?}");
         let refused = server.post("/v1/kv:put", r#"{"key": "after", "value": "1"}"#);
         assert!(refused.body.contains("tenure member keep"), "{}", refused.body);
     }
-    let kept = ok(&members[0].1.address, &["member", "keep", &name]);
-    assert!(kept.contains(&format!("removed: {}", members[0].0)) && kept.contains(&right), "{kept}");
-    members[0].1.await_end();
+    let kept = ok(&members[0].server.address, &["member", "keep", &name]);
+    assert!(kept.contains(&format!("removed: {}", members[0].name)) && kept.contains(&right), "{kept}");
+    members[0].server.await_end();
     wait_for("a write", || tenure(&right, &["put", "after", "1"]).code == 0);
     assert!(ok(&right, &["get", "price"]).contains("new"));
     assert_eq!(json(&right, &["member", "list"])["members"].as_array().unwrap().len(), 1);
@@ -105,17 +107,16 @@ fn an_operator_chooses_a_state_if_none_has_a_majority() {
 #[test]
 fn a_returning_voter_breaks_the_tie() {
     let mut members = with_a_wrong_leader(3, 1);
-    let right = members[1].1.address.clone();
+    let right = members[1].server.address.clone();
     wait_for("the tie", || metric(&right, "tenure_states_differ") > 0.0);
     let status = tenure(&right, &["status"]);
     assert!(status.out.contains("start any voter") && !status.err.contains("member replace"), "{status:?}");
     let directory = tempfile::tempdir().unwrap();
     let saved = tenure(&right, &["snapshot", "save", directory.path().join("backup").to_str().unwrap()]);
     assert!(saved.code == 0 && saved.err.contains("may be damaged"), "{saved:?}");
-    let (name, absent) = &mut members[2];
-    absent.begin_again(&["--name", name]);
-    absent.await_ready();
-    assert!(members[0].1.await_end().1.contains("differs from that of the majority"));
+    members[2].begin_again(&[]);
+    members[2].server.await_ready();
+    assert!(members[0].server.await_end().1.contains("differs from that of the majority"));
     wait_for("a write", || tenure(&right, &["put", "after", "1"]).code == 0);
-    assert!(ok(&members[2].1.address, &["get", "price"]).contains("new"));
+    assert!(ok(&members[2].server.address, &["get", "price"]).contains("new"));
 }

@@ -26,9 +26,7 @@ fn try_all(server: &Server, format: &str) {
         let (keeps, command) = line.split_once(" <- ").map_or((None, line), |(keeps, command)| (Some(keeps), command));
         let words: Vec<String> = command.split(' ').map(|word| filled(word, &kept)).collect();
         let output = run(server, &words, if keeps.is_some() { "json" } else { format });
-        // The disk of a busy machine can be slow, which is a warning.
-        let has_worked = output.code == 0 || (output.code == 22 && words[0] == "status");
-        assert!(has_worked, "{words:?} -o {format}: {output:?}");
+        assert_eq!(output.code, 0, "{words:?} -o {format}: {}{}", output.out, output.err);
         let Some(keeps) = keeps else {
             check(&words, format, &output.out);
             continue;

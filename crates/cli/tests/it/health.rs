@@ -7,11 +7,9 @@ use std::net::TcpStream;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use crate::common::{Server, http, json, metric, ok, tenure, wait_for};
+use crate::common::{NO_FSYNC, Server, http, json, metric, ok, tenure, wait_for};
 use crate::members::stable_three;
 
-/// Without syncs, the disk of a busy machine cannot cause a warning.
-const NO_FSYNC: &str = "--unsafe-no-fsync";
 const ZOOKEEPER: &str = "--zookeeper=127.0.0.1:0";
 const ZOOKEEPER_LINE: &str = "clients of ZooKeeper connect to ";
 
@@ -20,12 +18,13 @@ const ZOOKEEPER_LINE: &str = "clients of ZooKeeper connect to ";
 fn await_health(address: &str, text: &str, code: i32, level: f64) -> String {
     let mut all = String::new();
     wait_for(text, || {
-        let output = tenure(address, &["status"]);
+        let output = tenure(address, &["status", "--check"]);
         all = output.out;
         all.lines().next().is_some_and(|line| line.contains(text))
             && output.code == code
             && metric(address, "tenure_health_level ") == level
     });
+    assert_eq!(tenure(address, &["status"]).code, 0, "without `--check`, a majority is enough");
     all
 }
 
@@ -78,33 +77,36 @@ fn an_expiring_certificate_is_a_warning_that_fails_no_probe() {
     let zookeeper = server.logged_address(ZOOKEEPER_LINE);
     assert!(four_letter_word(&zookeeper, "mntr").contains("zk_health_level\t1\n"));
     assert_eq!(four_letter_word(&zookeeper, "ruok"), "imok");
-    assert_eq!(["/readyz", "/livez", "/health"].map(|probe| server.get(probe).status), [200; 3]);
+    // A probe rightly fails while the process stalls. The alarm stays, so waiting hides nothing.
+    for probe in ["/readyz", "/livez", "/health"] {
+        wait_for(probe, || server.get(probe).status == 200);
+    }
     expire_in(2001);
     await_health(&server.address, ": DEGRADED: expired certificate at n0", 22, 2.0);
-    assert_eq!(server.get("/readyz").status, 200);
+    server.await_ready();
     expire_in(4000);
     await_health(&server.address, ": healthy, ", 0, 0.0);
 }
 
 #[test]
 fn a_full_disk_at_the_leader_is_unavailable() {
-    let server = Server::start(&[NO_FSYNC, "--disk-reserve=1000000GiB"]);
+    let mut server = Server::start(&[NO_FSYNC, "--disk-reserve=1000000GiB"]);
     await_health(&server.address, ": WRITES REFUSED: full disk at n0", 69, 3.0);
-    assert_eq!(server.get("/readyz").status, 200);
+    server.await_ready();
 }
 
 #[test]
 fn a_cluster_that_refuses_a_write_for_lack_of_memory_is_not_healthy() {
-    let server = Server::start(&[NO_FSYNC, "--memory-hard-limit=2MiB", "--memory-soft-limit=1MiB"]);
+    let mut server = Server::start(&[NO_FSYNC, "--memory-hard-limit=2MiB", "--memory-soft-limit=1MiB"]);
     let body = format!(r#"{{"value": "{}"}}"#, "x".repeat(20_000));
     let put = |n| http(&server.address, "PUT", &format!("/v1/kv/{n}"), "", body.as_bytes()).unwrap().status;
     assert_eq!((0..1_000).map(put).find(|status| *status != 200), Some(507));
-    let output = tenure(&server.address, &["status"]);
+    let output = tenure(&server.address, &["status", "--check"]);
     assert!([22, 69].contains(&output.code), "{output:?}");
     assert!(output.out.lines().next().unwrap().contains(": the memory is full"), "{output:?}");
     assert!(output.out.contains("ALARM: the memory") && output.out.contains("--memory-hard-limit"), "{output:?}");
     wait_for("the metric", || metric(&server.address, "tenure_health_level ") >= 2.0);
-    assert_eq!(server.get("/readyz").status, 200);
+    server.await_ready();
 }
 
 #[test]

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{HttpResponse, LIMIT, Server, http, isolated, ok, tenure};
+use crate::common::{HttpResponse, LIMIT, NO_FSYNC, Server, http, isolated, ok, tenure};
 use serde_json::{Value, json};
 
 const JSON: &str = "content-type: application/json\r\n";
@@ -428,7 +428,7 @@ fn masked(response: &str) -> String {
 /// the API.
 #[test]
 fn h5_the_documented_claims_hold() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[NO_FSYNC]);
     let mut claims =
         Claims { server: &server, known: BTreeMap::new(), called: BTreeSet::new(), waiting: VecDeque::new() };
     let mut wrong = Vec::new();

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
-use crate::common::{LIMIT, STABLE_LEADER, Server, free_address, http, json, ok, tenure, wait_for};
+use crate::common::{LIMIT, NO_FSYNC, STABLE_LEADER, Server, free_address, http, json, ok, tenure, wait_for};
 use serde_json::{Value, json};
 
 pub(crate) struct Member {
@@ -18,7 +18,7 @@ pub(crate) struct Member {
 
 impl Member {
     /// Starts a member with its usual flags and `more`, without waiting for it.
-    fn begin(name: &str, peer: &str, more: &[&str]) -> Self {
+    pub(crate) fn begin(name: &str, peer: &str, more: &[&str]) -> Self {
         Self::begin_with(STABLE_LEADER, name, peer, more)
     }
 
@@ -210,7 +210,7 @@ fn a_follower_knows_the_leases_and_moves_the_leader() {
 
 #[test]
 fn three_start_together_and_say_when_they_have_no_majority() {
-    let (mut members, cluster) = stable_three(&[]);
+    let (mut members, cluster) = stable_three(&[NO_FSYNC]);
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();
     ok(&endpoints[0], &["put", "k", "v"]);
     for endpoint in &endpoints {
@@ -220,12 +220,12 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     // `status` lists all members even if it is given only one endpoint.
     let mut output = String::new();
     wait_for("a healthy cluster", || {
-        output = crate::common::status(&endpoints[1], &[]);
+        output = ok(&endpoints[1], &["status"]);
         let rows = |word: &str| output.lines().filter(|line| line.contains(word)).count();
         output.contains(": healthy, 3 of 3 voters are up; ") && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
     });
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
-    let status = crate::common::status_json(&endpoints[2]);
+    let status = json(&endpoints[2], &["status"]);
     assert_eq!(status.as_array().unwrap().len(), 3, "{status}");
 
     let heir = if leader(&endpoints[0]) == "n0" { "n1" } else { "n0" };
@@ -248,9 +248,11 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     members[1].begin_again(&["--cluster", &cluster]);
     members[1].server.await_ready();
     assert_eq!(ok(&endpoints[0], &["get", "k"]), "v");
-    let output = tenure(&endpoints[0], &["status"]);
+    wait_for("n1 to count again", || {
+        ok(&endpoints[0], &["status"]).contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster")
+    });
+    let output = tenure(&endpoints[0], &["status", "--check"]);
     assert_eq!(output.code, 22);
-    assert!(output.out.contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster"), "{}", output.out);
     let hint = format!("tenure member replace n2 n2b --peer {}", members[2].peer);
     assert!(output.err.contains(&hint), "{}", output.err);
     // The command in the hint repeats the `--endpoints` flag of the original command.
@@ -420,13 +422,13 @@ fn useless_addresses_are_not_published() {
 fn endpoints_of_two_clusters_are_reported() {
     let [one, other] = [Server::start(&[]), Server::start(&[])];
     let both = format!("{},{}", one.address, other.address);
-    let output = tenure(&both, &["status"]);
+    let output = tenure(&both, &["status", "--check"]);
     let (line, _) = output.out.split_once('\n').unwrap();
     assert!(output.code == 22 && line.contains("different clusters") && !line.contains("healthy"), "{output:?}");
-    assert_eq!(crate::common::status_json(&both)[0]["health"]["problems"][0]["kind"], "OTHER_CLUSTER");
+    assert_eq!(json(&both, &["status"])[0]["health"]["problems"][0]["kind"], "OTHER_CLUSTER");
     let output = output.out;
     assert_eq!(output.matches("serves ANOTHER CLUSTER").count(), 1, "{output}");
-    assert!(!crate::common::status(&one.address, &[]).contains("ANOTHER"));
+    assert!(!ok(&one.address, &["status"]).contains("ANOTHER"));
 }
 
 /// The peer port is already in use if two servers on one machine use the default `--peer-listen`.
@@ -651,7 +653,7 @@ fn one_secret_makes_three_members_speak_tls() {
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
     ok(&endpoint, &["put", "k", "v"]);
     assert!(speak_tls(&endpoint));
-    assert!(crate::common::status(&endpoint, &[]).contains(", members speak TLS\n"));
+    assert!(ok(&endpoint, &["status"]).contains(", members speak TLS\n"));
     // The secret is now stored in the data directory, so a restart needs no flag for it.
     members[1].server.stop();
     members[1].begin_again(&[]);
@@ -685,10 +687,10 @@ fn one_secret_makes_three_members_speak_tls() {
 fn a_member_restarts_at_another_address() {
     let directory = tempfile::tempdir().unwrap();
     let secret = secret_in(directory.path());
-    let (mut members, _) = stable_three(&["--cluster-secret-file", &secret]);
+    let (mut members, _) = stable_three(&["--cluster-secret-file", &secret, NO_FSYNC]);
     members[0].server.kill();
     members[0].peer = free_address().replace("127.0.0.1", "127.0.0.2");
-    members[0].begin_again(&[]);
+    members[0].begin_again(&[NO_FSYNC]);
     members[0].server.await_ready();
     ok(members[0].address(), &["put", "k", "v"]);
     wait_for("a healthy cluster", || {

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Server, TENURE, ok, wait_for};
+use crate::common::{Server, TENURE, json, ok, wait_for};
 use crate::supervise::{Process, tenure_at};
 
 const LOCK: &str = "TENURE_LOCK TENURE_TOKEN TENURE_ISSUER TENURE_SESSION TENURE_SLOTS TENURE_DEADLINE_MS \
@@ -58,7 +58,7 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
         ok(&server.address, &["reserve", "create", "seats", "1000"]);
         ok(&server.address, &["config", "put", "settings", "1"]);
     }
-    let inner_issuer = crate::common::status_json(&servers[1].address)[0]["issuer_id"].as_str().unwrap().to_owned();
+    let inner_issuer = json(&servers[1].address, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();
     let enqueue = |server: &Server, queue: &str, more: &str| {
         let body = format!(r#"{{"queue":"{queue}","jobs":[{{"payload":"x"{more}}}]}}"#);
         assert_eq!(server.post("/v1/queues:enqueue", body).status, 200);

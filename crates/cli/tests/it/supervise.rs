@@ -450,7 +450,7 @@ fn every_command_finds_its_token_and_who_issued_it() {
     let server = with_pool();
     let at = &server.address;
     ok(at, &["queue", "put", "q", "x"]);
-    let issuer = crate::common::status_json(at)[0]["issuer_id"].as_str().unwrap().to_owned();
+    let issuer = json(at, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();
     let kinds = ["", "", "ONCE_", "RESERVATION_", "INSTANCE_", "JOB_"];
     for (words, kind) in COMMANDS.iter().chain([&WORKER]).zip(kinds) {
         let run = Run::new(&server);

@@ -157,7 +157,7 @@ fn one_flag_is_enough_for_tls() {
     let there = format!("https://{}", server.address);
     ok(&there, &[&ca[..], &["put", "k", "v"]].concat());
     assert_eq!(ok(&there, &[&ca[..], &["get", "k"]].concat()), "v");
-    assert!(crate::common::status(&there, &ca).contains("1 of 1 voters are up"));
+    assert!(ok(&there, &[&ca[..], &["status"]].concat()).contains("1 of 1 voters are up"));
     assert!(
         ok(&there, &[&ca[..], &["member", "list"]].concat()).contains(&there),
         "clients get the address with https"
@@ -601,7 +601,7 @@ fn beyond_loopback_only_tls_is_taken() {
     assert!(response.status == 400 && response.body.contains("takes only TLS"), "{response:?}");
     let file = |name: &str| text(&server.directory.path().join(name));
     ok(NOWHERE, &["certs", "client", "a", "--data-dir", &file("data"), "--out", &file("")]);
-    crate::common::status(&here, &["--cacert", &file("ca.crt"), "--cert", &file("a.crt"), "--key", &file("a.key")]);
+    ok(&here, &["--cacert", &file("ca.crt"), "--cert", &file("a.crt"), "--key", &file("a.key"), "status"]);
 }
 
 /// Sends `srvr` with TLS. Probes may send `ruok` without a certificate.

@@ -201,14 +201,14 @@ fn status_and_sessions_show_the_clients_of_zookeeper() {
     let owned = &call(&server, "sessions:get", json!({"id": session, "owned": true}))["session"]["owned"];
     assert_eq!(*owned, json!([{"kind": "ZNODE", "name": "/leader", "token": node["create_revision"]}]));
     let has_row = |row: &str| {
-        crate::common::status(at, &[]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
+        ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
     };
     wait_for("the counts in the status", || has_row(&format!("n0 {address} 1 2 5")));
     server.stop();
     server.start_again(&[]);
     wait_for("the status without the port", || has_row("n0 no port 0 0 5"));
     let unused = Server::start(&[]);
-    assert!(!crate::common::status(&unused.address, &[]).contains("ZOOKEEPER"));
+    assert!(!ok(&unused.address, &["status"]).contains("ZOOKEEPER"));
 }
 
 #[test]

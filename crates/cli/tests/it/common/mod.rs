@@ -103,6 +103,9 @@ pub(crate) fn assert_fast(description: &str, took: Duration, limit: Duration) {
     assert!(!has_time_limits() || took < limit, "{description} took {took:?}");
 }
 
+/// The flag for tests that expect no alarm, because the disk of a busy machine can be slow.
+pub(crate) const NO_FSYNC: &str = "--unsafe-no-fsync";
+
 pub(crate) struct Server {
     process: Child,
     pub(crate) address: String,
@@ -366,19 +369,6 @@ pub(crate) fn ok(endpoints: &str, args: &[&str]) -> String {
     let output = tenure(endpoints, args);
     assert_eq!(output.code, 0, "{args:?}: {}{}", output.out, output.err);
     output.out
-}
-
-/// The output of `tenure status` with `args`, for a cluster that must work. It may have a warning,
-/// because the disk of a busy machine can be slow.
-pub(crate) fn status(endpoints: &str, args: &[&str]) -> String {
-    let output = tenure(endpoints, &[&["status"], args].concat());
-    assert!([0, 22].contains(&output.code), "{args:?}: {output:?}");
-    output.out
-}
-
-/// Like [`status`], as JSON.
-pub(crate) fn status_json(endpoints: &str) -> Value {
-    serde_json::from_str(&status(endpoints, &["-o", "json"])).unwrap()
 }
 
 pub(crate) fn json(endpoints: &str, args: &[&str]) -> Value {
