@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::common::{Server, http, metric, wait_for};
+use crate::common::{Server, http, median_syncs};
 
 fn batch(server: &Server, calls: Value) -> Vec<Value> {
     let response = server.post("/v1/batch", json!({ "calls": calls }).to_string());
@@ -100,18 +100,12 @@ fn an_invalid_batch_runs_nothing() {
 #[test]
 fn the_changes_of_a_batch_share_a_sync() {
     let server = Server::start(&[]);
-    let syncs = || metric(&server.address, "etcd_disk_wal_fsync_duration_seconds_count");
-    // Warm up with several batches: for a lone caller, the consensus driver runs on the caller's
-    // thread, and could process each change in a separate iteration.
-    (0..20).for_each(|_| drop(batch(&server, json!([put("a")]))));
-    // A batch whose thread is descheduled halfway needs extra fsyncs, so wait for several
-    // consecutive batches that need only a few.
-    let needs_few = |_| {
-        let before = syncs();
-        assert_eq!(statuses(&batch(&server, vec![put("a"); 20].into())), [200; 20]);
-        (1.0..4.0).contains(&(syncs() - before))
-    };
-    wait_for("six batches in a row with few syncs", || (0..6).all(needs_few));
+    // After a series of single calls, the driver runs on the caller's thread, where it could
+    // process each change in a separate iteration.
+    let singles = || (0..10).for_each(|_| drop(batch(&server, json!([put("a")]))));
+    let twenty = |_| assert_eq!(statuses(&batch(&server, vec![put("a"); 20].into())), [200; 20]);
+    let syncs = median_syncs(&server.address, singles, twenty);
+    assert!((1..4).contains(&syncs), "{syncs} syncs");
 }
 
 #[test]

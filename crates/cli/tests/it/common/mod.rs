@@ -421,6 +421,21 @@ pub(crate) fn metric(address: &str, name: &str) -> f64 {
     line.trim().parse().unwrap()
 }
 
+/// The median number of syncs that a member needs for `work`, which runs after `prepare` in each
+/// round. A single count can be higher, if a timer of the member fires during the work.
+pub(crate) fn median_syncs(address: &str, prepare: impl Fn(), work: impl Fn(usize)) -> u64 {
+    const ROUNDS: usize = 21;
+    let syncs = || metric(address, "etcd_disk_wal_fsync_duration_seconds_count") as u64;
+    let mut counts: [u64; ROUNDS] = std::array::from_fn(|round| {
+        prepare();
+        let before = syncs();
+        work(round);
+        syncs() - before
+    });
+    counts.sort_unstable();
+    counts[ROUNDS / 2]
+}
+
 /// Sends one HTTP/1.1 request on a new connection. `headers` are whole lines.
 pub(crate) fn http(
     address: &str,

@@ -8,7 +8,9 @@ use std::process::{Child, Command, Stdio};
 use super::Gate;
 use super::app::{App, charge, respond};
 use super::wire::{Connection, request, send_request};
-use crate::common::{Server, TENURE, free_address, isolated, json, metric, ok, run_to_exit, tenure, wait_for};
+use crate::common::{
+    Server, TENURE, free_address, isolated, json, median_syncs, metric, ok, run_to_exit, tenure, wait_for,
+};
 
 /// A process that ends with the test.
 struct KillOnDrop(Child);
@@ -60,16 +62,7 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     // The byte count includes the test's own requests for metrics.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
-    // The member also commits periodically by itself, so wait for a series of requests that need
-    // only two syncs each.
-    let syncs = || metric(gate.records(), "etcd_disk_wal_fsync_duration_seconds_count");
-    let needs_two = |n| {
-        let before = syncs();
-        post(n);
-        syncs() - before == 2.0
-    };
-    let mut requests = 41..;
-    wait_for("six requests in a row with two syncs each", || requests.by_ref().take(6).all(needs_two));
+    assert_eq!(median_syncs(gate.records(), || (), |round| post(41 + round)), 2);
 }
 
 #[test]
