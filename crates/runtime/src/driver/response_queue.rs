@@ -13,7 +13,7 @@
 //! behind, and reads history when its caller is ready for more: see `dispatcher.rs`.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tenure_machine::{Change, OpReply, Rejection, Revision, RuleErrorCode, TreeReply, ZnodeError};
@@ -109,8 +109,8 @@ pub enum StreamItem {
 /// The queue of replies and watch events for one stream.
 #[derive(Default)]
 pub struct ResponseQueue {
-    /// The queue's id: unique within the process, and never 0.
-    pub(crate) id: u64,
+    /// The id under which the dispatcher last registered this queue's znode watches, or 0.
+    pub(crate) znode_watcher: AtomicU64,
     state: Mutex<QueueState>,
     wake: Notify,
     /// The connection's memory budget. Without one, only a few changes may be queued.
@@ -331,10 +331,8 @@ pub struct ResponseReceiver {
 impl ResponseReceiver {
     /// Creates a response queue. A large backlog is charged to `budget`, the connection's budget.
     pub fn new(budget: Option<Arc<ConnectionBudget>>) -> Self {
-        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         Self {
-            queue: Arc::new(ResponseQueue { id, budget, ..ResponseQueue::default() }),
+            queue: Arc::new(ResponseQueue { budget, ..ResponseQueue::default() }),
             buffered: VecDeque::new(),
             _memory: None,
         }

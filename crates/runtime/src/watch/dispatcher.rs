@@ -27,6 +27,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tenure_machine::{
@@ -100,8 +101,9 @@ pub(crate) struct Dispatcher {
     index: SpanIndex,
     found: Vec<WatcherId>,
     znodes: ZnodeWatches,
-    /// The response queues that have znode watches, by queue id.
+    /// The response queues that have znode watches, by watcher id.
     znode_queues: HashMap<u64, (Arc<ResponseQueue>, Principal)>,
+    last_znode_watcher: u64,
     /// Watches that are waiting for a slice of history, in order of arrival.
     waiting: VecDeque<WatchRequest>,
     progress_revision: Revision,
@@ -147,9 +149,18 @@ impl Dispatcher {
     }
 
     /// The znode watches of a response queue.
+    ///
+    /// A pending read can run after its queue has lost its watches. The queue then gets a new
+    /// watcher id, because the old id's entries remain until a sweep, and already count as wasted.
     pub(crate) fn znode_watcher(&mut self, queue: &Arc<ResponseQueue>, principal: &Principal) -> ZnodeWatcher<'_> {
-        self.znode_queues.entry(queue.id).or_insert_with(|| (queue.clone(), principal.clone()));
-        self.znodes.of(queue.id)
+        let mut id = queue.znode_watcher.load(Ordering::Relaxed);
+        if !self.znode_queues.contains_key(&id) {
+            self.last_znode_watcher += 1;
+            id = self.last_znode_watcher;
+            queue.znode_watcher.store(id, Ordering::Relaxed);
+            self.znode_queues.insert(id, (queue.clone(), principal.clone()));
+        }
+        self.znodes.of(id)
     }
 
     pub(crate) fn znode_watch_count(&self) -> u64 {
@@ -412,6 +423,7 @@ mod tests {
     use super::*;
     use crate::driver::response_queue::ResponseReceiver;
     use crate::limits::memory_budget::MemoryBudget;
+    use crate::watch::znode_watches::DATA;
 
     /// A state machine whose changes the test dispatches manually.
     struct Harness {
@@ -428,6 +440,22 @@ mod tests {
         next: Revision,
         has_asked: bool,
         received: Vec<u64>,
+    }
+
+    impl TestWatcher {
+        fn request(&self) -> WatchRequest {
+            let start = Key::new(Space::Keys, NamespaceId::DEFAULT, b"a");
+            WatchRequest {
+                queue: self.receiver.queue().clone(),
+                tag: 7,
+                span: Span { start, end: Some(Key::end_of(Space::Keys, NamespaceId::DEFAULT)) },
+                principal: Principal::Member,
+                from: self.next,
+                reads_history: true,
+                wants_progress: false,
+                budget: Some(self.budget.clone()),
+            }
+        }
     }
 
     impl Harness {
@@ -467,19 +495,8 @@ mod tests {
         }
 
         fn request_history(&mut self, reader: &mut TestWatcher) {
-            let start = Key::new(Space::Keys, NamespaceId::DEFAULT, b"a");
-            let watch = WatchRequest {
-                queue: reader.receiver.queue().clone(),
-                tag: 7,
-                span: Span { start, end: Some(Key::end_of(Space::Keys, NamespaceId::DEFAULT)) },
-                principal: Principal::Member,
-                from: reader.next,
-                reads_history: true,
-                wants_progress: false,
-                budget: Some(reader.budget.clone()),
-            };
             reader.has_asked = true;
-            self.dispatcher.watch(watch, &self.machine, &mut self.responses);
+            self.dispatcher.watch(reader.request(), &self.machine, &mut self.responses);
         }
 
         /// The reader takes everything that is ready, and asks for history if it is behind.
@@ -555,5 +572,50 @@ mod tests {
         assert!(server.dispatcher.index.is_empty());
         server.read(&mut reader);
         assert_eq!((reader.next, reader.received.len()), (next, 0));
+    }
+
+    #[test]
+    fn a_read_that_outlives_its_znode_watches_does_not_revive_them() {
+        for hangs_up in [true, false] {
+            let Harness { machine, mut dispatcher, mut responses, .. } = Harness::new();
+            let (receiver, now) = (ResponseReceiver::new(None), machine.revision());
+            let queue = receiver.queue().clone();
+            dispatcher.znode_watcher(&queue, &Principal::Member).add("/a", DATA);
+            let receiver = (!hangs_up).then_some(receiver);
+            if hangs_up {
+                dispatcher.tick(0, now, &mut responses);
+            } else {
+                dispatcher.publish(&[], Some(now), &machine, &mut responses);
+            }
+            let mut late = dispatcher.znode_watcher(&queue, &Principal::Member);
+            assert_eq!(late.remove("/a", DATA), 0);
+            late.add("/b", DATA);
+            drop(receiver);
+            dispatcher.tick(1_000, now, &mut responses);
+            while dispatcher.slices(&machine, &mut responses) {}
+            assert_eq!((dispatcher.znode_watch_count(), dispatcher.znode_queues.len()), (0, 0));
+        }
+    }
+
+    /// All protocols but ZooKeeper use these watches.
+    #[test]
+    fn late_requests_of_a_closed_queue_do_not_affect_the_next_watch_in_its_slot() {
+        let mut server = Harness::new();
+        let [mut gone, mut next] = [(); 2].map(|()| {
+            let (receiver, budget) = (ResponseReceiver::new(None), ConnectionBudget::unlimited());
+            TestWatcher { receiver, budget, next: Revision(2), has_asked: false, received: Vec::new() }
+        });
+        server.request_history(&mut gone);
+        let (queue, pending) = (gone.receiver.queue().clone(), gone.request());
+        drop(gone);
+        server.dispatcher.tick(0, Revision(1), &mut server.responses);
+        server.request_history(&mut next);
+        server.dispatcher.unwatch(&queue, 7, 0);
+        server.dispatcher.watch(pending, &server.machine, &mut server.responses);
+        server.iterate(&[1]);
+        server.read(&mut next);
+        assert_eq!(next.received, [2]);
+        server.dispatcher.tick(1_000, Revision(2), &mut server.responses);
+        assert_eq!(Arc::strong_count(&queue), 1);
     }
 }
