@@ -18,7 +18,13 @@ def submit(page):
 
 
 def closed(page):
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    """Waits until the dialog closes. A failure quotes it, to show whether the call was sent or refused."""
+    dialog = page.get_by_role("dialog")
+    try:
+        expect(dialog).to_have_count(0)
+    except AssertionError as error:
+        output = dialog.locator("div:has(+ .buttons)").all_inner_texts()
+        raise AssertionError(f"the dialog did not close, and its output is {output}") from error
 
 
 # ---- Jobs ----
