@@ -48,19 +48,39 @@ def shop():
         yield shop
 
 
+def set_hidden(page, is_hidden):
+    """Moves a tab to the background or back.
+
+    A headless browser treats every tab as visible. Ten tabs that poll and paint need more than half
+    a core, and on a busy machine they leave no time for a click. This sends no `visibilitychange`,
+    so a tab that had its own stream would keep it open.
+    """
+    script = """hidden => {
+      Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
+      document.documentElement.style.display = hidden ? "none" : "";
+    }"""
+    page.evaluate(script, is_hidden)
+
+
+def expect_updates(page):
+    """Waits until the stream delivers another revision of the shop's traffic."""
+    revision = page.locator("#health span")
+    expect(revision).not_to_have_text(revision.text_content())
+    expect(page.locator("#health")).to_have_text(WORKS)
+
+
 def test_ten_tabs_of_one_browser(shop, browser):
     """Browsers open only six connections with HTTP/1.1. All tabs share one stream, so calls are not blocked."""
     member = shop[0]
     shop.hold("ten/tabs")
-    context = browser.context()
-    pages = [context.new_page() for _ in FRAGMENTS]
-    for page, fragment in zip(pages, FRAGMENTS):
-        page.goto(f"{member.url}#{fragment}", wait_until="commit")
-    for page in pages:
-        expect(page.locator("#health")).to_have_text(WORKS)
-    # Wait for the stream: a page reads its first status directly, so the stream may open later.
-    until(lambda: member.metric("watch_streams"), "the stream")
+    pages = []
+    for fragment in FRAGMENTS:
+        page = browser.open(member.url, fragment)
+        expect_updates(page)
+        set_hidden(page, True)
+        pages.append(page)
     page = pages[4]
+    set_hidden(page, False)
     page.bring_to_front()
     page.goto(f"{member.url}#{details_url('locks', 'lock', 'ten/tabs')}")
     release(page, shop, "ten/tabs")
@@ -68,7 +88,7 @@ def test_ten_tabs_of_one_browser(shop, browser):
     until(lambda: member.metric("watch_streams") == 1, "one stream for all tabs")
     for page in pages[1:]:
         page.close()
-    expect(pages[0].locator("#health")).to_have_text(WORKS)
+    expect_updates(pages[0])
 
 
 def test_a_browser_that_may_keep_nothing(far, chromium, tmp_path):
