@@ -58,7 +58,13 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { ...done, result: done.result };
   },
   "once.json": ({ key, result }) => client.once(key, () => result),
-  idempotent: ({ key, caller, body, status, work_ms }) => pay({ key, caller, body, status, work_ms }),
+  "once.charge": ({ key, url, timeout_ms, on_death }) =>
+    client.once(key, { ttl: "600s", onDeath: on_death }, async (attempt) => {
+      const { status, body } = await charge(url, timeout_ms, attempt.effectKey);
+      if (status >= 300) throw new WorkError(`the provider responded with ${status}`);
+      return body;
+    }),
+  idempotent: pay,
 
   enqueue: async ({ queue, body }) => ({ id: await client.enqueue(queue, body) }),
   work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms }) => {
@@ -97,21 +103,37 @@ async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object
   return { revision: await client.put(key, value, { requireLock: held }) };
 }
 
-const keys = client.idempotent({ caller: (request) => request.headers.caller });
-/** A route behind the middleware. The headers of the request determine its response. */
+class WorkError extends Error {}
+
+/** Calls the provider of a scenario. */
+async function charge(url: string, timeoutMs: number, effectKey: string) {
+  try {
+    const headers = { "effect-key": effectKey, connection: "close" };
+    const response = await fetch(url, { method: "POST", headers, signal: AbortSignal.timeout(timeoutMs) });
+    return { status: response.status, body: await response.text() };
+  } catch (cause) {
+    throw new WorkError("the charge failed", { cause });
+  }
+}
+
+/** A route behind the middleware. The header `route` determines its options and its response. */
 const shop = http.createServer((request, response) => {
-  const { status, "work-ms": workMs } = request.headers;
-  keys(request, response, async () => {
-    await sleep(Number(workMs));
-    response.writeHead(Number(status));
-    request.pipe(response);
+  const { status = 200, work_ms = 0, url, timeout_ms, on_death, profile } = JSON.parse(`${request.headers.route}`);
+  const name = request.headers.caller as string | undefined;
+  const caller = profile && name === undefined ? undefined : () => name;
+  client.idempotent({ caller, onDeath: on_death, profile })(request, response, async () => {
+    await sleep(work_ms);
+    if (url === undefined) return void request.pipe(response.writeHead(status));
+    const charged = await charge(url, timeout_ms, tenure.effectKey(request)).catch(() => ({ status: 500, body: "" }));
+    response.writeHead(charged.status).end(charged.body);
   });
 });
 
-async function pay({ key, caller, body, status, work_ms }: Args): Promise<object> {
+async function pay({ key, caller, body, ...route }: Args): Promise<object> {
   if (!shop.listening) await new Promise<void>((ready) => shop.listen(0, "127.0.0.1", ready));
   const { port } = shop.address() as AddressInfo;
-  const headers = new Headers({ caller, status: String(status ?? 200), "work-ms": String(work_ms ?? 0) });
+  const headers = new Headers({ route: JSON.stringify(route) });
+  if (caller !== undefined) headers.set("caller", caller);
   if (key !== undefined) headers.set("idempotency-key", key);
   const result = await fetch(`http://127.0.0.1:${port}/pay`, { method: "POST", headers, body });
   const replayed = result.headers.get("idempotent-replayed") === "true";
@@ -123,6 +145,7 @@ function within(timeout: number | undefined): tenure.Client {
 }
 
 function problem(error: unknown): object {
+  if (error instanceof WorkError) return { kind: "work" };
   if (error instanceof tenure.RefusedError) return { kind: "refused", code: error.code, facts: error.facts };
   if (error instanceof tenure.UnknownError) return { kind: "unknown" };
   if (error instanceof tenure.UnavailableError) return { kind: "unavailable" };

@@ -146,8 +146,9 @@ export class Client {
 
   /**
    * Runs `work` once for each key, on whichever machine calls this first, and returns its result to
-   * every caller. If `work` throws, it counts as not done, and the next caller does it. If it may
-   * have been done, as after a timeout, throw an `UnknownError`: then `onDeath` decides.
+   * every caller. If `work` throws, it counts as not done, and the next caller does it. But after
+   * a timeout, a cancellation or a broken connection, the outcome is unknown, and `onDeath` decides.
+   * Throw an `UnknownError` or a `RetryableError` to classify an error yourself.
    *
    * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored
    * under the key, as `tenure once` does for a command, this throws a `FailedError`.

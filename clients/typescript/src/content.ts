@@ -88,6 +88,24 @@ export function keyIn(header: string): { key: string } | { reason: string } {
   return { reason: "the key looks like a missing value, so other clients may send the same: use a random one, such as a UUID" };
 }
 
+/** The text or number at a JSON pointer, such as `/data/id`. */
+export function fieldIn(body: Buffer, pointer: string): string | undefined {
+  let value: any;
+  try {
+    const json = body.toString();
+    // Validate first, because the pattern below takes quadratic time on unclosed strings.
+    JSON.parse(json);
+    // Quote the numbers: rounding would give two events with 64-bit ids the same key.
+    value = JSON.parse(json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (it) => (it[0] === '"' ? it : `"${it}"`)));
+  } catch {
+    return undefined;
+  }
+  for (const name of pointer.split("/").slice(1)) {
+    value = typeof value === "object" ? value?.[name.replaceAll("~1", "/").replaceAll("~0", "~")] : undefined;
+  }
+  return typeof value === "string" ? value : undefined;
+}
+
 /**
  * Whether a key is random enough for a caller without a login. All such callers share one scope.
  */
@@ -136,12 +154,13 @@ export function hasForgeryToken(headers: IncomingHttpHeaders, body: Buffer): boo
 export type Verdict = "store" | "release" | "unknown";
 
 /** Decides the effect of a response on its key. `outcome` is the header `Idempotency-Outcome`. */
-export function verdictOf(status: number, outcome: unknown, hasForgeryToken: boolean): Verdict {
+export function verdictOf(status: number, outcome: unknown, hasForgeryToken: boolean, isWebhook = false): Verdict {
   if (outcome === "final") return "store";
   // If the CSRF token is stale, the page sends the same request again with a new one.
   const mayBeStale = hasForgeryToken && (status === 400 || status === 422);
   if (outcome === "retryable" || mayBeStale || RELEASED.includes(status)) return "release";
-  return status === 408 || status >= 500 ? "unknown" : "store";
+  if (status === 408 || status >= 500) return "unknown";
+  return isWebhook && status >= 300 ? "release" : "store";
 }
 
 /** The scope of a key: which service, caller, method and path it belongs to. */

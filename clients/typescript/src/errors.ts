@@ -49,6 +49,16 @@ export class UnknownError extends TenureError {
   }
 }
 
+/**
+ * Throw this in the work of `once` to state that nothing was done, even if the `cause` is a timeout.
+ * The next caller runs the work again.
+ */
+export class RetryableError extends TenureError {
+  constructor(message: string, options?: ErrorOptions) {
+    super("RETRYABLE", message, options);
+  }
+}
+
 /** @internal Makes errors name the method that the user called, instead of a call of the API. */
 export async function named<T>(call: string, result: Promise<T>): Promise<T> {
   try {

@@ -15,6 +15,7 @@ export {
   NotFoundError,
   NotRetainedError,
   RefusedError,
+  RetryableError,
   SessionExpiredError,
   TenureError,
   UnavailableError,

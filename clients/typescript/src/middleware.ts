@@ -19,6 +19,7 @@ import { Attempt, begin } from "./attempt.js";
 import type { Calls } from "./calls.js";
 import {
   DEFAULTS,
+  fieldIn,
   fingerprint,
   hasForgeryToken,
   isGuest,
@@ -53,17 +54,25 @@ export interface IdempotentOptions<Request = any> {
   /**
    * Returns the id of the user or customer, as authenticated by your own login. Two callers can use
    * the same key. `undefined` refuses the request with 401. Return `guest` for everyone without a
-   * login: their keys must have 16 random characters.
+   * login: their keys must have 16 random characters. Required, except for webhooks.
    */
-  caller: (request: Request) => string | number | undefined;
+  caller?: ((request: Request) => string | number | undefined) | undefined;
+  /**
+   * With `webhook`, an event runs again until it gets a 2xx. Only its key and its URL identify it,
+   * so the content may change between deliveries.
+   */
+  profile?: "webhook" | undefined;
   /**
    * The name of your service, the same in all of its processes: keys belong to it. Default:
    * `TENURE_SERVICE`, or the host name of the request, or the name of this program if that is an IP
    * address.
    */
   service?: string | undefined;
-  /** Returns the key. Default: the header `Idempotency-Key`, or `X-Idempotency-Key`. */
-  key?: ((request: Request) => string | number | undefined) | undefined;
+  /**
+   * Where the key is: a header such as `X-GitHub-Delivery`, a field of the JSON body such as `/id`,
+   * or a function that returns it. Default: the header `Idempotency-Key`, or `X-Idempotency-Key`.
+   */
+  key?: string | ((request: Request) => string | number | undefined) | undefined;
   /** Whether a POST or PATCH without a key gets a 400. Otherwise it just runs. Default: true. */
   required?: boolean | undefined;
   /**
@@ -152,6 +161,15 @@ export function storeAfter(request: object, commit: PromiseLike<unknown>): void 
 }
 
 export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Request>): Middleware<Request> {
+  const isWebhook = options?.profile === "webhook";
+  if (isWebhook) {
+    if ((options.onDeath ?? "retry") !== "retry") {
+      throw new InvalidError('onDeath: remove it, because with profile "webhook" the next delivery always runs');
+    }
+    options = { ...options, caller: options.caller ?? (() => "webhook"), onDeath: "retry" };
+  } else if (options?.profile !== undefined) {
+    throw new InvalidError(`profile: ${inspect(options.profile)} is unknown: use "webhook", or leave it out`);
+  }
   if (typeof options?.caller !== "function") {
     throw new InvalidError("caller: give a function that returns who sent a request, or customers share their keys");
   }
@@ -179,7 +197,9 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isOnRoute(middleware, request, next));
     // Reject a promise: it is truthy, so no request would be protected.
     if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
-    const name = isIgnored ? undefined : nameOf(request, message, path, options);
+    let reading: Promise<Buffer> | undefined;
+    const readBody = () => (reading ??= bodyOf(request, message, maxBody));
+    const name = isIgnored ? undefined : await nameOf(request, message, path, options, readBody);
     if (name === undefined) {
       state.effectKey ??= randomUUID();
       return "run";
@@ -189,8 +209,8 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
       throw new InvalidError("idempotency keys require HTTP/1.1: put a proxy in front that speaks HTTP/2");
     }
     const { scope, key, note } = name;
-    const body = await bodyOf(request, message, maxBody);
-    const print = fingerprint(message.method ?? "", target, message.headers, body);
+    const body = await readBody();
+    const print = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
     const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: print, note }, waitMs);
     if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
     if (!message.socket || message.socket.destroyed || message.socket.readableEnded || response.writableEnded) {
@@ -202,6 +222,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     record(message, response, attempt, {
       earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
       hasForgeryToken: hasForgeryToken(message.headers, body),
+      isWebhook,
       idleMs: settings.attempt_ttl_ms,
       commits: state.commits,
     });
@@ -243,16 +264,20 @@ interface Name {
 }
 
 /** Returns `undefined` for a request that has no key and does not need one. */
-function nameOf<R>(
+async function nameOf<R>(
   request: R,
   message: IncomingMessage,
   path: string,
   options: IdempotentOptions<R>,
-): Name | RefusalDetails | undefined {
+  readBody: () => Promise<Buffer>,
+): Promise<Name | RefusalDetails | undefined> {
   const method = message.method ?? "";
   if (SAFE_METHODS.includes(method)) return undefined;
-  const header = KEY_HEADERS.find((name) => name in message.headers) ?? "";
-  const given = (options.key ? options.key(request) : message.headers[header]) ?? undefined;
+  const source = options.key ?? KEY_HEADERS.find((name) => name in message.headers) ?? "";
+  let given: unknown;
+  if (typeof source === "function") given = source(request) ?? undefined;
+  else if (source.startsWith("/")) given = fieldIn(await readBody(), source);
+  else given = message.headers[source.toLowerCase()];
   // PUT and DELETE can be repeated without a key.
   if (given === undefined && (options.required === false || !["POST", "PATCH"].includes(method))) return undefined;
   const malformed = (reason: string): RefusalDetails => {
@@ -264,13 +289,16 @@ function nameOf<R>(
     return { status: 400, type: "key-missing", detail, retry: "new-key" };
   }
   // Check `headersDistinct`, because `headers` joins duplicate headers into one value.
-  if (!options.key && (message.headersDistinct?.[header]?.length ?? 0) > 1) {
+  if (typeof source === "string" && (message.headersDistinct?.[source.toLowerCase()]?.length ?? 0) > 1) {
     return malformed("a request must have only one idempotency key");
+  }
+  if (typeof given === "number" && Math.abs(given) > Number.MAX_SAFE_INTEGER) {
+    throw new InvalidError('key: the number was rounded, so other requests may share it. Name its field: key: "/id"');
   }
   const found = keyIn(`${given}`);
   if ("reason" in found) return malformed(found.reason);
   const { key } = found;
-  const caller: unknown = options.caller(request);
+  const caller: unknown = options.caller?.(request);
   // Reject objects: they all convert to the same string, so all customers would share their keys.
   if (!["string", "number", "bigint", "undefined"].includes(typeof caller) && caller !== null) {
     throw new InvalidError("caller: return a text or a number, such as request.user.id, not an object or a promise");
@@ -279,13 +307,16 @@ function nameOf<R>(
     const detail = "a request with a key needs a known caller";
     return { status: 401, type: "caller-missing", detail, retry: "same-key" };
   }
-  if (isGuest(`${caller}`) && !isGuestKey(key)) {
+  const isWebhook = options.profile === "webhook";
+  if (!isWebhook && isGuest(`${caller}`) && !isGuestKey(key)) {
     return malformed("without a login, a key needs at least 16 random characters: use a UUID");
   }
   const service =
     options.service || process.env["TENURE_SERVICE"] || serviceOfHost(message.headers.host ?? "") || PROGRAM;
   const note = `${method} ${path}`.slice(0, 80).replace(/[^ -~]/g, "?");
-  return { scope: scopeOf(service, `${caller}`, method, path), key, note };
+  // A provider sends an event to each registered URL, and these may differ only in the query.
+  const query = isWebhook ? targetOf(request, message).slice(path.length + 1) : "";
+  return { scope: scopeOf(service, `${caller}`, method, query ? `${path}?${query}` : path), key, note };
 }
 
 /** The path with the query. */

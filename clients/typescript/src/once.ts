@@ -7,8 +7,9 @@
 import { Attempt, begin, type Replay } from "./attempt.js";
 import type { Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
-import { FailedError, named, NotRetainedError, UnknownError, warn } from "./errors.js";
+import { FailedError, named, NotRetainedError, RetryableError, warn } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
+import { mayHaveHappened } from "./outcome.js";
 import { bodyOf, decode, encode } from "./results.js";
 import { PROCESS } from "./session.js";
 import { alive } from "./signals.js";
@@ -22,9 +23,10 @@ export interface OnceOptions {
    */
   wait?: Wait | undefined;
   /**
-   * What the next caller does if this process dies during the work, which may then have been done
-   * or not. `ask` throws a `NeedsReconcileError` until someone has decided, `retry` does the work
-   * again, perhaps for the second time, and `skip` considers it done. Default: `ask`.
+   * What the next caller does if the outcome is unknown: this process died during the work, or the
+   * work ended with a timeout or a broken connection. `ask` throws a `NeedsReconcileError` until
+   * someone has decided, `retry` does the work again, perhaps for the second time, and `skip`
+   * considers it done. Default: `ask`.
    */
   onDeath?: "ask" | "retry" | "skip" | undefined;
   /**
@@ -40,7 +42,7 @@ export interface Once<T> {
   /** Whether this call did the work. */
   ran: boolean;
   /**
-   * With `onDeath: "skip"`: the process that began the work died, so it may not be done. The result
+   * With `onDeath: "skip"`: the outcome of the work is unknown, so it may not be done. The result
    * is then `undefined`.
    */
   unconfirmed: boolean;
@@ -83,7 +85,8 @@ export async function once<T>(
   try {
     result = await alive(() => work(attempt));
   } catch (error) {
-    const isUnknown = signal?.aborted || attempt.isLost || mayHaveHappened(error);
+    const isCancelled = signal?.aborted && !(error instanceof RetryableError);
+    const isUnknown = isCancelled || attempt.isLost || mayHaveHappened(error);
     await attempt.fail(isUnknown ? "unknown" : "retryable", () => !attempt.isLost).catch(() => {});
     throw error;
   }
@@ -106,9 +109,4 @@ function withoutResult<T>(key: string, error: NotRetainedError): Once<T> {
   };
   // The getter is not enumerable, so logging the outcome does not throw.
   return Object.defineProperty({ ran: false, unconfirmed: false }, "result", { get }) as Once<T>;
-}
-
-/** Whether the work failed because of a call whose outcome is unknown. */
-function mayHaveHappened(error: unknown): boolean {
-  return error instanceof UnknownError || (error instanceof Error && mayHaveHappened(error.cause));
 }

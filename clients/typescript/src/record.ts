@@ -30,6 +30,7 @@ export interface RecordOptions {
   /** The headers that earlier middleware has set. It will set them again for a retry. */
   earlierHeaders: Map<string, string>;
   hasForgeryToken: boolean;
+  isWebhook: boolean;
   /** After this time without a client and without progress, the outcome counts as unknown. */
   idleMs: number;
   /** Commits that may end after the response, and whether they succeed. The route may add more. */
@@ -108,7 +109,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
    * have a different one.
    */
   const store = async ({ status, headers, outcome, length }: Head): Promise<boolean> => {
-    let verdict = verdictOf(status, outcome, options.hasForgeryToken);
+    let verdict = verdictOf(status, outcome, options.hasForgeryToken, options.isWebhook);
     // Free the key: this 400 comes from a later body parser, because the body was lost with the
     // connection.
     if (verdict === "store" && isRequestLost && status === 400) verdict = "release";

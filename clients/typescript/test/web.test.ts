@@ -810,3 +810,55 @@ describe("node:http", { concurrency: true }, () => {
     assert.throws(() => idempotent({ maxBody: "1mb" as any }), InvalidError);
   });
 });
+
+test("a webhook runs until it gets a 2xx, whatever its content", async () => {
+  const statuses = [400, 302, 500, 404];
+  const events = client.idempotent({ service: "events", profile: "webhook", key: "/data/id" });
+  const route: RequestHandler = (request, response) => void response.status(statuses.shift() ?? 200).send(request.body);
+  const url = await listen(express5().post("/", express5.raw({ type: "*/*" }), events, route));
+  const event = (id: unknown, at = 0) => `{"at": "\\"${at}",  "data": {"id": ${id}}}`;
+  const deliveries = [0, 1, 2, 3, 4, 5].map((at) => event(7, at));
+  assert.deepEqual(await summaries(url, deliveries), ["400", "302", "500", "404", "200", "200 replayed"]);
+  assert.equal((await post(`${url}/?shop=2`, event(7))).text, event(7));
+  const others = [event(2n ** 60n), event(2n ** 60n + 1n), event('"undefined"'), event(null), "{"];
+  const refusals = ["400 key-malformed", "400 key-missing", "400 key-missing"];
+  assert.deepEqual(await summaries(url, others), ["200", "200", ...refusals]);
+});
+
+test("a webhook can have its id in a header, and a final error", async () => {
+  const events = idempotent({ profile: "webhook", key: "X-Delivery", caller: () => "guest" });
+  const url = await listen((request, response) => {
+    events(request, response, () => response.writeHead(410, { "idempotency-outcome": "final" }).end());
+  });
+  assert.deepEqual(await summaries(url, ["1", "2"], { "x-delivery": 7 }), ["410", "410 replayed"]);
+  assert.deepEqual(await summaries(url, ["1"]), ["400 key-missing"]);
+  assert.throws(() => idempotent({ profile: "webhook", onDeath: "ask" }), InvalidError);
+  assert.throws(() => idempotent({ profile: "hook" as any }), InvalidError);
+});
+
+test("a key that JSON.parse has rounded is refused", async () => {
+  const url = await listen(express5().use(express5.json(), idempotent({ key: (request) => request.body.id })));
+  assert.equal((await post(url, `{"id": ${2n ** 60n + 1n}}`)).summary, "500 failed");
+});
+
+test("every result of an operator is a valid response", async (t) => {
+  const keys = idempotent({ service: "operator" });
+  const urls = await Promise.all(Object.values(EXPRESS).map((express) => listen(express().use(keys))));
+  for (const fastify of Object.values(FASTIFY)) {
+    const app = fastify({ forceCloseConnections: true }).post("/", { preHandler: keys }, () => "ran");
+    t.after(() => app.close());
+    urls.push(await app.listen({ host: "127.0.0.1", port: 0 }));
+  }
+  const failing = await listen((request, response) => keys(request, response, () => response.writeHead(500).end()));
+  for (const status of [0, 101, 600, 204, 304]) {
+    const key = `order-${status}`;
+    await post(failing, "{}", { "idempotency-key": key });
+    const complete = { status, body: "paid", headers: [{ name: "Content-Length", value: "99" }] };
+    const reconcile = () => client.change("idempotency:reconcile", { scope: "operator ann POST /", key, complete });
+    await until("the outcome is unknown", () => reconcile().catch(() => false));
+    for (const url of [failing, ...urls]) {
+      const { summary, text } = await post(url, "{}", { "idempotency-key": key });
+      assert.equal(`${summary} ${text}`, [204, 304].includes(status) ? `${status} replayed ` : "200 replayed paid");
+    }
+  }
+});
