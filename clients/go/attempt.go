@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 )
 
@@ -28,6 +29,17 @@ type attempt struct {
 	retries bool          // when the lease has expired, another attempt may begin
 	ttl     time.Duration // TTL of the attempt's lease
 	began   time.Duration // start of the lease, as a bootTime value
+
+	extension atomic.Int64 // the time from began to the last successful heartbeat
+	wasLost   atomic.Bool
+}
+
+// isLost reports whether the lease has ever expired, so other callers may have seen the attempt as
+// dead. It reads the clock, because the work may wake from a freeze before the heartbeat does.
+func (a *attempt) isLost() bool { return a.isExpired() || a.wasLost.Load() }
+
+func (a *attempt) isExpired() bool {
+	return bootTime() > a.began+time.Duration(a.extension.Load())+usable(a.ttl)
 }
 
 // replay is the result of work that was done before.
@@ -113,18 +125,22 @@ func (c *Client) begin(
 // it calls lose.
 func (a *attempt) heartbeat(lose context.CancelCauseFunc) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	third, extended := a.ttl/3, a.began
+	third := a.ttl / 3
 	// Most work ends before the first heartbeat, and needs no goroutine.
 	first := time.AfterFunc(third, func() {
 		for pause := third; ctx.Err() == nil; {
 			sent := bootTime()
 			err := a.client.once(ctx, third/2, a.client.renewals, "idempotency:heartbeat", a.ref, nil)
+			if errors.Is(err, ErrFenced) || a.isExpired() {
+				a.wasLost.Store(true)
+			}
 			if err == nil {
-				pause, extended = third, sent
+				pause = third
+				a.extension.Store(int64(sent - a.began))
 			} else {
 				pause = third / 10
 			}
-			if errors.Is(err, ErrFenced) || a.retries && bootTime() > extended+usable(a.ttl) {
+			if errors.Is(err, ErrFenced) || a.retries && a.isExpired() {
 				lose(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
 				return
 			}

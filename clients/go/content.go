@@ -85,6 +85,29 @@ func keyIn(header string) (string, error) {
 	return key, nil
 }
 
+// fieldIn returns the text or number at a JSON pointer, such as /data/id.
+func fieldIn(body []byte, pointer string) (text string, ok bool) {
+	decoder := json.NewDecoder(bytes.NewReader(body))
+	decoder.UseNumber() // rounding would give two events with 64-bit ids the same key
+	var value any
+	if decoder.Decode(&value) != nil {
+		return "", false
+	}
+	for _, name := range strings.Split(pointer, "/")[1:] {
+		list, _ := value.([]any)
+		object, _ := value.(map[string]any)
+		value = object[strings.NewReplacer("~1", "/", "~0", "~").Replace(name)]
+		if at, err := strconv.Atoi(name); err == nil && at >= 0 && at < len(list) {
+			value = list[at]
+		}
+	}
+	if number, ok := value.(json.Number); ok {
+		return number.String(), true
+	}
+	text, ok = value.(string)
+	return text, ok
+}
+
 // checkGuestKey checks the key of a caller without credentials. These callers share one scope, so
 // their keys must be random.
 func checkGuestKey(key string) error {

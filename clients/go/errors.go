@@ -22,6 +22,12 @@ var (
 	ErrLost = errors.New("lost")
 )
 
+// ErrRetryable lets the work of Once state that nothing was done, so the next caller runs it again.
+// It hides the errors that are wrapped together with it, even a timeout:
+//
+//	return "", fmt.Errorf("%w: %w", tenure.ErrRetryable, err)
+var ErrRetryable = errors.New("nothing was done")
+
 // errOtherCluster means that a member has lost its data and founded a new cluster, or that all
 // members have.
 var errOtherCluster = errors.New("two clusters have two owners of one lock. Stop that member and add it with " +

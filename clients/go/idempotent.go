@@ -10,6 +10,7 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -31,8 +32,8 @@ const (
 // storeWait is the longest time that a response is delayed while it is being stored.
 const storeWait = 5 * time.Second
 
-// IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, Retention,
-// KeyRetention, TTL, Wait or OnDeath.
+// IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, KeyFrom, Webhook,
+// Retention, KeyRetention, TTL, Wait or OnDeath.
 type IdempotentOption interface {
 	option
 	forIdempotent()
@@ -78,6 +79,30 @@ func (i IgnoreKey) apply(o *options) error {
 	return nil
 }
 
+// KeyFrom takes the key from another header, such as "X-GitHub-Delivery", or from a field of the
+// JSON body, such as "/id". The handler can still read the whole body.
+type KeyFrom string
+
+func (k KeyFrom) apply(o *options) error {
+	o.keyFrom = string(k)
+	return nil
+}
+
+// Webhook runs an event again until it gets a 2xx, so it implies Retry. Only its key and its URL
+// identify an event, and the content may change between deliveries. The caller function may be nil.
+//
+//	client.Idempotent(nil, tenure.Webhook(), tenure.KeyFrom("/id"))
+func Webhook() IdempotentOption { return webhook{} }
+
+type webhook struct{}
+
+func (webhook) apply(o *options) error {
+	o.isWebhook = true
+	return nil
+}
+
+func (KeyFrom) forIdempotent()      {}
+func (webhook) forIdempotent()      {}
 func (Service) forIdempotent()      {}
 func (MaxBody) forIdempotent()      {}
 func (IgnoreKey) forIdempotent()    {}
@@ -132,6 +157,18 @@ func (c *Client) Idempotent(
 	if err != nil {
 		panic(err)
 	}
+	if o.isWebhook {
+		if o.hasOnDeath && o.onDeath != Retry {
+			panic(invalid("with Webhook, the next delivery always runs: remove Ask"))
+		}
+		o.onDeath = Retry
+		if caller == nil {
+			caller = func(*http.Request) string { return "webhook" }
+		}
+	}
+	if caller == nil {
+		panic(invalid("caller is nil: pass a function that returns who sent a request"))
+	}
 	o.service = cmp.Or(o.service, os.Getenv("TENURE_SERVICE"))
 	cors := new(corsCache)
 	return func(next http.Handler) http.Handler {
@@ -174,7 +211,7 @@ func WrapServer(next http.Handler) http.Handler {
 		}
 		wrapped := &wrappedRequest{name: requestName(r), target: r.RequestURI, path: r.URL.Path}
 		ctx := context.WithValue(r.Context(), wrappedContextKey{}, wrapped)
-		if key, _ := keyOf(r); key == "" { // middleware may still set a key, such as a webhook's id
+		if key, _ := keyOf(r.Method, keyHeader(r)); key == "" { // middleware may still set a key, such as a webhook's id
 			r = r.WithContext(ctx)
 		} else {
 			r = plainRequest(ctx, r)
@@ -313,8 +350,12 @@ func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// If both the application and the route have the middleware, the outer one does the work.
 	outer, _ := r.Context().Value(runContextKey{}).(*keyedRun)
 	isProtected := outer != nil && outer.name == requestName(r)
-	key, refusal := keyOf(r)
-	if key == "" && refusal == nil || isProtected || m.ignoreKey != nil && m.ignoreKey(r) {
+	var key string
+	var refusal *refusal
+	if !isSafe(r.Method) && !isProtected && (m.ignoreKey == nil || !m.ignoreKey(r)) {
+		key, refusal = m.findKey(r)
+	}
+	if key == "" && refusal == nil {
 		m.next.ServeHTTP(w, r)
 		m.cors.learn(r, w.Header())
 		return
@@ -326,6 +367,26 @@ func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		m.cors.apply(r, w.Header(), nil)
 		refusal.write(w)
 	}
+}
+
+// findKey is keyOf for the header or field that KeyFrom names. It leaves the body readable.
+func (m *middleware) findKey(r *http.Request) (string, *refusal) {
+	if m.keyFrom == "" {
+		return keyOf(r.Method, keyHeader(r))
+	}
+	if !strings.HasPrefix(m.keyFrom, "/") {
+		return keyOf(r.Method, r.Header.Values(m.keyFrom))
+	}
+	copied := copyBody(r, m.maxBody)
+	body, refusal := m.readBody(r, copied, wrappedOf(r))
+	if refusal != nil {
+		return "", refusal
+	}
+	r.Body = io.NopCloser(bytes.NewReader(copied.bytes))
+	if field, ok := fieldIn(body, m.keyFrom); ok {
+		return keyOf(r.Method, []string{field})
+	}
+	return keyOf(r.Method, nil)
 }
 
 // serveOnce runs or replays a request that has a key, or returns why it does neither.
@@ -345,7 +406,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	if isPlaceholder(caller) {
 		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
 	}
-	if slices.Contains(guests, strings.ToLower(caller)) {
+	if !m.isWebhook && slices.Contains(guests, strings.ToLower(caller)) {
 		if err := checkGuestKey(key); err != nil {
 			return refuse(400, "key-malformed", "new-key", err.Error())
 		}
@@ -356,13 +417,16 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	}
 	r.Body = io.NopCloser(bytes.NewReader(copied.bytes))
 
-	path, _ := target(r)
+	path, query := target(r)
+	if m.isWebhook && query != "" { // a provider sends an event to each registered URL
+		decoded, _ := url.PathUnescape(query)
+		path += "?" + cmp.Or(decoded, query)
+	}
 	service := cmp.Or(m.service, serviceOfHost(r.Host), filepath.Base(os.Args[0]))
 	scope := scopeOf(service, caller, r.Method, path)
-	details := Fields{
-		"note":             note(r),
-		"fingerprint":      Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)},
-		"key_retention_ms": m.keyRetention.Milliseconds(),
+	details := Fields{"note": note(r), "key_retention_ms": m.keyRetention.Milliseconds()}
+	if !m.isWebhook {
+		details["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)}
 	}
 	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, m.options)
 	if err != nil {
@@ -388,7 +452,8 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	run := &keyedRun{attempt: a, stopHeartbeat: a.heartbeat(stop), name: requestName(r), note: note(r),
-		hasForgeryToken: hasForgeryToken(r, body), before: w.Header().Clone(), response: newRecorder(w)}
+		hasForgeryToken: hasForgeryToken(r, body), isWebhook: m.isWebhook,
+		before: w.Header().Clone(), response: newRecorder(w)}
 	run.response.ignoresClient = true
 	defer func() { // even if the handler panics
 		if run.returned {
@@ -417,6 +482,7 @@ func (m *middleware) readBody(r *http.Request, copied *bodyCopy, wrapped *wrappe
 	case errors.As(err, &tooLarge) || max(int64(len(body)), r.ContentLength) > m.maxBody:
 		return nil, refuse(413, "request-too-large", "new-key", fmt.Sprintf(
 			"a request with a key can have at most %d bytes here: tenure.MaxBody sets this limit", tooLarge.Limit))
+	case isGone && m.isWebhook && !strings.HasPrefix(m.keyFrom, "/"): // nothing here needs the body
 	case isGone:
 		return nil, m.misconfigured(r, "outer middleware has read the body, for example with ParseForm, "+
 			"so the request cannot be compared with its retries")
@@ -448,7 +514,11 @@ func (m *middleware) misconfigured(r *http.Request, detail string) *refusal {
 func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *replay) {
 	header, stored := w.Header(), http.Header{}
 	for _, one := range replay.Result.Headers {
-		stored.Add(one.Name, one.Value)
+		// An operator can store any header, such as a wrong Content-Length.
+		hasControl := strings.ContainsFunc(one.Value, func(c rune) bool { return c < ' ' && c != '\t' || c == 0x7f })
+		if !hasControl && !slices.Contains(notStored, http.CanonicalHeaderKey(one.Name)) {
+			stored.Add(one.Name, one.Value)
+		}
 	}
 	m.cors.apply(r, header, stored)
 	for _, name := range corsHeaders {
@@ -463,12 +533,18 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 	header.Set("Idempotent-Replayed", "true")
 	header.Set("Age", strconv.FormatInt(replay.Finished/1000, 10))
 	header.Set("Idempotency-First-Seen", strconv.FormatInt(replay.FirstSeen/1000, 10))
-	status := cmp.Or(replay.Result.Status, http.StatusOK) // a result stored by an operator may have no status
+	status, body := replay.Result.Status, replay.body()
+	if status < 200 || status > 599 { // an operator may have stored no status, or an exit code
+		status = http.StatusOK
+	}
+	if status == http.StatusNoContent || status == http.StatusNotModified {
+		body = ""
+	}
 	if wrapped := wrappedOf(r); wrapped != nil {
-		wrapped.setReplay(&storedResponse{status, stored.Clone(), replay.body()})
+		wrapped.setReplay(&storedResponse{status, stored.Clone(), body})
 	}
 	w.WriteHeader(status)
-	io.WriteString(w, replay.body())
+	io.WriteString(w, body)
 }
 
 // keyedRun is a request whose handler runs under an attempt.
@@ -477,6 +553,7 @@ type keyedRun struct {
 	stopHeartbeat   func()
 	name, note      string
 	hasForgeryToken bool
+	isWebhook       bool
 	before          http.Header // the headers that outer middleware had set
 	response        *recorder   // records what the handler writes
 	returned        bool        // the handler has not panicked
@@ -560,6 +637,8 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 		return run.fail("nothing_ran")
 	case status == 408 || status >= 500:
 		return run.unknown("status " + strconv.Itoa(status))
+	case run.isWebhook && status >= 300:
+		return run.fail("nothing_ran")
 	}
 	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
 	content, size, digest := response.content(run.before), response.size, response.digest.Sum(nil)
@@ -603,14 +682,10 @@ func keyHeader(r *http.Request) []string {
 	return r.Header.Values("X-Idempotency-Key")
 }
 
-// keyOf returns the key of a request, or "" if it has none and needs none.
-func keyOf(r *http.Request) (string, *refusal) {
-	if isSafe(r.Method) {
-		return "", nil
-	}
-	given := keyHeader(r)
+// keyOf returns the key among the given values, or "" if the request has none and needs none.
+func keyOf(method string, given []string) (string, *refusal) {
 	if len(given) == 0 {
-		if r.Method == "POST" || r.Method == "PATCH" {
+		if method == "POST" || method == "PATCH" {
 			return "", refuse(400, "key-missing", "new-key",
 				"this request needs an idempotency key: a new random one, and the same for each retry")
 		}

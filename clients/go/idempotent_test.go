@@ -263,3 +263,52 @@ func TestAPanicMakesTheOutcomeUnknown(t *testing.T) {
 		return strings.Contains(body, "needs-reconcile")
 	})
 }
+
+func TestEveryResultOfAnOperatorIsAValidResponse(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	s := openShop(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(500) }, Service("operator"))
+	headers := []Fields{{"name": "content-length", "value": "99"}, {"name": "Note", "value": "\x01"}}
+	for stored, want := range map[int]string{0: "200paid", 3: "200paid", 101: "200paid", 600: "200paid", 204: "204", 304: "304"} {
+		key := fmt.Sprint("order-", stored)
+		s.ask(t, "/", "ann", key, "")
+		eventually(t, "the outcome is unknown", func() bool {
+			return client.Change(t.Context(), "idempotency:reconcile", Fields{"scope": "operator ann POST /", "key": key,
+				"complete": Fields{"status": stored, "body": "paid", "headers": headers}}, nil) == nil
+		})
+		if status, body, _ := s.ask(t, "/", "ann", key, ""); fmt.Sprint(status, body) != want {
+			t.Error(stored, status, body)
+		}
+	}
+}
+
+func TestAWebhookRunsUntilItGetsA2xx(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for _, from := range []KeyFrom{"/events/0/id", "X-Delivery"} {
+		events := client.Idempotent(nil, Webhook(), from, Service(from), Wait(member.Timeout))
+		for at, c := range []struct {
+			target, id   string
+			status, want int
+		}{
+			{"/", "7", 400, 400}, {"/", "7", 302, 302}, {"/", "7", 500, 500}, {"/", "7", 201, 201},
+			{"/", "7", 202, 201}, {"/?shop=2", "7", 202, 202}, {"/", "null", 200, 400}, {"/", `"undefined"`, 200, 400},
+			{"/", "1152921504606846976", 200, 200}, {"/", "1152921504606846977", 201, 201},
+		} {
+			event := fmt.Sprintf(`{"at": %d, "events": [{"id": %s}]}`, at, c.id)
+			request, got := httptest.NewRequest("POST", c.target, strings.NewReader(event)), httptest.NewRecorder()
+			request.Header.Set("X-Delivery", c.id)
+			WrapServer(events(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if body, _ := io.ReadAll(r.Body); string(body) != event {
+					t.Errorf("the handler reads %q", body)
+				}
+				w.WriteHeader(c.status)
+			}))).ServeHTTP(got, request)
+			if got.Code != c.want {
+				t.Error(from, c, got.Code, got.Body)
+			}
+		}
+	}
+	defer func() { wants(t, recover().(error), ErrInvalid) }()
+	client.Idempotent(nil, Ask, Webhook())
+}

@@ -17,7 +17,7 @@ import (
 type Done[T any] struct {
 	Result T    // what the work returned, now or the first time
 	Ran    bool // true if this call ran the work
-	// Unconfirmed means that a process died during the work, and Skip treats the work as done. The
+	// Unconfirmed means that the outcome of the work is unknown, and Skip treats it as done. The
 	// work may never have happened, and there is no result.
 	Unconfirmed bool
 }
@@ -43,10 +43,16 @@ func (f *FailedError) Error() string {
 // get ErrResultNotRetained. If a permanent failure is stored for the key, they get a *FailedError.
 //
 // If another process is doing the work, Once returns ErrInFlight at once, or waits as long as Wait
-// allows. If work returns an error, the next caller may retry. In three cases it is unknown whether
-// the effect has happened: the error is ErrUnknown, the context of work has ended, or the process
-// has died. Then OnDeath decides what the next caller gets. Wrap ErrUnknown yourself if another
-// service does not respond in time.
+// allows.
+//
+// If work returns an error, the next caller may retry. But in these cases it is unknown whether the
+// effect has happened, and OnDeath decides what the next caller gets:
+//   - The error or one of its causes is a timeout, a cancellation, a connection that broke after it
+//     was established, ErrLost or ErrUnknown.
+//   - The context of work has ended, or the attempt was not renewed in time.
+//   - The work panics, or the process dies.
+//
+// Wrap ErrUnknown or ErrRetryable to classify an error yourself.
 //
 // The context passed to work ends when ctx ends, or when another process may have restarted the
 // work.
@@ -106,7 +112,7 @@ func OnceJSON[T any](
 	}()
 	result, err := work(working, a.Attempt)
 	if err != nil {
-		if !errors.Is(err, ErrUnknown) && working.Err() == nil {
+		if evidenceOf(err) != mayHaveHappened && !a.isLost() && (ctx.Err() == nil || errors.Is(err, ErrRetryable)) {
 			failure = "retryable"
 		}
 		return Done[T]{}, err

@@ -36,17 +36,20 @@ type (
 )
 
 type options struct {
-	ttl       time.Duration
-	hasTTL    bool
-	wait      time.Duration
-	lock      Fields // extra fields for the lock acquire request
-	onDeath   OnDeath
-	retention time.Duration // 0 selects the server's default
+	ttl        time.Duration
+	hasTTL     bool
+	wait       time.Duration
+	lock       Fields // extra fields for the lock acquire request
+	onDeath    OnDeath
+	hasOnDeath bool
+	retention  time.Duration // 0 selects the server's default
 
 	service      string
 	maxBody      int64
 	keyRetention time.Duration
 	ignoreKey    IgnoreKey
+	keyFrom      string
+	isWebhook    bool
 }
 
 // waitMax is the longest wait that the server accepts. A longer one lasts until ctx ends.
@@ -135,8 +138,8 @@ func Permits(count, of int) LockOption {
 // GetLeader and Publish.
 func Value(value string) LockOption { return lockOption(Fields{}.set("value", []byte(value))) }
 
-// OnDeath decides what the next caller gets if a process has died, and its work may or may not have
-// been done.
+// OnDeath decides what the next caller gets if the work may or may not have been done, for example
+// because its process died or a request timed out.
 type OnDeath string
 
 const (
@@ -153,7 +156,7 @@ func (d OnDeath) apply(o *options) error {
 	if d != Ask && d != Retry && d != Skip {
 		return invalid("unknown OnDeath %q: use Ask, Retry or Skip", string(d))
 	}
-	o.onDeath = d
+	o.onDeath, o.hasOnDeath = d, true
 	return nil
 }
 

@@ -4,6 +4,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -29,7 +30,7 @@ type line struct {
 	On   string // the name of an object that an earlier call created
 	Args struct {
 		Name, Key, Value, Queue, Pool, Session string
-		Caller, Default, File                  string
+		Caller, Default, File, URL, Profile    string
 		Retention                              ms `json:"retention_ms"`
 		Body, Result                           any
 		TTL                                    ms `json:"ttl_ms"`
@@ -55,6 +56,9 @@ func (m ms) duration() time.Duration { return time.Duration(m) * time.Millisecon
 type response map[string]any
 
 var errUnsupported = errors.New("unsupported")
+
+// errWork marks an error of the scenario's work, as opposed to an error of the client.
+var errWork = errors.New("the charge failed")
 
 type driver struct {
 	client  *tenure.Client
@@ -119,6 +123,8 @@ func errorOf(err error) response {
 		return response{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
 	case errors.As(err, &failed):
 		return response{"kind": "failed", "status": failed.Status, "output": failed.Output}
+	case errors.Is(err, errWork):
+		return response{"kind": "work", "detail": err.Error()}
 	case errors.Is(err, errUnsupported):
 		return response{"kind": "unsupported"}
 	default:
@@ -242,6 +248,21 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		work := func(context.Context, tenure.Attempt) (any, error) { return a.Result, nil }
 		done, err := tenure.OnceJSON(ctx, c, a.Key, work)
 		return response{"result": done.Result, "ran": done.Ran}, err
+	case "once.charge":
+		work := func(_ context.Context, attempt tenure.Attempt) (string, error) {
+			status, body, err := charge(a.URL, a.Timeout, attempt.Key)
+			if err != nil {
+				return "", fmt.Errorf("%w: %w", errWork, err)
+			}
+			if status >= 300 {
+				return "", fmt.Errorf("%w with status %d", errWork, status)
+			}
+			return body, nil
+		}
+		// Here, the timeout applies only to the provider.
+		done, err := c.Once(context.WithoutCancel(ctx), a.Key, work,
+			tenure.TTL(10*time.Minute), tenure.OnDeath(strings.ToUpper(cmp.Or(a.OnDeath, "ask"))))
+		return response{"result": done.Result, "ran": done.Ran}, err
 	case "idempotent":
 		return d.idempotent(l)
 	case "enqueue":
@@ -330,14 +351,48 @@ func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {
 	return session.Lock(ctx, l.Args.Name, wait)
 }
 
+// charge calls the provider of a scenario on a new connection.
+func charge(url string, timeout ms, effectKey string) (status int, body string, err error) {
+	request, err := http.NewRequest("POST", url, nil)
+	if err != nil {
+		return 0, "", err
+	}
+	request.Header.Set("Effect-Key", effectKey)
+	request.Close = true
+	got, err := (&http.Client{Timeout: timeout.duration()}).Do(request)
+	if err != nil {
+		return 0, "", err
+	}
+	defer got.Body.Close()
+	content, err := io.ReadAll(got.Body)
+	return got.StatusCode, string(content), err
+}
+
 // idempotent sends a request through the middleware, without a socket.
 func (d *driver) idempotent(l line) (response, error) {
 	a := l.Args
 	caller := func(r *http.Request) string { return r.Header.Get("X-Caller") }
-	handler := d.client.Idempotent(caller)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	var options []tenure.IdempotentOption
+	if a.OnDeath != "" {
+		options = append(options, tenure.OnDeath(strings.ToUpper(a.OnDeath)))
+	}
+	if a.Profile == "webhook" {
+		options = append(options, tenure.Webhook())
+		if a.Caller == "" {
+			caller = nil
+		}
+	}
+	handler := d.client.Idempotent(caller, options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		time.Sleep(a.Work.duration())
-		w.WriteHeader(a.Status)
-		io.Copy(w, r.Body)
+		if a.URL == "" {
+			w.WriteHeader(a.Status)
+			io.Copy(w, r.Body)
+		} else if status, body, err := charge(a.URL, a.Timeout, tenure.EffectKey(r.Context())); err != nil {
+			w.WriteHeader(http.StatusInternalServerError)
+		} else {
+			w.WriteHeader(status)
+			io.WriteString(w, body)
+		}
 	}))
 	request := httptest.NewRequest("POST", "/work", strings.NewReader(text(a.Body)))
 	request.Header.Set("X-Caller", a.Caller)
