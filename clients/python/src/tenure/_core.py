@@ -10,6 +10,7 @@ except waits, which the service keeps open.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import atexit
 import base64
@@ -20,12 +21,11 @@ import json
 import os
 import random
 import re
-import selectors
 import socket
 import ssl
 import sys
-import threading
 import time
+import traceback
 import weakref
 from asyncio import AbstractEventLoop
 from collections import Counter
@@ -44,6 +44,7 @@ from typing import (
 )
 from urllib.parse import urlencode
 
+from . import _threads
 from ._batch import AsyncBatcher, Batcher, may_join
 from ._errors import (
     Error,
@@ -491,14 +492,13 @@ class Core:
 class Background:
     """Makes calls that no caller waits for: renewals, and changes that must still arrive.
 
-    Both clients use a separate thread for this, with its own event loop and connections. So a
+    Both clients use a native thread for this, with its own event loop and connections. So a
     renewal waits neither for a call of the user nor for the user's event loop.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = weakref.ref(core)
-        # The lock is reentrant, because garbage collection can end a session in any thread.
-        self._mutex = threading.RLock()
+        self._mutex = _threads.mutex()
         self._loop: Optional[AbstractEventLoop] = None
         self._http: Optional[AsyncBatcher] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
@@ -508,7 +508,7 @@ class Background:
         self._unfinished: Dict[Callable[[], Steps[None]], Optional[float]] = {}
         """Steps that must finish before the program exits, each with the time at which that wait
         started."""
-        self.resume: Callable[[], None] = lambda: None
+        self._pauses: List[_threads.Signal] = []
 
     def spawn(self, steps: Steps[None]) -> None:
         """Runs steps until they end, or until the program ends."""
@@ -559,8 +559,8 @@ class Background:
             if loop is None:
                 if _exiting:  # Python starts no new threads during exit.
                     return work.close()
-                loop = self._loop = _Loop()
-                threading.Thread(target=loop.run, name="tenure", daemon=True).start()
+                loop = self._loop = _Loop(_threads.selector())
+                _threads.start(loop.run)
         loop.call_soon_threadsafe(self._begin, work)
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> None:
@@ -574,15 +574,19 @@ class Background:
         loop = self._loop
         if loop is None or loop is asyncio._get_running_loop():
             return
-        paused, resumed = threading.Event(), threading.Event()
+        paused, resumed = _threads.Signal(), _threads.Signal()
 
         def pause() -> None:
             paused.set()
             resumed.wait(FORK_TIMEOUT)
 
-        self.resume = resumed.set
+        self._pauses.append(resumed)
         loop.call_soon_threadsafe(pause)
         paused.wait(FORK_TIMEOUT)
+
+    def resume(self) -> None:
+        with contextlib.suppress(IndexError):
+            self._pauses.pop(0).set()
 
     def end(self) -> None:
         """Waits for the unfinished steps, and stops."""
@@ -594,9 +598,11 @@ class Background:
         start = now()
         while any(now() < (one or start) + EXIT_TIMEOUT for one in [*self._unfinished.values()]):
             time.sleep(0.005)
-        stopped = asyncio.run_coroutine_threadsafe(self._stop(), loop)
-        with contextlib.suppress(Exception):
-            stopped.result(EXIT_TIMEOUT)
+        stopped = _threads.Signal()
+        loop.call_soon_threadsafe(
+            lambda: loop.create_task(self._stop()).add_done_callback(lambda _: stopped.set())
+        )
+        stopped.wait(EXIT_TIMEOUT)
         loop.call_soon_threadsafe(loop.stop)
 
     def __del__(self) -> None:
@@ -614,41 +620,36 @@ class Background:
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """The event loop of the background thread.
-
-    While this loop waits for I/O, other event loops can run in its thread. With gevent all threads
-    are one, and `asyncio.run` would always find this loop running.
-    """
-
-    def __init__(self) -> None:
-        # Look the selector class up now, because gevent may have replaced it since the import.
-        selector = selectors.DefaultSelector()
-        self._wait = selector.select
-        self._other: Optional[AbstractEventLoop] = None
-        selector.select = self._select  # type: ignore[method-assign]
-        super().__init__(selector)
-
-    def _select(self, timeout: Optional[float] = None) -> List[Tuple[selectors.SelectorKey, int]]:
-        asyncio._set_running_loop(self._other)
-        try:
-            return self._wait(timeout)
-        finally:
-            self._other = asyncio._get_running_loop()
-            asyncio._set_running_loop(self)
+    """The event loop of the background thread."""
 
     def run(self) -> None:
-        self._other = asyncio._get_running_loop()
-        asyncio._set_running_loop(None)
         self.run_forever()
-        asyncio._set_running_loop(self._other)
         self.close()
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-        """Resolves a host name, even during exit, when Python starts no more threads."""
+        """Resolves a host name without asyncio's thread pool, which gevent may patch while this
+        loop runs."""
+        found = self.create_future()
+
+        def settle(result: object) -> None:
+            if not found.done():
+                found.set_result(result)
+
+        def resolve() -> None:
+            try:
+                result = _threads.original(socket, "getaddrinfo")(host, port, **options)
+            except OSError as error:
+                result = error
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self.call_soon_threadsafe(settle, result)
+
         try:
-            return await super().getaddrinfo(host, port, **options)
-        except RuntimeError:
-            return socket.getaddrinfo(host, port, **options)
+            _threads.original(_thread, "start_new_thread")(resolve, ())
+        except RuntimeError:  # Python starts no new threads during exit.
+            resolve()
+        if isinstance(await found, OSError):
+            raise found.result()
+        return found.result()
 
 
 _cores: weakref.WeakSet[Core] = weakref.WeakSet()
@@ -671,10 +672,16 @@ def _in_parent() -> None:
 
 
 def _in_child() -> None:
+    # gevent's `subprocess` forks in Python. Its child is about to close all descriptors and run
+    # another program, so it must not start a thread.
+    callers = (
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+    will_exec = "gevent.subprocess" in callers
     for core in list(_cores):
         _inherited.append(dict(vars(core)))
         core.begin()
-        for follower in list(core.followers):
+        for follower in [] if will_exec else list(core.followers):
             follower.follow()
 
 

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import os
 import random
-import threading
 import time
 from typing import Optional, Sequence
 
 from ._errors import Lost
+from ._threads import mutex
 
 # On Linux, CLOCK_MONOTONIC and `time.monotonic` stop while the machine sleeps. On Apple's systems
 # only `time.monotonic` stops. Windows has neither clock, and its `time.monotonic` does not stop.
@@ -42,9 +42,7 @@ class Lease:
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
         self._pid = os.getpid()
-        # The lock is reentrant, because garbage collection can check a session's lease in any
-        # thread.
-        self._mutex = threading.RLock()
+        self._mutex = mutex()
 
     @property
     def ttl(self) -> float:

@@ -10,8 +10,9 @@ A number is never used for two changes, and a response that may still be needed 
 from __future__ import annotations
 
 import secrets
-import threading
 from typing import Any, Dict, Set
+
+from ._threads import mutex
 
 # How far a series may advance past its oldest open request. For changes, this is the server's
 # limit. Waits use shorter series, because they stay open for hours, and no later response can be
@@ -53,7 +54,7 @@ class IdAllocator:
     def __init__(self, span: int) -> None:
         self._span = span
         self._series = Series()
-        self._mutex = threading.Lock()
+        self._mutex = mutex()
 
     def request(self) -> Request:
         with self._mutex:

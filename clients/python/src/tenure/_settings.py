@@ -10,6 +10,7 @@ During an outage the value may be old: see `stale`.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 import logging
@@ -23,6 +24,7 @@ from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
 from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, read_payload
 from ._errors import Error, NotFound
 from ._steps import HasCore, Pause, Steps
+from ._threads import in_this_hub
 
 log = logging.getLogger("tenure")
 
@@ -52,7 +54,9 @@ class Settings(Generic[T]):
         self.stale = True
         """The value may be old: no server can be reached, or the settings were deleted."""
         self._core, self._default, self._parse = core, default, parse
-        self._file, self._on_change = file, on_change
+        self._file = file
+        self._on_change = functools.partial(_call_on_change, key, on_change)
+        self._notify: Callable[[T], None] = self._on_change
         core.followers.add(self)
 
     def __repr__(self) -> str:
@@ -60,6 +64,7 @@ class Settings(Generic[T]):
 
     def follow(self) -> None:
         """Follows the changes in the background of this process."""
+        self._notify = in_this_hub(self._on_change)
         self._core.background.spawn(_follow(weakref.ref(self), self._core))
 
     def _apply(self, version: int, content: bytes, revision: Optional[int] = None) -> bool:
@@ -87,12 +92,16 @@ class Settings(Generic[T]):
             except OSError as error:
                 log.warning("settings %s: the file cannot be written: %s", self.key, error)
         self.value, self.version = value, version
-        if self._on_change is not None:
-            try:
-                self._on_change(value)
-            except Exception:
-                log.exception("settings %s: on_change has failed", self.key)
+        self._notify(value)
         return True
+
+
+def _call_on_change(key: str, on_change: Optional[Callable[[Any], object]], value: object) -> None:
+    if on_change is not None:
+        try:
+            on_change(value)
+        except Exception:
+            log.exception("settings %s: on_change has failed", key)
 
 
 def settings(

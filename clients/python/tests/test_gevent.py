@@ -1,0 +1,92 @@
+"""Programs that gevent has patched."""
+
+from __future__ import annotations
+
+import pytest
+from conftest import Programs
+
+PATCH = "from gevent import monkey; monkey.patch_all()\n"
+IMPORT = "import os, sys, time, sitecustomize, patience, tenure; name = sys.argv[1]\n"
+STARTS = {
+    "before the import": PATCH + IMPORT,
+    "after the import": IMPORT + PATCH,
+    "after the first use": IMPORT + "early = tenure.settings(name + '-early', 0)\n" + PATCH,
+}
+
+
+def run(programs: Programs, name: str, text: str, start: str = "before the import") -> str:
+    environment = programs.environment
+    # A host name needs a resolver, which gevent also replaces.
+    address = environment["TENURE_ENDPOINTS"]
+    environment["TENURE_ENDPOINTS"] = address.replace("127.0.0.1", "localhost")
+    # Extend the path later, or `sitecustomize.py` would import the client before the patch.
+    path = environment.pop("PYTHONPATH").split(":")
+    setup = f"import sys; sys.path[:0] = {path}; sys.modules.pop('sitecustomize', None)\n"
+    return programs.run("-W", "ignore", "-c", setup + STARTS[start] + text, name)
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_renewals_continue_during_a_blocking_call(
+    programs: Programs, name: str, start: str
+) -> None:
+    text = """
+def outlive(lease):
+    # Like a database driver, the original `sleep` never lets another greenlet run.
+    patched, time.sleep = time.sleep, monkey.get_original("time", "sleep")
+    patience.outlive(lease)
+    time.sleep = patched
+    print("kept")
+with tenure.lock(name, ttl=patience.LONG) as held:
+    outlive(held._session._lease)
+tenure.once(name, lambda attempt: outlive(attempt._lease), ttl=patience.LONG)
+tenure.enqueue(name, "")
+def handle(job):
+    outlive(job._lease)
+    worker.stop()
+worker = tenure.worker(name, handle, visibility=patience.LONG)
+worker._check_connection = lambda: iter(())  # A jump of the clock would look like an outage.
+worker.run()
+"""
+    assert run(programs, name, text, start) == "kept\n" * 3
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_a_forked_child_follows_settings(programs: Programs, name: str, start: str) -> None:
+    text = """
+seen = []
+settings = tenure.settings(name, 0, on_change=seen.append)
+child = os.fork()
+time.sleep, patched = monkey.get_original("time", "sleep"), time.sleep
+if child:
+    tenure.Client().change("configs:publish", {"key": name, "content": "1"})
+patience.until(lambda: settings.value == 1)
+time.sleep = patched
+os.write(1, b"%r" % patience.until(lambda: seen))
+if child:
+    os.waitpid(child, 0)
+"""
+    assert run(programs, name, text, start) == "[1][1]"
+
+
+def test_on_change_runs_among_the_greenlets_of_the_program(programs: Programs, name: str) -> None:
+    text = """
+import gevent.queue
+hubs = gevent.queue.Queue()
+settings = tenure.settings(name, 0, on_change=lambda _: hubs.put(gevent.get_hub()))
+tenure.Client().change("configs:publish", {"key": name, "content": "1"})
+print(hubs.get() is gevent.get_hub())
+"""
+    assert run(programs, name, text) == "True\n"
+
+
+def test_the_background_disturbs_neither_asyncio_nor_subprocess(
+    programs: Programs, name: str
+) -> None:
+    text = """
+import asyncio, subprocess
+settings = tenure.settings(name, 0)
+asyncio.run(asyncio.sleep(0))
+count_threads = lambda: os.write(1, b"%d" % len(os.listdir("/proc/self/task")))
+subprocess.run("true", preexec_fn=count_threads)
+"""
+    assert run(programs, name, text) == "1"
