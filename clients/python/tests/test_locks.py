@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import math
 import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Coroutine, List
+from typing import Any, AsyncGenerator, Coroutine, Iterator, List
 
 import pytest
 import tenure
@@ -141,16 +142,91 @@ def test_a_block_may_be_left_by_another_task(server: Server, name: str) -> None:
     run(test())
 
 
-def test_blocks_may_be_left_by_other_threads(client: tenure.Client, name: str) -> None:
-    """FastAPI exits a `with` block in another thread, for a dependency that has a `yield`."""
-    card = client.lock(name, permits=1, of=2)
+@pytest.mark.parametrize("form", ["with", "stack", "acquire"])
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_generator_releases_its_own_grant(
+    client: tenure.Client, name: str, form: str, moves: bool
+) -> None:
+    """FastAPI may resume a dependency that has a `yield` in another thread."""
+    lock = client.lock(name, permits=1, of=3, ttl=LONG)
 
-    meet = threading.Barrier(2)  # Each thread enters one block.
-    with ThreadPoolExecutor(2) as threads:
-        list(threads.map(lambda _: (meet.wait(), card.__enter__()), "ab"))
-    card.__exit__(None)
-    card.__exit__(None)
-    client.lock(name, permits=2, of=2).acquire().release()
+    def dependency() -> Iterator[tenure.Grant]:
+        if form == "with":
+            with lock as held:
+                yield held
+        elif form == "stack":
+            with contextlib.ExitStack() as stack:
+                yield stack.enter_context(lock)
+        else:
+            yield lock.acquire()
+            lock.release()
+
+    users = [dependency() for _ in range(3)]
+    with ThreadPoolExecutor(1) as thread:
+        grants = [thread.submit(one.__next__).result() if moves else next(one) for one in users]
+    next(users[1], None)
+    assert [held.lost for held in grants] == [False, True, False]
+    for one in users:
+        next(one, None)
+    client.lock(name, permits=3, of=3).acquire().release()
+
+
+def test_async_blocks_of_one_task_may_end_in_any_order(server: Server, name: str) -> None:
+    async def test() -> None:
+        async with tenure.AsyncClient(server.address) as client:
+            lock = client.lock(name, shared=True, ttl=LONG)
+
+            async def stream() -> AsyncGenerator[tenure.AsyncGrant, None]:
+                async with lock as held:
+                    yield held
+
+            generator, stack = stream(), contextlib.AsyncExitStack()
+            first, second = await generator.__anext__(), await stack.enter_async_context(lock)
+            async with lock as third:
+                await generator.aclose()
+                assert first.lost and not second.lost
+                await stack.aclose()
+                assert second.lost and not third.lost
+
+    run(test())
+
+
+def test_a_thread_releases_only_what_it_has_acquired(client: tenure.Client, name: str) -> None:
+    lock = client.lock(name, permits=1, of=2, ttl=LONG)
+    with ThreadPoolExecutor(1) as thread:
+        mine, other = lock.acquire(), thread.submit(lock.acquire).result()
+        lock.release()
+        with pytest.raises(tenure.Invalid, match="this thread"):
+            lock.release()
+        assert mine.lost and not other.lost
+        thread.submit(lock.release).result()
+
+
+def test_a_task_releases_only_what_it_has_acquired(server: Server, name: str) -> None:
+    async def test() -> None:
+        async with tenure.AsyncClient(server.address) as client:
+            lock = client.leader(name, ttl=LONG)
+
+            async def stranger() -> None:
+                await lock.release()
+
+            held = await asyncio.wait_for(lock.acquire(), SOON)
+            with pytest.raises(tenure.Invalid):
+                await asyncio.ensure_future(stranger())
+            await asyncio.shield(lock.release())
+            assert held.lost
+
+    run(test())
+
+
+def test_a_second_entry_without_a_block_is_refused(client: tenure.Client, name: str) -> None:
+    lock = client.lock(name, permits=1, of=2, ttl=LONG)
+    first = lock.__enter__()
+    with pytest.raises(tenure.Invalid, match="without `with`"):
+        lock.__enter__()
+    with lock as second:
+        lock.__exit__(None, None, None)
+        assert first.lost and not second.lost
 
 
 def test_a_task_that_is_cancelled_while_it_releases_still_does(server: Server, name: str) -> None:

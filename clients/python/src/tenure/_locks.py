@@ -4,7 +4,7 @@ An exclusive holder can publish a value, such as its address. Then it is a leade
 
 A caller that stops waiting leaves the queue, and a lock that it was granted meanwhile is released.
 Each entry of a block has its own grant, so leaving a block never releases a grant that another
-block has acquired since.
+block has acquired: see `_owners.py`.
 
 A process may still believe that it holds a lock that it has lost: see `_lease.py`. So have the
 token checked where the damage would happen: `client.put("report", text, lock=held)`.
@@ -12,18 +12,19 @@ token checked where the damage would happen: `client.put("report", text, lock=he
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
+import os
 import secrets
 import sys
-import threading
 from dataclasses import dataclass
-from typing import Dict, List, Optional, Type, TypeVar
+from typing import Any, Coroutine, Dict, List, Optional, Type, TypeVar
 
 from ._core import Core, Json, milliseconds, read_payload
+from ._databases import open_transaction, refuse_transaction
 from ._errors import Error, HeldError, Invalid, Lost, NotFound, RefusedError, Unavailable, Unknown
 from ._lease import Lease
+from ._owners import Block, BlockExit, Caller
 from ._requests import Request
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start, start_with
 from ._session import end as end_session
@@ -33,6 +34,7 @@ log = logging.getLogger("tenure")
 
 RETRY_PAUSE = 0.3
 WAITS = ("wait_ms", "forever")
+_STALE_READ = "the next holder could read old data"
 
 
 class GrantBase(HasCore):
@@ -41,7 +43,7 @@ class GrantBase(HasCore):
     def __init__(self, lock: LockBase, session: SessionBase, owner: Json, response: Json) -> None:
         self._core, self._session = lock._core, session
         self._shares_session = lock._session is not None
-        self._owner = owner
+        self._owner, self._allow_transaction = owner, lock._allow_transaction
         self._released = False
         self.name = lock.name
         self.token = int(response["token"])
@@ -98,6 +100,13 @@ def release(held: GrantBase) -> Steps[None]:
     if held._holding.is_taken and not held._shares_session:
         abandon(session)
     held.check()
+    if not held._allow_transaction and (alias := open_transaction()):
+        log.warning(
+            "`%s` is released before the open transaction of Django's database `%s` ends, so %s",
+            held.name,
+            alias,
+            _STALE_READ,
+        )
     held._released = True
     session._holdings.discard(held._holding)
     body = {"name": held.name, "token": held.token, "session": session.id, **held._owner}
@@ -141,27 +150,6 @@ class AsyncGrant(GrantBase):
 H = TypeVar("H", bound=GrantBase)
 
 
-class Entries:
-    """Tracks the grant of each open `with` block. Threads and tasks may share a lock object."""
-
-    def __init__(self) -> None:
-        self._held: Dict[object, List[GrantBase]] = {}
-
-    def push(self, context: object, held: GrantBase) -> None:
-        self._held.setdefault(context, []).append(held)
-
-    def pop(self, context: object) -> GrantBase:
-        if context not in self._held:
-            # FastAPI can exit a dependency's block in a different thread than the one that entered
-            # it, and some test frameworks in a different task. In that case, use the oldest entry.
-            context = next(iter(self._held))
-        mine = self._held[context]
-        held = mine.pop()
-        if not mine:
-            del self._held[context]
-        return held
-
-
 class LockBase(Redirectable):
     """A lock, whether or not it is held."""
 
@@ -175,6 +163,7 @@ class LockBase(Redirectable):
         wait: float = 0,
         session: Optional[SessionBase] = None,
         call: str = "lock",
+        allow_transaction: bool = False,
     ) -> None:
         if session is not None and ttl is not None:
             raise Invalid("use ttl or session, not both: a session has its own ttl")
@@ -182,10 +171,13 @@ class LockBase(Redirectable):
             raise Invalid(f"wait is {wait} s: use 0, a number of seconds, or math.inf")
         self._core, self._session, self._call = core, session, call
         self.name = name
-        self._entries = Entries()
+        self._allow_transaction = allow_transaction
+        # The grant of a plain `__enter__()` call, by process id. Each process may have only one,
+        # because a plain `__exit__()` call could not choose between two.
+        self._entered: Dict[int, GrantBase] = {}
         # The results of `acquire()`. Programs may drop them, as with `threading.Lock`, and still
         # hold the lock for as long as this object exists.
-        self._acquired: List[GrantBase] = []
+        self._acquired: Dict[GrantBase, Caller] = {}
         self._ttl = TTL if ttl is None else ttl
         milliseconds(self._ttl, "ttl")
         self._wait = wait
@@ -195,21 +187,46 @@ class LockBase(Redirectable):
         elif wait:
             self._body["wait_ms"] = milliseconds(wait, "wait")
 
-    def _keep(self, held: H) -> H:
-        self._acquired = [one for one in self._acquired if not one._released] + [held]
+    def _keep(self, held: H, caller: Caller) -> H:
+        for one in self._acquired.copy():
+            if one._released:
+                self._acquired.pop(one, None)
+        self._acquired[held] = caller
         return held
 
+    def _take_own(self) -> GrantBase:
+        """Removes and returns the grant of the caller's last `acquire()`."""
+        for held, caller in reversed(self._acquired.copy().items()):
+            if not held._released and caller.is_current():
+                self._acquired.pop(held, None)
+                return held
+        raise Invalid(
+            f"`{self.name}` is not held by an acquire() of this object in this thread, task or "
+            "generator. To release it elsewhere, use `held = lock.acquire()` and `held.release()`"
+        )
 
-def release_last(lock: LockBase) -> Steps[None]:
-    """Releases the lock that `acquire()` has taken last."""
-    while lock._acquired:
-        held = lock._acquired.pop()
-        if not held._released:
-            return (yield from release(held))
-    raise Invalid(f"`{lock.name}` is not held by an acquire() of this object")
+    def _enter(self, kind: Type[H], block: Optional[Block]) -> Steps[H]:
+        held = yield from acquire(self, kind)
+        if block is not None:
+            block.held = held
+        elif self._entered.setdefault(os.getpid(), held) is not held:
+            yield from leave(held, failed=True)
+            raise Invalid(
+                f"two callers have entered one object for `{self.name}` without `with`, so they "
+                "could release each other's grant. Use `with`, or a new lock object for each caller"
+            )
+        return held
+
+    def _exit(self, held: Optional[GrantBase], failed: bool) -> Steps[None]:
+        held = held or self._entered.pop(os.getpid(), None)
+        if held is None:
+            raise Invalid(f"`{self.name}` is not held by this block")
+        return leave(held, failed)
 
 
 def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
+    if not lock._allow_transaction:
+        refuse_transaction(lock._call, lock.name, _STALE_READ)
     core = lock._core
     # Each acquire is its own owner, so two parts of a program can share a session and still exclude
     # each other.
@@ -282,45 +299,53 @@ def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Steps[N
 
 
 class Lock(LockBase):
-    """A lock for `with` blocks. It is reusable."""
-
-    release = blocking(release_last)
+    """A lock for `with` blocks. Threads, tasks and generators may share it."""
 
     def acquire(self) -> Grant:
         """Acquires the lock without a block. It is held until `release()`, or until the program has
         dropped both this object and the result. If the program ends first, others wait for the
         ttl."""
-        return self._keep(self._core.run(acquire(self, Grant), self._call))
+        return self._keep(self._core.run(acquire(self, Grant), self._call), Caller())
+
+    def release(self) -> None:
+        """Releases the last `acquire()` of this thread, task or generator, or raises `Invalid`."""
+        self._core.run(release(self._take_own()), "release")
 
     def __enter__(self) -> Grant:
-        held = self._core.run(acquire(self, Grant), self._call)
-        self._entries.push(threading.get_ident(), held)
-        return held
+        block = Block.claim(self, sys._getframe(1))
+        return self._core.run(self._enter(Grant, block), self._call)
 
-    def __exit__(self, error: object, *more: object) -> None:
-        held = self._entries.pop(threading.get_ident())
-        self._core.run(leave(held, error is not None))
+    def _leave(self, held: Optional[GrantBase], failed: bool) -> None:
+        self._core.run(self._exit(held, failed))
+
+    __exit__ = BlockExit(_leave)
 
 
 class AsyncLock(LockBase):
-    """A lock for `async with` blocks. It is reusable."""
+    """A lock for `async with` blocks. Threads, tasks and generators may share it."""
 
-    release = awaiting(release_last)
-
-    async def acquire(self) -> AsyncGrant:
+    def acquire(self) -> Coroutine[Any, Any, AsyncGrant]:
         """Acquires the lock without a block. It is held until `release()`, or until the program has
         dropped both this object and the result. If the program ends first, others wait for the
         ttl."""
-        return self._keep(await self._core.run_async(acquire(self, AsyncGrant), self._call))
+        # Identify the caller now, because `asyncio.wait_for` may run the coroutine in a new task.
+        return self._acquire(Caller())
 
-    async def __aenter__(self) -> AsyncGrant:
-        held = await self._core.run_async(acquire(self, AsyncGrant), self._call)
-        self._entries.push(asyncio.current_task(), held)
-        return held
+    async def _acquire(self, caller: Caller) -> AsyncGrant:
+        return self._keep(await self._core.run_async(acquire(self, AsyncGrant), self._call), caller)
 
-    async def __aexit__(self, error: object, *more: object) -> None:
-        held = self._entries.pop(asyncio.current_task())
-        await self._core.run_async(leave(held, error is not None))
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Releases the last `acquire()` of this thread, task or generator, or raises `Invalid`."""
+        return self._core.run_async(release(self._take_own()), "release")
+
+    def __aenter__(self) -> Coroutine[Any, Any, AsyncGrant]:
+        block = Block.claim(self, sys._getframe(1))
+        return self._core.run_async(self._enter(AsyncGrant, block), self._call)
+
+    async def _leave(self, held: Optional[GrantBase], failed: bool) -> None:
+        await self._core.run_async(self._exit(held, failed))
+
+    __aexit__ = BlockExit(_leave)
 
 
 def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority: int) -> Json:
