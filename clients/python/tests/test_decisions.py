@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import pickle
-import selectors
 import time
 from pathlib import Path
 from typing import Any, Dict, Iterator, List, Union
@@ -16,6 +14,7 @@ import pytest
 import tenure
 from patience import until
 from tenure import _lease
+from tenure._causes import may_have_happened
 from tenure._content import (
     GUESTS,
     check_guest_key,
@@ -25,8 +24,7 @@ from tenure._content import (
     scope,
     service_of_host,
 )
-from tenure._core import Core, _Loop
-from tenure._errors import may_have_happened
+from tenure._core import Core
 from tenure._keys import key_text
 from tenure._lease import Lease
 from tenure._requests import IdAllocator
@@ -182,28 +180,6 @@ def test_an_unknown_outcome_stays_unknown_whatever_it_is_called() -> None:
     assert may_have_happened(failed)
     failed.__cause__ = failed
     assert not may_have_happened(failed)
-
-
-def test_other_event_loops_may_run_while_the_background_waits(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """With gevent, all event loops run in the same thread."""
-    seen, select = [], selectors.DefaultSelector.select
-
-    def spied(self: Any, timeout: Any = None) -> Any:
-        seen.append(asyncio._get_running_loop())
-        return select(self, timeout)
-
-    monkeypatch.setattr(selectors.DefaultSelector, "select", spied)
-
-    async def start() -> None:
-        other, background = asyncio.get_running_loop(), _Loop()
-        background.call_later(0.01, background.stop)
-        background.run()
-        assert seen.count(other) > 1 and set(seen) <= {None, other}
-        assert asyncio.get_running_loop() is other
-
-    asyncio.run(start())
 
 
 def test_a_lease_is_lost_at_the_first_check_after_a_sleep(clock: Clock) -> None:

@@ -11,7 +11,7 @@ A change ends in one of four ways:
 
 from __future__ import annotations
 
-from typing import Any, Mapping, Optional, Set
+from typing import Any, Mapping, Optional
 
 
 class Error(Exception):
@@ -28,6 +28,11 @@ class Unavailable(Error, ConnectionError):
 
 class Unknown(Error, TimeoutError):
     """The call was sent, and no response came. It may have happened."""
+
+
+class Retryable(Error):
+    """Raise this in the work of `once` if nothing was done, so that the next caller runs it again.
+    Its causes are ignored, even a timeout."""
 
 
 class Lost(Error):
@@ -142,20 +147,6 @@ class TooMuch(RefusedError):
 
 class Denied(RefusedError):
     """The user lacks the permission, or the login failed."""
-
-
-def may_have_happened(error: Optional[BaseException]) -> bool:
-    """Whether this error was caused by a call with an unknown outcome."""
-    # `raise error from error` creates a cycle.
-    seen: Set[int] = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        if isinstance(error, Unknown):
-            return True
-        if isinstance(error, RefusedError) and error.outcome in ("unknown", "applied"):
-            return True
-        error = error.__cause__
-    return False
 
 
 _CLASSES = {

@@ -13,8 +13,10 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import sys
 from typing import Any, Callable, Literal, Optional, Union
 
+from ._causes import may_have_happened
 from ._core import Core, Json, milliseconds, read_payload
 from ._errors import (
     Error,
@@ -25,7 +27,6 @@ from ._errors import (
     RefusedError,
     Unavailable,
     Unknown,
-    may_have_happened,
     refused,
 )
 from ._keys import Key, key_text
@@ -180,12 +181,13 @@ def once(
     a mistake, such as `user-None`, raises `Invalid`.
     work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
     Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
-    the work counts as done. If it raises, the next caller may try again. Raise `Unknown` if the
-    work may have been done, for example after a timeout: then `on_death` decides.
+    the work counts as done. If it raises, the next caller may try again. But after a timeout, a
+    broken connection, `Lost` or `Unknown`, even as the cause of another error, the work may have
+    been done: then `on_death` decides. Raise `Unknown` or `Retryable` to set the outcome yourself.
     ttl: how soon others notice that this process has died: 1 s to an hour.
     wait: how long to wait while another caller does the work. After that, `InFlight` is raised.
-    on_death: what the next caller gets if this process dies, so that it is unknown whether the work
-    was done. `ask`: `NeedsReconcile`, until someone has checked and decided. `retry`: it does the
+    on_death: what the next caller gets if it is unknown whether the work was done, as after a
+    crash. `ask`: `NeedsReconcile`, until someone has checked and decided. `retry`: it does the
     work, perhaps for the second time. `skip`: the work counts as done, and perhaps never was.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
     days. A later call can extend it, but not shorten it.
@@ -223,11 +225,11 @@ def once(
         if begun["failed"]:
             raise Failed(body["key"], stored["status"], read_payload(stored, "body"))
         return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
-    attempt = begun
+    attempt, outer = begun, sys.exc_info()[1]
     try:
         result = has_run((yield Do(lambda: work(attempt))))
     except BaseException as error:
-        is_failure = isinstance(error, Exception) and not may_have_happened(error)
+        is_failure = attempt._lease.lost() is None and not may_have_happened(error, outer)
         with contextlib.suppress(Error):
             yield from end(attempt, "fail", {"retryable" if is_failure else "unknown": True})
         raise
