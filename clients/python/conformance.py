@@ -10,7 +10,9 @@ import json
 import sys
 import threading
 import time
-from typing import Any, Callable, Dict, List, Optional
+import urllib.error
+import urllib.request
+from typing import Any, Callable, Dict, List, Optional, Tuple
 
 import tenure
 
@@ -74,6 +76,36 @@ def once_json(a: Args) -> Any:
     return {"result": done.result, "ran": done.ran}
 
 
+class WorkError(Exception):
+    """An ordinary error of an application."""
+
+
+def post(a: Args, effect_key: str) -> Tuple[str, int]:
+    """Calls the provider, and returns its body and status."""
+    request = urllib.request.Request(a["url"], b"", {"Effect-Key": effect_key})
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        try:
+            response = opener.open(request, timeout=timeout(a))
+        except urllib.error.HTTPError as refusal:
+            response = refusal
+        with response:
+            return response.read().decode(), response.status
+    except Exception as error:
+        raise WorkError("the charge has failed") from error
+
+
+def once_charge(a: Args) -> Any:
+    def work(attempt: tenure.Attempt) -> str:
+        body, status = post(a, attempt.effect_key)
+        if not 200 <= status < 300:
+            raise WorkError(f"the provider responded with {status}")
+        return body
+
+    done = client.once(a["key"], work, ttl=600, on_death=a.get("on_death", "ask"))
+    return {"result": done.result, "ran": done.ran}
+
+
 class Work:
     """A worker in a thread, with the bodies of the jobs that it has done."""
 
@@ -99,7 +131,7 @@ class Work:
 
 
 @functools.cache
-def shop() -> Any:
+def shop(on_death: Any, profile: Any, has_caller: bool) -> Any:
     """A web service with one route."""
     import flask
 
@@ -108,21 +140,30 @@ def shop() -> Any:
     @app.post("/pay")
     @client.idempotent(
         key=lambda request: request.headers["Idempotency-Key"],
-        caller=lambda request: request.headers["X-User"],
+        caller=(lambda request: request.headers["X-User"]) if has_caller else None,
+        on_death=on_death,
+        profile=profile,
     )
     def pay() -> Any:
-        time.sleep(float(flask.request.headers["X-Work"]))
-        return flask.request.get_data(), int(flask.request.headers["X-Status"])
+        a = flask.request.environ["scenario.args"]
+        time.sleep(a.get("work_ms", 0) / 1000)
+        if "url" not in a:
+            return flask.request.get_data(), a["status"]
+        try:
+            return post(a, tenure.effect_key())
+        except WorkError as error:
+            return str(error), 500
 
     return app
 
 
 def idempotent(a: Args) -> Any:
-    headers = {"X-User": a["caller"], "X-Status": str(a["status"])}
-    headers["X-Work"] = str(a.get("work_ms", 0) / 1000)
+    headers = {"X-User": a["caller"]} if "caller" in a else {}
     if "key" in a:
         headers["Idempotency-Key"] = a["key"]
-    response = shop().test_client().post("/pay", headers=headers, data=a["body"])
+    browser = shop(a.get("on_death"), a.get("profile"), "caller" in a).test_client()
+    environ = {"scenario.args": a}
+    response = browser.post("/pay", headers=headers, data=a["body"], environ_overrides=environ)
     replayed = response.headers.get("Idempotent-Replayed") == "true"
     return {"status": response.status_code, "body": response.text, "replayed": replayed}
 
@@ -144,6 +185,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "counter.add": lambda a: {"value": client.add(a["name"], a["by"], timeout=timeout(a))},
     "txn": txn,
     "once": once,
+    "once.charge": once_charge,
     "once.json": once_json,
     "idempotent": idempotent,
     "enqueue": lambda a: {"id": client.enqueue(a["queue"], a["body"])},
@@ -192,6 +234,8 @@ def run(call: Args) -> Any:
     except tenure.RefusedError as error:
         facts = {"kind": "refused", "code": error.code, "facts": dict(error.facts)}
         return {"error": {**facts, "detail": error.detail}}
+    except WorkError as error:
+        return {"error": {"kind": "work", "detail": f"{error}: {error.__cause__!r}"}}
     except tenure.Failed as error:
         output = (error.output or b"").decode()
         return {"error": {"kind": "failed", "status": error.status, "output": output}}

@@ -7,8 +7,10 @@ import functools
 import json
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, AsyncIterator, Callable, Dict, Iterator, List, NamedTuple, Optional, Union
 
+import anyio.to_thread
 import django.http
 import django.test
 import django_site
@@ -16,13 +18,14 @@ import fastapi
 import fastapi.responses
 import fastapi.testclient
 import flask
+import httpx
 import pytest
 import tenure
 import werkzeug
 from conftest import HERE, Server
 from django.utils.decorators import method_decorator
 from django.views import View
-from patience import SOON
+from patience import LONG, SOON, until
 from starlette.applications import Starlette
 from starlette.routing import Route, Router
 from tenure._steps import Pause
@@ -533,6 +536,106 @@ def test_a_retry_waits_for_the_first_response(
     assert shop.inside.wait(SOON)
     assert (app.test_client().post("/pay").json, shop.paid) == ({"payment": 1}, ["card"])
     first.join()
+
+
+@pytest.mark.parametrize("framework, waiters", [("flask", 4), ("fastapi", 2)])
+def test_waiting_retries_leave_threads_for_other_requests(
+    client: tenure.Client, shop: Shop, name: str, framework: str, waiters: int
+) -> None:
+    app: Any = flask.Flask("shop") if framework == "flask" else fastapi.FastAPI()
+    idempotent = client.idempotent(key=lambda _: "1", caller=lambda _: name, wait=LONG)
+    app.post("/pay")(idempotent(lambda: shop.pay("card")))
+
+    async def post() -> Any:
+        if framework == "flask":
+            return await asyncio.wrap_future(pool.submit(app.test_client().post, "/pay"))
+        return await httpx.AsyncClient(transport=httpx.ASGITransport(app)).post("http://shop/pay")
+
+    async def flood() -> List[int]:
+        anyio.to_thread.current_default_thread_limiter().total_tokens = 8
+        requests = [asyncio.ensure_future(post()) for _ in range(12)]
+        await asyncio.to_thread(until, lambda: sum(one.done() for one in requests) >= 11 - waiters)
+        shop.go_on.set()
+        return sorted(one.status_code for one in await asyncio.gather(*requests))
+
+    shop.go_on.clear()
+    with ThreadPoolExecutor(8) as pool:
+        assert asyncio.run(flood()) == [200] * (1 + waiters) + [409] * (11 - waiters)
+    assert shop.paid == ["card"]
+
+
+def route(framework: str, idempotent: Any, work: Callable[[bytes], int]) -> django_site.Post:
+    """Serves `POST /pay`. `work` gets the raw body, and returns the status."""
+    if framework == "flask":
+        app = flask.Flask("shop")
+        app.post("/pay")(idempotent(lambda: ("", work(flask.request.get_data()))))
+        return django_site.wsgi(app)
+    if framework == "fastapi":
+
+        async def pay(request: fastapi.Request) -> Any:
+            return fastapi.Response(status_code=work(await request.body()))
+
+        api = fastapi.FastAPI()
+        api.post("/pay")(idempotent(pay))
+        return django_site.asgi(api)
+    view = idempotent(lambda request: django.http.HttpResponse(status=work(request.body)))
+    return django_site.serve("pay", view, [], framework.split()[1])
+
+
+FRAMEWORKS = ["flask", "fastapi", "django wsgi", "django asgi", "django test"]
+
+
+@pytest.mark.parametrize("key", ["/events/0/id", "X-Event"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_only_a_success_ends_a_webhook_event(
+    client: tenure.Client, name: str, framework: str, key: str
+) -> None:
+    def deliver(status: int, id: object = 7, path: str = "/pay") -> int:
+        body = json.dumps({"events": [{"id": id}], "status": status}).encode()
+        return post(path, body, {"X-Event": str(id)}).status
+
+    caller = (lambda request: "guest") if key == "X-Event" else None
+    idempotent = client.idempotent(profile="webhook", key=key, caller=caller, service=name)
+    post = route(framework, idempotent, lambda body: json.loads(body)["status"])
+    assert [deliver(one) for one in (400, 302, 500, 201, 202)] == [400, 302, 500, 201, 201]
+    assert [deliver(202, id=8), deliver(202, path="/pay?shop=2")] == [202, 202]
+    assert {deliver(200, id) for id in (None, "undefined", True, {"a": 1})} == {400}
+    assert {post("/pay", body, {}).status for body in (b"", b"[]", b"7", b"\xff")} == {400}
+
+
+@pytest.mark.parametrize(
+    "given, wrong",
+    [
+        ({}, "caller"),
+        ({"profile": "hook"}, "profile"),
+        ({"profile": "webhook", "on_death": "ask"}, "on_death"),
+    ],
+)
+def test_wrong_options_fail_at_the_start(client: tenure.Client, given: Any, wrong: str) -> None:
+    with pytest.raises(tenure.Invalid, match=f"{wrong} is"):
+        client.idempotent(**given)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_any_result_of_an_operator_is_a_valid_response(
+    client: tenure.Client, name: str, framework: str
+) -> None:
+    post = route(framework, client.idempotent(caller=lambda _: "ann", service=name), lambda _: 500)
+    invalid = {"Content-Length": "99", "Transfer-Encoding": "chunked", "a b": "c", "d": "€"}
+    headers = [{"name": header, "value": value} for header, value in invalid.items()]
+    for result, status, body in [
+        ({}, 200, b""),
+        *(({"status": one, "body": "paid"}, 200, b"paid") for one in (0, 101, 600)),
+        *(({"status": one, "body": "paid"}, one, b"") for one in (204, 304)),
+        ({"status": 299, "body": "paid", "headers": headers}, 299, b"paid"),
+    ]:
+        key = uuid.uuid4().hex
+        assert post("/pay", b"", {"Idempotency-Key": key}).status == 500
+        record = {"scope": f"{name} ann POST /pay", "key": key}
+        client.change("idempotency:reconcile", {**record, "complete": result})
+        retry = post("/pay", b"", {"Idempotency-Key": key})
+        assert (retry.status, retry.body) == (status, body)
+        assert not any(value in retry.header(one.lower()) for one, value in invalid.items())
 
 
 def test_a_form_whose_csrf_token_is_refused_runs_again(client: tenure.Client, name: str) -> None:

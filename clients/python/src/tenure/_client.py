@@ -14,6 +14,7 @@ from typing import (
     Dict,
     Generic,
     Iterator,
+    List,
     Literal,
     Optional,
     Sequence,
@@ -23,7 +24,7 @@ from typing import (
     Union,
 )
 
-from . import _kv, _locks, _once, _queue, _reserve, _session, _settings
+from . import _core, _kv, _locks, _once, _queue, _reserve, _session, _settings
 from ._core import Core, payload
 from ._errors import Invalid
 from ._http import locate
@@ -38,6 +39,9 @@ from ._steps import Redirectable, awaiting, blocking
 
 # Half of the time for which the server remembers the response to a request id.
 TIMEOUT_MAX = 300.0
+# `tenure.testing` sets this variable for child processes. It lists the test's server, and then the
+# other addresses that the test allows. The command line warns about unknown `TENURE_*` names.
+TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS"
 
 L = TypeVar("L", bound=LockBase)
 W = TypeVar("W", bound=WorkerBase)
@@ -84,6 +88,10 @@ class ClientBase(Redirectable, Generic[L, W]):
         members = [_url(one, "https" if cacert or cert else "http") for one in _names(endpoints)]
         if not members:
             raise Invalid("endpoints is empty: name at least one member, such as 127.0.0.1:2379")
+        allowed = addresses(env.get(TEST_ENDPOINTS, ""))
+        if allowed and _core.redirect is None and not is_allowed(members, allowed):
+            members = [_url(allowed[0], "http")]
+            namespace = user = token = None
         is_secure = any(member.startswith("https:") for member in members)
         # Plain HTTP needs no certificates, and loading them takes time.
         tls = _tls(cacert, cert, key) if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -108,6 +116,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         of: Optional[int] = None,
         priority: int = 0,
         session: Optional[SessionBase] = None,
+        allow_transaction: bool = False,
     ) -> L:
         """Returns a lock to use in a `with` block:
 
@@ -122,9 +131,19 @@ class ClientBase(Redirectable, Generic[L, W]):
         permits, of: takes some of the permits of the lock, for example 1 of 4.
         priority: waiters with a higher priority are served first.
         session: the session that holds the lock. By default, the lock gets its own.
+        allow_transaction: allows the lock inside a Django transaction, although it ends before the
+            commit. By default, this raises `Invalid`.
         """
         body = _locks.lock_body(shared, permits, of, priority)
-        return self._lock(self._core, name, body, ttl=ttl, wait=wait, session=session)
+        return self._lock(
+            self._core,
+            name,
+            body,
+            ttl=ttl,
+            wait=wait,
+            session=session,
+            allow_transaction=allow_transaction,
+        )
 
     def leader(
         self,
@@ -134,6 +153,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         ttl: Optional[float] = None,
         wait: float = math.inf,
         priority: int = 0,
+        allow_transaction: bool = False,
     ) -> L:
         """Returns a lock whose holder is the leader. Other candidates wait to take over:
 
@@ -142,9 +162,18 @@ class ClientBase(Redirectable, Generic[L, W]):
 
         value: what `get_leader` returns to others, such as an address.
         ttl: how soon another candidate takes over if this process dies. The default is 15 s.
+        allow_transaction: as in `lock`.
         """
         body = {**payload("value", value), "priority": priority}
-        return self._lock(self._core, name, body, ttl=ttl, wait=wait, call="leader")
+        return self._lock(
+            self._core,
+            name,
+            body,
+            ttl=ttl,
+            wait=wait,
+            call="leader",
+            allow_transaction=allow_transaction,
+        )
 
     def worker(
         self,
@@ -172,15 +201,16 @@ class ClientBase(Redirectable, Generic[L, W]):
     def idempotent(
         self,
         *,
-        caller: Callable[[Any], object],
-        key: Optional[Callable[[Any], object]] = None,
+        caller: Optional[Callable[[Any], object]] = None,
+        key: Union[str, Callable[[Any], object], None] = None,
         service: Optional[str] = None,
         ttl: float = ATTEMPT_TTL,
         wait: float = WAIT,
         retention: float = RETENTION,
         key_retention: float = KEY_RETENTION,
         max_body: int = MAX_BODY,
-        on_death: Literal["ask", "retry"] = "ask",
+        on_death: Optional[Literal["ask", "retry"]] = None,
+        profile: Optional[Literal["webhook"]] = None,
     ) -> Rule:
         """A decorator for handlers of Flask, Django and FastAPI, below the route. If a request is
         repeated with the same key, it does not run again, and gets the first response:
@@ -195,7 +225,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         caller: returns the id of the user, after your login has checked it. `None` is refused with
         401. Return `guest` for users without a login: their keys need 16 random characters. In
         FastAPI, this can also be `Depends(...)`.
-        key: reads the key of a request. The default is the header `Idempotency-Key`.
+        key: the name of a header, a pointer into a JSON body such as `/id`, or a function of the
+        request. The default is the header `Idempotency-Key`.
         service: the name of the service, the same in all of its processes (`TENURE_SERVICE`). The
         default is the host name of the request, or the name of this program if that is an address.
         ttl: how soon others notice that a process has died during a request.
@@ -203,12 +234,14 @@ class ClientBase(Redirectable, Generic[L, W]):
         retention: how many seconds a response is stored, or `math.inf`.
         key_retention: how many seconds the key is remembered, even after its response is gone.
         max_body: the largest request body in bytes. Larger ones get 413.
-        on_death: what a retry gets if the outcome is unknown. `ask`: it is refused, until someone
-        has checked whether the work was done, and decided. `retry`: it runs.
+        on_death: what a retry gets if the outcome is unknown. `ask`, the default: it is refused,
+        until someone has checked whether the work was done, and decided. `retry`: it runs.
+        profile: `webhook` is for events that a provider repeats until it gets 2xx. Only a 2xx is
+        stored, and otherwise the next delivery runs. The content is not compared, and `caller` is
+        optional.
         """
-        return Rule(
-            self, caller, key, service, ttl, wait, retention, key_retention, max_body, on_death
-        )
+        limits = (ttl, wait, retention, key_retention, max_body)
+        return Rule(self, caller, key, service, *limits, on_death, profile)
 
 
 class Client(ClientBase[Lock, Worker]):
@@ -302,6 +335,15 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
 
     async def __aexit__(self, *error: object) -> None:
         await self.close()
+
+
+def addresses(endpoints: Union[str, Sequence[str]]) -> List[str]:
+    """Returns each endpoint as `host:port`."""
+    return [name.rpartition("://")[2].rstrip("/") for name in _names(endpoints)]
+
+
+def is_allowed(members: List[str], allowed: List[str]) -> bool:
+    return all(address in allowed for address in addresses(members))
 
 
 def _names(endpoints: Union[str, Sequence[str]]) -> Iterator[str]:

@@ -68,6 +68,18 @@ def key_in(given: str) -> str:
     return key
 
 
+def key_in_json(body: bytes, pointer: str) -> Optional[str]:
+    """Returns the string or number at a JSON pointer, such as `/data/id`."""
+    try:
+        value = json.loads(body, parse_int=str, parse_float=str)
+        for part in pointer.split("/")[1:]:
+            name = part.replace("~1", "/").replace("~0", "~")
+            value = value[int(name) if isinstance(value, list) else name]
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return None
+    return value if isinstance(value, str) else None
+
+
 def check_guest_key(key: str) -> None:
     """Callers without a login share one scope, so their keys must be random."""
     if len(key) < GUEST_KEY_MIN or len(set(re.findall("[A-Za-z0-9]", key))) < 4:

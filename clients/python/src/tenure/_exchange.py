@@ -80,6 +80,7 @@ class Exchange:
         self.is_finished = False
         self.effect_key = ""
         self.has_forgery_token = False
+        self.stores_only_success = False
         self.replay: Optional[Response] = None
         """The stored response to send to the client, if this request is a replay."""
         self.head: Optional[Response] = None
@@ -254,6 +255,8 @@ class Exchange:
                 return "fail", {"nothing_ran": True}
             if head.status == 408 or head.status >= 500:
                 return unknown
+            if self.stores_only_success and not 200 <= head.status < 300:
+                return "fail", {"nothing_ran": True}
         is_rolled_back = head.status < 400 and self._uncommitted
         if not is_complete or is_rolled_back or self._size < (self.length or 0):
             return unknown

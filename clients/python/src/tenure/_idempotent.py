@@ -18,22 +18,25 @@ import base64
 import contextlib
 import functools
 import inspect
+import math
 import os
 import secrets
 import sys
 import typing
 import uuid
 from dataclasses import dataclass
-from typing import Any, Callable, Dict, Optional, Tuple, TypeVar, Union, cast
+from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar, Union, cast
 
 from ._content import (
     ALGORITHM,
     GUESTS,
+    Field,
     check_guest_key,
     fingerprint,
     has_forgery_token,
     is_placeholder,
     key_in,
+    key_in_json,
     scope,
     service_of_host,
 )
@@ -49,6 +52,8 @@ from ._steps import Do, HasCore, Pause, Steps
 from ._web import Adapter, Django, Starlette, adapter_for, install
 
 F = TypeVar("F", bound=Callable[..., Any])
+# A request body, or the fields of a form that was already parsed.
+Content = Union[bytes, List[Field]]
 
 TTL = 60.0
 WAIT = 10.0
@@ -65,6 +70,11 @@ BLOCKS_LOOP = (
     "a plain function with @idempotent was called on the event loop, and would block it forever: "
     "declare it with `async def`, or put @idempotent directly below the route"
 )
+# How many retries may wait under WSGI, where the size of the thread pool is unknown.
+WSGI_WAITERS_MAX = 4
+
+# The retries that occupy a thread while they wait, oldest first.
+_waiters: List[Call] = []
 
 
 @dataclass
@@ -73,16 +83,28 @@ class Rule:
 
     client: HasCore
     caller: Any
-    key: Optional[Callable[[Any], object]]
+    key: Union[str, Callable[[Any], object], None]
     service: Optional[str]
     ttl: float
     wait: float
     retention: float
     key_retention: float
     max_body: int
-    on_death: str
+    on_death: Optional[str]
+    profile: Optional[str]
 
     def __post_init__(self) -> None:
+        if self.profile not in (None, "webhook"):
+            raise Invalid(f"profile is `{self.profile}`: use webhook, or leave it out")
+        self.is_webhook = self.profile == "webhook"
+        if self.caller is None:
+            if not self.is_webhook:
+                raise Invalid("caller is missing: pass a function that returns the user's id")
+            self.caller = lambda request: "webhook"
+        if self.on_death is None:
+            self.on_death = "retry" if self.is_webhook else "ask"
+        if self.is_webhook and self.on_death != "retry":
+            raise Invalid(f"on_death is `{self.on_death}`, but webhooks always retry: leave it out")
         if self.on_death not in ("ask", "retry"):
             raise Invalid(f"on_death is `{self.on_death}`: use ask or retry")
         if not self.max_body > 0:
@@ -303,45 +325,47 @@ class Call:
         """Returns the response to a request that must not run. Otherwise the exchange has an
         attempt afterwards, unless the request has no key and needs none."""
         rule, request = self.rule, adapter.request
-        if rule.key is None:
-            given = next(
-                (request.headers[one] for one in KEY_HEADERS if one in request.headers), None
-            )
-        else:
-            given = yield from self._read(adapter, exchange, rule.key)
+        given = yield from self._read_key(adapter, exchange)
+        if isinstance(given, Response):
+            return given
         if given is None:
             if request.method not in UNSAFE:
                 return None
-            return problem(400, "key-missing", "new-key", KEY_MISSING)
+            is_named = isinstance(rule.key, str)
+            detail = f"this request needs a key in `{rule.key}`" if is_named else KEY_MISSING
+            return problem(400, "key-missing", "new-key", detail)
         caller = yield from self._read_caller(adapter, exchange)
         try:
             key = key_in(str(given))
             if rule.key is not None and is_made_by_mistake(key):
                 raise ValueError("the key was built from a missing value or from an object")
-            if caller is not None and caller.lower() in GUESTS:
+            if caller is not None and caller.lower() in GUESTS and not rule.is_webhook:
                 check_guest_key(key)
         except ValueError as error:
             return problem(400, "key-malformed", "new-key", str(error))
         if caller is None:
             detail = "a request with a key needs a known caller"
             return problem(401, "caller-missing", "same-key", detail)
-        exchange.is_claimed = True
-        digest = yield from self._fingerprint(adapter, exchange)
-        if isinstance(digest, Response):
-            return digest
-        path = adapter.target()[0]
+        exchange.is_claimed, exchange.stores_only_success = True, rule.is_webhook
+        content = yield from self._read_content(adapter, exchange)
+        if isinstance(content, Response):
+            return content
+        path, query = adapter.target()
+        # A provider sends an event to each registered URL, and these may differ only in the query.
+        address = f"{path}?{query}" if rule.is_webhook and query else path
         service = (
             rule.service or service_of_host(request.headers.get("host", "")) or self._program()
         )
         body = {
-            "scope": scope(service, caller, request.method, _raw(path)),
+            "scope": scope(service, caller, request.method, _raw(address)),
             "key": key,
-            "fingerprint": {"algorithm": ALGORITHM, "digest": base64.b64encode(digest).decode()},
             "note": _raw(f"{request.method} {path}")[:200].decode(errors="ignore"),
             **rule.options,
         }
+        if not rule.is_webhook:
+            body["fingerprint"] = _fingerprint(adapter, exchange, content)
         try:
-            begun = yield from self._begin(body)
+            begun = yield from self._begin(adapter, exchange, body)
         except Error as error:
             return refusal(error)
         if not isinstance(begun, Attempt):
@@ -356,16 +380,55 @@ class Call:
             return refusal(Unavailable("the request was cancelled before its handler began"))
         return None
 
-    def _begin(self, body: Json) -> Steps[Union[Attempt, Json]]:
-        until, pause = now() + self.rule.wait, PAUSE_MIN
-        while True:
-            try:
-                return (yield from begin(self.core, body))
-            except InFlight:
-                if now() >= until:
-                    raise
-            yield Pause(min(pause, max(until - now(), 0)))
-            pause = min(pause * 2, PAUSE_MAX)
+    def _begin(
+        self, adapter: Adapter, exchange: Exchange, body: Json
+    ) -> Steps[Union[Attempt, Json]]:
+        """Waits while another request has the key. If too many threads wait, the oldest retry gives
+        up, because its client has most likely disconnected."""
+        until, pause, limit = now() + self.rule.wait, PAUSE_MIN, None
+        try:
+            while True:
+                try:
+                    return (yield from begin(self.core, body))
+                except InFlight:
+                    if now() >= until:
+                        raise
+                    if limit is None:
+                        limit = yield from self._waiters_max(adapter, exchange)
+                        if limit < math.inf:
+                            _waiters.append(self)
+                    if limit < math.inf and self not in _waiters[::-1][: int(limit)]:
+                        raise
+                yield Pause(min(pause, max(until - now(), 0)))
+                pause = min(pause * 2, PAUSE_MAX)
+        finally:
+            with contextlib.suppress(ValueError):
+                _waiters.remove(self)
+
+    def _waiters_max(self, adapter: Adapter, exchange: Exchange) -> Steps[float]:
+        """Waiting retries must leave threads for other requests. In FastAPI, even the request that
+        they wait for needs another thread to respond."""
+        if "wsgi.input" in adapter.context:
+            gevent = sys.modules.get("gevent.monkey")
+            return math.inf if gevent and gevent.is_module_patched("time") else WSGI_WAITERS_MAX
+        has_thread = not self.is_async or _is_generator(self.handler)
+        if has_thread and isinstance(adapter, Starlette) and isinstance(exchange, AsgiExchange):
+            return float((yield from self._await(exchange, adapter.thread_pool_size))) / 4
+        # Under ASGI, Django starts a thread for each request.
+        return math.inf
+
+    def _read_key(self, adapter: Adapter, exchange: Exchange) -> Steps[object]:
+        """Returns the key, `None`, or the response to a request whose body cannot be read."""
+        source, headers = self.rule.key, adapter.request.headers
+        if callable(source):
+            return (yield from self._read(adapter, exchange, source))
+        if source is None or not source.startswith("/"):
+            names = KEY_HEADERS if source is None else (source,)
+            return next((headers[name] for name in names if name in headers), None)
+        content = yield from self._read_content(adapter, exchange)
+        if isinstance(content, Response):
+            return content
+        return key_in_json(content, source) if isinstance(content, bytes) else None
 
     def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Steps[Optional[str]]:
         caller = self.caller
@@ -383,7 +446,10 @@ class Call:
         text = str(caller)
         return None if is_placeholder(text) or is_made_by_mistake(text) else text
 
-    def _fingerprint(self, adapter: Adapter, exchange: Exchange) -> Steps[Union[bytes, Response]]:
+    def _read_content(
+        self, adapter: Adapter, exchange: Exchange
+    ) -> Steps[Union[Content, Response]]:
+        """Reads the body, and leaves it for the handler to read."""
         request, limit = adapter.request, self.rule.max_body
         detail = (
             f"a request with a key can have at most {limit} bytes here: `max_body` sets this limit"
@@ -399,12 +465,8 @@ class Call:
         except Incomplete:
             detail = "the request is incomplete: nothing was done"
             return problem(400, "request-unreadable", "same-key", detail)
-        body, fields = (content, None) if isinstance(content, bytes) else (b"", content)
-        if len(body) > limit:
-            return too_large
-        kind, (path, query) = request.headers.get("content-type", ""), adapter.target()
-        exchange.has_forgery_token = has_forgery_token(request.headers.keys(), kind, body, fields)
-        return fingerprint(request.method, _raw(path), query, kind, body, fields)
+        is_too_large = isinstance(content, bytes) and len(content) > limit
+        return too_large if is_too_large else cast(Content, content)
 
     def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Steps[Any]:
         """Calls the user's `key` or `caller` function. A `KeyError`, as from
@@ -434,6 +496,15 @@ class Call:
         """Names the service if the user has not named it and the host is an address."""
         package: str = self.handler.__module__.partition(".")[0]
         return os.path.basename(sys.argv[0]) if package == "__main__" else package
+
+
+def _fingerprint(adapter: Adapter, exchange: Exchange, content: Content) -> Json:
+    request = adapter.request
+    body, fields = (content, None) if isinstance(content, bytes) else (b"", content)
+    kind, (path, query) = request.headers.get("content-type", ""), adapter.target()
+    exchange.has_forgery_token = has_forgery_token(request.headers.keys(), kind, body, fields)
+    digest = fingerprint(request.method, _raw(path), query, kind, body, fields)
+    return {"algorithm": ALGORITHM, "digest": base64.b64encode(digest).decode()}
 
 
 def _is_generator(function: Callable[..., Any]) -> bool:

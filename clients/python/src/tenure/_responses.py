@@ -15,6 +15,7 @@ import re
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import List, Optional, Tuple
+from wsgiref.util import is_hop_by_hop
 
 from ._core import Json, read_payload
 from ._errors import Error, InFlight, Mismatch, NeedsReconcile, NotRetained, RefusedError
@@ -54,12 +55,11 @@ class Response:
 
 def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, Response]:
     """Returns two forms of a stored response: one for the middleware, and one for the client."""
-    result = stored["result"]
-    headers = [(one["name"], one["value"]) for one in result["headers"]]
+    response = _valid_response(stored["result"])
+    headers = response.headers
     headers.append(("idempotent-replayed", "true"))
     headers.append(("age", str(int(stored["finished_ms"]) // 1000)))
     headers.append(("idempotency-first-seen", str(int(stored["first_seen_ms"]) // 1000)))
-    response = Response(result["status"], headers, read_payload(result, "body"))
     if response.header("access-control-allow-origin") not in ("", "*", origin):
         response.headers = [header for header in headers if not _is_cors(header[0])]
     encoding = response.header("content-encoding").lower()
@@ -75,6 +75,21 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, R
         return response, response
     plain = Response(response.status, response.without("content-encoding"), body)
     return plain, response if is_accepted else plain
+
+
+def _valid_response(result: Json) -> Response:
+    """An operator can store any result, and web servers drop the connection if it is not HTTP."""
+    status = result["status"] if 200 <= result["status"] <= 599 else 200
+    headers = [
+        (one["name"], one["value"].strip(" \t"))
+        for one in result["headers"]
+        if re.fullmatch(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+", one["name"])
+        and re.fullmatch(r"[\t -~\x80-\xff]*", one["value"])
+        and one["name"].lower() != "content-length"
+        and not is_hop_by_hop(one["name"])
+    ]
+    body = b"" if status in (204, 205, 304) else read_payload(result, "body")
+    return Response(status, headers, body)
 
 
 def restore(original: Response, head: Response) -> Response:

@@ -483,6 +483,11 @@ class Starlette(Adapter):
 
         return error.status_code if isinstance(error, HTTPException) else 500
 
+    async def thread_pool_size(self) -> float:
+        from anyio import to_thread
+
+        return to_thread.current_default_thread_limiter().total_tokens
+
     def before_handler(self) -> None:
         # Disable `pathsend`: the server would send the file itself, so it could not be stored.
         extensions = dict(self.context.get("extensions") or {})
