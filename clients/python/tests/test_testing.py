@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import pickle
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
 import flask
 import pytest
 import tenure
-from conftest import Programs, Server
+from conftest import HERE, Programs, Server
 from patience import SOON, until
 from tenure import testing
 
@@ -38,6 +40,40 @@ def test_all_clients_use_the_empty_server_and_are_restored(
                 assert test.client.get_leader(name)
     assert dict(os.environ) == before
     assert [one.add(name) for one in (tenure, client)] == [101, 102]
+
+
+def test_a_new_client_reaches_another_server_only_if_the_test_allows_it(
+    server: Server, client: tenure.Client, name: str
+) -> None:
+    def add_in_a_child() -> int:
+        text = f"import tenure; print(tenure.Client('{server.address}').add('{name}'))"
+        return int(subprocess.check_output([sys.executable, "-c", text], cwd=HERE.parent / "src"))
+
+    client.add(name, 100)
+    with testing.serve() as outer:
+        late = tenure.Client(server.address)
+        assert [late.add(name), add_in_a_child()] == [1, 2]
+        with testing.serve() as test:
+            assert [late.add(name), outer.client.add(name)] == [1, 3]
+            test.allow(server.address)
+            assert [late.add(name), add_in_a_child()] == [101, 102]
+        assert late.add(name) == 4
+
+
+@pytest.fixture
+def order(client: tenure.Client, name: str) -> None:
+    client.put(name, "placed")
+
+
+def test_earlier_fixtures_use_the_empty_server(
+    order: None, tenure_server: testing.Server, name: str
+) -> None:
+    assert tenure_server.client.get(name)
+
+
+def test_unittest_does_not_need_pytest(programs: Programs) -> None:
+    text = "import sys; sys.modules['pytest'] = None\nimport tenure.testing\n"
+    assert programs.run("-c", text + "with tenure.testing.serve(): print(tenure.add('n'))") == "1\n"
 
 
 def test_a_worker_that_outlives_its_test_takes_no_real_job(

@@ -3,12 +3,13 @@
     def test_charge(tenure_server):
         assert tenure.once("order-1", lambda attempt: "receipt").ran
 
-During the test, these use that server: the functions of the module `tenure`, every client that
-already exists, and new clients and child processes that read `TENURE_ENDPOINTS`. Other `TENURE_*`
-variables are hidden. Afterwards, everything is restored.
+With `unittest`, use `serve()`, which does not need pytest.
 
-A client that the test creates with its own `endpoints` is not redirected. Neither are sessions,
-settings and running workers from before the test.
+During the test, every client uses that server, whatever its `endpoints` are, even in a child
+process. `Server.allow` makes an exception. Other `TENURE_*` variables are hidden. Afterwards,
+everything is restored.
+
+Sessions, settings and running workers from before the test are not redirected.
 """
 
 from __future__ import annotations
@@ -17,31 +18,39 @@ import contextlib
 import os
 import subprocess
 import tempfile
-from typing import Dict, Iterator
-
-import pytest
+import weakref
+from typing import Dict, Iterator, List, Sequence, Union
 
 from . import _core
 from .__main__ import find_binary
-from ._client import Client
+from ._client import TEST_ENDPOINTS, Client, addresses, is_allowed
 from ._core import Core
 from ._default import default
 from ._errors import Invalid, Unavailable
 from ._keys import Key, key_text
 
-__all__ = ["Server", "serve", "tenure_server"]
+__all__ = ["Server", "serve"]
 
 # The variables that stay set during a test, because they do not affect where a client connects.
 _KEPT = ("TENURE_BINARY", "TENURE_SERVICE")
+# `Server.client` stays with its server, even inside the block of another one.
+_pinned: weakref.WeakSet[Core] = weakref.WeakSet()
 
 
 class Server:
     """The server of one test."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, allowed: List[str]) -> None:
         self.endpoint = endpoint
         """Its address, as `host:port`."""
         self.client = Client(endpoint)
+        _pinned.add(self.client._core)
+        self._allowed = allowed
+
+    def allow(self, endpoints: Union[str, Sequence[str]]) -> None:
+        """Lets clients with these `endpoints` use them for the rest of the test."""
+        self._allowed += addresses(endpoints)
+        os.environ[TEST_ENDPOINTS] = ",".join(self._allowed)
 
     def expire_attempt(self, key: Key) -> None:
         """Ends the running attempt of `once` or of a request, as if its process had died. The next
@@ -79,18 +88,31 @@ class Server:
             self.client.change("locks:force-release", body)
 
 
-@pytest.fixture
-def tenure_server() -> Iterator[Server]:
-    """An empty Tenure server, which all clients use during this test."""
-    with serve() as server:
-        yield server
+try:
+    import pytest
+except ImportError:
+    pass
+else:
+    __all__ += ["tenure_server"]
+
+    @pytest.fixture
+    def tenure_server() -> Iterator[Server]:
+        """An empty Tenure server, which all clients use during this test."""
+        with serve() as server:
+            yield server
+
+    @pytest.fixture(autouse=True)
+    def _tenure_server_first(request: pytest.FixtureRequest) -> None:
+        """Otherwise, `order` in `def test(order, tenure_server)` would use the real server."""
+        if "tenure_server" in request.fixturenames:
+            request.getfixturevalue("tenure_server")
 
 
 @contextlib.contextmanager
 def serve() -> Iterator[Server]:
     """The fixture as a block, for a wider scope or for `unittest`."""
-    with _process() as endpoint, _environment(endpoint), _redirect(endpoint):
-        yield Server(endpoint)
+    with _process() as endpoint, _environment(endpoint), _redirect(endpoint) as allowed:
+        yield Server(endpoint, allowed)
 
 
 @contextlib.contextmanager
@@ -124,35 +146,46 @@ def _process() -> Iterator[str]:
 
 @contextlib.contextmanager
 def _environment(endpoint: str) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        for name in list(os.environ):
-            if name.startswith("TENURE_") and name not in _KEPT:
-                patch.delenv(name)
-        patch.setenv("TENURE_ENDPOINTS", endpoint)
+    names = [name for name in os.environ if name.startswith(("TENURE_", TEST_ENDPOINTS))]
+    hidden = {name: os.environ.pop(name) for name in names if name not in _KEPT}
+    added = {"TENURE_ENDPOINTS": endpoint, TEST_ENDPOINTS: endpoint}
+    os.environ.update(added)
+    try:
         yield
+    finally:
+        for name in added:
+            os.environ.pop(name, None)
+        os.environ.update(hidden)
 
 
 @contextlib.contextmanager
-def _redirect(endpoint: str) -> Iterator[None]:
-    """Gives each existing client a second core. Whatever the test starts keeps that core, so a
-    worker or a renewal that outlives the test never continues at the client's real server."""
+def _redirect(endpoint: str) -> Iterator[List[str]]:
+    """Gives each client of another server a second core. Whatever the test starts keeps that core,
+    so a worker or a renewal that outlives the test never continues at the client's real server.
+
+    Returns the list of addresses that are not redirected."""
     existing, had_default = set(_core._cores), default.cache_info().currsize > 0
     substitutes: Dict[Core, Core] = {}
+    allowed = [endpoint]
 
     def substitute(core: Core) -> Core:
-        if core not in existing:
+        # An earlier test's server may have had the same port, but it was another cluster.
+        is_stale = core in existing and core.members == [f"http://{endpoint}"]
+        if core in _pinned or (is_allowed(core.members, allowed) and not is_stale):
             return core
         if core not in substitutes:
-            substitutes.setdefault(core, Client(endpoint, timeout=core.timeout)._core)
+            client = Client(f"http://{endpoint}", timeout=core.timeout)
+            substitutes.setdefault(core, client._core)
         return substitutes[core]
 
+    outer, _core.redirect = _core.redirect, substitute
     try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_core, "redirect", substitute)
-            yield
+        yield allowed
     finally:
+        _core.redirect = outer
         if not had_default:
             default.cache_clear()
         for core in list(_core._cores):
             if core.members == [f"http://{endpoint}"]:
+                _pinned.discard(core)
                 core.close()
