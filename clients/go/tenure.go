@@ -69,10 +69,10 @@ type Client struct {
 	timeout   time.Duration
 	log       *slog.Logger
 
-	// For tenuretest: whether the program left Endpoints empty, and the namespace that it set, if
-	// any.
-	isDefault      bool
-	givenNamespace string
+	// For tenuretest:
+	givenNamespace string      // the namespace that the program has set, if any
+	isPinned       bool        // a test has created it for its own server, so it is never redirected
+	wasInTest      atomic.Bool // a test has created or redirected it
 
 	// Separate connections, so that waits and other calls do not delay renewals.
 	calls, waits, renewals *http.Transport
@@ -85,7 +85,18 @@ type Client struct {
 
 // New creates a client. It connects when it is first used.
 func New(options Options) (*Client, error) {
-	given := options
+	given, test := options, devserver.Default.Load()
+	allowed := strings.Split(os.Getenv(devserver.TestEndpoints), ",")
+	if test == nil && allowed[0] != "" { // this is a child process of a test
+		endpoints := options.Endpoints
+		if len(endpoints) == 0 {
+			endpoints = strings.Split(os.Getenv("TENURE_ENDPOINTS"), ",")
+		}
+		if !devserver.Allows(allowed, endpoints) {
+			options = Options{Endpoints: []string{"http://" + allowed[0]},
+				Namespace: given.Namespace, Timeout: given.Timeout, Logger: given.Logger}
+		}
+	}
 	if err := fromEnvironment(&options); err != nil {
 		return nil, err
 	}
@@ -105,7 +116,6 @@ func New(options Options) (*Client, error) {
 		waitTry:   10 * time.Second,
 
 		releaseTimeout: releaseTimeout,
-		isDefault:      len(given.Endpoints) == 0,
 		givenNamespace: given.Namespace,
 	}
 	for _, text := range options.Endpoints {
@@ -120,6 +130,10 @@ func New(options Options) (*Client, error) {
 	}
 	if len(c.endpoints) == 0 {
 		return nil, invalid("Endpoints is empty: set at least one, such as 127.0.0.1:2379")
+	}
+	if test != nil {
+		c.wasInTest.Store(true)
+		c.isPinned = len(given.Endpoints) > 0 && devserver.Allows(test.Servers, c.endpoints)
 	}
 	switch {
 	case options.Token != "":
@@ -158,12 +172,19 @@ func (c *Client) Close() {
 }
 
 // redirect returns the client and the body to use for a call: normally c and body. While a
-// tenuretest server runs, default clients are redirected to that server.
+// tenuretest server runs, clients are redirected to it, unless the test allows their endpoints.
 func (c *Client) redirect(call string, body Fields) (*Client, Fields, error) {
 	target := devserver.Default.Load()
-	if target == nil || !c.isDefault {
+	if c.isPinned || target == nil && !c.wasInTest.Load() {
 		return c, body, nil
 	}
+	if target == nil { // otherwise, a worker that outlives its test would take real jobs
+		return nil, nil, invalid("this client was used in a test that has ended: call tenuretest.Start in each test")
+	}
+	if devserver.Allows(target.Allowed, c.endpoints) {
+		return c, body, nil
+	}
+	c.wasInTest.Store(true)
 	if target.Client == nil {
 		return nil, nil, invalid("parallel tests have no default server: use the Client or the Endpoint of tenuretest.Start")
 	}

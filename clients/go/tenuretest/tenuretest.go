@@ -31,13 +31,15 @@ type Server struct {
 
 	t          testing.TB
 	isParallel bool
+	allowed    []string
 }
 
 // Start starts an empty server, which stops when the test ends.
 //
 // During the test, the developer's TENURE_* variables are unset, and TENURE_ENDPOINTS names the
-// server. All clients without Options.Endpoints use it, even if they were created earlier, and
-// so do child processes.
+// server. All clients use it, whatever their Endpoints are, even if they were created earlier or in
+// a child process. [Server.Allow] makes an exception. After the test, the calls of these clients
+// fail until the next Start.
 //
 // A parallel test calls t.Parallel first, and passes Client or Endpoint to its code. A process has
 // only one environment, so calls of other clients fail while such a test runs.
@@ -51,6 +53,7 @@ func Start(t testing.TB) *Server {
 	s := &Server{Endpoint: endpoint, t: t, isParallel: isParallel(t)}
 	running.update(func() {
 		running.servers = append(running.servers, s)
+		running.publish() // so that New recognizes the endpoint
 		s.Client, err = tenure.New(tenure.Options{Endpoints: []string{endpoint}, Timeout: 30 * time.Second})
 	})
 	t.Cleanup(func() {
@@ -61,6 +64,15 @@ func Start(t testing.TB) *Server {
 	s.check(err)
 	t.Cleanup(s.Client.Close)
 	return s
+}
+
+// Allow lets clients with these endpoints use them for the rest of the test.
+func (s *Server) Allow(endpoints ...string) {
+	running.update(func() {
+		for _, endpoint := range endpoints {
+			s.allowed = append(s.allowed, devserver.Address(endpoint))
+		}
+	})
 }
 
 // isParallel reports whether t is a parallel test. It relies on Setenv, which panics in parallel
@@ -100,16 +112,29 @@ func (r *registry) update(change func()) {
 	if len(r.servers) == 0 {
 		devserver.Default.Store(nil)
 		os.Unsetenv("TENURE_ENDPOINTS")
+		os.Unsetenv(devserver.TestEndpoints)
 		for _, entry := range r.saved {
 			name, value, _ := strings.Cut(entry, "=")
 			os.Setenv(name, value)
 		}
-	} else if newest := r.servers[len(r.servers)-1]; newest.isParallel {
-		devserver.Default.Store(&devserver.Target{})
 	} else {
-		devserver.Default.Store(&devserver.Target{Client: newest.Client})
+		r.publish()
+	}
+}
+
+// publish redirects the clients of this process and of its children.
+func (r *registry) publish() {
+	target := new(devserver.Target)
+	for _, s := range r.servers {
+		target.Servers, target.Allowed = append(target.Servers, s.Endpoint), append(target.Allowed, s.allowed...)
+	}
+	if newest := r.servers[len(r.servers)-1]; !newest.isParallel && newest.Client != nil {
+		target.Client = newest.Client
 		os.Setenv("TENURE_ENDPOINTS", newest.Endpoint)
 	}
+	devserver.Default.Store(target)
+	all := slices.Concat([]string{os.Getenv("TENURE_ENDPOINTS")}, target.Servers, target.Allowed)
+	os.Setenv(devserver.TestEndpoints, strings.Join(all, ","))
 }
 
 // ExpireAttempt ends the running attempt for a key, as if its process had died. The key is that of

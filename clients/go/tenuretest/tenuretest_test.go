@@ -2,6 +2,7 @@ package tenuretest
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"net"
 	"net/http"
@@ -12,12 +13,22 @@ import (
 	"testing"
 
 	"tenure"
+	"tenure/internal/member"
 )
 
 // early is a client created before any test, with the developer's settings.
 var early *tenure.Client
 
+func clientOf(endpoint string) *tenure.Client {
+	client, _ := tenure.New(tenure.Options{Endpoints: []string{endpoint}, Timeout: member.Timeout})
+	return client
+}
+
 func TestMain(m *testing.M) {
+	if endpoint := os.Getenv("CHILD_COUNTS_AT"); endpoint != "" {
+		clientOf(endpoint).Counter("calls").Add(context.Background(), 1)
+		return
+	}
 	os.Setenv("TENURE_BINARY", cmp.Or(os.Getenv("TENURE"), os.Getenv("TENURE_BINARY")))
 	os.Setenv("TENURE_ENDPOINTS", "https://production.invalid:2379")
 	os.Setenv("TENURE_USER", "root")
@@ -89,5 +100,34 @@ func TestTheAttemptOfARequestCanBeExpired(t *testing.T) {
 	}))
 	if send(httptest.NewRecorder()); !strings.Contains(retry.Body.String(), "needs-reconcile") {
 		t.Fatal(retry.Body)
+	}
+}
+
+func TestAClientReachesAnotherServerOnlyIfThatIsAllowed(t *testing.T) {
+	production, stop, err := member.Start()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer stop()
+	t.Setenv("TENURE_CACERT", "")
+	t.Setenv("TENURE_USER", "")
+	t.Setenv("TENURE_NAMESPACE", "")
+	t.Setenv("CHILD_COUNTS_AT", production)
+	before := clientOf(production)
+	t.Run("test", func(t *testing.T) {
+		s := Start(t)
+		s.check(exec.Command(os.Args[0]).Run())
+		for i, client := range []*tenure.Client{s.Client, before, clientOf(production)} {
+			if count, err := client.Counter("calls").Add(t.Context(), 1); count != int64(i+2) {
+				t.Error(i, count, err)
+			}
+		}
+		s.Allow("http://" + production)
+		if count, err := before.Counter("calls").Add(t.Context(), 1); count != 1 {
+			t.Error(count, err)
+		}
+	})
+	if _, err := before.Counter("calls").Add(t.Context(), 1); !errors.Is(err, tenure.ErrInvalid) {
+		t.Error("a call that outlives its test:", err)
 	}
 }

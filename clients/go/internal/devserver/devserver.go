@@ -16,13 +16,30 @@ import (
 // timeout is generous: its only purpose is to kill a server that hangs.
 const timeout = time.Minute
 
-// Default is set while a test server runs. All clients that take their endpoints from the
-// environment send their calls to that server, even if they were created before the test.
+// Default is set while a test server runs. All clients send their calls to that server, even if
+// they were created before the test.
 var Default atomic.Pointer[Target]
 
-// Target is where default clients send their calls.
+// Target is where clients send their calls.
 type Target struct {
-	Client any // a *tenure.Client, or nil while tests run in parallel and have no default
+	Client  any      // a *tenure.Client, or nil while tests run in parallel and have no default
+	Servers []string // the addresses of the running test servers
+	Allowed []string // other addresses that their tests allow
+}
+
+// TestEndpoints is the variable that redirects the clients of child processes. It lists the default
+// server, and then the allowed endpoints.
+const TestEndpoints = "_TENURE_TEST_ENDPOINTS"
+
+// Address returns an endpoint as host:port.
+func Address(endpoint string) string {
+	endpoint = strings.TrimSuffix(strings.TrimSpace(endpoint), "/")
+	return endpoint[strings.LastIndexByte(endpoint, '/')+1:]
+}
+
+// Allows reports whether all endpoints are among the allowed addresses.
+func Allows(allowed, endpoints []string) bool {
+	return !slices.ContainsFunc(endpoints, func(one string) bool { return !slices.Contains(allowed, Address(one)) })
 }
 
 // IsSetting reports whether an entry of the environment configures a server or a client.
