@@ -25,6 +25,7 @@ import {
 } from "./errors.js";
 import { IdAllocator, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
+import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
 import { type ApiResponse, type Exchange, type Lane, Server, NoResponseError, type TlsOptions } from "./transport.js";
 
 /** The endpoints and credentials of a client. Missing options are read from the environment. */
@@ -128,9 +129,24 @@ interface Redirection {
 
 let redirection: Redirection | undefined;
 
+/**
+ * During a test, this variable lists its server, and then the other addresses that it allows. Unlike
+ * `redirection`, it also reaches child processes, and copies of this module after `resetModules`.
+ */
+export const TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS";
+
+/** Each endpoint as `host:port`. */
+export function addressesOf(endpoints: string | readonly string[]): string[] {
+  const all = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
+  return all.map((it) => it.trim().replace(/^\w+:\/\/|\/$/g, "")).filter((it) => it !== "");
+}
+
+const testAddresses = () => addressesOf(process.env[TEST_ENDPOINTS] ?? redirection?.endpoint ?? "");
+
 export class Calls {
   readonly timeoutMs: number;
   readonly #servers: Server[];
+  readonly #addresses: string[];
   readonly #namespace: string | undefined;
   readonly #changes = new IdAllocator(CHANGES_SPAN);
   readonly #waits = new IdAllocator(WAITS_SPAN);
@@ -142,8 +158,14 @@ export class Calls {
 
   constructor(options: ClientOptions) {
     const env = process.env;
+    let given = options.endpoints ?? (env["TENURE_ENDPOINTS"] || "127.0.0.1:2379");
+    const allowed = testAddresses();
+    if (allowed.length > 0 && !addressesOf(given).every((it) => allowed.includes(it))) {
+      // The test may have loaded a module that creates a client for the real server.
+      [given, options] = [`http://${allowed[0]}`, { timeout: options.timeout }];
+    }
+    this.#addresses = addressesOf(given);
     const tls = options.tls ?? tlsOf(env);
-    const given = options.endpoints ?? (env["TENURE_ENDPOINTS"] || "127.0.0.1:2379");
     const endpoints = (typeof given === "string" ? given.split(",") : given).filter((it) => it.trim() !== "");
     if (endpoints.length === 0) throw new InvalidError("endpoints: name at least one server");
     const login = authorization(options, env);
@@ -170,6 +192,8 @@ export class Calls {
   get active(): Calls {
     if (redirection === undefined || redirection.created.has(this)) return this;
     const { endpoint, substitutes } = redirection;
+    const allowed = testAddresses().slice(1);
+    if (this.#addresses.every((it) => allowed.includes(it))) return this;
     const substitute = substitutes.get(this) ?? new Calls({ endpoints: endpoint, timeout: { ms: this.timeoutMs } });
     substitutes.set(this, substitute);
     return substitute;
@@ -359,6 +383,7 @@ export class Calls {
   }
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
+    requireRealTicks();
     const call = path.slice("/v1/".length);
     let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
     // The first try begins at once, so the faster, approximate clock is good enough.

@@ -1,21 +1,23 @@
 // A clock that also runs while the machine is suspended.
 //
 // The deadline of a lease needs such a clock, because the server continues to count. On Linux,
-// `performance.now()` and timers stop during a suspension. `os.uptime()` does not, but has steps of
-// 10 ms. On macOS and Windows, `performance.now()` does not stop either.
+// `process.uptime()` and timers stop during a suspension. `os.uptime()` does not, but has steps of
+// 10 ms. On macOS and Windows, `process.uptime()` does not stop either.
 //
 // `bootTime()` never decreases, and is at most 10 ms behind. Timers can run late, so code that
 // needs to know the time has to read the clock.
 
 import os from "node:os";
-import { performance } from "node:perf_hooks";
 
-/** The largest known difference between the time since boot and `performance.now()`. */
+/** Fake timers replace `performance.now()` and `process.hrtime()`, but not this monotonic clock. */
+const awakeTime = () => process.uptime() * 1000;
+
+/** The largest known difference between the time since boot and `process.uptime()`. */
 let ahead = 0;
 
 /** Milliseconds since some moment in the past, including suspensions. */
 export function bootTime(): number {
-  const awake = performance.now();
+  const awake = awakeTime();
   if (process.platform === "linux") ahead = Math.max(ahead, os.uptime() * 1000 - awake);
   return awake + ahead;
 }
@@ -26,7 +28,7 @@ export function bootTime(): number {
  * seem shorter than it is, and never for its end.
  */
 export function notAfterNow(): number {
-  return performance.now() + ahead;
+  return awakeTime() + ahead;
 }
 
 bootTime();

@@ -10,6 +10,7 @@
 
 import { bootTime, notAfterNow } from "./clock.js";
 import { LostError } from "./errors.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 
 /** The clocks of client and server may differ by 1 %. */
 const DRIFT = 100;

@@ -15,6 +15,7 @@ import type { Body } from "./calls.js";
 import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./content.js";
 import { FencedError } from "./errors.js";
 import { applyHeaders, interceptorOf } from "./intercept.js";
+import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./timers.js";
 
 /**
  * The longest time that a response is delayed while it is being stored. A longer delay would only
@@ -67,8 +68,8 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   /** The calls that wait until the response is stored. */
   let delayed: (() => void)[] | undefined;
   let [hasLeft, isDetached, isRequestLost] = [false, false, false];
-  let idleTimer: NodeJS.Timeout | undefined;
-  let runTimer: NodeJS.Timeout | undefined;
+  let idleTimer: Timer | undefined;
+  let runTimer: Timer | undefined;
 
   const send = (call: () => void) => void (delayed ? delayed.push(call) : call());
   const report = (name: string, value: boolean) => Object.defineProperty(response, name, { value, configurable: true });
@@ -148,7 +149,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
       delayed.push(() => setImmediate(() => socket.destroy()));
       return socket;
     };
-    const timer = setTimeout(release, STORE_MS, true);
+    const timer = setTimeout(() => release(true), STORE_MS);
     void store(ensureHead()).then((isOurs) => {
       clearTimeout(timer);
       release(isOurs);
@@ -172,7 +173,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     }
     stopIntercepting();
     original.destroy(error);
-    if (isDetached) process.nextTick(() => response.emit("close"));
+    if (isDetached) nextTick(() => response.emit("close"));
   };
 
   const onSocketClose = () => {
@@ -254,7 +255,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
         report("writableEnded", true);
         report("writableFinished", true);
         discard(args);
-        if (isDetached) process.nextTick(() => response.emit("finish"));
+        if (isDetached) nextTick(() => response.emit("finish"));
       });
       return response;
     },
@@ -277,7 +278,7 @@ function bytesOf([chunk, encoding]: unknown[]): Buffer | undefined {
 /** Accepts the arguments of a `write` that no client will get. */
 export function discard(args: unknown[]): true {
   const callback = args.find((it) => typeof it === "function") as (() => void) | undefined;
-  if (callback) process.nextTick(callback);
+  if (callback) nextTick(callback);
   return true;
 }
 

@@ -4,6 +4,7 @@ import { setMaxListeners } from "node:events";
 import { types } from "node:util";
 
 import { InvalidError } from "./errors.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 
 /**
  * Calls `then` once when the signal is aborted, or now if it already is. Returns a function that
@@ -49,7 +50,8 @@ function pause(ms: number, signal: AbortSignal | undefined, isIdle: boolean): Pr
  * that, so otherwise the process could exit while the function waits for a signal.
  */
 export async function alive<T>(run: () => T | Promise<T>): Promise<T> {
-  const timer = setInterval(() => {}, 60_000);
+  const keepAlive = (): void => void (timer = setTimeout(keepAlive, 60_000));
+  let timer = setTimeout(keepAlive, 60_000);
   try {
     const result = await run();
     if (types.isGeneratorObject(result)) {
@@ -57,7 +59,7 @@ export async function alive<T>(run: () => T | Promise<T>): Promise<T> {
     }
     return result;
   } finally {
-    clearInterval(timer);
+    clearTimeout(timer);
   }
 }
 

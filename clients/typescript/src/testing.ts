@@ -1,29 +1,34 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 // `tenure-client/testing`: an empty server for each test.
 //
-// During the test, these use that server: every client that already exists, and new clients and
-// child processes that read `TENURE_ENDPOINTS`. Other `TENURE_*` variables are hidden. Afterwards,
+// During the test, every client uses that server, whatever its `endpoints` are, even in a child
+// process. `allow` makes an exception. Other `TENURE_*` variables are hidden. Afterwards,
 // everything is restored, and the calls, renewals and workers that the test began are ended.
 //
-// A client that the test creates with its own `endpoints` is not redirected. Neither are sessions,
-// settings and running workers from before the test. The redirection applies to the whole process,
-// so tests of one file that use it cannot run concurrently.
+// Sessions, settings and running workers from before the test are not redirected. The redirection
+// applies to the whole process, so tests of one file that use it cannot run concurrently.
 
 import { spawn } from "node:child_process";
 import { createRequire } from "node:module";
 import type { Socket } from "node:net";
 import { join } from "node:path";
 
-import { Calls } from "./calls.js";
+import { addressesOf, Calls, TEST_ENDPOINTS } from "./calls.js";
 import { Client } from "./client.js";
 import { InvalidError, TenureError } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
+import { requireRealTicks } from "./timers.js";
 
 /** The server of one test. */
 export interface TestServer extends AsyncDisposable {
   /** Its address, as `host:port`. */
   readonly endpoint: string;
   readonly client: Client;
+  /**
+   * Lets clients with these `endpoints` use them for the rest of the test. Call it before the test
+   * creates such a client.
+   */
+  allow(endpoints: string | readonly string[]): void;
   /**
    * Ends the running attempt of `once` or of a request, as if its process had died. The next caller
    * is handled according to `onDeath`.
@@ -56,6 +61,7 @@ let isRunning = false;
  * as in Jest, call `stop()` afterwards.
  */
 export async function tenureServer(context?: TestContext): Promise<TestServer> {
+  requireRealTicks();
   if (isRunning) {
     const hint = "pass the context of the test or call stop(), and do not run such tests concurrently";
     throw new InvalidError(`the server of another test is still running: ${hint}`);
@@ -79,6 +85,7 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
   return {
     endpoint,
     client,
+    allow: (endpoints) => void (process.env[TEST_ENDPOINTS] += `,${addressesOf(endpoints).join()}`),
     expireAttempt: (key) => expireAttempt(client, keyText(key)),
     revokeLock: (name) => revokeLock(client, name),
     stop,
@@ -148,12 +155,12 @@ function installedBinary(): string {
 /** Returns a function that restores the environment. */
 function replaceEnvironment(endpoint: string): () => void {
   const removeAll = () => {
-    const found = Object.entries(process.env).filter(([name]) => name.startsWith("TENURE_") && !KEPT.includes(name));
+    const found = Object.entries(process.env).filter(([name]) => /^_?TENURE_/.test(name) && !KEPT.includes(name));
     for (const [name] of found) delete process.env[name];
     return Object.fromEntries(found);
   };
   const before = removeAll();
-  process.env["TENURE_ENDPOINTS"] = endpoint;
+  process.env["TENURE_ENDPOINTS"] = process.env[TEST_ENDPOINTS] = endpoint;
   return () => {
     removeAll();
     Object.assign(process.env, before);

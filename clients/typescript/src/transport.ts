@@ -11,12 +11,12 @@
 
 import { readFileSync } from "node:fs";
 import net from "node:net";
-import { setImmediate } from "node:timers";
 import tls from "node:tls";
 
 import { InvalidError } from "./errors.js";
 import { ResponseReader } from "./http.js";
 import { onAbort } from "./signals.js";
+import { clearTimeout, setImmediate, setTimeout, type Timer } from "./timers.js";
 
 /** Which connections a call uses. */
 export type Lane = "calls" | "waits" | "renewals";
@@ -87,7 +87,7 @@ class Call {
   isOver = false;
   /** The HTTP request that carries this call. */
   request: Request | undefined;
-  readonly #timer: NodeJS.Timeout | undefined;
+  readonly #timer: Timer | undefined;
   readonly #forget: (() => void) | undefined;
 
   constructor(

@@ -14,7 +14,7 @@ import { tenureServer, type TestServer } from "tenure-client/testing";
 
 import { Program, serve, soon, until } from "./server.js";
 
-const production = (await serve()).client;
+const { client: production, address } = await serve();
 
 test("all clients use the empty server, and are restored", async (t) => {
   const visits = production.counter("visits");
@@ -33,6 +33,20 @@ test("all clients use the empty server, and are restored", async (t) => {
   }
   assert.deepEqual({ ...process.env }, before);
   assert.equal(await visits.get(), 100);
+});
+
+test("a client that the test creates reaches another server only if that is allowed", async (t) => {
+  const server = await tenureServer(t);
+  const lazy = new Client({ endpoints: address });
+  await lazy.counter("lazy").add(1);
+  const code = `new (require("tenure-client").Client)({ endpoints: "${address}" }).counter("lazy").add(1)`;
+  assert.equal(await new Program(["-e", code], "survives", {}).ended, 0);
+  assert.equal(await server.client.counter("lazy").get(), 2);
+  server.allow(`http://${address}`);
+  for (const client of [production, new Client({ endpoints: address })]) await client.counter("lazy").add(10);
+  await server.stop();
+  await assert.rejects(lazy.counter("lazy").add(1), /closed/);
+  assert.equal(await production.counter("lazy").get(), 20);
 });
 
 test("a worker ends with its test, and takes no real job", async (t) => {
