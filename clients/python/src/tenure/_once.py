@@ -18,6 +18,7 @@ from typing import Any, Callable, Literal, Optional, Union
 
 from ._causes import may_have_happened
 from ._core import Core, Json, milliseconds, read_payload
+from ._databases import refuse_transaction
 from ._errors import (
     Error,
     Failed,
@@ -172,6 +173,7 @@ def once(
     wait: float = 0,
     on_death: Literal["ask", "retry", "skip"] = "ask",
     retention: Optional[float] = None,
+    allow_transaction: bool = False,
 ) -> Steps[Once]:
     """Does `work` unless it was done before, and returns its result in both cases:
 
@@ -191,6 +193,8 @@ def once(
     work, perhaps for the second time. `skip`: the work counts as done, and perhaps never was.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
     days. A later call can extend it, but not shorten it.
+    allow_transaction: allows the call inside a Django transaction, although the key stays done
+    after a rollback. By default, this raises `Invalid`.
 
     Raises `Failed` if a failure is stored under the key, as `tenure once` does for a command.
     """
@@ -203,6 +207,8 @@ def once(
         "attempt_ttl_ms": milliseconds(ttl, "ttl"),
         "on_death": on_death.upper(),
     }
+    if not allow_transaction:
+        refuse_transaction("once", body["key"], "it would stay done after a rollback")
     if retention is not None:
         is_forever = retention * 1000 >= FOREVER_MS
         body["retention_ms"] = FOREVER_MS if is_forever else milliseconds(retention, "retention")

@@ -23,6 +23,7 @@ import threading
 import traceback
 from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
 
+from . import _databases
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
 from ._errors import Error, Invalid, Lost, RefusedError, TooMuch, Unavailable, Unknown
 from ._keys import Id, id_text
@@ -268,12 +269,16 @@ class WorkerBase(HasCore):
 
     def _handle(self, job: Job) -> object:
         """Calls the handler."""
+        _databases.close_old()
+        _databases.close_broken()
         try:
             return has_run(self._handler(job))
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
             # after another.
             raise RuntimeError(f"the handler has called sys.exit({error.code!r})") from error
+        finally:
+            _databases.close_old()
 
     def _process(self, job: Job) -> Steps[None]:
         """Runs the handler, and reports the outcome."""
@@ -433,8 +438,15 @@ class Worker(WorkerBase):
 class AsyncWorker(WorkerBase):
     """Runs the jobs of a queue in tasks. See `AsyncClient.worker`."""
 
+    _database_check: Optional[asyncio.Future[None]] = None
+
     async def _handle(self, job: Job) -> None:
         """Calls the handler in its own task, which ends when the job is lost or cancelled."""
+        # All tasks share Django's connections, so only broken ones may be closed. The job need not
+        # wait: its queries run in the same thread, after the check.
+        check = self._database_check
+        if _databases.uses_django() and (check is None or check.done()):
+            self._database_check = asyncio.ensure_future(_databases.close_broken_async())
         loop, task = asyncio.get_running_loop(), asyncio.ensure_future(self._run(job))
 
         def stop() -> None:

@@ -1,0 +1,124 @@
+"""Locks, `once` and workers in a program that uses Django's database."""
+
+from __future__ import annotations
+
+import asyncio
+import unittest
+from typing import Any, Callable, Iterator, List, Optional
+
+import django.test
+import django_site  # noqa: F401
+import pytest
+import tenure
+from asgiref.sync import sync_to_async
+from conftest import Server
+from django.db import connection, connections, transaction
+from patience import LONG
+
+
+@pytest.fixture(params=["lock", "leader", "once"])
+def use(request: pytest.FixtureRequest, client: tenure.Client, name: str) -> Callable[..., None]:
+    """Runs a transaction under a lock, or as the work of `once`."""
+    work = transaction.atomic(lambda _: None)
+
+    def use(**options: Any) -> None:
+        if request.param == "once":
+            assert client.once(name, work, ttl=LONG, **options).ran
+        else:
+            with getattr(client, request.param)(name, ttl=LONG, **options) as held:
+                work(held)
+
+    return use
+
+
+@pytest.fixture
+def second_database() -> Iterator[None]:
+    connections.settings["second"] = dict(connections.settings["default"])
+    yield
+    connections["second"].close()
+    del connections["second"], connections.settings["second"]
+
+
+@pytest.mark.parametrize("alias", ["default", "second"])
+def test_a_start_inside_a_transaction_is_refused(
+    use: Callable[..., None], alias: str, second_database: None
+) -> None:
+    with transaction.atomic(alias):
+        with pytest.raises(tenure.Invalid, match=f"transaction of Django's database `{alias}`"):
+            use()
+        assert not transaction.get_rollback(alias)
+        transaction.on_commit(use, alias)
+
+
+def test_a_manual_transaction_is_refused(use: Callable[..., None]) -> None:
+    transaction.set_autocommit(False)
+    try:
+        with pytest.raises(tenure.Invalid, match="transaction"):
+            use()
+    finally:
+        transaction.set_autocommit(True)
+
+
+def test_a_transaction_can_be_allowed(
+    use: Callable[..., None], caplog: pytest.LogCaptureFixture
+) -> None:
+    with transaction.atomic():
+        use(allow_transaction=True)
+    assert "transaction" not in caplog.text
+
+
+def test_a_test_case_behaves_like_production(use: Callable[..., None]) -> None:
+    class Case(django.test.TestCase):  # type: ignore[misc]
+        def test(self) -> None:
+            with self.assertRaises(tenure.Invalid), transaction.atomic():
+                use()
+            use()
+
+    result = unittest.TestSuite([Case("test")]).run(unittest.TestResult())
+    assert (result.testsRun, result.errors, result.failures) == (1, [], [])
+
+
+def test_a_release_inside_a_later_transaction_warns(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with client.lock(name, ttl=LONG) as held, transaction.atomic():
+        held.release()
+    assert f"`{name}` is released before the open transaction" in caplog.text
+
+
+@pytest.mark.parametrize("max_age", [0, None])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_does_not_inherit_a_broken_connection(
+    server: Server,
+    client: tenure.Client,
+    name: str,
+    is_async: bool,
+    max_age: Optional[int],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
+    drivers: List[object] = []
+    workers: List[Any] = []
+
+    def handle(job: tenure.Job) -> None:
+        if job.text == "last":
+            workers[0].stop()
+        connection.cursor().execute("select 1")
+        drivers.append(connection.connection)
+        if job.text == "breaks":
+            connection.connection.close()
+
+    async def run_async() -> None:
+        async with tenure.AsyncClient(server.address) as mine:
+            workers.append(mine.worker(name, sync_to_async(handle), visibility=LONG))
+            await workers[0].run()
+
+    for text in ("breaks", "next", "last"):
+        client.enqueue(name, text, max_attempts=1)
+    if is_async:
+        asyncio.run(run_async())
+    else:
+        workers.append(client.worker(name, handle, visibility=LONG))
+        workers[0].run()
+    assert len(drivers) == 3
+    assert (drivers[1] is drivers[2]) == (is_async or max_age is None)
