@@ -38,6 +38,12 @@
 //! larger than what its attempt has reserved. Later callers are refused then: the work must not run
 //! again.
 //!
+//! # The effect key
+//!
+//! The effect key is a hash of the issuer, the record's name and its fingerprint. It needs no
+//! state, so it survives an undone attempt, a restore and the end of the retention. Only a deletion
+//! asks for the same work again: it leaves a tombstone, whose generation is hashed too.
+//!
 //! # Limits
 //!
 //! Work in the outside world can still happen twice, because an attempt whose lease has expired may
@@ -68,7 +74,7 @@ use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
     AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt, RecordState,
-    Stored, Tracked,
+    RecordTombstone, Stored, Tracked,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -78,6 +84,8 @@ const BODY_BYTES: usize = 256 << 10;
 /// The maximum number of headers in a result: as many as an HTTP server may send.
 const HEADERS: usize = 1_000;
 const HEADER_BYTES: usize = 64 << 10;
+/// How much of a fingerprint's digest is part of the effect key.
+const EFFECT_DIGEST_BYTES: usize = 32;
 const NOTE_BYTES: usize = 256;
 const CHECKPOINTS: usize = 64;
 const CHECKPOINT_BYTES: usize = 16 << 10;
@@ -306,6 +314,9 @@ impl Rule for v1::IdempotencyDeleteRequest {
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
             return Err(fenced(&self.key, attempt, Some(record), commit.m.stamp));
         }
+        let (generation, now) = (record.attempt, commit.m.stamp);
+        let tombstone = RecordTombstone { generation, until: record.remembered_until(now), unused_since: Some(now) };
+        commit.set_object_silently(&key.sibling::<RecordTombstone>(), Some(tombstone.into_object()));
         commit.forget_attempts(&key, None)?;
         Ok(v1::IdempotencyDeleteReply { deleted: true, ..Default::default() })
     }
@@ -759,6 +770,11 @@ impl IdempotencyRecord {
         }
     }
 
+    /// When the key would be forgotten if its work finished at `now`.
+    fn remembered_until(&self, now: LogTime) -> LogTime {
+        now.plus(self.retention_ms.max(self.key_retention_ms))
+    }
+
     /// Whether the key is remembered for longer than its result.
     fn outlives_result(&self) -> bool {
         self.key_retention_ms > self.retention_ms
@@ -1024,14 +1040,17 @@ impl Commit<'_> {
         let bytes: usize = checkpoints.iter().map(|c| c.name.len() + c.data.len() + 8).sum();
         let more_checkpoints = bytes > GRANTED_CHECKPOINTS_BYTES;
         let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
-        let first_attempt = before.map_or(attempt, |record| record.first_attempt);
+        let tombstone_key = key.sibling::<RecordTombstone>();
+        let tombstone = self.object::<RecordTombstone>(&tombstone_key).cloned();
+        let generation = before.or(corrects.as_deref()).map(|record| record.generation);
+        let generation = generation.or(tombstone.as_ref().map(|it| it.generation)).unwrap_or(Revision(0));
         let granted = v1::IdempotencyGranted {
             attempt: attempt.0,
             attempt_no: before.map_or(1, |record| record.number.saturating_add(1)),
             attempt_ttl_ms: lease_ms,
             checkpoints: checkpoints.iter().filter(|_| !more_checkpoints).map(Checkpoint::to_message).collect(),
             more_checkpoints,
-            effect_key: self.m.effect_key(key, first_attempt),
+            ..Default::default()
         };
         let followed = before.and_then(|record| {
             let had_fingerprint = !record.fingerprint.is_empty();
@@ -1042,7 +1061,8 @@ impl Commit<'_> {
             attempt,
             number: granted.attempt_no,
             first: before.map_or(now, |record| record.first),
-            first_attempt,
+            generation,
+            began_with_fingerprint: before.map_or(begin.fingerprint.is_some(), |record| record.began_with_fingerprint),
             retention_ms: begin.retention_ms.unwrap_or(RETENTION_DEFAULT_MS).max(kept.0),
             key_retention_ms: begin.key_retention_ms.max(kept.1),
             note: begin.note.as_str().into(),
@@ -1061,8 +1081,15 @@ impl Commit<'_> {
                 corrects,
             })),
         };
+        if let Some(RecordTombstone { until, .. }) = tombstone {
+            // If this attempt is undone, the next one needs the tombstone again.
+            let until = until.max(record.remembered_until(now));
+            let used = RecordTombstone { generation, until, unused_since: None };
+            self.set_object_silently(&tombstone_key, Some(used.into_object()));
+        }
+        let effect_key = self.m.effect_key(key, &record);
         self.put_object(key, record);
-        Ok(granted)
+        Ok(v1::IdempotencyGranted { effect_key, ..granted })
     }
 
     /// The idempotency record and its open state. Fails unless the given attempt is the newest one
@@ -1417,8 +1444,11 @@ impl Machine {
 
     /// The effect key: the idempotency key to pass to external systems. It is the same for all
     /// attempts.
-    fn effect_key(&self, key: &ObjectKey, first_attempt: Revision) -> String {
-        let parts = [&self.issuer[..], &first_attempt.0.to_be_bytes(), key.as_bytes()];
+    fn effect_key(&self, key: &ObjectKey, record: &IdempotencyRecord) -> String {
+        let digest = record.fingerprint().filter(|_| record.began_with_fingerprint).unwrap_or_default().digest;
+        let digest = &digest[..digest.len().min(EFFECT_DIGEST_BYTES)];
+        let parts =
+            [&self.issuer[..], &record.generation.0.to_be_bytes(), &[digest.len() as u8], digest, key.as_bytes()];
         format!("{:x}", Sha256::digest(parts.concat()))
     }
 
@@ -1426,7 +1456,7 @@ impl Machine {
     fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
         let name = String::from_utf8_lossy(key.name());
         let (scope, name) = name.split_once('\0').unwrap_or(("", &name));
-        let effect_key = self.effect_key(key, record.first_attempt);
+        let effect_key = self.effect_key(key, record);
         v1::IdempotencyRecord { effect_key, ..record.to_message(scope, name, self.stamp) }
     }
 

@@ -10,7 +10,7 @@ use crate::entry::rule_error::text;
 use crate::entry::tree::Znode;
 use crate::tables::schema::{
     CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey, Pool, Queue,
-    Service, Stored,
+    RecordTombstone, Service, Stored,
 };
 
 impl Commit<'_> {
@@ -41,7 +41,7 @@ impl Commit<'_> {
             IdempotencyRecord::KIND => self.idempotency_record_due(key),
             Instance::KIND => self.evict_instance(key),
             Job::KIND => self.job_due(key),
-            LockDelay::KIND => self.set_object_silently(key, None),
+            LockDelay::KIND | RecordTombstone::KIND => self.set_object_silently(key, None),
             LockEvents::KIND => self.lock_events_due(key),
             Znode::KIND => self.delete_znode(key),
             ConsulKey::KIND => self.consul_key_due(key),

@@ -141,6 +141,7 @@ kinds! {
     CatalogCheck = b'C', 32, Signal;
     Event = b'E', 33, Signal;
     TableIndex = b'M', 34, Signal;
+    RecordTombstone = b'd', 35, No;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {
@@ -540,9 +541,12 @@ coded_struct! {
         pub attempt: Revision,
         /// The number of the newest attempt, counting from 1.
         pub number: u32,
-        /// When the first attempt began, and its token. The effect key is derived from the token.
+        /// When the first attempt began.
         pub first: LogTime,
-        pub first_attempt: Revision,
+        /// The generation of the key's tombstone when the first attempt began, or zero.
+        pub(crate) generation: Revision,
+        /// Whether the first attempt had a fingerprint. A later one must not change the effect key.
+        pub(crate) began_with_fingerprint: bool,
         pub retention_ms: u64,
         /// How long the idempotency key is remembered. If this exceeds `retention_ms`, the record
         /// outlives its result.
@@ -695,6 +699,28 @@ impl Tracked for IdempotencyRecord {
                 codec::fold(seed ^ u64::from(done.failed), &done.result)
             }
         })
+    }
+}
+
+coded_struct! {
+    /// Replaces a deleted idempotency record, so that the next run gets a new effect key.
+    pub struct RecordTombstone as "the tombstone of a record" {
+        /// The token of the deleted record's newest attempt.
+        pub(crate) generation: Revision,
+        pub(crate) until: LogTime,
+        /// When the record was deleted. `None` once an attempt has received the new effect key.
+        pub(crate) unused_since: Option<LogTime>,
+    }
+}
+
+impl Tracked for RecordTombstone {
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.until)
+    }
+
+    /// Deleting records must free memory, but an effect key that is in use must not change.
+    fn droppable(&self) -> Option<(DropRank, LogTime)> {
+        Some((DropRank::Reply, self.unused_since?))
     }
 }
 

@@ -1391,7 +1391,8 @@ pub struct Fingerprint {
     /// Names the algorithm and its version: 1 to 64 bytes, such as `sha256-http-1`.
     #[prost(string, tag = "1")]
     pub algorithm: ::prost::alloc::string::String,
-    /// 1 to 64 bytes.
+    /// 1 to 64 bytes. Only the first 32 are part of the `effect_key`, so the rest can cover what
+    /// may change between two tries of a request, such as credentials.
     #[prost(bytes = "bytes", tag = "2")]
     pub digest: ::prost::bytes::Bytes,
 }
@@ -1537,9 +1538,10 @@ pub struct IdempotencyGranted {
     /// The checkpoints have more than 8 KiB and are not included: read the record.
     #[prost(bool, tag = "5")]
     pub more_checkpoints: bool,
-    /// Send this with the work to other systems, so that they can detect a second attempt. It
-    /// is the same for every attempt at this work, and no other work has it: 64 hexadecimal
-    /// digits.
+    /// Send this with the work to other systems, so that they can detect a second attempt: 64
+    /// hexadecimal digits. It is derived from the cluster, the namespace, the scope, the key and
+    /// the fingerprint, so it stays the same after `nothing_ran`, a restore, or the end of the
+    /// retention. Delete changes it.
     #[prost(string, tag = "6")]
     pub effect_key: ::prost::alloc::string::String,
 }

@@ -175,7 +175,7 @@ fn is_history_only(object: &Object) -> bool {
     match object {
         // An active reservation hold needs no check here: its pool already makes the namespace
         // non-empty.
-        Object::LockEvents(_) | Object::Hold(_) => true,
+        Object::LockEvents(_) | Object::Hold(_) | Object::RecordTombstone(_) => true,
         Object::Service(service) => service.remove_at.is_some(),
         _ => false,
     }

@@ -293,6 +293,92 @@ fn an_expiry_of_many_is_spread() {
     assert_eq!(log.machine.memory().used, before);
 }
 
+impl Log {
+    /// Begins the key `k` with these fingerprints, ends the attempt, and returns its effect key.
+    fn try_request(&mut self, print: Option<&str>, how: How) -> String {
+        let fingerprint = print.and_then(|it| prints(it).pop());
+        let request = v1::IdempotencyBeginRequest { fingerprint, ..begin("k") };
+        let BeginResult::Granted(granted) = begun(self.one(request)) else { panic!("not granted") };
+        let (scope, key, attempt) = (SCOPE.into(), "k".into(), granted.attempt);
+        self.one(v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), ..Default::default() });
+        granted.effect_key
+    }
+
+    fn delete(&mut self, key: &str) {
+        self.one(v1::IdempotencyDeleteRequest { scope: SCOPE.into(), key: key.into(), ..Default::default() });
+    }
+}
+
+const UNDONE: How = How::NothingRan(true);
+
+#[test]
+fn every_try_of_a_request_has_the_same_effect_key() {
+    let mut log = Log::new();
+    let (backup, empty) = (snapshot(&mut log.machine, 1 << 20), log.machine.memory().used);
+    let first = log.try_request(Some("a:1"), UNDONE);
+    assert_eq!(log.machine.memory().used, empty, "a refused request leaves nothing behind");
+    for how in [UNDONE, How::Retryable(true), How::Unknown(true), UNDONE, How::Final(result("500:no"))] {
+        assert_eq!(log.try_request(Some("a:1"), how), first);
+    }
+    log.clock += 60_000;
+    assert_eq!(log.try_request(Some("a:1"), UNDONE), first, "after the retention");
+    log.machine = load(&backup);
+    log.index = log.machine.restore(Revision(1 << 30), None).unwrap().index.0;
+    assert_eq!(log.try_request(Some("a:1"), UNDONE), first, "after a restore");
+    let unprinted = log.try_request(None, How::Retryable(true));
+    assert_eq!(log.try_request(Some("a:1"), UNDONE), unprinted, "only a later attempt has a fingerprint");
+}
+
+#[test]
+fn a_different_request_has_its_own_effect_key() {
+    let mut log = Log::new();
+    let refused = log.try_request(Some("a:1"), UNDONE);
+    let declined = log.try_request(Some("a:2"), How::Final(result("402?:declined")));
+    let corrected = log.try_request(Some("a:3"), UNDONE);
+    assert!(refused != declined && declined != corrected && corrected != refused);
+    assert_eq!(log.try_request(Some("a:3"), UNDONE), corrected);
+}
+
+#[test]
+fn a_deletion_changes_the_effect_key_once() {
+    let mut log = Log::new();
+    let empty = log.machine.memory().used;
+    let mut keys = vec![log.try_request(None, How::Final(result("1:no")))];
+    for _ in 0..2 {
+        log.delete("k");
+        let new = log.try_request(None, UNDONE);
+        assert!(!keys.contains(&new));
+        // Together, these tries take longer than the retention.
+        for how in [UNDONE, UNDONE, How::Final(result("1:no"))] {
+            log.clock += 50_000;
+            log.machine = load(&snapshot(&mut log.machine, 1 << 20));
+            assert_eq!(log.try_request(None, how), new);
+        }
+        keys.push(new);
+    }
+    log.delete("k");
+    log.clock += 60_000;
+    log.apply(Vec::new());
+    assert_eq!(log.machine.memory().used, empty, "the tombstone expires");
+}
+
+#[test]
+fn deleted_records_free_memory_but_an_effect_key_in_use_stays() {
+    let mut log = Log::new();
+    log.apply(vec![Txn::of(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })]).pop().unwrap().unwrap();
+    log.try_request(None, How::Retryable(true));
+    log.delete("k");
+    let in_use = log.try_request(None, UNDONE);
+    let counts = ["a", "b"].map(|prefix| {
+        let keys = (0..100_000).map(|n| format!("{prefix}{n:06}"));
+        let keys: Vec<_> = keys.take_while(|key| log.apply(vec![Txn::of(begin(key).into())])[0].is_ok()).collect();
+        keys.iter().for_each(|key| log.delete(key));
+        keys.len()
+    });
+    assert_eq!(counts[0], counts[1]);
+    assert_eq!(log.try_request(None, UNDONE), in_use);
+}
+
 /// One idempotency request of every kind, for this key and attempt.
 fn requests(key: &str, attempt: u64) -> Vec<Op> {
     let (scope, key) = ("alice POST /pay".to_owned(), key.to_owned());
