@@ -70,9 +70,9 @@ use crate::proxy::{GateState, ResponseBody, without_hops};
 use crate::spool::{BufferedBody, Relay, Spool};
 use crate::upstream::{Failure, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain};
 
-/// The header that passes the idempotency key to the application. It is not called
-/// `Idempotency-Key`, because some HTTP clients automatically resend requests with that header when
-/// a connection breaks.
+/// The header that passes the effect key to the application. It is not called `Idempotency-Key`,
+/// because some HTTP clients automatically resend requests with that header when a connection
+/// breaks.
 pub(crate) const TENURE_KEY: HeaderName = HeaderName::from_static("tenure-key");
 pub(crate) const HIDDEN_KEYS: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
 /// Headers that select the operation, so that requests with the same method, path and body may have
@@ -502,7 +502,7 @@ impl GateState {
                 return drop(reply.send(self.refuse(refusal)));
             }
         };
-        let sending = self.upstream.send(request(&keyed), Reuse::Never);
+        let sending = self.upstream.send(request(&keyed, &run.attempt), Reuse::Never);
         let response = tokio::select! {
             _ = run.attempt.fenced() => return drop(reply.send(Rejection::superseded().into_response())),
             response = timeout(RUN_MAX, sending) => response,
@@ -642,8 +642,8 @@ impl GateState {
     /// Marks the outcome of a sent request as unknown.
     async fn unknown(&self, keyed: &KeyedRequest, run: &Run, response: &str) {
         self.metrics.count(Outcome::Unknown);
-        let settle = settle_command(&keyed.key, &self.command);
-        tracing::warn!(key = keyed.key, request = %note(&keyed.parts), response, %settle, "the outcome of a request is unknown");
+        let (settle, effect_key) = (settle_command(&keyed.key, &self.command), run.attempt.effect_key());
+        tracing::warn!(key = keyed.key, effect_key, request = %note(&keyed.parts), response, %settle, "the outcome of a request is unknown");
         run.end(AttemptEnd::Unknown(response.to_owned())).await;
     }
 
@@ -652,13 +652,13 @@ impl GateState {
     async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> bool {
         let Some(url) = &keyed.route.settle else { return false };
         let attempt = error.problem().and_then(|problem| problem.number("attempt")).unwrap_or_default();
-        let known = records.get(&keyed.key).await.ok();
-        let checkpoint = known
-            .as_ref()
-            .and_then(|record| record.checkpoints.iter().rfind(|point| point.name == RESPONSE_CHECKPOINT));
+        // Without the effect key, the hook would find no trace of the request, and release it.
+        let Ok(record) = records.get(&keyed.key).await else { return false };
+        let checkpoint = record.checkpoints.iter().rfind(|point| point.name == RESPONSE_CHECKPOINT);
         let facts = serde_json::json!({
             "response_status": checkpoint.map(|point| &point.data),
             "key": keyed.key,
+            "effect_key": record.effect_key,
             "request": note(&keyed.parts),
             "query": keyed.parts.uri.query(),
             "caller": keyed.caller.name,
@@ -714,7 +714,7 @@ impl GateState {
 }
 
 /// Builds the request to forward to the application.
-fn request(keyed: &KeyedRequest) -> Request<UpstreamRequestBody> {
+fn request(keyed: &KeyedRequest, attempt: &Attempt) -> Request<UpstreamRequestBody> {
     let mut request = Request::new(UpstreamRequestBody::from(keyed.body.clone()));
     *request.method_mut() = keyed.parts.method.clone();
     *request.uri_mut() = keyed.parts.uri.clone();
@@ -728,8 +728,8 @@ fn request(keyed: &KeyedRequest) -> Request<UpstreamRequestBody> {
     headers.remove(ACCEPT_ENCODING);
     if !keyed.route.pass_key {
         HIDDEN_KEYS.iter().for_each(|name| drop(headers.remove(*name)));
-        headers.insert(TENURE_KEY, HeaderValue::from_str(&keyed.key).expect("a key is printable"));
     }
+    headers.insert(TENURE_KEY, HeaderValue::from_str(attempt.effect_key()).expect("an effect key is hexadecimal"));
     request
 }
 
@@ -776,6 +776,7 @@ fn spool_full(error: &io::Error) -> Rejection {
     Rejection::unavailable("the gate currently has no space for a request of this size: nothing was done")
 }
 
+/// The proof comes last, where it is not part of the effect key: a retry may have a renewed token.
 fn with_proof(content: &Fingerprint, caller: &Caller) -> Fingerprint {
     let digest = [&content.digest[..], &caller.proof].concat();
     Fingerprint { algorithm: content.algorithm.clone(), digest }

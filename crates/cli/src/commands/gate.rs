@@ -386,6 +386,9 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
                     .await?;
             found(matching.iter().find(|(it, _)| is_request(it)), "a request with the key", key)?;
             print_requests(&matching);
+            for (record, _) in matching.iter().filter(|(it, _)| is_request(it)) {
+                out!("Tenure-Key: {}", record.effect_key);
+            }
         }
         GateCommand::Delete { key, yes } => {
             let matching =
@@ -487,7 +490,7 @@ async fn list_requests(
     for record in client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await? {
         let (method, path) = record.note.split_once(' ').unwrap_or_default();
         let is_match = record.scope.starts_with(SCOPE_PREFIX)
-            && filter.key.as_ref().is_none_or(|key| *key == record.key)
+            && filter.key.as_ref().is_none_or(|key| *key == record.key || *key == record.effect_key)
             && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
             && filter.route.as_ref().is_none_or(|route| {
                 method.parse().is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())

@@ -101,7 +101,7 @@ fn a_key_runs_once_whatever_breaks() {
             break;
         }
         let key = format!("round-{round}");
-        let headers = format!("Idempotency-Key: {key}\r\n");
+        let headers = format!("Idempotency-Key: {key}\r\nX-Round: {key}\r\n");
         let results = std::thread::scope(|scope| {
             let insisting = scope.spawn(|| concurrently(clients, |_| retry_until_known(&to_gate, &headers, &rng)));
             // The gate is not killed in the first round or in the extra rounds, so that some
@@ -113,7 +113,7 @@ fn a_key_runs_once_whatever_breaks() {
             }
             insisting.join().unwrap()
         });
-        let runs: Vec<_> = app.requests().into_iter().filter(|it| it.header("tenure-key") == key && it.whole).collect();
+        let runs: Vec<_> = app.requests().into_iter().filter(|it| it.header("x-round") == key && it.whole).collect();
         let context = format!("seed {seed}, round {round}: {} runs, {results:?}", runs.len());
         assert!(runs.len() <= 1, "{context}");
         let responses: Vec<_> = results.iter().filter(|result| *result != "needs-reconcile").collect();

@@ -7,6 +7,7 @@
 use super::app::App;
 use super::wire::{Message, send_request};
 use super::{Gate, concurrently};
+use crate::common::ok;
 
 /// "... with body containing a link pointing to relevant documentation", or the header `Link`.
 fn has_documentation(refused: &Message) -> bool {
@@ -34,7 +35,7 @@ fn d2_1_the_key_is_a_string_of_rfc_9651() {
         assert_eq!(result(string), format!("201 charge {}", n + 1), "{string}");
         assert_eq!(result(string), format!("201 charge {}, again", n + 1), "{string}");
     }
-    assert_eq!(app.requests()[5].header("tenure-key"), r#"a "quoted" word and a \"#);
+    ok(gate.records(), &["gate", "get", r#"a "quoted" word and a \"#]);
     assert_eq!(result("\"parameters\""), "201 charge 7, again", "parameters are not part of the value");
     let long = "0123456789abcdef".repeat(16)[1..].to_owned();
     assert_eq!(result(&format!("\"{long}\"")), "201 charge 8");
@@ -167,6 +168,6 @@ fn d5_a_guessed_key_is_worth_nothing() {
     for key in ["../../etc/passwd", "' OR 1=1 --", "%0d%0aX-A: b", "a\\b"] {
         let result = gate.post("/a", key, "{}");
         assert!(result.starts_with("201 charge") && !result.ends_with("again"), "{key}: {result}");
-        assert_eq!(app.last().header("tenure-key"), key);
+        assert!(ok(gate.records(), &["gate", "get", key]).contains(&app.last().header("tenure-key")));
     }
 }

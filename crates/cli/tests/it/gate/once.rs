@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::app::{App, Latch, charge, respond};
 use super::wire::{Connection, request};
 use super::{Gate, concurrently, is_whole_proof};
-use crate::common::{Server, assert_fast, wait_for};
+use crate::common::{Server, assert_fast, ok, wait_for};
 use crate::members;
 
 /// The application takes the money, and then responds with an error or a timeout.
@@ -112,7 +112,7 @@ fn what_was_sent_is_never_sent_twice() {
 }
 
 /// Go's HTTP client automatically retries a request that has an idempotency key header and no body,
-/// so the gate forwards the key under another header name.
+/// so the gate sends the effect key, under another header name.
 #[test]
 fn the_key_is_passed_on_under_our_own_name() {
     let app = App::charging();
@@ -127,17 +127,45 @@ fn the_key_is_passed_on_under_our_own_name() {
     let sent = |path: &str, headers: &str| {
         assert_eq!(gate.send(&format!("POST {path}"), headers, "").status(), 201);
         let got = app.last();
-        ["tenure-key", "idempotency-key", "x-idempotency-key"].map(|name| got.header(name)).join("/")
+        let raw = ["idempotency-key", "x-idempotency-key", "tenure_key"].map(|name| got.header(name)).concat();
+        format!("{} {raw}", got.header("tenure-key").len())
     };
-    assert_eq!(sent("/charge", "Idempotency-Key: one\r\n"), "one//");
-    assert_eq!(sent("/charge", "Idempotency-Key: \"two\"\r\n"), "two//");
-    assert_eq!(sent("/charge", "Idempotency-Key: three\r\nX-Idempotency-Key: three\r\n"), "three//");
-    assert_eq!(sent("/own", "X-Idempotency-Key: four\r\n"), "four//");
-    assert_eq!(sent("/charge", "X-Idempotency-Key: older\r\n"), "older//");
-    assert!(sent("/passed", "Idempotency-Key: \"five\"\r\n").ends_with("/\"five\"/"), "as the client sent it");
+    assert_eq!(sent("/charge", "Idempotency-Key: one\r\n"), "64 ");
+    assert_eq!(sent("/charge", "Idempotency-Key: \"two\"\r\n"), "64 ");
+    assert_eq!(sent("/charge", "Idempotency-Key: three\r\nX-Idempotency-Key: three\r\n"), "64 ");
+    assert_eq!(sent("/own", "X-Idempotency-Key: four\r\n"), "64 ");
+    assert_eq!(sent("/charge", "X-Idempotency-Key: older\r\n"), "64 ");
+    assert_eq!(sent("/passed", "Idempotency-Key: \"five\"\r\n"), "64 \"five\"", "as the client sent it");
     // A client cannot forge the header with which the gate reports a checked key.
-    assert_eq!(sent("/charge", "Tenure-Key: forged\r\n"), "//");
-    assert_eq!(sent("/charge", "Tenure-Key: forged\r\nIdempotency-Key: six\r\n"), "six//");
+    assert_eq!(sent("/charge", "Tenure-Key: forged\r\nTenure_Key: forged\r\n"), "0 ");
+    assert_eq!(sent("/charge", "Tenure-Key: forged\r\nIdempotency-Key: six\r\n"), "64 ");
+}
+
+#[test]
+fn the_effect_key_belongs_to_one_request_of_one_caller() {
+    let app = App::start(|request, conn| respond(conn, request.header("x-status").parse().unwrap(), "", ""));
+    let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /named'\ncaller = 'header:X-User'");
+    let effect_key = |path: &str, caller: &str, status: u16, body: &str| {
+        let headers = format!("Idempotency-Key: december\r\n{caller}\r\nX-Status: {status}\r\n");
+        let runs = app.runs();
+        assert_eq!((gate.send(&format!("POST {path}"), &headers, body).status(), app.runs()), (status, runs + 1));
+        app.last().header("tenure-key")
+    };
+    let of_ann = effect_key("/named", "X-User: ann", 409, "30");
+    assert_ne!(effect_key("/named", "X-User: bob", 201, "30"), of_ann);
+    assert_ne!(effect_key("/named", "X-User: ann", 429, "90"), of_ann);
+    for status in [429, 401, 500] {
+        assert_eq!(effect_key("/named", "X-User: ann", status, "30"), of_ann);
+    }
+    // The application's log has only the effect key, so the commands accept it too.
+    assert!(ok(gate.records(), &["gate", "get", "december"]).contains(&of_ann));
+    ok(gate.records(), &["gate", "settle", "release", &of_ann]);
+    assert_eq!(effect_key("/named", "X-User: ann", 201, "30"), of_ann);
+    ok(gate.records(), &["gate", "delete", &of_ann]);
+    assert_ne!(effect_key("/named", "X-User: ann", 201, "30"), of_ann);
+
+    let with_old_token = effect_key("/opaque", "Authorization: Bearer old", 409, "30");
+    assert_eq!(effect_key("/opaque", "Authorization: Bearer renewed", 201, "30"), with_old_token);
 }
 
 /// Both the client and the gate time out long before the application responds.
