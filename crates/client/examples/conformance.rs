@@ -5,23 +5,24 @@
 //! `TENURE_ENDPOINTS` contains the addresses of the members.
 
 use std::collections::HashMap;
-use std::env;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{env, io};
 
-use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::http::{Request, StatusCode};
+use axum::http::{Request, StatusCode, request::Parts};
 use axum::routing::post;
+use axum::{Extension, Router};
+use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Check, Client, ClientOptions, Config, Error, LeaseState, LockGuard, OnDeath, Reservation, RunError, Session, Step,
-    StoredResult, TlsOptions, v1,
+    Attempt, Check, Client, ClientOptions, Config, Error, LeaseState, LockGuard, OnDeath, Reservation, RunError,
+    Session, Step, StoredResult, TlsOptions, v1,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tower_service::Service as _;
 
 /// The error for a call that this client does not have.
@@ -83,7 +84,8 @@ fn client(options: ClientOptions) -> Result<Client, Error> {
 fn describe(failure: &(dyn std::error::Error + Send + Sync + 'static)) -> Value {
     let cause = match failure.downcast_ref() {
         Some(RunError::Service(error)) => Some(error),
-        Some(RunError::Work(error)) => error.downcast_ref(),
+        Some(RunError::Work(error)) if error.is::<Error>() => error.downcast_ref(),
+        Some(RunError::Work(error)) => return json!({"kind": "work", "detail": error.to_string()}),
         Some(RunError::Failed { status, output, .. }) => {
             return json!({"kind": "failed", "status": status, "output": output.as_deref().map(String::from_utf8_lossy)});
         }
@@ -110,7 +112,7 @@ impl Driver {
         let number = |name: &str| args[name].as_u64().unwrap_or_default();
         let time = |name: &str| Duration::from_millis(number(name));
         let lost = |state| Ok(json!({"lost": state == LeaseState::Lost}));
-        let client = match args["timeout_ms"].as_u64() {
+        let client = match args["timeout_ms"].as_u64().filter(|_| args["url"].is_null()) {
             Some(ms) => client(ClientOptions::default().timeout(Duration::from_millis(ms)))?,
             None => self.client.clone(),
         };
@@ -175,12 +177,7 @@ impl Driver {
                 Ok(json!({"succeeded": transaction.await?.succeeded}))
             }
             "once" => {
-                let on_death = match name(&args["on_death"]) {
-                    "retry" => OnDeath::Retry,
-                    "skip" => OnDeath::Skip,
-                    _ => OnDeath::Ask,
-                };
-                let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_death(on_death);
+                let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_death(on_death(args));
                 let records = records.retention(time("retention_ms"));
                 let effect = |_| async {
                     sleep(time("work_ms")).await;
@@ -192,6 +189,15 @@ impl Driver {
                 let ran = records.run(text("key"), effect).await?;
                 let result = String::from_utf8_lossy(&ran.result.body);
                 Ok(json!({"result": result, "ran": !ran.replayed, "unconfirmed": ran.unconfirmed}))
+            }
+            "once.charge" => {
+                let records = client.idempotent("").attempt_ttl(Duration::from_secs(600)).on_death(on_death(args));
+                let effect = async |attempt| match charge(args, &attempt).await.map_err(io::Error::other)? {
+                    (status, receipt) if status.is_success() => Ok(StoredResult::new(receipt)),
+                    (status, _) => Err(io::Error::other(format!("the provider responded with {status}")).into()),
+                };
+                let ran = records.run(text("key"), effect).await?;
+                Ok(json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}))
             }
             "once.json" => {
                 let ran = client.idempotent("").run_json(text("key"), |_| async { Ok(args["result"].clone()) }).await?;
@@ -303,14 +309,41 @@ fn work(client: &Client, args: &Value) -> Worker {
     Worker { bodies, stop, running }
 }
 
+fn on_death(args: &Value) -> OnDeath {
+    match name(&args["on_death"]) {
+        "retry" => OnDeath::Retry,
+        "skip" => OnDeath::Skip,
+        _ => OnDeath::Ask,
+    }
+}
+
+/// Calls the payment provider, and returns its response.
+async fn charge(args: &Value, attempt: &Attempt) -> Result<(StatusCode, String), Failure> {
+    let request = Request::post(name(&args["url"])).header("effect-key", attempt.effect_key()).body(Body::empty())?;
+    let provider = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build_http();
+    let call = async {
+        let (head, body) = provider.request(request).await?.into_parts();
+        Ok((head.status, String::from_utf8(to_bytes(Body::new(body), 1 << 20).await?.into())?))
+    };
+    timeout(Duration::from_millis(args["timeout_ms"].as_u64().unwrap_or_default()), call).await?
+}
+
 /// Sends a request to a web service that has idempotency keys.
 async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
-    let keys = IdempotencyLayer::new(client, |request| request.headers.get("x-user")?.to_str().ok().map(str::to_owned));
+    let header = |request: &Parts, name: &str| request.headers.get(name)?.to_str().ok().map(str::to_owned);
+    let keys = match name(&args["profile"]) {
+        "webhook" => IdempotencyLayer::webhook(client, move |request, _| header(request, "idempotency-key")),
+        _ => IdempotencyLayer::new(client, move |request| header(request, "x-user")).on_death(on_death(args)),
+    };
     let status = StatusCode::from_u16(u16::try_from(args["status"].as_u64().unwrap_or(200))?)?;
     let time = Duration::from_millis(args["work_ms"].as_u64().unwrap_or_default());
-    let handler = move |body: String| async move {
+    let order = args.clone();
+    let handler = move |Extension(attempt): Extension<Attempt>, body: String| async move {
         sleep(time).await;
-        (status, body)
+        if order["url"].is_null() {
+            return (status, body);
+        }
+        charge(&order, &attempt).await.unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     };
     let mut service: Router = Router::new().route("/pay", post(handler)).layer(keys);
     let mut request = Request::post("/pay").header("x-user", name(&args["caller"]));

@@ -387,7 +387,9 @@ pub fn replayed_trailers(replay: &Replay) -> HeaderMap {
 #[must_use]
 pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
     let mut response = Response::new(body);
-    let status = u16::try_from(replay.result.status).ok().and_then(|code| StatusCode::from_u16(code).ok());
+    // An operator may have stored the result, with any status or none.
+    let status = u16::try_from(replay.result.status).ok().filter(|code| (200..600).contains(code));
+    let status = status.and_then(|code| StatusCode::from_u16(code).ok());
     *response.status_mut() = status.unwrap_or(StatusCode::OK);
     let headers = response.headers_mut();
     for (name, value) in &replay.result.headers {

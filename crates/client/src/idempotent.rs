@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::abandoned::{undo, undo_if_lost};
+use crate::causes::may_have_happened;
 use crate::client::{CallPlan, Client, retry_until_response, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::{FromWire, either, mirror, setters, unless_zero};
@@ -304,17 +305,25 @@ pub enum Failure {
     Final(StoredResult),
 }
 
-/// An error becomes [`Failure::Unknown`] if it was caused by a call with an unknown outcome. All
-/// others become [`Failure::Retryable`]. Return `Unknown` yourself if another system may have done
-/// its part, for example after a timeout.
+impl Failure {
+    /// Classifies an error, as `?` does. Call this for a boxed error or an `anyhow::Error`.
+    ///
+    /// The outcome is [unknown](Failure::Unknown) if the error or one of its sources is a timeout,
+    /// a connection that broke, [`Error::Lost`] or [`Error::Unknown`]. Every other error means that
+    /// nothing was done, and is [retryable](Failure::Retryable). Return a variant yourself if you
+    /// know better.
+    ///
+    /// If the other system accepts idempotency keys, an unknown outcome needs no person: send it
+    /// the [effect key](Attempt::effect_key), and set [`OnDeath::Retry`].
+    pub fn of(error: impl Into<BoxError>) -> Self {
+        let error = error.into();
+        if may_have_happened(&*error) { Self::Unknown(error) } else { Self::Retryable(error) }
+    }
+}
+
 impl<E: std::error::Error + Send + Sync + 'static> From<E> for Failure {
     fn from(error: E) -> Self {
-        let mut causes = std::iter::successors(Some(&error as &(dyn std::error::Error + 'static)), |it| it.source());
-        let is_unknown = |cause: &Error| cause.outcome() != Outcome::NotApplied;
-        match causes.any(|cause| cause.downcast_ref::<Error>().is_some_and(is_unknown)) {
-            true => Self::Unknown(error.into()),
-            false => Self::Retryable(error.into()),
-        }
+        Self::of(error)
     }
 }
 
@@ -723,8 +732,8 @@ impl Attempt {
     }
 
     /// The idempotency key to pass to external systems, so that they can detect a second attempt.
-    /// It is the same for every attempt at this work. Empty for an attempt that was begun
-    /// elsewhere.
+    /// It is the same for every attempt with this scope, key and fingerprint, until the record is
+    /// deleted. Empty for an attempt that was begun elsewhere.
     #[must_use]
     pub fn effect_key(&self) -> &str {
         &self.inner.effect_key

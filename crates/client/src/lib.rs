@@ -47,6 +47,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod abandoned;
+mod causes;
 mod client;
 mod clock;
 mod config;

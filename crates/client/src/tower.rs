@@ -92,8 +92,9 @@ pub use crate::http::{
     Verdict, keep_errors, standard, success_only,
 };
 use crate::http::{
-    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT, check_guest_key, fingerprint,
-    has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope, service_of_host,
+    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT, check_guest_key, check_key,
+    fingerprint, has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope,
+    service_of_host,
 };
 use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay};
 
@@ -101,6 +102,7 @@ use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
+type EventId = Arc<dyn Fn(&Parts, &Bytes) -> Option<String> + Send + Sync>;
 
 /// Adds idempotency keys to a service.
 #[derive(Clone)]
@@ -111,6 +113,8 @@ pub struct IdempotencyLayer {
     protects_logins: bool,
     service: Option<String>,
     principal: Principal,
+    /// Finds the key of a webhook's event. `None` for other routes.
+    event_id: Option<EventId>,
     status_policy: StatusPolicy,
     request_bytes_max: usize,
     ignored_fields: Vec<String>,
@@ -142,6 +146,7 @@ impl IdempotencyLayer {
             protects_logins: false,
             service: std::env::var("TENURE_SERVICE").ok().filter(|name| !name.is_empty()),
             principal: Arc::new(principal),
+            event_id: None,
             status_policy: standard,
             request_bytes_max: MAX_BODY,
             ignored_fields: Vec::new(),
@@ -149,6 +154,29 @@ impl IdempotencyLayer {
             not_stored_headers: NOT_STORED_HEADERS.map(HeaderName::from_static).to_vec(),
             cors: Arc::default(),
         }
+    }
+
+    /// Creates a layer for webhooks, like the gate's profile `webhook`.
+    ///
+    /// `event_id` finds the id of the event in the request's headers or body. Only that id, the
+    /// path and the query identify an event. After a 2xx it does not run again; after any other
+    /// response, or none, the next delivery runs. Anyone who sends the id gets the stored response,
+    /// so that should contain no secrets.
+    ///
+    /// ```no_run
+    /// # fn example(client: tenure_client::Client) {
+    /// let events = tenure_client::tower::IdempotencyLayer::webhook(&client, |_, body| {
+    ///     Some(serde_json::from_slice::<serde_json::Value>(body).ok()?["id"].as_str()?.to_owned())
+    /// });
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn webhook(
+        client: &Client,
+        event_id: impl Fn(&Parts, &Bytes) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        let layer = Self { event_id: Some(Arc::new(event_id)), ..Self::new(client, |_| Some("webhook".to_owned())) };
+        layer.status_policy(success_only).on_death(OnDeath::Retry).protect_logins(true)
     }
 }
 
@@ -325,11 +353,20 @@ async fn begin(
     settings: &IdempotencyLayer,
     parts: &Parts,
     mut body: BoxBody,
-    key: Result<String, Rejection>,
+    key: Result<KeySource, Rejection>,
 ) -> Result<(Attempt, Bytes), Response<BoxBody>> {
     let read = async {
-        let key = key?;
-        Ok((scope_of(settings, parts, &key)?, key, read(&mut body, settings.request_bytes_max).await?))
+        match key? {
+            KeySource::Header(key) => {
+                Ok((scope_of(settings, parts, &key)?, key, read(&mut body, settings.request_bytes_max).await?))
+            }
+            KeySource::Event(event_id) => {
+                let content = read(&mut body, settings.request_bytes_max).await?;
+                let key = event_id(parts, &content).ok_or_else(|| Rejection::malformed("the event has no id"))?;
+                check_key(&key).map_err(Rejection::malformed)?;
+                Ok((scope_of(settings, parts, &key)?, key, content))
+            }
+        }
     };
     let (scope, key, content) = read.await.map_err(|refusal| {
         // Drain the body. Otherwise the connection would be reset while the client is still
@@ -337,8 +374,11 @@ async fn begin(
         tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
         refuse(refusal)
     })?;
-    let print = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
-    let records = settings.records.clone().scope(scope).fingerprint(print);
+    let mut records = settings.records.clone().scope(scope);
+    // A provider may change everything except the id between two deliveries of an event.
+    if settings.event_id.is_none() {
+        records = records.fingerprint(fingerprint(parts, &settings.headers, &content, &settings.ignored_fields));
+    }
     let begun = match records.begin(&key).await {
         // Wait only after the key is known to be in flight. If the first call waited, an outage
         // would delay the error by the whole wait.
@@ -383,19 +423,28 @@ fn refuse(refusal: Rejection) -> Response<BoxBody> {
     refusal.into_response::<Full<Bytes>>().map(boxed)
 }
 
+enum KeySource {
+    Header(String),
+    /// The key is known only after the body has been read.
+    Event(EventId),
+}
+
 /// Returns the key, or `None` if the request has none and does not need one.
-fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, Rejection> {
+fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource>, Rejection> {
     // An outer idempotency layer may already have begun an attempt for the key. This layer would
     // then wait for its own request.
     let is_begun = parts.extensions.get::<Attempt>().is_some();
     if parts.method.is_safe() || is_begun || (!settings.protects_logins && is_login(parts.uri.path())) {
         return Ok(None);
     }
+    if let Some(event_id) = &settings.event_id {
+        return Ok(Some(KeySource::Event(event_id.clone())));
+    }
     match key_in(&parts.headers, &IDEMPOTENCY_KEY) {
         Ok(None) if settings.required && [Method::POST, Method::PATCH].contains(&parts.method) => {
             Err(Rejection::missing("Idempotency-Key"))
         }
-        key => key.map_err(Rejection::malformed),
+        key => Ok(key.map_err(Rejection::malformed)?.map(KeySource::Header)),
     }
 }
 
@@ -416,5 +465,7 @@ fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Str
         let program = std::env::current_exe().ok();
         program.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned())).unwrap_or_default()
     });
-    Ok(scope(&service, &caller, parts.method.as_str(), parts.uri.path()))
+    // A provider sends an event to each registered URL, and URLs may differ only in their query.
+    let with_query = parts.uri.path_and_query().filter(|_| settings.event_id.is_some());
+    Ok(scope(&service, &caller, parts.method.as_str(), with_query.map_or(parts.uri.path(), |it| it.as_str())))
 }

@@ -215,3 +215,20 @@ async fn replays_and_refusals_work_with_cors_and_compression_in_either_order() {
         assert!(!foreign.headers().contains_key("access-control-allow-origin"));
     }
 }
+
+#[tokio::test]
+async fn an_event_is_identified_by_its_id_and_its_url() {
+    let server = TestServer::start().await;
+    let id = |_: &_, body: &Bytes| Some(str::from_utf8(body).ok()?.split_once(':')?.0.to_owned());
+    let app = Router::new().route("/events", post(|body: String| async { body }));
+    let app = app.layer(IdempotencyLayer::webhook(server.client(), id));
+    for (url, body, expected) in [
+        ("/events", "7:first", "200 7:first"),
+        ("/events", "7:second", "200 7:first"),
+        ("/events?shop=2", "7:third", "200 7:third"),
+        ("/events", "undefined:fourth", "400 key-malformed"),
+        ("/events", "fifth", "400 key-malformed"),
+    ] {
+        assert_eq!(read(call(&app, Request::post(url), body).await).await, expected);
+    }
+}
