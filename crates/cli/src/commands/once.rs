@@ -21,7 +21,7 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use tenure_client::{
-    BeginOutcome, BodySink, BootTime, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay,
+    BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay,
     StoredResult, check_once_key,
 };
 use tenure_wire::tenure::v1;
@@ -38,6 +38,10 @@ use crate::output::{ListArgs, format_duration_ms, preview, print_table, show};
 use crate::supervise::{self, LeaseStatus, Signals};
 
 const WAIT_HINT: &str = "--wait 30s waits for its result";
+/// How many scopes an error suggests.
+const SCOPES_MAX: usize = 20;
+/// The exit code of timeout(1) for a command that it has stopped.
+const TIMED_OUT: u8 = 124;
 const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKPOINTS, NOTE";
 
 #[derive(Debug, Args)]
@@ -103,6 +107,8 @@ pub(crate) struct OnceArgs {
     #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration)]
     ttl: Duration,
     /// Store nothing if the command fails, so that the next run tries again
+    ///
+    /// Exit code 124, which timeout(1) uses, is an unknown outcome: --on-death decides.
     #[arg(long)]
     retry_failures: bool,
     /// Accept a different command than the first one with this key
@@ -154,15 +160,16 @@ enum OnceCommand {
         key: String,
         /// What is known of its work
         decision: DecisionArg,
-        #[command(flatten)]
-        scope: ScopeArg,
+        /// The scope of the key [default: none, or else the only scope that has this key]
+        #[arg(long, value_name = "TEXT", add = ZeroIsAValue)]
+        scope: Option<String>,
         /// Decide only about this attempt [default: the newest]
         #[arg(long, value_name = "N")]
         token: Option<u64>,
         #[command(flatten)]
         result: ResultArgs,
     },
-    /// Forget a key, so that its work can run again
+    /// Forget a key, so that its work can run again, under a new key for other systems
     #[command(visible_aliases = ["del", "rm"])]
     Delete {
         key: String,
@@ -179,7 +186,7 @@ enum OnceCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ResultArgs {
-    /// Your own number, such as an HTTP status or an exit code
+    /// An exit code, or the HTTP status of a request [default: 0, or 200 for a request]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N", add = ZeroIsAValue)]
     status: u32,
     /// The output that later runs get
@@ -270,8 +277,10 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
         }
         OnceCommand::Reconcile { key, decision, scope, token, result } => {
             let decision = decision.with(result)?;
-            client.idempotent(scope.scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
-            show::<v1::IdempotencyReconcileReply>(key, || out!("decided"))
+            let scope = find_scope(&client, &key, scope).await?;
+            client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
+            let location = if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
+            show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
         }
         OnceCommand::Delete { key, scope, reason, token } => {
             let (name, scope) = (key.clone(), scope.scope);
@@ -286,6 +295,41 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
             let existed = client.change(request).await?.deleted;
             show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
+        }
+    }
+}
+
+/// The scope in which to reconcile a key. An operator usually knows the key of a request, but not
+/// the scope that the middleware gave it.
+async fn find_scope(client: &Client, key: &str, given: Option<String>) -> Result<String, Failure> {
+    let scope = given.clone().unwrap_or_default();
+    let missing = match client.idempotent(&scope).get(key).await {
+        Err(error) if error.code() == Some(Code::NotFound) => Failure::from(error),
+        // A user may be allowed to decide, but not to read.
+        Err(Error::Refused(_)) | Ok(_) => return Ok(scope),
+        Err(error) => return Err(error.into()),
+    };
+    // Finished records count too, or repeating the command would decide for another caller.
+    let (mut records, mut after) = (Vec::new(), String::new());
+    loop {
+        let request = v1::IdempotencyListRequest { all_scopes: true, limit: Some(1_000), after, ..Default::default() };
+        let page = client.read(request).await?;
+        records.extend(page.records.into_iter().filter(|record| record.key == key));
+        after = page.next;
+        if after.is_empty() {
+            break;
+        }
+    }
+    records.sort_by_key(|record| record.state != "needs-reconcile");
+    let choices = records.iter().take(SCOPES_MAX).map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
+    let hint = format!("use one of these:{}", choices.collect::<String>());
+    match (&records[..], given) {
+        ([], _) => Err(missing),
+        (_, Some(_)) => Err(missing.hint(hint)),
+        ([only], None) => Ok(only.scope.clone()),
+        (_, None) => {
+            Err(Failure::usage(format!("{} scopes have the key `{key}`, so nothing was decided", records.len()))
+                .hint(hint))
         }
     }
 }
@@ -512,10 +556,12 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     if let Err(replaced @ Error::Refused(_)) = attempt.check() {
         return Err(replaced.into());
     }
-    if ended.stopped.is_some() || ended.was_killed() {
+    let has_timed_out = args.retry_failures && ended.code() == TIMED_OUT;
+    if ended.stopped.is_some() || ended.was_killed() || has_timed_out {
         supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon().await).await?;
         let reason = match &ended.stopped {
             Some(reason) => format!("the command was stopped: {reason}"),
+            None if has_timed_out => format!("the command timed out (exit code {TIMED_OUT})"),
             None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
         };
         let hint = match args.on_death {

@@ -55,6 +55,24 @@ fn with_retry_failures_the_next_run_tries_again() {
     let key = failed.out.strip_prefix("1 ").unwrap();
     assert_eq!((done.out.strip_prefix("2 "), &again.out), (Some(key), &done.out));
     assert_ne!(run("another mail", 0).out, failed.out);
+    assert_eq!((run("slow mail", 124).code, run("slow mail", 0).code), (124, 16), "a timeout is an unknown outcome");
+}
+
+#[test]
+fn reconcile_finds_the_scope_of_a_key_but_never_guesses() {
+    let server = Server::start(&[]);
+    for (key, scope) in [("single", "shop ann"), ("shared", "shop ann"), ("shared", "shop bob")] {
+        once(&server, key, &["--scope", scope], "kill -9 $$");
+    }
+    let decide =
+        |key, flags: &[&str]| tenure(&server.address, &[&["once", "reconcile", key, "complete"], flags].concat());
+    let wrong = decide("single", &["--scope", "shop"]);
+    assert!(wrong.code == 19 && wrong.err.contains("--scope 'shop ann'"), "{wrong:?}");
+    assert_eq!(decide("single", &[]).out, "decided in the scope 'shop ann'\n");
+    assert_eq!(decide("shared", &["--scope", "shop ann"]).code, 0);
+    let unsure = decide("shared", &[]);
+    assert!(unsure.code == 64 && unsure.err.contains("--scope 'shop bob'   needs-reconcile"), "{unsure:?}");
+    assert_eq!(decide("absent", &[]).code, 19);
 }
 
 #[test]
