@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http/httptest"
 	"os"
 	"regexp"
 	"runtime"
@@ -71,6 +72,9 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 		return err
 	}
 	defer st.cluster.stop()
+	payments := httptest.NewServer(newProvider())
+	defer payments.Close()
+	st.results["provider"] = payments.URL
 	if s.Guarded {
 		st.scheme, st.client.Environment = "https://", append(st.cluster.login, client.Environment...)
 	}
