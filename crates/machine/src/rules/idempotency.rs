@@ -65,6 +65,7 @@ use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::{Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
+use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
@@ -1358,8 +1359,7 @@ impl Commit<'_> {
 }
 
 fn begin_reply(begin: &Begin, result: BeginResult) -> v1::IdempotencyBeginReply {
-    let warning =
-        if is_predictable(&begin.key) { "the key is short or regular: use a random one, such as a uuid" } else { "" };
+    let warning = if is_predictable(&begin.key) { texts::PREDICTABLE_KEY } else { "" };
     v1::IdempotencyBeginReply { result: Some(result), warning: warning.to_owned(), ..Default::default() }
 }
 

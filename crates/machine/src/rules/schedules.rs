@@ -28,6 +28,7 @@ use crate::commit::Commit;
 use crate::entry::command::ScheduleTick;
 use crate::entry::reply::{Rejection, TickOutcome};
 use crate::entry::rule_error::{RuleError, ensure};
+use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
@@ -203,10 +204,11 @@ impl Commit<'_> {
             let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
             match self.enqueue_job(&schedule.plan.queue, &job) {
                 Ok(job) => Schedule { tick_failure: None, ..moved.with_job(&job) },
-                Err(RuleError { reason, .. }) => {
-                    let tick_failure = Some(TickFailure { at: tick.at, reason: reason.clone() });
+                Err(RuleError { code, reason, .. }) => {
                     // Store the failure only once, even if the tick is proposed repeatedly.
-                    if schedule.tick_failure != tick_failure {
+                    if schedule.tick_failure.as_ref().is_none_or(|known| (known.at, known.code) != (tick.at, code)) {
+                        let reason = texts::padded(&reason, texts::MESSAGE_BYTES + schedule.plan.queue.len());
+                        let tick_failure = Some(TickFailure { at: tick.at, code, reason });
                         self.put_object(&key, Schedule { tick_failure, ..schedule });
                     }
                     return TickOutcome::Refused(reason);
@@ -288,7 +290,7 @@ impl Schedule {
     fn to_message(&self, name: String, now: WallTime, payload_max: usize) -> v1::Schedule {
         let late = self.next.map_or(0, |next| now.0.saturating_sub(next));
         let (last_error, last_error_unix_ms) =
-            self.tick_failure.as_ref().map_or_else(Default::default, |it| (it.reason.to_string(), it.at));
+            self.tick_failure.as_ref().map_or_else(Default::default, |it| (it.reason.trim_end().to_owned(), it.at));
         let mut job = self.plan.job.clone();
         if let Some(job) = job.as_mut().filter(|job| job.payload.len() + job.payload_bytes.len() > payload_max) {
             (job.payload, job.payload_bytes) = Default::default();

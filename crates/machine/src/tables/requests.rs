@@ -18,6 +18,7 @@
 //! - For a reply above `BODY_BYTES_MAX`, only the outcome is kept. A reply that only repeats the
 //!   state, such as the replay of an idempotency record, is not kept at all: the retry reads the
 //!   state again.
+//! - An error message is stored with a fixed size, so a retry gets a very long one cut short.
 //! - When memory or a quota is short, the oldest bodies are dropped first: see `drop_body`.
 //! - A refusal for lack of quota is not remembered, so the same request can succeed later.
 //! - Without memory or a slot for its id, a request that is harmless to repeat runs without being
@@ -632,7 +633,9 @@ impl RememberedRequest {
         }
         match &self.state {
             RequestState::Waiting(number) => Lookup::Waiting(*number),
-            RequestState::Replied { reply, .. } => Lookup::Replied(Reply { replayed: true, ..decoded(reply) }),
+            RequestState::Replied { reply, .. } => {
+                Lookup::Replied(Reply { replayed: true, ..decoded(reply).without_padding() })
+            }
         }
     }
 
@@ -656,7 +659,7 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
         results => record_bytes(results) > BODY_BYTES_MAX,
     });
     if !is_large {
-        reply.encode(&mut bytes);
+        reply.encode_padded(&mut bytes);
     }
     if is_large || bytes.len() > BODY_BYTES_MAX {
         if let Ok(whole) = &reply.result
@@ -678,7 +681,7 @@ fn outcome(reply: &Reply) -> Box<[u8]> {
         Err(refused) => Err(refused.without_value().unwrap_or_else(|| refused.clone())),
     };
     let mut bytes = Vec::new();
-    Reply { result, revision: reply.revision, replayed: reply.replayed }.encode(&mut bytes);
+    Reply { result, revision: reply.revision, replayed: reply.replayed }.encode_padded(&mut bytes);
     bytes.into()
 }
 
@@ -728,4 +731,38 @@ pub(crate) fn read<K: Coded>(r: &mut Reader<'_>) -> Result<(K, RememberedRequest
         Reply::decode(reply)?;
     }
     Ok((key, remembered))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::reply::{FailedCompare, TickOutcome};
+
+    /// A reply with this message in each position where a reply can have one.
+    fn replies(message: &str) -> [Reply; 6] {
+        let refused = RuleError::conflict("k", message);
+        let failed = FailedCompare { index: 0, reason: message.into(), facts: Vec::new(), record: None };
+        let with = |result| TxnReply { succeeded: false, results: vec![result] };
+        let results = [
+            Err(Rejection::invalid(message)),
+            Err(refused.clone().into()),
+            Err(refused.clone().fact("0", message).into()),
+            Err(Rejection::At { position: "1".into(), reason: Box::new(refused.into()) }),
+            Ok(with(OpReply::Txn(with(OpReply::Failed(Box::new(failed)))))),
+            Ok(with(OpReply::Ticked(TickOutcome::Refused(message.into())))),
+        ];
+        results.map(|result| Reply { revision: Revision(1), replayed: true, result })
+    }
+
+    #[test]
+    fn the_wording_of_a_message_does_not_change_the_usage() {
+        let remember = |reply: &Reply| {
+            let (mut table, id) = (Requests::new(), RequestId::Uuid([1; 16]));
+            table.remember_reply("", &id, (NamespaceId::DEFAULT, [0; 16]), reply, LogTime(0));
+            (table.bytes.total(), table.find("", &id, [0; 16], LogTime(0)))
+        };
+        for (short, long) in replies("no").into_iter().zip(replies(&"\u{20ac}".repeat(BODY_BYTES_MAX))) {
+            assert_eq!(remember(&short), (remember(&long).0, Some(Lookup::Replied(short.clone()))));
+        }
+    }
 }

@@ -25,7 +25,8 @@ use crate::entry::consul::{
     CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession, Event, LockDelay, TableIndex,
 };
 use crate::entry::reply::Holder;
-use crate::entry::tree::{AclEntry, Znode};
+use crate::entry::rule_error::RuleErrorCode;
+use crate::entry::tree::Znode;
 use crate::types::*;
 pub use v1::hold::State as HoldState;
 
@@ -188,6 +189,22 @@ pub trait Stored: Sized {
 pub(super) const OBJECT_BYTES: u64 = 140;
 /// The size of an entry in one of the indexes.
 pub(crate) const INDEXED_BYTES: u64 = 48;
+
+// The sizes of objects without their contents. They decide which writes fit, so they must not
+// follow the layout that a compiler chooses.
+const POOL_BYTES: u64 = 40;
+const HOLD_BYTES: u64 = 64;
+const CONFIG_BYTES: u64 = 408;
+const CONFIG_VERSION_BYTES: u64 = 144;
+const RECORD_BYTES: u64 = 128;
+const ACL_ENTRY_BYTES: u64 = 40;
+const ZNODE_BYTES: u64 = 120;
+const CONSUL_KEY_BYTES: u64 = 104;
+const CONSUL_SESSION_BYTES: u64 = 120;
+const CATALOG_NODE_BYTES: u64 = 184;
+const CATALOG_SERVICE_BYTES: u64 = 192;
+const CATALOG_CHECK_BYTES: u64 = 272;
+const CONSUL_EVENT_BYTES: u64 = 104;
 
 /// The properties of an object that the object table indexes: its size, its deadlines and its
 /// session.
@@ -393,7 +410,7 @@ coded_struct! {
 
 impl Tracked for Pool {
     fn bytes(&self) -> u64 {
-        size_of::<Self>() as u64
+        POOL_BYTES
     }
 }
 
@@ -408,7 +425,7 @@ pub(crate) fn hold_number(key: &ObjectKey) -> u64 {
 
 pub(crate) fn pool_of(hold: &ObjectKey) -> ObjectKey {
     let name = hold.name();
-    ObjectKey::of::<Pool>(hold.namespace(), &name[..name.len().saturating_sub(1 + size_of::<u64>())])
+    ObjectKey::of::<Pool>(hold.namespace(), &name[..name.len().saturating_sub(1 + 8)])
 }
 
 /// The human-readable name of a hold: `pool/id`.
@@ -418,7 +435,7 @@ pub(crate) fn hold_path(hold: &ObjectKey) -> Vec<u8> {
 
 impl Tracked for Hold {
     fn bytes(&self) -> u64 {
-        (size_of::<Self>() + self.owner.len()) as u64
+        HOLD_BYTES + self.owner.len() as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -508,13 +525,13 @@ impl Tracked for Config {
         let candidate = self.candidate.as_ref().map_or(0, |candidate| candidate.version.size());
         let schema = self.schema.as_ref().map_or(0, |schema| schema.text.len() as u64);
         let current = self.current.as_ref().map_or(0, ConfigVersion::size);
-        size_of::<Self>() as u64 + current + candidate + schema + 16 * self.kept.len() as u64
+        CONFIG_BYTES + current + candidate + schema + 16 * self.kept.len() as u64
     }
 }
 
 impl Tracked for ConfigVersion {
     fn bytes(&self) -> u64 {
-        size_of::<Self>() as u64 + self.size()
+        CONFIG_VERSION_BYTES + self.size()
     }
 }
 
@@ -654,7 +671,7 @@ impl Tracked for IdempotencyRecord {
         let held = match &self.state {
             RecordState::Open(open) => {
                 let points = open.checkpoints.iter().map(|c| CHECKPOINT_SLOT + c.name.len() + c.data.len());
-                let corrected = open.corrects.as_ref().map_or(0, |first| size_of::<Self>() + first.bytes() as usize);
+                let corrected = open.corrects.as_ref().map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
                 let reserved = self.reserved_result_bytes().map_or(0, |result| result + END_RESERVED_BYTES);
                 OPEN_BYTES + open.waiter.len() + points.sum::<usize>() + corrected + reserved
             }
@@ -904,6 +921,8 @@ coded_struct! {
     pub struct TickFailure as "a refused tick" {
         /// The time of the refused tick.
         pub at: u64,
+        pub code: RuleErrorCode,
+        /// The error message, filled with spaces to a fixed size.
         pub reason: Box<str>,
     }
 }
@@ -919,6 +938,12 @@ impl Schedule {
 impl Tracked for Schedule {
     fn bytes(&self) -> u64 {
         plan_bytes(&self.plan) + self.tick_failure.as_ref().map_or(0, |tick_failure| tick_failure.reason.len() as u64)
+    }
+
+    /// Leaves out the error message, which another build may word differently.
+    fn digest(&self) -> Option<u64> {
+        let tick_failure = Some(TickFailure { reason: Box::default(), ..self.tick_failure.clone()? });
+        Some(codec::fold(0, &encoded(&Self { tick_failure, ..self.clone() })))
     }
 }
 
@@ -1493,8 +1518,8 @@ impl Tracked for LockEvents {
 
 impl Tracked for Znode {
     fn bytes(&self) -> u64 {
-        let acl: usize = self.acl.iter().map(|it| size_of::<AclEntry>() + it.scheme.len() + it.id.len()).sum();
-        (size_of::<Self>() + acl + self.data.as_ref().map_or(0, |data| 16 + data.len())) as u64
+        let acl: u64 = self.acl.iter().map(|it| ACL_ENTRY_BYTES + (it.scheme.len() + it.id.len()) as u64).sum();
+        ZNODE_BYTES + acl + self.data.as_ref().map_or(0, |data| 16 + data.len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1520,7 +1545,7 @@ impl Tracked for Znode {
 
 /// The accounted memory of an object that consists of short strings.
 fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
-    (size_of::<T>() + 2 * encoded(object).len()) as u64
+    2 * encoded(object).len() as u64
 }
 
 impl Tracked for ConsulKey {
@@ -1529,7 +1554,7 @@ impl Tracked for ConsulKey {
         // A tombstone is in two indexes.
         let tombstone =
             if self.is_deleted || (self.holder.is_none() && self.until.is_none()) { 0 } else { INDEXED_BYTES };
-        (size_of::<Self>() + 16 + self.key.len() + self.value.len()) as u64 + lock_delay + tombstone
+        CONSUL_KEY_BYTES + (16 + self.key.len() + self.value.len()) as u64 + lock_delay + tombstone
     }
 
     fn due_age(&self) -> Option<Age> {
@@ -1560,7 +1585,7 @@ impl Tracked for LockDelay {
 
 impl Tracked for ConsulSession {
     fn bytes(&self) -> u64 {
-        bytes_of_texts(self) + INDEXED_BYTES * self.checks.len() as u64
+        CONSUL_SESSION_BYTES + bytes_of_texts(self) + INDEXED_BYTES * self.checks.len() as u64
     }
 
     fn session(&self) -> Option<SessionId> {
@@ -1570,7 +1595,7 @@ impl Tracked for ConsulSession {
 
 impl Tracked for CatalogNode {
     fn bytes(&self) -> u64 {
-        bytes_of_texts(self)
+        CATALOG_NODE_BYTES + bytes_of_texts(self)
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1584,7 +1609,7 @@ impl Tracked for CatalogNode {
 
 impl Tracked for CatalogService {
     fn bytes(&self) -> u64 {
-        bytes_of_texts(self)
+        CATALOG_SERVICE_BYTES + bytes_of_texts(self)
     }
 }
 
@@ -1593,7 +1618,7 @@ impl Tracked for CatalogCheck {
         // An expired TTL puts a sentence before the newest output, and stores the result twice.
         let (published, newest) = (self.result.output.len(), self.newest_output.len());
         let expired = if self.heartbeat_deadline.is_some() { newest + STATUS_TEXT_BYTES } else { STATUS_TEXT_BYTES };
-        bytes_of_texts(self) + 2 * (2 * expired).saturating_sub(published + newest) as u64
+        CATALOG_CHECK_BYTES + bytes_of_texts(self) + 2 * (2 * expired).saturating_sub(published + newest) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1603,7 +1628,7 @@ impl Tracked for CatalogCheck {
 
 impl Tracked for Event {
     fn bytes(&self) -> u64 {
-        bytes_of_texts(self)
+        CONSUL_EVENT_BYTES + bytes_of_texts(self)
     }
 }
 

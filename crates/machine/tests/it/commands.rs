@@ -2,11 +2,12 @@
 //!
 //! One script runs every command: each `Op`, each call of `entry/calls.rs`, and each write of
 //! ZooKeeper and Consul. Before a command runs, each test tries it on copies of the state. The list
-//! of commands comes from their declarations, so a new command fails all three tests until it has a
+//! of commands comes from their declarations, so a new command fails all these tests until it has a
 //! line in the script. An exemption must be named in one of the lists below.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::sync::Mutex;
 
 use tenure_machine::consul::*;
 use tenure_machine::*;
@@ -91,6 +92,24 @@ fn no_command_grows_the_state_beyond_the_memory_limit() {
         }
         Ok(())
     });
+}
+
+/// Builds that count differently refuse different writes. Each command runs twice, because many are
+/// refused the second time, and the refusal is remembered.
+#[test]
+fn the_accounted_size_of_a_command_never_changes() {
+    static LINES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+    walk(|log, name, txn| {
+        let mut log = log.fork();
+        let added = [0xfd, 0xfe].map(|id| {
+            let before = log.machine.memory().lasting();
+            let _ = log.submit(Txn { request: Some(RequestId::Uuid([id; 16])), ..txn.clone() });
+            log.machine.memory().lasting().cast_signed() - before.cast_signed()
+        });
+        LINES.lock().unwrap().entry(name.to_owned()).or_insert(format!("{added:?}"));
+        Ok(())
+    });
+    crate::golden::compare_with_file("accounting.golden", &Vec::from_iter(LINES.lock().unwrap().clone()));
 }
 
 #[test]

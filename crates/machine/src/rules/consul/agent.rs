@@ -18,6 +18,7 @@ use crate::entry::consul::{
 };
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::texts;
 use crate::rules::consul::invalid;
 use crate::state::Machine;
 use crate::tables::schema::{Health, ObjectKey};
@@ -36,14 +37,14 @@ impl Commit<'_> {
         }
         let session = known.and_then(|node| node.agent.as_ref()).map_or(agent.session, |known| known.session);
         if known.is_none() {
-            self.create_session_for(session, &format!("agent of {name}"), name, AGENT_TTL_MS)?;
+            self.create_session_for(session, &[texts::AGENT_SESSION, name].concat(), name, AGENT_TTL_MS)?;
         }
         let attached = node.get_or_insert(CatalogNode { created: self.at, ..CatalogNode::default() });
         (attached.agent, attached.is_attached, attached.remove_at) =
             (Some(Agent { session, ..agent.clone() }), true, None);
         self.set_node(spec, node);
         self.observe_term();
-        self.set_serf_health(name, Health::Passing, "Agent alive and reachable")?;
+        self.set_serf_health(name, Health::Passing, texts::AGENT_ALIVE)?;
         if agent.is_member {
             let (id, name) = (MEMBERS_SERVICE.into(), MEMBERS_SERVICE.into());
             self.set_service(&spec.name, &ServiceSpec { id, name, port, weights: (1, 1), ..ServiceSpec::default() })?;
@@ -63,14 +64,14 @@ impl Commit<'_> {
             let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == CheckRunner::Agent);
             let passing: Vec<_> = own.filter(|check| check.result.status == Health::Passing).cloned().collect();
             passing.iter().try_for_each(|check| self.report(check, &result))?;
-            return self.set_serf_health(name, Health::Critical, "Agent not live or unreachable");
+            return self.set_serf_health(name, Health::Critical, texts::AGENT_UNREACHABLE);
         }
         self.remove_service(name, MEMBERS_SERVICE)?;
         // End the sessions that have no TTL and depend on `serfHealth`. That check keeps passing
         // for a member, so nothing else would end them.
         self.end_sessions_of(name, |it| it.ttl_ms == 0 && it.checks.iter().any(|id| &**id == SERF_CHECK))?;
         let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == CheckRunner::Agent);
-        let result = CheckResult { status: Health::Critical, output: "the member that runs this check is away".into() };
+        let result = CheckResult { status: Health::Critical, output: texts::MEMBER_AWAY.into() };
         own.cloned().collect::<Vec<_>>().iter().try_for_each(|check| self.report(check, &result))
     }
 
@@ -148,7 +149,7 @@ impl Commit<'_> {
 /// The result of a check that was passing, and has no agent to run it. It is not critical, which
 /// could deregister a service whose agent is only restarting.
 fn agent_is_away() -> CheckResult {
-    CheckResult { status: Health::Warning, output: "the agent that runs this check is away".into() }
+    CheckResult { status: Health::Warning, output: texts::AGENT_AWAY.into() }
 }
 
 impl Machine {

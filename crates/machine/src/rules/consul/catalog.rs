@@ -24,6 +24,7 @@ use crate::entry::consul::{
 };
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::texts;
 use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::schema::{Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name};
@@ -404,8 +405,8 @@ impl Commit<'_> {
             return Ok(());
         }
         let output: Box<str> = match &*check.newest_output {
-            "" => "TTL expired".into(),
-            last => format!("TTL expired (last output before timeout follows): {last}").into(),
+            "" => texts::TTL_EXPIRED.into(),
+            last => [texts::TTL_EXPIRED_AFTER, last].concat().into(),
         };
         let result = CheckResult { status: Health::Critical, output: output.clone() };
         self.publish_check(CatalogCheck { result, newest_output: output, heartbeat_deadline: None, ..check })
@@ -473,7 +474,8 @@ fn check_index(verb: CatalogVerb, modified: Option<Revision>, describe: impl Fn(
 /// Names the check that decides the health of an instance. A long id is cut, because a check of a
 /// node is repeated in all of its instances.
 fn reason_for(check: &str) -> Box<str> {
-    format!("check `{}`", &check[..check.floor_char_boundary(STATUS_TEXT_BYTES - "check ``".len())]).into()
+    let id = &check[..check.floor_char_boundary(STATUS_TEXT_BYTES - texts::CHECK_REASON.len() - 1)];
+    [texts::CHECK_REASON, id, "`"].concat().into()
 }
 
 fn node_key(name: &str) -> ObjectKey {

@@ -43,6 +43,7 @@ use crate::entry::command::{Limit, OnExpire, SessionApi, SessionCreate};
 use crate::entry::reply::{Change, Holder, Rejection, name};
 use crate::entry::request_id::{RequestId, derive_id, request_id, session_id};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_name, ensure, text, text_or_bytes_field};
+use crate::entry::texts;
 use crate::entry::wait::{CanWait, Wait};
 use crate::rules::access::checks::PrincipalRef;
 use crate::rules::calls::Rule;
@@ -1092,7 +1093,7 @@ impl Commit<'_> {
         self.set_lock_shape(&key, Some(LockShape { permits: resize.of }));
         let now = self.m.stamp;
         let no_one = Holder { token: self.at, session: SessionId(0), owner: Box::default(), since: now };
-        let detail = format!("{} to {} permits", shape.permits, resize.of).into();
+        let detail = format!("{}{}{}{}", shape.permits, texts::RESIZED_TO, resize.of, texts::PERMITS).into();
         self.lock_event(&key, LockEvent { detail, ..LockEvent::of(LockEventKind::Resized, &no_one, now) });
         self.touched.insert(key.clone());
         let mut left = self.refuse_too_large(&key, resize.of);

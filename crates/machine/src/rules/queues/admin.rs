@@ -10,6 +10,7 @@ use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
+use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::queues::finish::{JobOutcome, move_reply, truncate};
 use crate::rules::queues::job::{DELAY_MAX_MS, after_job, check_queue_name, job_id, state_index};
@@ -50,7 +51,7 @@ impl Rule for v1::JobCancelRequest {
             }
             _ => {
                 let group = job.group().cloned();
-                let reason = if self.reason.is_empty() { "cancelled" } else { truncate(&self.reason) };
+                let reason = if self.reason.is_empty() { texts::JOB_CANCELLED } else { truncate(&self.reason) };
                 commit.finish_job(&key, id, job, JobOutcome::Cancelled(reason));
                 commit.serve_queue(&key, group.as_deref());
                 CANCELLED

@@ -10,6 +10,7 @@ use crate::entry::codec;
 use crate::entry::command::{JobId, Receipt};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
+use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::memory_limit::SMALL_BYTES;
 use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_visibility, job_id, max_attempts};
@@ -140,7 +141,7 @@ impl Rule for v1::AckRequest {
 fn stale(refusal: &RuleError) -> v1::Error {
     v1::Error {
         code: "FENCED".to_owned(),
-        message: refusal.reason.to_string(),
+        message: texts::STALE_RECEIPT.to_owned(),
         outcome: v1::Outcome::NotApplied.into(),
         facts: refusal.facts.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
         ..Default::default()
@@ -301,7 +302,7 @@ impl Commit<'_> {
         };
         job.state = match outcome {
             JobOutcome::Done(result) => JobState::Done(end("", result)),
-            JobOutcome::DoneWithoutResult => JobState::Done(end("no memory for its result", b"")),
+            JobOutcome::DoneWithoutResult => JobState::Done(end(texts::RESULT_DROPPED, b"")),
             JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
             JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
         };
@@ -382,11 +383,11 @@ impl Commit<'_> {
         });
         let attempt = job.attempt;
         if is_cancelled {
-            self.finish_job(key, id, job, JobOutcome::Cancelled("cancelled while it ran"));
+            self.finish_job(key, id, job, JobOutcome::Cancelled(texts::JOB_INTERRUPTED));
             return move_reply(CANCELLED, 0, attempt);
         }
         if end.dead || (is_spent && !is_released) {
-            let reason = if end.dead { "rejected by its worker" } else { "all attempts were spent" };
+            let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
             self.finish_job(key, id, job, JobOutcome::Dead(reason));
             return move_reply(DEAD, 0, attempt);
         }
@@ -425,7 +426,7 @@ impl Commit<'_> {
             }
             state if state.finished().is_some() => return self.remove_object(job_key),
             JobState::Leased(_) => {
-                let error = "its visibility was over";
+                let error = texts::VISIBILITY_OVER;
                 self.requeue_or_finish(
                     &key,
                     id,
@@ -434,7 +435,7 @@ impl Commit<'_> {
                 );
             }
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
-                let reason = "it was not delivered in its time to live";
+                let reason = texts::JOB_EXPIRED;
                 self.finish_job(&key, id, job, JobOutcome::Dead(reason));
             }
             state => {

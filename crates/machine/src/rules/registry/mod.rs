@@ -36,6 +36,7 @@ use crate::commit::Commit;
 use crate::entry::command::ProbeResult;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
@@ -60,7 +61,7 @@ const DRAINED_MAX: usize = 1_000;
 /// empty.
 const EMPTY_KEPT_MS: u64 = 3_600_000;
 /// The health reason of a new instance that was not probed yet. The first failed probe replaces it.
-pub const NOT_CHECKED: &str = "not checked yet";
+pub const NOT_CHECKED: &str = texts::NOT_CHECKED;
 
 // ---- Calls ----
 
@@ -300,7 +301,7 @@ impl Commit<'_> {
         self.remove_object(deadline_key);
         let key = deadline_key.sibling::<Instance>();
         if let Some(instance) = self.object::<Instance>(&key).cloned() {
-            self.set_health(&key, instance, Health::Critical, "no heartbeat came in time");
+            self.set_health(&key, instance, Health::Critical, texts::NO_HEARTBEAT);
         }
     }
 
@@ -319,7 +320,7 @@ impl Commit<'_> {
         // probe could reach another process at the same address, and keep the instance forever.
         instance.spec.check = None;
         self.remove_object(&key.sibling::<CheckDeadline>());
-        self.set_health(key, instance, Health::Critical, "its session ended");
+        self.set_health(key, instance, Health::Critical, texts::SESSION_ENDED);
     }
 
     /// Removes an instance whose session has ended, or that was critical for too long. Remembers if

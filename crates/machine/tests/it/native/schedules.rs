@@ -60,7 +60,11 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
                 s.next,
                 s.enqueued,
                 if s.paused { " paused" } else { "" },
-                s.tick_failure.as_ref().map_or_else(String::new, |t| format!(" refused at {}: {}", t.at, t.reason))
+                s.tick_failure.as_ref().map_or_else(String::new, |t| format!(
+                    " refused at {}: {}",
+                    t.at,
+                    t.reason.trim_end()
+                ))
             ),
         },
         ("ahead", [now]) => {
