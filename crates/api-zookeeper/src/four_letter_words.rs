@@ -27,6 +27,9 @@ pub(crate) fn parse(head: [u8; 4]) -> Option<&'static str> {
 }
 
 pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
+    if REFUSED.contains(&word) || server.allowed_words.as_ref().is_some_and(|all| !all.iter().any(|it| it == word)) {
+        return Ok(format!("{word} is not executed because it is not in the whitelist.\n"));
+    }
     Ok(match word {
         "ruok" => "imok".to_owned(),
         "envi" => format!("Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC\n"),
@@ -42,7 +45,6 @@ pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
             server.timeouts.end(),
             server.context.settings.name,
         ),
-        _ if REFUSED.contains(&word) => format!("{word} is not executed because it is not in the whitelist.\n"),
         _ => render_stats(word, server).await?,
     })
 }

@@ -65,6 +65,8 @@ pub struct ZooKeeperApi {
     timeouts: RangeInclusive<u64>,
     /// The maximum size of a write, in bytes.
     write_max: usize,
+    /// The four-letter words that the configuration allows; `None` for all.
+    allowed_words: Option<Vec<String>>,
     per_address_max: Option<NonZeroU32>,
     /// Open connections by address, if there is a limit.
     per_address: Mutex<HashMap<IpAddr, u32>>,
@@ -89,6 +91,7 @@ impl ZooKeeperApi {
             metrics,
             timeouts: ms(config.zookeeper_min_session_timeout)..=ms(config.zookeeper_max_session_timeout),
             write_max: if is_default { JUTE_MAX } else { config.max_request_bytes as usize },
+            allowed_words: config.as_zookeeper.as_ref().and_then(|file| file.allowed_words.clone()),
             per_address_max: config.zookeeper_max_client_connections,
             per_address: Mutex::default(),
             balance: Mutex::default(),

@@ -286,6 +286,8 @@ pub struct TlsSettings {
     pub cipher_suites: Vec<String>,
     /// Accept plain text on the same port, too.
     pub plain_text: bool,
+    /// The listeners that share these settings, but never accept plain text.
+    pub tls_only_listeners: Vec<SocketAddr>,
     /// The path of a marker file. While it exists, plain text is refused, regardless of
     /// `plain_text`.
     pub tls_only: PathBuf,
@@ -352,11 +354,13 @@ pub struct AsEtcd {
 /// Settings from ZooKeeper's configuration file that replace [`Config::insecure`]. They control
 /// access to the ZooKeeper client port, and let peers without certificates or a secret use plain
 /// text.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct AsZooKeeper {
     /// If true, the ZooKeeper client port accepts plain text from every machine; otherwise from
     /// none.
     pub plain_clients: bool,
+    /// The four-letter words that clients may send. `None` allows all that are served.
+    pub allowed_words: Option<Vec<String>>,
 }
 
 /// The retention policy that `--auto-compaction-mode` selects.
@@ -377,7 +381,7 @@ pub fn accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
 
 /// True if ZooKeeper clients may use plain text on the port at `address`.
 pub fn zookeeper_accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
-    config.as_zookeeper.map_or_else(|| accepts_plain_text(config, address), |file| file.plain_clients)
+    config.as_zookeeper.as_ref().map_or_else(|| accepts_plain_text(config, address), |file| file.plain_clients)
 }
 
 pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
@@ -392,10 +396,12 @@ pub(crate) fn needs_users(config: &Config, address: SocketAddr) -> bool {
     !(accepts_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
 }
 
-/// The TLS settings of a client port, with the derived fields filled in.
-pub fn client_tls(config: &Config, plain_text: bool) -> Option<TlsSettings> {
+/// The TLS settings of client ports, with the derived fields filled in. `listeners` has the address
+/// of each port, and whether it accepts plain text.
+pub fn client_tls(config: &Config, listeners: &[(SocketAddr, bool)]) -> Option<TlsSettings> {
     let mut settings = config.client_tls.clone()?;
-    settings.plain_text = plain_text;
+    settings.plain_text = listeners.iter().any(|(_, plain_text)| *plain_text);
+    settings.tls_only_listeners = listeners.iter().filter(|(_, plain_text)| !plain_text).map(|it| it.0).collect();
     settings.tls_only = config.data_dir.join(TLS_ONLY_FILE);
     settings.own_crl = config.data_dir.join(REVOKED_FILE);
     Some(settings)

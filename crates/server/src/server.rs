@@ -124,8 +124,9 @@ impl Server {
             settings.peer_tls.get_or_init(|| tls.clone());
         }
         let is_joining = matches!(trust, PeerSecurity::Join(_));
-        let tls =
-            listener_tls(&config, address, accepts_plain_text(&config, address), &own_peer, &settings, is_joining)?;
+        let client_ports = std::iter::once(address).chain(more.iter().filter_map(|it| it.local_addr().ok()));
+        let client_ports: Vec<_> = client_ports.map(|it| (it, accepts_plain_text(&config, it))).collect();
+        let tls = listener_tls(&config, &client_ports, &own_peer, &settings, is_joining)?;
         let driver = Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?;
         let driver = Arc::new(driver);
         let (handle, budget) = (driver.handle.clone(), ConnectionBudget::unlimited());
@@ -177,8 +178,7 @@ impl Server {
             tracing::info!("clients of Consul connect to {address}");
             let tls = listener_tls(
                 &config,
-                address,
-                accepts_plain_text(&config, address),
+                &[(address, accepts_plain_text(&config, address))],
                 &own_peer,
                 &context.settings,
                 is_joining,
@@ -202,7 +202,8 @@ impl Server {
             tracing::info!("clients of ZooKeeper connect to {address}");
             // The ZooKeeper port's own address decides whether it accepts plain text.
             let plain_text = zookeeper_accepts_plain_text(&config, address);
-            let zookeeper_tls = listener_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
+            let zookeeper_tls =
+                listener_tls(&config, &[(address, plain_text)], &own_peer, &context.settings, is_joining)?;
             let protocol = Arc::new(ZooKeeperApi::new(pages.port(zookeeper_tls), address, context.clone(), &config));
             tasks.push(tokio::spawn(protocol.clone().run_rebalancer()));
             serving.push(protocol.listen(listener, stopped.boxed()));
@@ -301,14 +302,13 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
 /// The TLS configuration for a client port, if there is one.
 fn listener_tls(
     config: &Config,
-    address: SocketAddr,
-    plain_text: bool,
+    listeners: &[(SocketAddr, bool)],
     own_peer: &str,
     settings: &Arc<Settings>,
     is_joining: bool,
 ) -> Result<Option<Arc<ListenerTls>>, StartError> {
-    let Some(tls) = client_tls(config, plain_text) else { return Ok(None) };
-    let (hosts, settings) = (advertise::certificate_hosts(config, address, own_peer), settings.clone());
+    let Some(tls) = client_tls(config, listeners) else { return Ok(None) };
+    let (hosts, settings) = (advertise::certificate_hosts(config, listeners[0].0, own_peer), settings.clone());
     let secrets = Box::new(move || settings.peer_tls.get()?.secrets());
     ListenerTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
 }

@@ -201,6 +201,24 @@ fn several_ports_and_one_for_metrics() {
 }
 
 #[test]
+fn a_first_url_on_loopback_does_not_allow_plain_text_on_the_others() {
+    let [local, public, peer] = std::array::from_fn(|_| free_address());
+    let port = public.rsplit(':').next().unwrap();
+    let flags = [
+        format!("--listen-client-urls=http://{local},https://0.0.0.0:{port}"),
+        format!("--advertise-client-urls=http://{local}"),
+        format!("--listen-peer-urls=https://{peer}"),
+        "--peer-auto-tls".to_owned(),
+        "--auto-tls".to_owned(),
+    ];
+    let mut server = Server::begin_as_etcd(&local, &flags);
+    server.await_ready();
+    ok(&local, &["put", "k", "v"]);
+    let read = http(&public, "GET", "/v1/keys/k", "", b"").unwrap();
+    assert!(read.body.contains("takes only TLS"), "{}", read.body);
+}
+
+#[test]
 fn a_full_quota_raises_the_alarm_until_space_is_freed() {
     let client = free_address();
     let flags = [

@@ -28,7 +28,7 @@ fn await_health(address: &str, text: &str, code: i32, level: f64) -> String {
     all
 }
 
-fn four_letter_word(address: &str, word: &str) -> String {
+pub(crate) fn four_letter_word(address: &str, word: &str) -> String {
     let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
     stream.write_all(word.as_bytes()).unwrap();
     stream.read_to_string(&mut response).unwrap();

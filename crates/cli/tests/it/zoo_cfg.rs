@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common::{STABLE_LEADER, Server, TENURE, free_address, ok, run_to_exit};
+use crate::health::four_letter_word;
 use crate::znodes::ZooKeeperClient;
 
 fn port(address: &str) -> &str {
@@ -30,7 +31,7 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     let (clients, own) = (free_address(), free_address());
     let directory = directory_with(&format!(
         "# The number of milliseconds of each tick\ntickTime=2000\ninitLimit=10\nsyncLimit=5\nclientPort={}\n\
-         #maxClientCnxns=60\nadmin.serverPort={}\nzookeeper=unknown\n",
+         #maxClientCnxns=60\nadmin.serverPort={}\nzookeeper=unknown\n4lw.commands.whitelist=stat, ruok\n",
         port(&clients),
         port(&own)
     ));
@@ -41,6 +42,8 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     let mut client = ZooKeeperClient::connect(&clients);
     assert_eq!((client.timeout_ms, client.create("/large", &vec![7; 3_000_000])), (40_000, 0));
     assert!(ok(&own, &["call", "status"]).contains("from-a-flag"));
+    assert_eq!(four_letter_word(&clients, "ruok"), "imok");
+    assert!(four_letter_word(&clients, "conf").contains("not in the whitelist"));
     server.await_log("have no effect: initLimit, syncLimit, zookeeper\n");
     server.await_log(&format!("other machines can connect to 0.0.0.0:{} in plain text", port(&clients)));
     server.await_log(&format!("serving on {own} "));
@@ -117,4 +120,11 @@ fn a_security_setting_is_never_ignored() {
     let directory = directory_with("clientPort=2181\nrequireClientAuthScheme=sasl\n");
     let (code, reason) = run_to_exit(&mut command(directory.path()));
     assert!(code == 64 && reason.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"), "{reason}");
+
+    let directory = directory_with("clientPort=2181\n");
+    let script = "# JVMFLAGS=-Dzookeeper.audit.enable=true\nCLIENT_JVMFLAGS=\"\n-Djava.security.auth.login.config=a\"\n\
+                  export SERVER_JVMFLAGS=\"-Dzookeeper.sessionRequireClientSASLAuth=true\"\n";
+    fs::write(directory.path().join("java.env"), script).unwrap();
+    let (code, reason) = run_to_exit(&mut command(directory.path()));
+    assert!(code == 64 && reason.contains("sessionRequireClientSASLAuth is refused"), "{reason}");
 }

@@ -138,9 +138,13 @@ impl TlsInputs {
 /// How the client of a connection identified itself.
 #[derive(Debug)]
 pub(super) enum ClientIdentity {
-    PlainText,
+    /// Plain text, to this local address.
+    PlainText(SocketAddr),
     NoCertificate,
-    Certificate { chain: Vec<CertificateDer<'static>>, when: UnixTime },
+    Certificate {
+        chain: Vec<CertificateDer<'static>>,
+        when: UnixTime,
+    },
 }
 
 /// Why the calls of a connection are refused.
@@ -300,6 +304,12 @@ impl ListenerTls {
         self.settings.plain_text && !self.settings.tls_only.exists()
     }
 
+    fn is_tls_only(&self, local: SocketAddr) -> bool {
+        let has_accepted =
+            |it: &SocketAddr| it.port() == local.port() && (it.ip().is_unspecified() || it.ip() == local.ip());
+        self.settings.tls_only_listeners.iter().any(has_accepted)
+    }
+
     fn read_inputs(&self) -> TlsInputs {
         let settings = &self.settings;
         let pair = settings.pair.iter().flat_map(|(cert, key)| [cert, key]);
@@ -407,7 +417,8 @@ impl ListenerTls {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first[0] != TLS_FIRST {
-            return Ok((MaybeTlsStream::Plain(stream), ClientIdentity::PlainText));
+            let identity = ClientIdentity::PlainText(stream.local_addr()?);
+            return Ok((MaybeTlsStream::Plain(stream), identity));
         }
         let active = lock(&self.current).active.clone();
         let Some(active) = active else {
@@ -434,8 +445,10 @@ impl ListenerTls {
     /// Returns the reason for refusing this client's calls, or `None` if they are allowed.
     pub(super) fn check_client(&self, identity: &ClientIdentity) -> Option<TlsRejection> {
         match identity {
-            ClientIdentity::PlainText if !lock(&self.current).accepts_plain_text => Some(TlsRejection::PlainText),
-            ClientIdentity::PlainText | ClientIdentity::NoCertificate => {
+            ClientIdentity::PlainText(local) if !lock(&self.current).accepts_plain_text || self.is_tls_only(*local) => {
+                Some(TlsRejection::PlainText)
+            }
+            ClientIdentity::PlainText(_) | ClientIdentity::NoCertificate => {
                 self.settings.needs_certificate().then_some(TlsRejection::NoCertificate)
             }
             ClientIdentity::Certificate { .. } => None,
@@ -445,7 +458,7 @@ impl ListenerTls {
     /// True if an open connection must be closed after a configuration change.
     pub(super) fn must_close(&self, identity: &ClientIdentity) -> bool {
         match identity {
-            ClientIdentity::PlainText => self.check_client(identity) == Some(TlsRejection::PlainText),
+            ClientIdentity::PlainText(_) => self.check_client(identity) == Some(TlsRejection::PlainText),
             ClientIdentity::NoCertificate => false,
             ClientIdentity::Certificate { chain, when } => {
                 let Some((own, others)) = chain.split_first() else { return false };

@@ -77,7 +77,7 @@ pub(crate) struct AgentArgs {
     pub(super) consul: String,
     /// Address for DNS, over UDP and TCP
     #[arg(long, env = "TENURE_DNS", default_value = "127.0.0.1:8600", value_name = "HOST:PORT")]
-    pub(super) dns: String,
+    pub(super) dns: Option<String>,
     /// Metadata of this node; repeatable
     #[arg(long, value_parser = parse_pair, value_name = "KEY=VALUE")]
     pub(super) node_meta: Vec<(String, String)>,
@@ -110,23 +110,30 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
         return Err(Failure::usage(format!("--consul {address} is not a loopback address"))
             .hint("an agent serves its own machine only; other machines run their own, or use a member"));
     }
-    let dns = DnsListener::bind(&args.dns).await.map_err(serve::start_failure)?;
-    err!("node {name}: clients of Consul connect to {address}, and DNS is served on {}", dns.address);
-    let own_ports = [address.port(), dns.address.port()];
+    let dns = match &args.dns {
+        Some(address) => Some(DnsListener::bind(address).await.map_err(serve::start_failure)?),
+        None => None,
+    };
+    let and_dns = dns.as_ref().map(|dns| format!(", and DNS is served on {}", dns.address)).unwrap_or_default();
+    err!("node {name}: clients of Consul connect to {address}{and_dns}");
+    let own_ports = [address.port(), dns.as_ref().map_or(0, |dns| dns.address.port())];
     let attached = watch::Sender::new(Err("it has just started".to_owned()));
     let agent = Arc::new(Agent { members, own_ports, cluster_ports: ClusterPorts::new(own_ports.into()), attached });
     let resolver = agent.clone();
-    let dns = dns.serve(Arc::new(move |question, transport| {
-        let (agent, number) = (resolver.clone(), Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0));
-        Box::pin(async move {
-            agent.members.call(Method::PUT, &format!("/v1/tenure/dns?transport={number}"), question).await.ok()
-        })
-    }));
+    let dns = dns.map(|dns| {
+        dns.serve(Arc::new(move |question, transport| {
+            let (agent, number) =
+                (resolver.clone(), Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0));
+            Box::pin(async move {
+                agent.members.call(Method::PUT, &format!("/v1/tenure/dns?transport={number}"), question).await.ok()
+            })
+        }))
+    });
     tokio::select! {
         () = agent.keep_node_registered(&name, &args) => {}
         () = agent.run_probes(&name) => {}
         () = agent.accept(listener, MemoryBudget::new(args.memory_buffer_limit as usize)) => {}
-        () = dns => {}
+        Some(()) = async { dns?.await; Some(()) } => {}
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tenure_api_consul::CONSUL_VERSION;
 
 use super::agent::{self, AgentArgs};
+use super::unsupported;
 use crate::commands::serve;
 use crate::common::hostname;
 use crate::connection::CommonArgs;
@@ -39,15 +40,8 @@ const FLAGS: [(&str, &str); 15] = [
     ("retry-join", "retry_join"),
     ("server-port", "ports.server"),
 ];
+const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
 const SWITCHES: [&str; 5] = ["dev", "server", "bootstrap", "ui", "rejoin"];
-/// Keys that restrict who may connect, if they are `true`.
-const SECURITY_KEYS: [&str; 5] = [
-    "verify_incoming",
-    "verify_incoming_https",
-    "verify_incoming_rpc",
-    "tls.defaults.verify_incoming",
-    "tls.https.verify_incoming",
-];
 
 /// Runs the Consul-compatible command if this binary was invoked as `consul`, or if its first
 /// argument is `consul`.
@@ -106,27 +100,44 @@ impl ConsulConfig {
                 None => files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?,
             }
         }
+        // The start script of Consul's container image turns this variable into a file.
+        settings.add_json(LOCAL_CONFIG, &std::env::var(LOCAL_CONFIG).unwrap_or_default())?;
         settings.0.extend(given);
         Ok(settings)
     }
 
     fn add_file(&mut self, file: &Path) -> Result<(), Failure> {
-        let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
-        let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
+        let name = file.display().to_string();
+        self.add_json(
+            &name,
+            &std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?,
+        )
+    }
+
+    fn add_json(&mut self, source: &str, text: &str) -> Result<(), Failure> {
         if !text.trim().is_empty() {
-            let read = serde_json::from_str::<serde_json::Map<_, _>>(&text);
-            self.add("", read.map_err(|error| wrong(error.to_string()).hint("only JSON is read, not HCL"))?);
+            let wrong = |error| Failure::usage(format!("{source}: {error}")).hint("only JSON is read, not HCL");
+            self.add("", Value::Object(serde_json::from_str(text).map_err(wrong)?));
         }
         Ok(())
     }
 
-    fn add(&mut self, prefix: &str, fields: serde_json::Map<String, Value>) {
-        for (name, value) in fields {
-            match value {
-                Value::Object(inner) => self.add(&format!("{prefix}{name}."), inner),
-                Value::Null => {}
-                value => drop(self.0.insert(format!("{prefix}{name}"), value)),
+    /// Merges a value as Consul does: keys ignore case, a block may be wrapped in a list, and lists
+    /// add up.
+    fn add(&mut self, key: &str, value: Value) {
+        match (value, self.0.get_mut(key)) {
+            (Value::Null, _) => {}
+            (Value::Object(fields), _) => {
+                for (name, value) in fields {
+                    let name = if key == "node_meta" { name } else { name.to_lowercase() };
+                    self.add(&if key.is_empty() { name } else { format!("{key}.{name}") }, value);
+                }
             }
+            (Value::Array(blocks), _) if blocks.iter().all(Value::is_object) => {
+                blocks.into_iter().for_each(|block| self.add(key, block));
+            }
+            (Value::Array(more), Some(Value::Array(items))) => items.extend(more),
+            (value, _) => drop(self.0.insert(key.to_owned(), value)),
         }
     }
 
@@ -145,23 +156,12 @@ impl ConsulConfig {
     fn address(&mut self, setting: &str, host: &str, port: &str) -> Option<String> {
         let host = self.take(&format!("addresses.{setting}")).unwrap_or(host.to_owned());
         let port = self.take(&format!("ports.{setting}")).unwrap_or(port.to_owned());
-        (port != "-1").then(|| join_host_port(&host, &port))
+        (port != "0" && !port.starts_with('-')).then(|| join_host_port(&host, &port))
     }
 
     fn node_meta(&mut self) -> BTreeMap<String, String> {
         let keys: Vec<_> = self.0.keys().filter_map(|key| key.strip_prefix("node_meta.")).map(str::to_owned).collect();
         keys.into_iter().map(|key| (key.clone(), self.take(&format!("node_meta.{key}")).unwrap_or_default())).collect()
-    }
-
-    fn refuse_security_settings(&mut self) -> Result<(), Failure> {
-        let denies = self.0.get("acl.default_policy").is_some_and(|policy| policy == "deny");
-        if denies && self.is_on("acl.enabled") {
-            return Err(Failure::usage("`acl.enabled` with the policy `deny`: Consul's policies are not supported")
-                .hint("remove `acl`, and give Tenure's users their permissions: see docs/access.md"));
-        }
-        let Some(key) = SECURITY_KEYS.into_iter().find(|key| self.is_on(key)) else { return Ok(()) };
-        Err(Failure::usage(format!("`{key}` would not be enforced"))
-            .hint("remove it, and set TENURE_CERT_FILE, TENURE_KEY_FILE and TENURE_CLIENT_CERT_AUTH"))
     }
 
     fn ignored_settings_warning(&self) -> Option<String> {
@@ -188,7 +188,7 @@ fn join_host_port(host: &str, port: &str) -> String {
 }
 
 fn start(mut settings: ConsulConfig) -> CommandResult {
-    settings.refuse_security_settings()?;
+    settings.0.iter().try_for_each(|(key, value)| unsupported::check(key, value))?;
     let (name, meta) = (settings.take("node_name").unwrap_or_else(hostname), settings.node_meta());
     let host = settings.take("client_addr").unwrap_or("127.0.0.1".to_owned());
     let has_own_ports = settings.0.contains_key("ports.http");
@@ -204,7 +204,7 @@ fn start(mut settings: ConsulConfig) -> CommandResult {
         let join = hosts.map(|it| join_host_port(it.strip_suffix(":8301").unwrap_or(it), "8500")).collect();
         let advertise = settings.take("advertise_addr").or(settings.take("bind_addr")).and_then(|it| it.parse().ok());
         let advertise = advertise.filter(|address: &IpAddr| !address.is_unspecified());
-        let (dns, node_meta) = (dns.unwrap_or("127.0.0.1:0".to_owned()), meta.into_iter().collect());
+        let node_meta = meta.into_iter().collect();
         let (deregister_after, memory_buffer_limit) = (Duration::from_secs(3_600), 512 << 20);
         settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
         let args = AgentArgs {
@@ -239,6 +239,12 @@ fn start(mut settings: ConsulConfig) -> CommandResult {
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
     (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), meta);
+    // Without certificates, Consul's port for plain text is the only one.
+    let restricts_tls = |key: &&String| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites");
+    if let Some(key) = settings.0.keys().find(restricts_tls).filter(|_| config.client_tls.is_some()) {
+        return Err(Failure::usage(format!("`{key}` would not be enforced"))
+            .hint("remove it, and set TENURE_TLS_MIN_VERSION or TENURE_CIPHER_SUITES"));
+    }
     check_start(
         &config,
         has_servers || settings.take("bootstrap_expect").is_some_and(|count| count != "1" && count != "0"),
@@ -265,4 +271,45 @@ fn check_start(config: &tenure_server::Config, has_others: bool) -> Result<(), F
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(files: &[Value]) -> Result<(), Failure> {
+        let mut settings = ConsulConfig::default();
+        files.iter().for_each(|file| settings.add("", file.clone()));
+        settings.0.iter().try_for_each(|(key, value)| unsupported::check(key, value))
+    }
+
+    #[test]
+    fn a_setting_that_restricts_access_is_refused_in_every_spelling() {
+        for (file, key) in [
+            (json!({"acl_datacenter": "dc1", "acl_default_policy": "deny"}), "acl_datacenter"),
+            (json!({"acl": {"enabled": true}, "acl_default_policy": "deny"}), "acl.enabled"),
+            (json!({"ACL": [{"Enabled": true}]}), "acl.enabled"),
+            (json!({"tls": {"grpc": {"verify_incoming": true}}}), "tls.grpc.verify_incoming"),
+            (json!({"verify_outgoing": true}), "verify_outgoing"),
+            (json!({"auto_encrypt": {"tls": true}}), "auto_encrypt.tls"),
+            (json!({"http_config": {"allow_write_http_from": ["10.0.0.0/8"]}}), "http_config.allow_write_http_from"),
+            (json!({"http_config": {"block_endpoints": ["/v1/kv"]}}), "http_config.block_endpoints"),
+            (json!({"limits": {"request_limits": {"mode": "enforcing"}}}), "limits.request_limits.mode"),
+            (json!({"acl": {"enable": true}}), "acl.enable"),
+            (json!({"added_in_a_later_release": 1}), "added_in_a_later_release"),
+        ] {
+            let reason = check(&[file, json!({"http_config": {"block_endpoints": []}})]).unwrap_err().message;
+            assert!(reason.contains(&format!("`{key}`")), "{reason}");
+        }
+    }
+
+    #[test]
+    fn a_typical_file_is_accepted() {
+        let file = json!({
+            "server": true, "encrypt": "c2VjcmV0", "ui_config": {"enabled": true}, "leave_on_terminate": true,
+            "acl": {"enabled": false, "default_policy": "deny"}, "telemetry": {"disable_hostname": true},
+            "tls": {"defaults": {"ca_file": "ca.pem", "verify_incoming": false}}, "services": [{"name": "db"}],
+        });
+        check(&[file]).unwrap();
+    }
 }

@@ -5,3 +5,4 @@ pub(crate) mod agent;
 pub(crate) mod drop_in;
 mod members;
 pub(crate) mod migrate;
+mod unsupported;

@@ -41,6 +41,9 @@ const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-re
     peer-heartbeat-interval peer-skip-client-san-verification pre-vote retry-interval snapshot \
     socket-reuse-address socket-reuse-port strict-reconfig-check unsafe-no-fsync v version vv";
 
+pub(super) const ANY_CERTIFICATE: &str =
+    "every certificate of the authority is accepted: use a separate authority for members or clients";
+
 /// All flags, grouped by how they are supported.
 const GROUPS: &[(&str, FlagSupport)] = &[
     (
@@ -70,10 +73,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "discovery-endpoints discovery-token discovery-srv",
         Only("", "discovery is not supported: list the members in --initial-cluster"),
     ),
-    (
-        "client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname",
-        Only("", "every certificate of the authority is accepted: use a separate authority for members or clients"),
-    ),
+    ("client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname", Only("", ANY_CERTIFICATE)),
     (
         "peer-client-cert-file peer-client-key-file",
         Only("", "a member has one certificate for both directions: --peer-cert-file, good for servers and clients"),
@@ -164,8 +164,8 @@ pub(super) fn find_in_group(group: &str, key: &str) -> Option<&'static str> {
         _ => return None,
     };
     let name = match (prefix, key) {
-        ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
-        (_, "allowed-cn" | "allowed-hostname") => format!("{prefix}cert-{key}"),
+        // This only relaxes a check, and only for peers.
+        (_, "skip-client-san-verification") => format!("peer-{key}"),
         _ => format!("{prefix}{key}"),
     };
     find(&name).map(|flag| flag.name)

@@ -13,6 +13,7 @@ use super::flags::{self, FLAGS, Flag, FlagSupport};
 use super::yaml;
 use crate::commands::serve;
 use crate::common::duration;
+use crate::compat::may_restrict_access;
 use crate::error::Failure;
 
 /// etcd's default storage quota, which differs from the default of `tenure serve`.
@@ -62,7 +63,12 @@ impl EtcdFlags {
     /// an error, and an unknown variable only causes a warning.
     pub(super) fn add_variables(&mut self, all: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
         let by_flags: BTreeSet<&str> = self.values.keys().copied().collect();
+        let mut outdated = Vec::new();
         for (variable, value) in all.filter(|(name, _)| name.starts_with("ETCD_")) {
+            // Up to etcd 3.3, these made certificates mandatory.
+            if matches!(&*variable, "ETCD_CA_FILE" | "ETCD_PEER_CA_FILE") && !value.is_empty() {
+                outdated.push(variable.clone());
+            }
             // `--data-dir` is `ETCD_DATA_DIR`.
             let is_of = |flag: &Flag| format!("ETCD_{}", flag.name.to_uppercase().replace('-', "_")) == variable;
             let flag = FLAGS.iter().find(|flag| is_of(flag) && flag.name != "version");
@@ -76,7 +82,9 @@ impl EtcdFlags {
                 Some(flag) => drop(self.values.insert(flag.name, value)),
             }
         }
-        Ok(())
+        let Some(variable) = outdated.iter().find(|it| !self.has_authority_for(it)) else { return Ok(()) };
+        Err(Failure::usage(format!("{variable} is unknown in etcd 3.7, and would not be enforced"))
+            .hint(format!("rename it to {}", variable.replace("CA_FILE", "TRUSTED_CA_FILE"))))
     }
 
     /// Reads an etcd configuration file. As in etcd, flags and environment variables are then
@@ -85,22 +93,45 @@ impl EtcdFlags {
         let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
         let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
         let mut given = Self::default();
-        for yaml::YamlSetting { group, key, value } in yaml::read(&text).map_err(wrong)? {
-            let flag = match group.as_str() {
-                "" => flags::find(&key).map(|flag| flag.name),
-                group => flags::find_in_group(group, &key),
+        let mut settings = yaml::read(&text).map_err(wrong)?;
+        // An empty value counts as not set.
+        settings.retain(|setting| !setting.value.is_empty());
+        // etcd reads TLS settings only in their groups, so a stray key must not override them.
+        settings.sort_by_key(|setting| !setting.group.is_empty());
+        let mut unknown = Vec::new();
+        for yaml::YamlSetting { group, key, value } in settings {
+            let name = if group.is_empty() { key.clone() } else { format!("{group}.{key}") };
+            // As in etcd, the case of a key does not matter.
+            let flag = match (&*group.to_lowercase(), &*key.to_lowercase()) {
+                (_, "allowed-cn" | "allowed-hostname") => {
+                    return Err(wrong(format!("`{name}` is not supported: {}", flags::ANY_CERTIFICATE)));
+                }
+                ("", key) => flags::find(key).map(|flag| flag.name),
+                (group, key) => flags::find_in_group(group, key),
             };
             match flag {
-                // An empty value counts as not set.
-                Some(_) if value.is_empty() => {}
                 Some(flag) => drop(given.values.insert(flag, value)),
-                None => {
-                    let name = if group.is_empty() { key } else { format!("{group}.{key}") };
-                    given.warnings.push(format!("the settings file has `{name}`, which etcd 3.7 does not know"));
-                }
+                None => unknown.push((name, value)),
             }
         }
+        for (name, value) in unknown {
+            // Popular templates have these misspelled or outdated keys beside the trusted file,
+            // which already makes certificates mandatory.
+            let is_covered =
+                ["ca-file", "client-cert-auth"].iter().any(|it| name.ends_with(it)) && given.has_authority_for(&name);
+            if may_restrict_access(&name) && value != "false" && !is_covered {
+                return Err(wrong(format!("`{name}` is unknown in etcd 3.7, and would not be enforced"))
+                    .hint("correct or remove it; `tenure etcd --help` lists the settings"));
+            }
+            given.warnings.push(format!("the settings file has `{name}`, which etcd 3.7 does not know"));
+        }
         Ok(given)
+    }
+
+    /// Whether the port to which this setting belongs has a trusted CA.
+    fn has_authority_for(&self, setting: &str) -> bool {
+        let flag = if setting.to_lowercase().contains("peer") { "peer-trusted-ca-file" } else { "trusted-ca-file" };
+        self.get(flag).is_some_and(|file| !file.is_empty())
     }
 
     pub(super) fn get(&self, flag: &str) -> Option<&str> {
@@ -191,14 +222,15 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         ));
     }
     let cluster = members(given, name, own_peer_url, &mut notes)?;
-    let (clients_tls, peers_tls) = (clients.iter().any(|url| url.is_tls), own_peer_url.is_tls || peer.is_tls);
+    let http = given.urls("listen-client-http-urls", "")?;
+    let (clients_tls, peers_tls) =
+        (clients.iter().chain(&http).any(|url| url.is_tls), own_peer_url.is_tls || peer.is_tls);
     if metrics.iter().any(|url| url.is_tls) {
         return Err(Failure::usage("--listen-metrics-urls: metrics are only served in plain text: write http://"));
     }
 
     // Plaintext from other machines is allowed on all of a member's ports or on none. So a single
     // http:// URL would let any client bypass certificate checks.
-    let http = given.urls("listen-client-http-urls", "")?;
     let is_open = |(_, url): &(&str, &Url)| !url.is_tls && !is_loopback(&url.address);
     let has_any = |files: [&str; 2]| files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()));
     let of_clients = clients.iter().map(|url| ("listen-client-urls", url));
@@ -525,10 +557,42 @@ mod tests {
     }
 
     #[test]
+    fn a_setting_that_restricts_access_is_never_dropped() {
+        let read = |text: &str| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, text).unwrap();
+            EtcdFlags::from_file(file.path())
+        };
+        for (group, key) in [
+            ("client-transport-security", "allowed-cn"),
+            ("client-transport-security", "Allowed-Hostname"),
+            ("peer-transport-security", "allowed-cn"),
+            ("client-transport-security", "ca-file"),
+            ("client-transport-security", "added-in-a-later-release"),
+            ("ClientTLSInfo", "CRLFile"),
+        ] {
+            let reason = read(&format!("{group}: {{{key}: x}}")).unwrap_err().message;
+            assert!(reason.contains(&format!("`{group}.{key}`")), "{reason}");
+        }
+        for text in [
+            "Client-Transport-Security: {Trusted-CA-File: /ca}",
+            "client-transport-security: {trusted-ca-file: /ca, ca-file: /ca}\ntrusted-ca-file: /other\nproxy: 'off'",
+            "peer-transport-security: &tls {trusted-ca-file: /ca, peer-client-cert-auth: true}\nclient-transport-security: {<<: *tls}",
+        ] {
+            assert_eq!(read(text).unwrap().get("trusted-ca-file"), Some("/ca"), "{text}");
+        }
+        let outdated = || std::iter::once(("ETCD_CA_FILE".to_owned(), "/ca".to_owned()));
+        assert!(given(&[]).unwrap().add_variables(outdated()).unwrap_err().message.contains("ETCD_CA_FILE"));
+        assert!(given(&["--trusted-ca-file=/ca"]).unwrap().add_variables(outdated()).is_ok());
+        let only_http = ["--auto-tls", "--listen-client-http-urls=https://127.0.0.1:1"];
+        assert!(config_for(&only_http).unwrap().0.client_tls.is_some());
+    }
+
+    #[test]
     fn a_settings_file_has_groups_for_tls() {
         let directory = std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
         let text = "# a comment\nname: 'n1'\nheartbeat-interval: 200\nstrict-reconfig-check: false\nlog-outputs: [stderr]\n\
-                    watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: [a]\n\
+                    watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: []\n\
                     client-transport-security:\n  auto-tls: true\nfree: 1\n";
         std::fs::write(&directory, text).unwrap();
         let given = EtcdFlags::from_file(&directory).unwrap();
@@ -539,7 +603,6 @@ mod tests {
             ("strict-reconfig-check", "false"),
             ("log-outputs", "stderr"),
             ("peer-cert-file", "/p.crt"),
-            ("peer-cert-allowed-cn", "a"),
             ("auto-tls", "true"),
         ] {
             assert_eq!(given.get(flag), Some(value), "{flag}");

@@ -51,14 +51,17 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
 }
 
 pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
-    // ZooKeeper's start script passes these variables to Java in this order.
-    let jvm_flags = ["SERVER_JVMFLAGS", "JVMFLAGS"].map(|name| std::env::var(name).unwrap_or_default()).join(" ");
+    // Java reads these variables, or gets them from a start script. Later ones win.
+    let variables =
+        ["JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "KAFKA_OPTS", "SERVER_JVMFLAGS", "JVMFLAGS", "_JAVA_OPTIONS"];
+    let jvm_flags = variables.map(|name| std::env::var(name).unwrap_or_default()).join(" ");
     let settings =
         ZooCfg::read(&file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
     let args = serve::with_defaults(&settings.flags, &flags)?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
-    config.as_zookeeper = Some(AsZooKeeper { plain_clients: settings.plain_clients });
+    config.as_zookeeper =
+        Some(AsZooKeeper { plain_clients: settings.plain_clients, allowed_words: settings.allowed_words.clone() });
     // A member's data directory always contains the file `identity`. A joining member needs no
     // data, because it gets the znodes from the cluster.
     let is_empty = config.join.is_none() && !config.data_dir.join("identity").exists();

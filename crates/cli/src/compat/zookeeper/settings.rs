@@ -9,18 +9,20 @@ use tenure_replica::is_loopback;
 use tenure_server::Config;
 
 use super::properties::{self, Properties};
+use crate::compat::may_restrict_access;
 
 /// ZooKeeper's default `tickTime`.
 const TICK_MS: u64 = 3_000;
 /// The largest request that the default of `--memory-buffer-limit` allows.
 const REQUEST_BYTES_MAX: u64 = 32 << 20;
 const MAX_BUFFER: &str = "jute.maxbuffer";
+const WORDS_KEY: &str = "4lw.commands.whitelist";
 
 const NO_SASL: &str = "SASL and Kerberos are not supported; use client certificates or digest ACLs";
 /// Security settings that are refused: the key prefixes, the values that are harmless, and the
 /// reason. Ignoring these settings would admit clients that ZooKeeper rejects, or the other way
 /// round.
-const REFUSED: [(&str, &[&str], &str); 10] = [
+const REFUSED: [(&str, &[&str], &str); 13] = [
     (
         "requireClientAuthScheme sessionRequireClientSASLAuth quorum.auth.enableSasl quorum.auth.serverRequireSasl \
          quorum.auth.learnerRequireSasl java.security.auth.login.config",
@@ -29,7 +31,7 @@ const REFUSED: [(&str, &[&str], &str); 10] = [
     ),
     (
         "authProvider. ssl.authProvider",
-        &["x509", ".X509AuthenticationProvider", ".DigestAuthenticationProvider", ".IPAuthenticationProvider"],
+        &["x509", "X509AuthenticationProvider", "DigestAuthenticationProvider", "IPAuthenticationProvider"],
         "SASL and custom providers are not supported; use client certificates or digest ACLs",
     ),
     ("enforce.auth.enabled", &["false"], "clients cannot be forced to use a scheme; require client certificates"),
@@ -43,13 +45,34 @@ const REFUSED: [(&str, &[&str], &str); 10] = [
     ("DigestAuthenticationProvider.digestAlg", &["SHA1", "SHA-1"], "digests always use SHA1"),
     ("audit.enable", &["false"], "remove this key, and pass --audit-log FILE after the name of this file"),
     (
-        "ssl.crl ssl.ocsp ssl.quorum.crl ssl.quorum.ocsp",
+        "ssl.crl ssl.ocsp ssl.quorum.crl ssl.quorum.ocsp com.sun.net.ssl.checkRevocation",
         &["false"],
         "revocations are not fetched; pass a list with --client-crl-file or --peer-crl-file",
     ),
+    (
+        "ssl.clientHostnameVerification ssl.quorum.clientHostnameVerification",
+        &["false"],
+        "every certificate of the authority is accepted, from any host",
+    ),
+    (
+        "admin.needClientAuth admin.forceHttps",
+        &["false"],
+        "Tenure's own port replaces the admin server; it is on loopback, with the TLS settings of secureClientPort",
+    ),
+    ("enforceQuota", &["false"], "the quotas of znodes are not enforced; --memory-hard-limit limits all data"),
     ("peerType", &["participant"], NO_OBSERVERS),
     ("group. weight. oraclePath", &[], "each member has one vote, and a majority decides"),
 ];
+/// The beginnings of the other keys of ZooKeeper 3.9 that concern security. Ignoring them admits no
+/// more clients: they relax a check, or configure a feature that is refused or turned off.
+const HARMLESS: &str = "skipACL enableEagerACLCheck allowSaslFailedClients letAnySaslUserDoX sasl. kerberos. \
+    requireKerberosConfig security.auth_to_local quorum.auth.kerberos. quorum.auth.learner. quorum.auth.server. \
+    enforce.auth.schemes IPAuthenticationProvider.usexforwardedfor client.certReload client.secure sslQuorum \
+    netty.server.earlyDrop metricsProvider. ssl.keyStore. ssl.trustStore. ssl.protocol ssl.enabledProtocols \
+    ssl.ciphersuites ssl.clientAuth ssl.hostnameVerification ssl.handshakeDetectionTimeoutMillis ssl.sslProvider \
+    ssl.allowReverseDnsLookup ssl.client.enable";
+/// The properties of Java itself that matter.
+const JAVA_PROPERTIES: [&str; 3] = [MAX_BUFFER, "java.security.auth.login.config", "com.sun.net.ssl.checkRevocation"];
 const NO_OBSERVERS: &str = "observers are not supported, and this member would vote";
 
 #[derive(Debug, Default)]
@@ -57,6 +80,8 @@ pub(super) struct ZooCfg {
     /// Flags without their dashes. Switches have an empty value.
     pub(super) flags: Vec<(&'static str, String)>,
     pub(super) plain_clients: bool,
+    /// The four-letter words that clients may send; `None` for all.
+    pub(super) allowed_words: Option<Vec<String>>,
     /// Where ZooKeeper keeps its snapshots and its log.
     pub(super) directories: Vec<PathBuf>,
     /// The `zoo.cfg` keys that have not been translated into flags.
@@ -81,13 +106,14 @@ impl ZooCfg {
             let more = read_properties(Path::new(&dynamic));
             keys.extend(more.map_err(|reason| format!("dynamicConfigFile {dynamic}: {reason}"))?);
         }
-        Self::of(keys, jvm_flags)
+        let [first, second] = ["zookeeper-env.sh", "java.env"].map(|name| flags_in_script(&file.with_file_name(name)));
+        Self::of(keys, &[&first?, &second?, jvm_flags].join(" "))
     }
 
     fn of(keys: Properties, jvm_flags: &str) -> Result<Self, String> {
         let mut settings = Self { keys, ..Self::default() };
         settings.add_system_properties(jvm_flags);
-        settings.keys.retain(|_, value| !value.is_empty());
+        settings.keys.retain(|key, value| !value.is_empty() || key == WORDS_KEY);
         settings.check_refused()?;
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
         // Use a subdirectory, because a member owns every file in its data directory.
@@ -95,6 +121,8 @@ impl ZooCfg {
         let client = settings.members(&data_dir)?;
         settings.client_port(client)?;
         settings.limits()?;
+        settings.four_letter_words();
+        settings.check_ignored()?;
         let log_dir = settings.keys.get("dataLogDir").map(PathBuf::from);
         settings.directories = std::iter::once(data_dir).chain(log_dir).collect();
         Ok(settings)
@@ -154,7 +182,7 @@ impl ZooCfg {
                     self.notes.push(format!("-D{name} has no effect: ACLs apply to the super user too"));
                 }
                 Some(key) => drop(properties.insert(key.to_owned(), value.to_owned())),
-                None if name == MAX_BUFFER || name == "java.security.auth.login.config" => {
+                None if JAVA_PROPERTIES.contains(&name) => {
                     self.keys.insert(name.to_owned(), value.to_owned());
                 }
                 None => {}
@@ -167,14 +195,33 @@ impl ZooCfg {
     fn check_refused(&self) -> Result<(), String> {
         for (key, value) in &self.keys {
             for (keys, harmless, reason) in REFUSED {
-                let is_harmless = harmless.iter().any(|it| value.to_lowercase().ends_with(&it.to_lowercase()));
-                if !is_harmless && keys.split(' ').any(|start| key.starts_with(start)) {
+                let value = value.trim_start_matches("org.apache.zookeeper.server.auth.");
+                if starts_with_any(key, keys) && !harmless.iter().any(|it| value.eq_ignore_ascii_case(it)) {
                     // Omit the value, which may be a password.
                     return Err(format!("{key} is refused: {reason}"));
                 }
             }
         }
         Ok(())
+    }
+
+    /// Refuses a key that was not translated, unless it is safe to ignore.
+    fn check_ignored(&self) -> Result<(), String> {
+        let is_known = |key: &str| {
+            // Members always use TLS 1.3 with certificates on both sides.
+            starts_with_any(&key.replace("ssl.quorum.", "ssl."), HARMLESS)
+                || REFUSED.iter().any(|(keys, ..)| starts_with_any(key, keys))
+        };
+        let unsafe_key = self.keys.keys().find(|key| may_restrict_access(key) && !is_known(key));
+        unsafe_key
+            .map_or(Ok(()), |key| Err(format!("{key} is refused: it may restrict access, and would not be enforced")))
+    }
+
+    fn four_letter_words(&mut self) {
+        let Some(list) = self.keys.remove(WORDS_KEY) else { return };
+        // ZooKeeper always allows `srvr`, which its start script needs.
+        let words: Vec<_> = list.split(',').chain(["srvr"]).map(|word| word.trim().to_owned()).collect();
+        self.allowed_words = Some(words).filter(|words| !words.iter().any(|word| word == "*"));
     }
 
     /// Sets the member list and Tenure's own client port. Returns the ZooKeeper client address, if
@@ -247,9 +294,7 @@ impl ZooCfg {
         }
         let keys = self.pem_file("ssl.keyStore")?;
         self.flags.extend([("cert-file", keys.clone()), ("key-file", keys)]);
-        if self.keys.remove("ssl.enabledProtocols").is_some_and(|versions| versions == "TLSv1.3") {
-            self.set("tls-min-version", "TLS1.3");
-        }
+        self.versions_and_cipher_suites()?;
         // A client that may use plain text needs no certificate.
         if self.plain_clients {
             return Ok(());
@@ -258,6 +303,30 @@ impl ZooCfg {
         if !matches!(&*client_auth, "none" | "want") {
             let trusted = self.pem_file("ssl.trustStore")?;
             self.set("trusted-ca-file", trusted);
+        }
+        Ok(())
+    }
+
+    /// Restricts TLS 1.2 as the keys do. TLS 1.3 is always allowed.
+    fn versions_and_cipher_suites(&mut self) -> Result<(), String> {
+        let versions = self.keys.remove("ssl.enabledProtocols").or(self.keys.remove("ssl.protocol"));
+        let mut needs_1_3 = versions.is_some_and(|all| all.contains("TLSv1.3") && !all.contains("TLSv1.2"));
+        if let Some(list) = self.keys.remove("ssl.ciphersuites") {
+            let is_supported =
+                |it: &&str| it.starts_with("TLS_ECDHE_") && (it.contains("_GCM_") || it.contains("_CHACHA20_"));
+            let suites: Vec<_> = list.split(',').map(str::trim).filter(is_supported).collect();
+            if !suites.is_empty() {
+                self.set("cipher-suites", suites.join(","));
+            } else if list.contains("TLS_AES_") || list.contains("TLS_CHACHA20_") {
+                needs_1_3 = true;
+            } else {
+                return Err(
+                    "ssl.ciphersuites has no supported suite: add one with ECDHE and GCM or ChaCha20".to_owned()
+                );
+            }
+        }
+        if needs_1_3 {
+            self.set("tls-min-version", "TLS1.3");
         }
         Ok(())
     }
@@ -356,6 +425,32 @@ fn find_own<'m>(members: &'m [ServerLine], myid: &Path) -> Result<&'m ServerLine
     own.ok_or_else(|| format!("{file} contains `{id}`, but server.{id} is not set"))
 }
 
+/// Whether a key has one of these beginnings, which spaces separate. Files often have the prefix of
+/// the system property too.
+fn starts_with_any(key: &str, beginnings: &str) -> bool {
+    beginnings.split(' ').any(|start| key.trim_start_matches("zookeeper.").starts_with(start))
+}
+
+/// The words of a script in which ZooKeeper's start script finds flags for Java. It is not run.
+fn flags_in_script(file: &Path) -> Result<String, String> {
+    let text = match std::fs::read(file) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(format!("{}: {error}", file.display()));
+        }
+        read => String::from_utf8_lossy(&read.unwrap_or_default()).into_owned(),
+    };
+    let (mut words, mut is_for_clients) = (Vec::new(), false);
+    for word in text.lines().flat_map(|line| line.split_whitespace().take_while(|word| !word.starts_with('#'))) {
+        // A value can span several lines, so it lasts until the next assignment.
+        let assignment = word.split_once('=').filter(|_| word.starts_with(char::is_alphabetic));
+        is_for_clients = assignment.map_or(is_for_clients, |(name, _)| name.starts_with("CLIENT_"));
+        if !is_for_clients {
+            words.push(assignment.map_or(word, |(_, value)| value).replace(['"', '\''], ""));
+        }
+    }
+    Ok(words.join(" "))
+}
+
 fn read_properties(file: &Path) -> Result<Properties, String> {
     // Comments in old files may not be UTF-8.
     properties::parse(&String::from_utf8_lossy(&std::fs::read(file).map_err(|error| error.to_string())?))
@@ -407,6 +502,16 @@ mod tests {
                 "clientPort=1 client.portUnification=true ssl.keyStore.location=k.pem",
                 "cert-file=k.pem -trusted-ca-file",
             ),
+            (
+                "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none ssl.protocol=TLSv1.2 \
+                 ssl.ciphersuites=TLS_RSA_WITH_AES_128_CBC_SHA,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+                "cipher-suites=TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384 -tls-min-version",
+            ),
+            (
+                "secureClientPort=1 ssl.keyStore.location=k.pem ssl.clientAuth=none ssl.ciphersuites=TLS_AES_256_GCM_SHA384",
+                "tls-min-version=TLS1.3",
+            ),
+            ("clientPort=1 skipACL=yes sslQuorum=false ssl.quorum.hostnameVerification=false", "-peer-cert"),
             ("clientPort=1 sessionRequireClientSASLAuth=false peerType=participant", "-cert-file"),
         ] {
             let flags = settings(lines, "").unwrap().flags;
@@ -427,6 +532,13 @@ mod tests {
             ("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider", "authProvider.1 is refused"),
             ("quorum.auth.enableSasl=true", "SASL and Kerberos are not supported"),
             ("DigestAuthenticationProvider.superDigest=super:x", "the super user is not supported"),
+            ("zookeeper.sessionRequireClientSASLAuth=true", "SASL and Kerberos are not supported"),
+            ("authProvider.1=com.example.X509AuthenticationProvider", "authProvider.1 is refused"),
+            ("ssl.clientHostnameVerification=true", "ssl.clientHostnameVerification is refused"),
+            ("ssl.quorum.context.supplier.class=a.B", "ssl.quorum.context.supplier.class is refused"),
+            ("admin.needClientAuth=true", "admin.needClientAuth is refused"),
+            ("enforceQuota=true", "enforceQuota is refused"),
+            ("ensembleAuthName=a", "ensembleAuthName is refused"),
             ("server.1=a:2:3 server.2=b:2:3:observer", "observers are not supported"),
             ("server.1=a:2:3 server.3=b:2:3", "contains `2`, but server.2 is not set"),
             ("server.1=a:2:3 server.2=0.0.0.0:2:3", "quorumListenOnAllIPs=true"),
