@@ -127,7 +127,7 @@ func (OnDeath) forIdempotent()      {}
 //
 //   - POST and PATCH without a key get 400. GET, HEAD, OPTIONS and TRACE are passed on.
 //   - Logins, such as /login or /oauth/token, are passed on too, because a retry needs a new cookie.
-//     This does not apply if the handler was registered for exactly this route.
+//     This does not apply with Webhook, or if the handler was registered for exactly this route.
 //   - While the first request runs, others wait for its response for 10 s, or as long as Wait
 //     allows. Then they get 409 with Retry-After.
 //   - A different request with the same key gets 422, unless the stored response is a 4xx.
@@ -150,6 +150,9 @@ func (c *Client) Idempotent(
 ) func(http.Handler) http.Handler {
 	defaults := []IdempotentOption{TTL(time.Minute), MaxBody(defaultMaxBody), Wait(defaultWait),
 		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin)}
+	if slices.Contains(options, Webhook()) {
+		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
+	}
 	o, err := collect(append(defaults, options...))
 	if err == nil && o.onDeath == Skip {
 		err = invalid("Skip leaves no response to repeat: use Ask or Retry")

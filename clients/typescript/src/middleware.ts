@@ -77,7 +77,7 @@ export interface IdempotentOptions<Request = any> {
   required?: boolean | undefined;
   /**
    * Returns true for requests that always run, even with a key. Default: logins such as `/login`
-   * and `/oauth/token`, unless the middleware was added to that very route.
+   * and `/oauth/token`, unless the middleware was added to that very route or is for webhooks.
    */
   ignoreKey?: ((request: Request) => boolean) | undefined;
   /** The largest body of a request with a key, in bytes. Default: 16 MiB. */
@@ -167,6 +167,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
       throw new InvalidError('onDeath: remove it, because with profile "webhook" the next delivery always runs');
     }
     options = { ...options, caller: options.caller ?? (() => "webhook"), onDeath: "retry" };
+    options.ignoreKey ??= () => false;
   } else if (options?.profile !== undefined) {
     throw new InvalidError(`profile: ${inspect(options.profile)} is unknown: use "webhook", or leave it out`);
   }

@@ -830,7 +830,9 @@ test("a webhook can have its id in a header, and a final error", async () => {
   const url = await listen((request, response) => {
     events(request, response, () => response.writeHead(410, { "idempotency-outcome": "final" }).end());
   });
-  assert.deepEqual(await summaries(url, ["1", "2"], { "x-delivery": 7 }), ["410", "410 replayed"]);
+  for (const path of ["/", "/webhooks/login"]) {
+    assert.deepEqual(await summaries(url + path, ["1", "2"], { "x-delivery": 7 }), ["410", "410 replayed"]);
+  }
   assert.deepEqual(await summaries(url, ["1"]), ["400 key-missing"]);
   assert.throws(() => idempotent({ profile: "webhook", onDeath: "ask" }), InvalidError);
   assert.throws(() => idempotent({ profile: "hook" as any }), InvalidError);
