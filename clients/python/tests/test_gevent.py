@@ -1,8 +1,12 @@
-"""Programs that gevent has patched."""
+"""Programs that gevent or eventlet has patched."""
 
 from __future__ import annotations
 
+import sys
+from types import SimpleNamespace
+
 import pytest
+import tenure
 from conftest import Programs
 
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
@@ -90,3 +94,16 @@ count_threads = lambda: os.write(1, b"%d" % len(os.listdir("/proc/self/task")))
 subprocess.run("true", preexec_fn=count_threads)
 """
     assert run(programs, name, text) == "1"
+
+
+def test_eventlet_is_refused_once_it_has_patched_threads(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patched = {"socket"}
+    patcher = SimpleNamespace(is_monkey_patched=lambda module: module in patched)
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
+    client.put(name, "")
+    patched.add("thread")
+    with pytest.raises(tenure.Invalid, match="eventlet"):
+        client.put(name, "")
+    patched.clear()

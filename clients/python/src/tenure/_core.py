@@ -167,6 +167,7 @@ class Core:
 
     def run(self, steps: Steps[T], call: str = "") -> T:
         """Runs steps in this thread. `call` names the call of the user, for errors."""
+        _threads.refuse_eventlet()
         try:
             step = next(steps)
             while True:
@@ -187,6 +188,7 @@ class Core:
         self, steps: Steps[T], call: str = "", http: Optional[AsyncBatcher] = None
     ) -> T:
         """Runs steps on the current event loop."""
+        _threads.refuse_eventlet()
         http = http or self.active._async_http()
         try:
             step = next(steps)
@@ -638,7 +640,7 @@ class _Loop(asyncio.SelectorEventLoop):
         def resolve() -> None:
             try:
                 result = _threads.original(socket, "getaddrinfo")(host, port, **options)
-            except OSError as error:
+            except (OSError, UnicodeError) as error:
                 result = error
             with contextlib.suppress(RuntimeError):  # The loop is closed.
                 self.call_soon_threadsafe(settle, result)
@@ -647,7 +649,7 @@ class _Loop(asyncio.SelectorEventLoop):
             _threads.original(_thread, "start_new_thread")(resolve, ())
         except RuntimeError:  # Python starts no new threads during exit.
             resolve()
-        if isinstance(await found, OSError):
+        if isinstance(await found, Exception):
             raise found.result()
         return found.result()
 

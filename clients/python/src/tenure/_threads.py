@@ -14,6 +14,8 @@ import sys
 import threading
 from typing import Any, Callable, List, Optional, Tuple, TypeVar
 
+from ._errors import Invalid
+
 T = TypeVar("T")
 
 
@@ -22,6 +24,15 @@ def _gevent() -> Any:
     # Another thread may be in the middle of importing the module.
     is_patched = getattr(sys.modules.get("gevent.monkey"), "is_anything_patched", None)
     return sys.modules["gevent"] if is_patched and is_patched() else None
+
+
+def refuse_eventlet() -> None:
+    is_patched = getattr(sys.modules.get("eventlet.patcher"), "is_monkey_patched", None)
+    if is_patched and is_patched("thread"):
+        raise Invalid(
+            "eventlet is not supported, because a blocking call would stop the renewal of locks: "
+            "use gevent or native threads"
+        )
 
 
 def original(module: Any, name: str) -> Any:
