@@ -48,7 +48,7 @@ func (f *FailedError) Error() string {
 // If work returns an error, the next caller may retry. But in these cases it is unknown whether the
 // effect has happened, and OnDeath decides what the next caller gets:
 //   - The error or one of its causes is a timeout, a cancellation, a connection that broke after it
-//     was established, ErrLost or ErrUnknown.
+//     was established, ErrLost, ErrFenced, ErrSessionExpired or ErrUnknown.
 //   - The context of work has ended, or the attempt was not renewed in time.
 //   - The work panics, or the process dies.
 //

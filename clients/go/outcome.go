@@ -1,10 +1,12 @@
 package tenure
 
 import (
+	"fmt"
 	"net"
 	"reflect"
 	"regexp"
 	"slices"
+	"strings"
 )
 
 // evidence is what an error of the user's work shows about its effect. Among several causes, the
@@ -31,6 +33,10 @@ var (
 		`http2: (client connection (lost|force closed)|server sent GOAWAY)|` +
 		`rpc error: code = (Canceled|DeadlineExceeded|Unavailable)|RST_STREAM|` +
 		`(^|: )(signal: (killed|terminated|interrupt)|invalid connection)$`) // os/exec, MySQL
+	// These count even next to a failed dial: Tenure's own errors, and Stripe's response to a retry
+	// while the first try is still running.
+	decisiveMessage = regexp.MustCompile(`(^|: )lost($|: )|the outcome is unknown|\((FENCED|SESSION_EXPIRED)\)|` +
+		`idempotency_key_in_use|"status":409\b.*"idempotency_error"`)
 )
 
 // evidenceOf searches an error and its causes for a timeout, a cancellation, a broken connection,
@@ -48,27 +54,51 @@ func evidenceOf(err error) evidence {
 		}
 		causes := causesOf(err)
 		switch {
-		case err == ErrLost, err == ErrUnknown, slices.Contains(causes, ErrUnknown):
+		case isLoss(err), err == ErrUnknown, slices.Contains(causes, ErrUnknown):
 			return mayHaveHappened
 		case isNotSent(err), slices.Contains(causes, ErrRetryable):
 			return notSent
 		}
 		// Causes come first, because a wrapper repeats their message and their Timeout.
-		found := noEvidence
+		found, ownText := noEvidence, fmt.Sprint(err)
 		for _, cause := range causes {
-			found = max(found, search(cause))
+			switch search(cause) {
+			case mayHaveHappened:
+				return mayHaveHappened
+			case notSent:
+				found, ownText = notSent, strings.Replace(ownText, fmt.Sprint(cause), "", 1)
+			}
 		}
-		switch {
-		case found != noEvidence:
-			return found
-		case notSentMessage.MatchString(err.Error()):
-			return notSent
-		case isInterrupted(err):
+		if found = max(found, evidenceIn(ownText)); found == noEvidence && isInterrupted(err) {
 			return mayHaveHappened
 		}
-		return noEvidence
+		return found
 	}
 	return search(err)
+}
+
+// evidenceIn judges each part of a message separately, because it may list several errors.
+func evidenceIn(message string) evidence {
+	found := noEvidence
+	for _, part := range strings.FieldsFunc(message, func(r rune) bool { return r == ';' || r == '\n' }) {
+		switch {
+		case decisiveMessage.MatchString(part):
+			return mayHaveHappened
+		case notSentMessage.MatchString(part):
+			found = notSent
+		case unknownMessage.MatchString(part):
+			return mayHaveHappened
+		}
+	}
+	return found
+}
+
+// isLoss reports whether a lock or session is lost, whether the client or the server noticed first.
+func isLoss(err error) bool {
+	if refused, ok := err.(*RefusedError); ok {
+		err = refused.Code
+	}
+	return err == ErrLost || err == ErrFenced || err == ErrSessionExpired
 }
 
 func causesOf(err error) []error {
@@ -102,5 +132,5 @@ func isInterrupted(err error) bool {
 		return true
 	}
 	timeout, ok := err.(interface{ Timeout() bool })
-	return ok && timeout.Timeout() || unknownMessage.MatchString(err.Error())
+	return ok && timeout.Timeout()
 }

@@ -29,6 +29,10 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 			io.Copy(io.Discard, conn)
 		case "/reset":
 			conn.(*net.TCPConn).SetLinger(0)
+		case "/head":
+			io.WriteString(conn, "HTTP/1.1 200 OK\r\nContent-Ty")
+		case "/junk":
+			io.WriteString(conn, "junk\r\n\r\n")
 		case "/truncate":
 			io.WriteString(conn, "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npaid")
 		}
@@ -53,9 +57,18 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 		ErrNeedsReconcile: {timeout, post(provider.URL, 0), post(provider.URL+"/reset", 0),
 			post(provider.URL+"/truncate", 0), context.Canceled, ErrLost, errors.Join(ErrUnknown, refused),
 			errors.Join(retryable, refused, timeout), fmt.Errorf("charge: %v", timeout), circle{},
+			post(provider.URL+"/head", 0), post(provider.URL+"/junk", 0),
+			&RefusedError{Code: ErrFenced}, &RefusedError{Code: ErrSessionExpired}, ErrFenced,
+			fmt.Errorf("put: %v", &RefusedError{Code: ErrFenced}), fmt.Errorf("put: %v", errEnded),
+			fmt.Errorf("put: %v", ErrLost), fmt.Errorf("%v: %v", ErrUnknown, refused),
+			fmt.Errorf("charge: %v; refund: %w", context.DeadlineExceeded, refused),
+			fmt.Errorf("charge: %v; refund: %v", io.EOF, refused), fmt.Errorf("%v, then %w", timeout, refused),
+			errors.New(`{"code":"idempotency_key_in_use"}`), errors.New(`{"status":409,"type":"idempotency_error"}`),
 			errors.New("rpc error: code = Unavailable desc = transport is closing")},
 		nil: {errors.New("declined"), refused, retryable, unavailable, ErrHeld, &net.DNSError{IsTimeout: true},
 			&url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}}, (*url.Error)(nil),
+			errors.New(`{"status":409}`), errors.New(`{"status":400,"type":"idempotency_error"}`),
+			errors.New("declined: lost card"), &RefusedError{Code: ErrHeld}, fmt.Errorf("%w: %w", ErrRetryable, ErrLost),
 			fmt.Errorf("rpc error: code = Unavailable desc = %v", refused)},
 	} {
 		for i, cause := range causes {

@@ -33,8 +33,16 @@ def linked(error: Exception, **links: BaseException) -> Exception:
     return error
 
 
+def imitate(package: str, name: str, message: str = "", **fields: object) -> Any:
+    return type(name, (Exception,), {"__module__": package, **fields})(message)
+
+
 def grpc_error(text: str) -> Any:
-    return type("RpcError", (Exception,), {"__module__": "grpc"})(f"status = StatusCode.{text}")
+    return imitate("grpc", "RpcError", f"status = StatusCode.{text}")
+
+
+def stripe_error(status: int, body: str) -> Any:
+    return imitate("stripe", "StripeError", http_status=status, http_body=body)
 
 
 @contextlib.contextmanager
@@ -81,6 +89,13 @@ def test_a_request_that_was_sent_may_have_happened(
 def test_all_causes_count(client: tenure.Client, name: str) -> None:
     unknown = [
         tenure.Lost(),
+        tenure.Fenced({}),
+        tenure.SessionExpired({}),
+        stripe_error(409, '{"error": {"code": "idempotency_key_in_use"}}'),
+        stripe_error(409, '{"error": {"type": "idempotency_error"}}'),
+        stripe_error(200, ""),
+        imitate("shop", "ProviderError", code="idempotency_key_in_use"),
+        imitate("aiohttp", "BadHttpMessage"),
         subprocess.TimeoutExpired("pay", 1),
         subprocess.CalledProcessError(-9, "pay"),
         psycopg.OperationalError("consuming input failed: EOF detected"),
@@ -94,6 +109,8 @@ def test_all_causes_count(client: tenure.Client, name: str) -> None:
     not_done = [
         ValueError("the timeout must be positive"),
         tenure.Unavailable(),
+        stripe_error(409, "conflict"),
+        stripe_error(400, '{"error": {"type": "idempotency_error"}}'),
         tenure.WaitEnded({}),
         subprocess.CalledProcessError(1, "pay"),
         httpx.PoolTimeout(""),

@@ -52,10 +52,15 @@ function evidenceOf(error: any, seen: Set<object>): Evidence {
   if (typeof error !== "object" || error === null || seen.has(error)) return "none";
   if (seen.add(error).size > ERRORS_MAX) return "unknown";
   if (error instanceof UnknownError || error instanceof LostError) return "unknown";
+  // These mean the same as `LostError`: the server has only noticed the loss first.
+  if (error instanceof TenureError && matches(error.code, /^(FENCED|SESSION_EXPIRED)$/)) return "unknown";
   // This includes `RetryableError`, which hides its causes.
   if (error instanceof TenureError) return "not-sent";
 
   const { name, code, message, syscall } = error;
+  // Stripe's own retry has found the first try still running.
+  if (code === "idempotency_key_in_use") return "unknown";
+  if (error.statusCode === 409 && matches(error.rawType ?? error.type, /idempotency/i)) return "unknown";
   const isConnecting = syscall === "connect" || syscall === "getaddrinfo";
   if (isConnecting || matches(code, NOT_SENT_CODE) || matches(message, ...NOT_SENT_MESSAGES)) return "not-sent";
   if (matches(name, INTERRUPTED_NAME) || matches(error.constructor?.name, INTERRUPTED_NAME)) return "unknown";

@@ -10,7 +10,14 @@ import { test } from "node:test";
 import { inspect, promisify } from "node:util";
 
 import pg from "pg";
-import { LostError, NeedsReconcileError, RetryableError, UnavailableError, UnknownError } from "tenure-client";
+import {
+  LostError,
+  NeedsReconcileError,
+  RetryableError,
+  TenureError,
+  UnavailableError,
+  UnknownError,
+} from "tenure-client";
 
 import { LONG } from "./patience.js";
 import { nowhere, serve } from "./server.js";
@@ -47,7 +54,9 @@ test("a request that was sent and not answered has an unknown outcome", async (t
   }
   for (const call of [viaFetch, viaHttp]) {
     const truncated = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npaid";
-    assert(await isUnknown(() => provider((socket) => socket.end(truncated)).then<unknown>(call)));
+    for (const response of [truncated, "HTTP/1.1 200 OK\r\ncontent-ty", "junk\r\n\r\n"]) {
+      assert(await isUnknown(() => provider((socket) => socket.end(response)).then<unknown>(call)));
+    }
     assert(await isUnknown(async () => call(await provider(() => {}), AbortSignal.timeout(10))));
   }
   assert(await isUnknown(() => promisify(execFile)("sleep", ["600"], { timeout: 1 })));
@@ -61,12 +70,17 @@ test("all causes count, except those below a RetryableError", async () => {
   circle.cause = circle;
   const unknown = [
     ...[timeout, new LostError("it", "frozen"), new UnknownError("it", "502", { cause: connect })],
+    ...["FENCED", "SESSION_EXPIRED"].map((code) => new TenureError(code, "refused")),
+    failure("Stripe", { code: "idempotency_key_in_use" }),
+    failure("Stripe", { rawType: "idempotency_error", statusCode: 409 }),
     new AggregateError([retryable, connect, timeout]),
     failure("Stripe", { detail: failure("", { exception: { code: "ECONNRESET" } }) }),
     ...["stream has been aborted", "Query read timeout", "4 DEADLINE_EXCEEDED: late"].map((it) => failure(it)),
   ];
   const notDone = [
     ...[retryable, circle, undefined, new UnavailableError("put", "timed out"), failure("timeout must be a number")],
+    failure("409", { statusCode: 409, code: "SESSION_EXPIRED" }),
+    failure("Stripe", { rawType: "idempotency_error", statusCode: 400 }),
     failure("", { code: "ETIMEDOUT", errors: [connect] }),
     failure("Timeout awaiting 'connect' for 5ms", { name: "TimeoutError" }),
   ];

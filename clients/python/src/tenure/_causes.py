@@ -11,12 +11,13 @@ timeout goes unnoticed.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import re
 import subprocess
 import traceback
 from typing import Any, List, Optional, Set, Tuple
 
-from ._errors import Lost, RefusedError, Retryable, Unknown
+from ._errors import Fenced, Lost, RefusedError, Retryable, SessionExpired, Unknown
 
 CAUSES_MAX = 1000
 
@@ -35,6 +36,7 @@ _INTERRUPTED = re.compile(
     r"|\w+\.(IncompleteRead|\w*ServerDisconnected|ChunkedEncoding|RemoteProtocol)(Error)?"
     r"|http\.BadStatusLine|urllib3\.ProtocolError|(httpx|httpcore)\.(Read|Write)Error"
     r"|aiohttp\.Client(OS|Payload)Error|anyio\.(EndOfStream|BrokenResourceError)"
+    r"|aiohttp\.BadHttpMessage"
 )
 # Database drivers use one class for many failures, so only the message shows a broken connection.
 _OF_DRIVER = re.compile(r"\w+\.(Database|Operational)Error|redis\.ConnectionError|asyncpg\.\w+")
@@ -42,6 +44,7 @@ _BROKEN = re.compile(
     r"server closed the connection|consuming input failed|could not receive data|SSL SYSCALL"
     r"|closed unexpectedly|closed in the middle|closed by server|Lost connection to"
 )
+_OF_STRIPE = re.compile(r"stripe\.StripeError")
 _OF_GRPC = re.compile(r"grpc\.RpcError")
 _GRPC_INTERRUPTED = re.compile(r"StatusCode\.(DEADLINE_EXCEEDED|CANCELLED|UNAVAILABLE)|RST_STREAM")
 _NOT_CONNECTED = re.compile(
@@ -85,9 +88,19 @@ def _wrapped(error: BaseException) -> List[BaseException]:
 
 
 def _is_unknown(error: BaseException) -> bool:
+    # The two refusals mean the same as `Lost`: the server has only noticed the loss first.
+    if isinstance(error, (Unknown, Lost, Fenced, SessionExpired)):
+        return True
     if isinstance(error, RefusedError):
         return error.outcome in ("unknown", "applied")
-    return isinstance(error, (Unknown, Lost))
+    if _has_class(error, _OF_STRIPE):
+        # The response was cut off, or Stripe's own retry found the first try still running.
+        status, body = getattr(error, "http_status", 0), str(getattr(error, "http_body", ""))
+        if status == 200 or (status == 409 and "idempotency_" in body):
+            return True
+    # In some libraries, `code` is a property that warns or raises.
+    code = inspect.getattr_static(error, "code", None)
+    return type(code) is str and code == "idempotency_key_in_use"
 
 
 def _is_unsent(error: BaseException) -> bool:
