@@ -107,3 +107,14 @@ def test_eventlet_is_refused_once_it_has_patched_threads(
     with pytest.raises(tenure.Invalid, match="eventlet"):
         client.put(name, "")
     patched.clear()
+
+
+def test_native_threads_are_reused_instead_of_ending(programs: Programs, name: str) -> None:
+    text = """
+from tenure import _threads
+ids, get_id = [], monkey.get_original("_thread", "get_native_id")
+for _ in range(2):
+    _threads.start(lambda: ids.append(get_id())).wait(patience.LONG)
+print(ids[0] == ids[1])
+"""
+    assert run(programs, name, text) == "True\n"

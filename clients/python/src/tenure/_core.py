@@ -501,7 +501,7 @@ class Background:
     def __init__(self, core: Core) -> None:
         self._core = weakref.ref(core)
         self._mutex = _threads.mutex()
-        self._loop: Optional[AbstractEventLoop] = None
+        self._loop: Optional[_Loop] = None
         self._http: Optional[AsyncBatcher] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
         self._new_leases: List[Tuple[Lease, Steps[None]]] = []
@@ -562,7 +562,7 @@ class Background:
                 if _exiting:  # Python starts no new threads during exit.
                     return work.close()
                 loop = self._loop = _Loop(_threads.selector())
-                _threads.start(loop.run)
+                loop.ended = _threads.start(loop.run)
         loop.call_soon_threadsafe(self._begin, work)
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> None:
@@ -606,6 +606,7 @@ class Background:
         )
         stopped.wait(EXIT_TIMEOUT)
         loop.call_soon_threadsafe(loop.stop)
+        loop.ended.wait(EXIT_TIMEOUT)
 
     def __del__(self) -> None:
         if self._loop is not None:
@@ -623,6 +624,8 @@ class Background:
 
 class _Loop(asyncio.SelectorEventLoop):
     """The event loop of the background thread."""
+
+    ended: _threads.Signal
 
     def run(self) -> None:
         self.run_forever()

@@ -8,11 +8,13 @@ parent. A program may patch at any time, so each function here checks when it is
 from __future__ import annotations
 
 import _thread
+import os
+import queue
 import select
 import selectors
 import sys
 import threading
-from typing import Any, Callable, List, Optional, Tuple, TypeVar
+from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar
 
 from ._errors import Invalid
 
@@ -61,13 +63,13 @@ class Signal:
         self._lock.acquire(timeout=timeout)
 
 
-def start(work: Callable[[], None]) -> None:
-    """Runs `work` in a native daemon thread."""
-    gevent, is_running = _gevent(), True
-    if gevent is None:
-        # A `threading.Thread` would fail at its end if gevent patched the program in the meantime.
-        _thread.start_new_thread(work, ())
-        return
+# The inboxes of the native threads that have no work, by process id.
+_idle: Dict[int, List[Any]] = {}
+
+
+def start(work: Callable[[], None]) -> Signal:
+    """Runs `work` in a native daemon thread. The signal is set when it has returned."""
+    gevent, ended, is_running = _gevent(), Signal(), True
 
     def run() -> None:
         nonlocal is_running
@@ -75,15 +77,33 @@ def start(work: Callable[[], None]) -> None:
             work()
         finally:
             is_running = False
-            gevent.get_hub().destroy(destroy_loop=True)
 
     def keep_hub_alive() -> None:
         # gevent raises `LoopExit` in a program that only waits for a native thread.
         while is_running:
             gevent.sleep(5)
 
-    original(_thread, "start_new_thread")(run, ())
-    gevent.spawn(keep_hub_alive)
+    try:
+        _idle[os.getpid()].pop().put((run, ended))
+    except LookupError:
+        # A `threading.Thread` would fail at its end if gevent patched the program in the meantime.
+        original(_thread, "start_new_thread")(_serve, (run, ended))
+    if gevent:
+        gevent.spawn(keep_hub_alive)
+    return ended
+
+
+def _serve(work: Callable[[], None], ended: Signal) -> None:
+    """Runs `work`. Under gevent it then waits for more, because a thread that has used greenlets
+    can corrupt the heap if it ends while Python shuts down."""
+    work()
+    inbox = original(queue, "SimpleQueue")()
+    while _gevent():
+        _idle.setdefault(os.getpid(), []).append(inbox)
+        ended.set()
+        work, ended = inbox.get()
+        work()
+    ended.set()
 
 
 def in_this_hub(callback: Callable[[T], None]) -> Callable[[T], None]:
