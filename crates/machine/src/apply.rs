@@ -360,7 +360,7 @@ impl Machine {
                 let is_temporary = matches!(&result, Err(Rejection::Refused(reason))
                     if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited));
                 let reply = self.reply(result);
-                if rememberable && !is_temporary {
+                if rememberable && !is_temporary && self.has_capacity_for_reply(txn.namespace, &reply) {
                     self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
                     self.requests.remember_reply(&txn.principal, request, (txn.namespace, digest), &reply, self.stamp);
                     self.trim_replies(txn.namespace);

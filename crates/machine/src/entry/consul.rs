@@ -422,7 +422,10 @@ impl ConsulOp {
             Self::Node { verb, .. } | Self::Service { verb, .. } | Self::Check { verb, .. } => {
                 matches!(verb, CatalogVerb::Set(_) | CatalogVerb::Ensure)
             }
-            Self::Agent { request, .. } => matches!(request, AgentOp::AddService { .. } | AgentOp::AddCheck(_)),
+            Self::Agent { request, .. } => matches!(
+                request,
+                AgentOp::AddService { .. } | AgentOp::AddCheck(_) | AgentOp::Maintenance { reason: Some(_), .. }
+            ),
             Self::Attach { agent, .. } => !agent.is_member,
             Self::SessionCreate(_) | Self::Fire(_) => true,
             Self::SessionDestroy(_) | Self::SessionsDestroy { .. } | Self::Invalid(_) => false,

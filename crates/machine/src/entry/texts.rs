@@ -27,6 +27,9 @@ frozen! {
     AGENT_AWAY = "the agent that runs this check is away";
     MEMBER_AWAY = "the member that runs this check is away";
     AGENT_SESSION = "agent of ";
+    SERF_CHECK_NAME = "Serf Health Status";
+    NODE_MAINTENANCE_NAME = "Node Maintenance Mode";
+    SERVICE_MAINTENANCE_NAME = "Service Maintenance Mode";
     CHECK_REASON = "check `";
     TTL_EXPIRED = "TTL expired";
     TTL_EXPIRED_AFTER = "TTL expired (last output before timeout follows): ";
@@ -38,6 +41,7 @@ frozen! {
     VISIBILITY_OVER = "its visibility was over";
     JOB_EXPIRED = "it was not delivered in its time to live";
     STALE_RECEIPT = "this receipt is stale: its delivery has ended";
+    BEFORE_REASON = ": ";
     RESIZED_TO = " to ";
     PERMITS = " permits";
     PREDICTABLE_KEY = "the key is short or regular: use a random one, such as a uuid";
@@ -126,6 +130,6 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "597551313503279d", "add a new text, and use it from a new behaviour version");
+        assert_eq!(&digest[..16], "f5afab23528e1ed2", "add a new text, and use it from a new behaviour version");
     }
 }

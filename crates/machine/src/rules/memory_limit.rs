@@ -36,14 +36,14 @@
 use crate::commit::{Commit, Undo};
 use crate::entry::calls::Call;
 use crate::entry::command::{Limit, Op, Put, Txn};
-use crate::entry::reply::Change;
+use crate::entry::reply::{Change, Reply};
 use crate::entry::request_id::RequestId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::rules::quota::{STEPS_MAX, Usage};
 use crate::state::{Machine, Memory};
 use crate::tables::memory::Tier;
 use crate::tables::objects;
-use crate::tables::requests::{REMEMBERED_BYTES, SERIES_BYTES};
+use crate::tables::requests::{BODY_BYTES_MAX, REMEMBERED_BYTES, SERIES_BYTES, outcome};
 use crate::tables::schema::{INDEXED_BYTES, JobState, Object, ObjectKey};
 use crate::types::*;
 
@@ -59,6 +59,8 @@ const LOCKS_PER_SESSION: u64 = 128;
 pub(crate) const SMALL_BYTES: usize = 256;
 /// A session's object of up to this accounted size, such as an ephemeral znode, counts as a lock.
 const LOCK_OBJECT_BYTES: u64 = 1_280;
+/// A refusal of up to this size is remembered whenever its request id fits.
+const REFUSAL_BYTES: usize = 1 << 10;
 /// The most bodies of replies that one transaction drops: enough to make up for its own.
 const TRIMMED_MAX: usize = 64;
 
@@ -152,6 +154,8 @@ impl Machine {
             Object::Znode(it) if it.data.as_deref().is_none_or(<[u8]>::is_empty) && bytes <= LOCK_OBJECT_BYTES => {
                 Tier::Growth
             }
+            // Consul's clients keep the holders of a semaphore in this key.
+            Object::ConsulKey(it) if it.key.ends_with("/.lock") && bytes <= LOCK_OBJECT_BYTES => Tier::Growth,
             _ => Tier::Data,
         })
     }
@@ -178,6 +182,13 @@ impl Machine {
     pub(crate) fn has_capacity_for_id(&self, txn: &Txn, request: &RequestId) -> bool {
         let fits = |tier| self.has_capacity(txn.namespace, tier, REQUEST_BYTES);
         fits(Tier::Request) || fits(self.tier_of_id(txn, request))
+    }
+
+    /// Whether there is memory to remember a reply. A success can lose its body later, but a
+    /// refusal stays whole, and may quote a name that is as long as the request.
+    pub(crate) fn has_capacity_for_reply(&self, namespace: NamespaceId, reply: &Reply) -> bool {
+        let bytes = if reply.result.is_err() { outcome(reply).len() } else { 0 };
+        bytes <= REFUSAL_BYTES || (bytes <= BODY_BYTES_MAX && self.has_capacity(namespace, Tier::Traffic, bytes as u64))
     }
 
     fn tier_of_id(&self, txn: &Txn, request: &RequestId) -> Tier {
@@ -330,7 +341,7 @@ impl Commit<'_> {
             Tier::Data => "new keys and other data",
             Tier::Delivery => "deliveries of jobs",
             Tier::Request => "new request ids and waiting calls",
-            Tier::Growth => "values that grow",
+            Tier::Growth => "values that grow, and puts with a new request id",
             Tier::Coordination => "new sessions and locks",
             Tier::Upkeep | Tier::Release => "all changes that need memory",
         };

@@ -21,6 +21,7 @@
 //! - An error message is stored with a fixed size, so a retry gets a very long one cut short.
 //! - When memory or a quota is short, the oldest bodies are dropped first: see `drop_body`.
 //! - A refusal for lack of quota is not remembered, so the same request can succeed later.
+//!   Neither is a refusal that quotes so much of its request that it does not fit.
 //! - Without memory or a slot for its id, a request that is harmless to repeat runs without being
 //!   remembered: see `rules/memory_limit.rs`.
 //! - A client that creates a session again under an old id also starts its request numbers again.
@@ -675,7 +676,7 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
 
 /// Encodes a reply without its body. A rejection is kept whole, except for the value of a
 /// conflicting key.
-fn outcome(reply: &Reply) -> Box<[u8]> {
+pub(crate) fn outcome(reply: &Reply) -> Box<[u8]> {
     let result = match &reply.result {
         Ok(whole) => Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] }),
         Err(refused) => Err(refused.without_value().unwrap_or_else(|| refused.clone())),

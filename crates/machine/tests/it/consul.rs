@@ -329,3 +329,21 @@ fn expiry_keeps_a_full_state_within_the_memory_limit() {
         }
     }
 }
+
+#[test]
+fn checks_leave_the_last_memory_to_locks() {
+    let mut store = Store::populated();
+    assert!(store.write(ConsulOp::Key(KeyOp { value: vec![0; 100_000].into(), ..KeyOp::new(KeyVerb::Set, "large") })));
+    let used = store.machine.memory().lasting();
+    store.apply(Some(tenure_machine::Op::SetLimit {
+        limit: tenure_machine::Limit::MemoryBytes,
+        value: used * 100 / 90,
+    }));
+    let text = "x".repeat(2_000);
+    assert!(store.write(agent(AgentOp::Heartbeat { check: "c".into(), result: result(Health::Warning, &text) })));
+    assert_eq!(store.status(), Some(Health::Warning));
+    let maintenance = agent(AgentOp::Maintenance { service: "w".into(), reason: Some(text.into()) });
+    assert!(store.apply(Some(tenure_machine::Op::Consul(ConsulWrite::of(maintenance)))).unwrap().is_err());
+    assert!(store.write(session(4, &[])));
+    assert!(store.write(ConsulOp::Key(KeyOp::new(KeyVerb::Set, "semaphore/.lock"))));
+}

@@ -410,3 +410,15 @@ fn finished_jobs_raise_no_alarm() {
     }
     assert_eq!(log.machine.memory().level(), MemoryLevel::Normal);
 }
+
+#[test]
+fn refusals_that_quote_long_names_leave_memory_for_sessions() {
+    for mut log in Log::both() {
+        for bytes in [500_000, 7_000] {
+            for _ in 0..50 {
+                log.run_with_id(v1::RoleDeleteRequest { name: "r".repeat(bytes), ..Default::default() }).unwrap_err();
+            }
+        }
+        log.run(session(1)).unwrap();
+    }
+}

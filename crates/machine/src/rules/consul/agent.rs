@@ -76,7 +76,7 @@ impl Commit<'_> {
     }
 
     fn set_serf_health(&mut self, node: &str, status: Health, output: &str) -> Result<(), Rejection> {
-        let spec = CheckSpec { id: SERF_CHECK.into(), name: "Serf Health Status".into(), ..CheckSpec::default() };
+        let spec = CheckSpec { id: SERF_CHECK.into(), name: texts::SERF_CHECK_NAME.into(), ..CheckSpec::default() };
         self.set_check(node, &spec, &CheckResult { status, output: output.into() })
     }
 
@@ -119,10 +119,10 @@ impl Commit<'_> {
             },
             AgentOp::Maintenance { service: of, reason } => {
                 let (id, name) = match &**of {
-                    "" => (NODE_MAINTENANCE.into(), "Node Maintenance Mode".into()),
+                    "" => (NODE_MAINTENANCE.into(), texts::NODE_MAINTENANCE_NAME.into()),
                     of => (
                         format!("{SERVICE_MAINTENANCE}{}", service(of)?.spec.id).into(),
-                        "Service Maintenance Mode".into(),
+                        texts::SERVICE_MAINTENANCE_NAME.into(),
                     ),
                 };
                 let spec = CheckSpec { id, name, service: of.clone(), ..CheckSpec::default() };

@@ -27,6 +27,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::entry::texts;
 use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
+use crate::tables::memory::Tier;
 use crate::tables::schema::{Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name};
 use crate::types::*;
 
@@ -311,6 +312,14 @@ impl Commit<'_> {
     /// Records the result of a heartbeat or a probe. If only the output has changed, blocking
     /// queries are woken at most once per `OUTPUT_SYNC_INTERVAL_MS`.
     pub(super) fn report(&mut self, check: &CatalogCheck, result: &CheckResult) -> Result<(), Rejection> {
+        // The status must be stored even in full memory, but a longer output need not be. A check
+        // has two copies of it, and each counts twice.
+        let mut output = &*result.output;
+        if !self.m.has_capacity(NamespaceId::DEFAULT, Tier::Data, 4 * output.len() as u64) {
+            let reserved = if matches!(check.spec.runner, CheckRunner::Ttl(_)) { 0 } else { STATUS_TEXT_BYTES };
+            output = &output[..output.floor_char_boundary(check.newest_output.len().max(reserved))];
+        }
+        let result = &CheckResult { status: result.status, output: output.into() };
         let new = CatalogCheck {
             heartbeat_deadline: self.next_heartbeat_deadline(&check.spec),
             newest_output: result.output.clone(),

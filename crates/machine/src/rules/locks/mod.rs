@@ -1050,7 +1050,7 @@ impl Commit<'_> {
         let key = lock_key(self.txn.namespace, force.name.as_bytes());
         let detail: Box<str> = match &*self.txn.principal {
             "" => force.reason.as_str().into(),
-            principal => format!("{principal}: {}", force.reason).into(),
+            principal => [principal, texts::BEFORE_REASON, &force.reason].concat().into(),
         };
         let is_meant = |it: &Holder| it.token == token && session.is_none_or(|session| it.session == session);
         let lock = self.m.locks.get(&key);
