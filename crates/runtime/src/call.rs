@@ -496,21 +496,27 @@ impl Deframer {
 
     /// The next complete message, if there is one.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
-        let head: &[u8] = if self.chunk.is_empty() { &self.buffer } else { &self.chunk };
-        let Some(len) = self.message_len(head)? else { return Ok(None) };
+        let Some(len) = self.message_len()? else { return Ok(None) };
         // Do not reserve `len` bytes here: the caller may never send them.
-        if head.len() < FRAME_HEAD + len {
+        if self.incomplete_bytes() < FRAME_HEAD + len {
             return Ok(None);
         }
         if self.chunk.is_empty() {
             self.buffer.advance(FRAME_HEAD);
-            return Ok(Some(self.buffer.split_to(len).freeze()));
+            let message = self.buffer.split_to(len).freeze();
+            if len >= SMALL {
+                // Otherwise the buffer would keep the large allocation for the rest of the stream.
+                self.buffer = BytesMut::from(&self.buffer[..]);
+            }
+            return Ok(Some(message));
         }
         self.chunk.advance(FRAME_HEAD);
         Ok(Some(self.chunk.split_to(len)))
     }
 
-    fn message_len(&self, head: &[u8]) -> Result<Option<usize>, Status> {
+    /// The length of the next message, once its header has arrived.
+    pub fn message_len(&self) -> Result<Option<usize>, Status> {
+        let head: &[u8] = if self.chunk.is_empty() { &self.buffer } else { &self.chunk };
         let Some(head) = head.get(..FRAME_HEAD) else { return Ok(None) };
         match head[0] {
             0 => {}

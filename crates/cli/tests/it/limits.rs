@@ -471,6 +471,34 @@ mod watchers {
         assert!(grown < 400 << 20, "{} MiB more", grown >> 20);
     }
 
+    #[tokio::test]
+    async fn streams_of_etcd_json_keep_no_copy_of_a_large_change() {
+        const STREAMS: usize = 200;
+        let server = Server::start(&["--memory-buffer-limit", "64MiB"]);
+        let body = r#"{"create_request": {"key": "Ymln"}}"#;
+        let watch =
+            format!("POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let mut streams = Vec::new();
+        for _ in 0..STREAMS {
+            let mut stream = tokio::net::TcpStream::connect(&server.address).await.unwrap();
+            tokio::io::AsyncWriteExt::write_all(&mut stream, watch.as_bytes()).await.unwrap();
+            streams.push(tokio::io::AsyncReadExt::take(stream, MIB as u64 * 4 / 3));
+        }
+        until_metric(&server, WATCHERS_TOTAL, STREAMS).await;
+        let before = server.resident_bytes();
+        put(&connect(&server).await, "big", MIB).await;
+        let mut readers = tokio::task::JoinSet::new();
+        for mut stream in streams {
+            readers.spawn(async move {
+                tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(|_| stream).unwrap()
+            });
+        }
+        let streams = crate::rust_client::within_limit(readers.join_all()).await;
+        assert!(streams.iter().all(|stream| stream.limit() == 0), "every stream gets the change");
+        let grown = server.resident_bytes().saturating_sub(before);
+        assert!(grown < 160 << 20, "{} MiB more", grown >> 20);
+    }
+
     /// The server stops reading requests while their responses are not read.
     #[tokio::test]
     async fn responses_to_requests_are_bounded() {

@@ -63,6 +63,8 @@ pub(super) async fn stream_response(
         service: method(call, requests, outgoing),
         reader,
         deframer: Deframer::new(usize::MAX),
+        reserving: None,
+        reserved: None,
         rendering: None,
         layout: rule.output,
         encoding,
@@ -217,6 +219,9 @@ struct JsonResponses {
     service: StreamFuture,
     reader: OutgoingReader,
     deframer: Deframer,
+    /// The wait for the memory of the next large response, and then its permit.
+    reserving: Option<Pin<Box<dyn Future<Output = Option<MemoryPermit>> + Send>>>,
+    reserved: Option<MemoryPermit>,
     /// A large response that is being written as JSON on another thread.
     rendering: Option<Pin<Box<dyn Future<Output = RenderedJson> + Send>>>,
     layout: &'static MessageLayout,
@@ -236,10 +241,8 @@ struct RenderedJson {
     memory: Option<MemoryPermit>,
 }
 
-/// Renders a large response as JSON. It first waits for memory and for a worker thread, because
-/// thousands of streams may get the same response at the same time.
-async fn render_large(budget: Arc<ConnectionBudget>, layout: &'static MessageLayout, message: Bytes) -> RenderedJson {
-    let memory = reserve(&budget, 3 * message.len()).await;
+/// Renders a large response as JSON on a worker thread.
+async fn render_large(memory: Option<MemoryPermit>, layout: &'static MessageLayout, message: Bytes) -> RenderedJson {
     let rendered = offload(move || Ok((to_json(layout, &message)?, message))).await;
     RenderedJson {
         result: rendered.unwrap_or_else(|| Err(Status::internal("the response cannot be written as JSON"))),
@@ -296,9 +299,19 @@ impl JsonResponses {
                 self.line(&text, &message, &mut chunk);
                 continue;
             }
+            // Thousands of streams may share the parts of a response. Joining them makes a copy, so
+            // the memory must be reserved first.
+            if let Some(len) = self.deframer.message_len()?.filter(|len| *len >= LARGE_BYTES && self.reserved.is_none())
+            {
+                let budget = self.reader.budget().clone();
+                let reserving =
+                    self.reserving.get_or_insert_with(|| Box::pin(async move { reserve(&budget, 3 * len).await }));
+                let Poll::Ready(permit) = reserving.as_mut().poll(cx) else { break };
+                (self.reserving, self.reserved) = (None, permit);
+            }
             if let Some(message) = self.deframer.next_message()? {
                 if message.len() >= LARGE_BYTES {
-                    self.rendering = Some(Box::pin(render_large(self.reader.budget().clone(), self.layout, message)));
+                    self.rendering = Some(Box::pin(render_large(self.reserved.take(), self.layout, message)));
                     continue;
                 }
                 self.line(&to_json(self.layout, &message)?, &message, &mut chunk);
@@ -316,7 +329,7 @@ impl JsonResponses {
             self.heartbeat.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_INTERVAL);
             return Poll::Ready(Ok(Some(attach_permit(chunk.freeze(), memory))));
         }
-        if self.rendering.is_some() {
+        if self.reserving.is_some() || self.rendering.is_some() {
             return Poll::Pending;
         }
         match std::mem::replace(&mut self.phase, Phase::Done) {
