@@ -23,7 +23,7 @@ use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure};
 
 /// The flags that take a value, each with the configuration key that it sets.
-const FLAGS: [(&str, &str); 15] = [
+const FLAGS: [(&str, &str); 17] = [
     ("advertise", "advertise_addr"),
     ("bind", "bind_addr"),
     ("bootstrap-expect", "bootstrap_expect"),
@@ -31,6 +31,8 @@ const FLAGS: [(&str, &str); 15] = [
     ("data-dir", "data_dir"),
     ("datacenter", "datacenter"),
     ("dns-port", "ports.dns"),
+    ("domain", "domain"),
+    ("encrypt", "encrypt"),
     ("grpc-port", "ports.grpc"),
     ("http-port", "ports.http"),
     ("join", "retry_join"),
@@ -41,7 +43,16 @@ const FLAGS: [(&str, &str); 15] = [
     ("server-port", "ports.server"),
 ];
 const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
-const SWITCHES: [&str; 5] = ["dev", "server", "bootstrap", "ui", "rejoin"];
+const SWITCHES: [&str; 8] = [
+    "disable-host-node-id",
+    "enable-local-script-checks",
+    "enable-script-checks",
+    "dev",
+    "server",
+    "bootstrap",
+    "ui",
+    "rejoin",
+];
 
 /// Runs the Consul-compatible command if this binary was invoked as `consul`, or if its first
 /// argument is `consul`.
@@ -77,7 +88,10 @@ impl ConsulConfig {
             let flag = word.trim_start_matches('-');
             let (flag, value) = flag.split_once('=').map_or((flag, None), |(flag, value)| (flag, Some(value)));
             if SWITCHES.contains(&flag) {
-                given.insert(flag.to_owned(), json!(value != Some("false")));
+                given.insert(
+                    flag.replace('-', "_"),
+                    json!(!matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE"))),
+                );
                 continue;
             }
             let key = FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| *key);
@@ -100,7 +114,9 @@ impl ConsulConfig {
                 None => files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?,
             }
         }
-        // The start script of Consul's container image turns this variable into a file.
+        // The start script of Consul's container image turns this variable into one of the files.
+        // Its position among them is unknown, so it must not turn a restriction off.
+        settings.check()?;
         settings.add_json(LOCAL_CONFIG, &std::env::var(LOCAL_CONFIG).unwrap_or_default())?;
         settings.0.extend(given);
         Ok(settings)
@@ -125,6 +141,7 @@ impl ConsulConfig {
     /// Merges a value as Consul does: keys ignore case, a block may be wrapped in a list, and lists
     /// add up.
     fn add(&mut self, key: &str, value: Value) {
+        let key = if key == "start_join" { "retry_join" } else { key };
         match (value, self.0.get_mut(key)) {
             (Value::Null, _) => {}
             (Value::Object(fields), _) => {
@@ -164,6 +181,10 @@ impl ConsulConfig {
         keys.into_iter().map(|key| (key.clone(), self.take(&format!("node_meta.{key}")).unwrap_or_default())).collect()
     }
 
+    fn check(&self) -> Result<(), Failure> {
+        self.0.iter().try_for_each(|(key, value)| unsupported::check(key, value))
+    }
+
     fn ignored_settings_warning(&self) -> Option<String> {
         let mut keys: Vec<_> = self
             .0
@@ -188,7 +209,7 @@ fn join_host_port(host: &str, port: &str) -> String {
 }
 
 fn start(mut settings: ConsulConfig) -> CommandResult {
-    settings.0.iter().try_for_each(|(key, value)| unsupported::check(key, value))?;
+    settings.check()?;
     let (name, meta) = (settings.take("node_name").unwrap_or_else(hostname), settings.node_meta());
     let host = settings.take("client_addr").unwrap_or("127.0.0.1".to_owned());
     let has_own_ports = settings.0.contains_key("ports.http");
@@ -280,7 +301,7 @@ mod tests {
     fn check(files: &[Value]) -> Result<(), Failure> {
         let mut settings = ConsulConfig::default();
         files.iter().for_each(|file| settings.add("", file.clone()));
-        settings.0.iter().try_for_each(|(key, value)| unsupported::check(key, value))
+        settings.check()
     }
 
     #[test]
@@ -301,6 +322,14 @@ mod tests {
             let reason = check(&[file, json!({"http_config": {"block_endpoints": []}})]).unwrap_err().message;
             assert!(reason.contains(&format!("`{key}`")), "{reason}");
         }
+    }
+
+    /// Otherwise a client would start a cluster of its own.
+    #[test]
+    fn the_older_key_for_joining_names_servers_too() {
+        let mut settings = ConsulConfig::default();
+        settings.add("", json!({"retry_join": ["a"], "start_join": ["b"]}));
+        assert_eq!(settings.0["retry_join"], json!(["a", "b"]));
     }
 
     #[test]

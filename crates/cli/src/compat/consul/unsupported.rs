@@ -31,11 +31,11 @@ const REFUSED: [(&str, &str); 6] = [
 /// The other settings and blocks. They are translated, or ignoring them admits no more clients.
 /// `encrypt` is among them, because it protects gossip, which Tenure does not have.
 const ACCEPTED: &str = "\
-    acl.default_policy acl.down_policy acl.enable_key_list_policy acl.enable_token_persistence \
+    acl.default_policy acl.disabled_ttl acl.down_policy acl.enable_key_list_policy acl.enable_token_persistence \
     acl.enable_token_replication acl.msp_disable_bootstrap acl.policy_ttl acl.role_ttl acl.token_ttl acl.tokens \
     acl_agent_master_token acl_agent_token acl_default_policy acl_down_policy acl_enable_key_list_policy \
-    acl_master_token acl_replication_token acl_token acl_ttl addresses advertise_addr advertise_addr_ipv4 \
-    advertise_addr_ipv6 advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 \
+    acl_enforce_version_8 acl_master_token acl_replication_token acl_token acl_ttl addresses advertise_addr \
+    advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 \
     advertise_reconnect_timeout ae_interval alt_domain audit auto_config auto_encrypt auto_reload_config autopilot \
     bind_addr bootstrap bootstrap_expect build_date ca_file ca_path cache cert_file check \
     check_deregister_interval_min check_output_max_size check_reap_interval check_update_interval checks client_addr \
@@ -54,10 +54,10 @@ const ACCEPTED: &str = "\
     reconnect_timeout_wan recursors rejoin rejoin_after_leave reporting retry_interval retry_interval_wan retry_join \
     retry_join_wan retry_max retry_max_wan revision rpc segment segment_limit segment_name_limit segments serf_lan \
     serf_wan serf_wan_allowed_cidrs server server_name server_rejoin_age_max service services session_ttl_min \
-    skip_leave_on_interrupt snapshot_agent start_join start_join_wan sync_coordinate_interval_min \
-    sync_coordinate_rate_target syslog_facility tagged_addresses telemetry tls_cipher_suites tls_min_version \
-    tls_prefer_server_cipher_suites translate_wan_addrs ui ui_config ui_content_path ui_dir unix_sockets \
-    use_auto_cert use_streaming_backend version version_metadata version_prerelease watches xds";
+    skip_leave_on_interrupt snapshot_agent start_join_wan sync_coordinate_interval_min sync_coordinate_rate_target \
+    syslog_facility tagged_addresses telemetry tls_cipher_suites tls_min_version tls_prefer_server_cipher_suites \
+    translate_wan_addrs ui ui_config ui_content_path ui_dir unix_sockets use_auto_cert use_streaming_backend version \
+    version_metadata version_prerelease watches xds";
 
 /// Fails if the setting with this path must not be ignored.
 pub(super) fn check(key: &str, value: &Value) -> Result<(), Failure> {

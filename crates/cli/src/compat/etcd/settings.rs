@@ -260,7 +260,7 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         set("advertise", &first.text());
     }
     let (heartbeat, election) = (given.number("heartbeat-interval", 100)?, given.number("election-timeout", 1000)?);
-    if heartbeat == 0 || election < 5 * heartbeat {
+    if heartbeat == 0 || election / 5 < heartbeat {
         return Err(Failure::usage(format!(
             "--election-timeout={election} must be at least five times --heartbeat-interval={heartbeat}"
         )));

@@ -52,8 +52,16 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
 
 pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
     // Java reads these variables, or gets them from a start script. Later ones win.
-    let variables =
-        ["JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "KAFKA_OPTS", "SERVER_JVMFLAGS", "JVMFLAGS", "_JAVA_OPTIONS"];
+    let variables = [
+        "JAVA_TOOL_OPTIONS",
+        "JDK_JAVA_OPTIONS",
+        "JAVA_OPTS",
+        "KAFKA_OPTS",
+        "EXTRA_ARGS",
+        "SERVER_JVMFLAGS",
+        "JVMFLAGS",
+        "_JAVA_OPTIONS",
+    ];
     let jvm_flags = variables.map(|name| std::env::var(name).unwrap_or_default()).join(" ");
     let settings =
         ZooCfg::read(&file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;

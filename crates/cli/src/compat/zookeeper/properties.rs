@@ -7,6 +7,8 @@ pub(super) type Properties = BTreeMap<String, String>;
 /// Parses a properties file. Keys and values are trimmed, as in ZooKeeper. The last value of a key
 /// wins.
 pub(super) fn parse(text: &str) -> Result<Properties, String> {
+    // For Java, a lone carriage return ends a line too.
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut properties = Properties::new();
     let mut lines = text.lines().map(str::trim_start).zip(1..);
     while let Some((first, number)) = lines.next() {

@@ -3,6 +3,7 @@
 //! Each supported key is removed as it is translated, so the remaining keys are those without an
 //! effect. Errors are messages for the operator.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use tenure_replica::is_loopback;
@@ -106,8 +107,15 @@ impl ZooCfg {
             let more = read_properties(Path::new(&dynamic));
             keys.extend(more.map_err(|reason| format!("dynamicConfigFile {dynamic}: {reason}"))?);
         }
-        let [first, second] = ["zookeeper-env.sh", "java.env"].map(|name| flags_in_script(&file.with_file_name(name)));
-        Self::of(keys, &[&first?, &second?, jvm_flags].join(" "))
+        let mut flags = Vec::new();
+        for script in ["environment", "zookeeper-env.sh", "java.env"].map(|name| file.with_file_name(name)) {
+            match std::fs::read(&script) {
+                Ok(text) => flags.extend(flags_in_script(&String::from_utf8_lossy(&text))),
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {}
+                Err(error) => return Err(format!("{}: {error}", script.display())),
+            }
+        }
+        Self::of(keys, &format!("{} {jvm_flags}", flags.join(" ")))
     }
 
     fn of(keys: Properties, jvm_flags: &str) -> Result<Self, String> {
@@ -431,24 +439,20 @@ fn starts_with_any(key: &str, beginnings: &str) -> bool {
     beginnings.split(' ').any(|start| key.trim_start_matches("zookeeper.").starts_with(start))
 }
 
-/// The words of a script in which ZooKeeper's start script finds flags for Java. It is not run.
-fn flags_in_script(file: &Path) -> Result<String, String> {
-    let text = match std::fs::read(file) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(format!("{}: {error}", file.display()));
-        }
-        read => String::from_utf8_lossy(&read.unwrap_or_default()).into_owned(),
-    };
-    let (mut words, mut is_for_clients) = (Vec::new(), false);
+/// The `-D` flags for the server in a shell script, without running it.
+fn flags_in_script(text: &str) -> Vec<String> {
+    let (mut flags, mut is_for_clients) = (Vec::new(), false);
+    let text = text.replace(['"', '\'', '\\'], "").replace([';', '}', ')'], " ");
     for word in text.lines().flat_map(|line| line.split_whitespace().take_while(|word| !word.starts_with('#'))) {
         // A value can span several lines, so it lasts until the next assignment.
-        let assignment = word.split_once('=').filter(|_| word.starts_with(char::is_alphabetic));
-        is_for_clients = assignment.map_or(is_for_clients, |(name, _)| name.starts_with("CLIENT_"));
-        if !is_for_clients {
-            words.push(assignment.map_or(word, |(_, value)| value).replace(['"', '\''], ""));
+        if word.starts_with(char::is_alphabetic) && word.contains('=') {
+            is_for_clients = word.starts_with("CLIENT_JVMFLAGS");
         }
+        let flag = word.find("-D").filter(|_| !is_for_clients).map(|start| &word[start..]);
+        // The value of a variable is unknown, so assume that it turns a restriction on.
+        flags.extend(flag.filter(|it| !it.contains('$') || may_restrict_access(it)).map(str::to_owned));
     }
-    Ok(words.join(" "))
+    flags
 }
 
 fn read_properties(file: &Path) -> Result<Properties, String> {
@@ -556,6 +560,13 @@ mod tests {
             let reason = settings(&format!("clientPort=2181 {line}"), "").unwrap_err();
             assert!(reason.contains(expected), "{line}: {reason}");
         }
+    }
+
+    #[test]
+    fn flags_are_found_in_shell_syntax() {
+        let script = r#"A="${A:--Da=1}"; CLIENT_AUTH='-Db=*'; B=(-Dc=$SIZE -Dsasl=$ON) # -Dd=1"#;
+        assert_eq!(flags_in_script(script), ["-Da=1", "-Db=*", "-Dsasl=$ON"]);
+        assert!(settings("clientPort=1 #comment\rrequireClientAuthScheme=sasl", "").unwrap_err().contains(NO_SASL));
     }
 
     #[test]
