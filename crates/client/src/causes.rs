@@ -3,15 +3,14 @@
 use std::error::Error as StdError;
 use std::io::{self, ErrorKind};
 
-use crate::error::{Error, Outcome};
-use crate::idempotent::RunError;
+use crate::error::{Code, Error, Outcome};
 
 /// The longest chain of sources that is followed.
 const SOURCES_MAX: usize = 64;
 
 /// Phrases in the messages of errors whose type cannot be checked: reqwest's timeout is private,
 /// and a transparent wrapper hides the error inside it.
-const UNKNOWN_PHRASES: [&str; 13] = [
+const UNKNOWN_PHRASES: [&str; 15] = [
     "timed out",
     "timeout: ",
     "timeout expired",
@@ -25,6 +24,8 @@ const UNKNOWN_PHRASES: [&str; 13] = [
     "resource temporarily unavailable",
     "outcome is unknown",
     "session is lost",
+    " is stale",
+    "idempotency_key_in_use",
 ];
 /// Phrases of timeouts that end a call before anything is sent.
 const NOT_SENT_PHRASES: [&str; 4] = ["could not connect", "pool timed out", "timeout: connect", "timeout: resolve"];
@@ -33,20 +34,21 @@ pub(crate) fn may_have_happened(error: &(dyn StdError + 'static)) -> bool {
     std::iter::successors(Some(error), |error| source(*error)).take(SOURCES_MAX).find_map(verdict).unwrap_or(false)
 }
 
-/// Like `Error::source`, but does not skip the error that these types wrap.
+/// Like `Error::source`, but does not skip the error that an `io::Error` wraps.
 fn source<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a (dyn StdError + 'static)> {
-    match (error.downcast_ref::<RunError>(), error.downcast_ref().and_then(io::Error::get_ref)) {
-        (Some(RunError::Service(inner)), _) => Some(inner),
-        (Some(RunError::Work(inner)), _) => Some(&**inner),
-        (_, Some(inner)) => Some(inner),
-        _ => error.source(),
+    match error.downcast_ref().and_then(io::Error::get_ref) {
+        Some(inner) => Some(inner),
+        None => error.source(),
     }
 }
 
 /// Whether the outcome is unknown. `None` if that depends on the error's source.
 fn verdict(error: &(dyn StdError + 'static)) -> Option<bool> {
     if let Some(error) = error.downcast_ref::<Error>() {
-        return Some(matches!(error, Error::Lost(_)) || error.outcome() != Outcome::NotApplied);
+        // It makes no difference whether this process or the server noticed the loss first.
+        let is_lost =
+            matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired));
+        return Some(is_lost || error.outcome() != Outcome::NotApplied);
     }
     if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
         return Some(!error.is_connect());
@@ -76,7 +78,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::idempotent::BoxError;
+    use crate::error::Problem;
+    use crate::idempotent::{BoxError, RunError};
     use crate::lease::LostReason;
 
     #[derive(Debug, thiserror::Error)]
@@ -87,10 +90,12 @@ mod tests {
         Other(BoxError),
     }
 
-    async fn examples() -> [(BoxError, bool); 11] {
+    async fn examples() -> [(BoxError, bool); 12] {
+        let fenced = Problem { code: Code::Fenced, message: "token 3 is stale".to_owned(), ..Problem::default() };
         let elapsed = tokio::time::timeout(Duration::ZERO, std::future::pending::<()>()).await.unwrap_err();
         [
             (elapsed.into(), true),
+            (Error::Refused(Box::new(fenced)).into(), true),
             (io::Error::from(ErrorKind::TimedOut).into(), true),
             (io::Error::from(ErrorKind::ConnectionReset).into(), true),
             (io::Error::from(ErrorKind::UnexpectedEof).into(), true),

@@ -397,6 +397,9 @@ pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
             headers.append(name, value);
         }
     }
+    // The body alone determines these, and an operator's value could contradict it.
+    headers.remove(http::header::CONTENT_LENGTH);
+    headers.remove(http::header::TRANSFER_ENCODING);
     headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     headers.insert(AGE, HeaderValue::from(replay.finished.as_secs()));
     headers.insert(IDEMPOTENCY_FIRST_SEEN, HeaderValue::from(replay.first_seen.as_secs()));

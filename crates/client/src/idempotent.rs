@@ -309,9 +309,9 @@ impl Failure {
     /// Classifies an error, as `?` does. Call this for a boxed error or an `anyhow::Error`.
     ///
     /// The outcome is [unknown](Failure::Unknown) if the error or one of its sources is a timeout,
-    /// a connection that broke, [`Error::Lost`] or [`Error::Unknown`]. Every other error means that
-    /// nothing was done, and is [retryable](Failure::Retryable). Return a variant yourself if you
-    /// know better.
+    /// a connection that broke, [`Error::Unknown`], or a lost lease ([`Error::Lost`],
+    /// [`Code::Fenced`], [`Code::SessionExpired`]). Every other error means that nothing was done,
+    /// and is [retryable](Failure::Retryable). Return a variant yourself if you know better.
     ///
     /// If the other system accepts idempotency keys, an unknown outcome needs no person: send it
     /// the [effect key](Attempt::effect_key), and set [`OnDeath::Retry`].
@@ -334,11 +334,11 @@ pub enum RunError {
     #[error("{0}")]
     InFlight(InFlight),
     /// The service refused the call, or is unavailable.
-    #[error(transparent)]
+    #[error("{0}")]
     Service(#[from] Error),
     /// The work failed, and no result is stored.
     #[error("{0}")]
-    Work(BoxError),
+    Work(#[source] BoxError),
     /// The work failed permanently: it returned [`Failure::Final`], or a command under `tenure
     /// once` failed.
     #[error("the work has failed permanently with status {status}, and will not run again")]

@@ -227,7 +227,7 @@ impl GateState {
             // enough.
             Some(name) if route.names_callers() => (scope(name), None),
             Some(name) => {
-                let print = if name == GUEST { with_proof(&content, &caller) } else { content.clone() };
+                let print = if name == GUEST { with_proof(&content, &caller, &key) } else { content.clone() };
                 (scope(name), Some(remember(&of_content, print, route.retention)))
             }
             None => {
@@ -239,7 +239,7 @@ impl GateState {
         let records = self
             .client
             .idempotent(owner)
-            .fingerprint(with_proof(&content, &caller))
+            .fingerprint(with_proof(&content, &caller, &key))
             .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)]);
         // If the gate is killed, its attempts expire after this time.
         let records = records.attempt_ttl(Duration::from_secs(15));
@@ -447,8 +447,9 @@ impl GateState {
                 Err(error) if error.code() == Some(Code::NotFound) => continue,
                 Err(error) => return Err(self.refuse(Rejection::of(&error))),
             };
-            let content = stored.as_ref().and_then(|print| print.digest.get(..32));
-            if content == Some(&keyed.content.digest[..]) {
+            let content = &keyed.content.digest;
+            if stored.as_ref().is_some_and(|print| print.digest.starts_with(content) || print.digest.ends_with(content))
+            {
                 // The request is the same, but the credentials differ.
                 if keyed.caller.name.is_none() || keyed.route.check.is_none() || is_accepted {
                     return Err(self.refuse(caller_unsure(keyed)));
@@ -776,10 +777,23 @@ fn spool_full(error: &io::Error) -> Rejection {
     Rejection::unavailable("the gate currently has no space for a request of this size: nothing was done")
 }
 
-/// The proof comes last, where it is not part of the effect key: a retry may have a renewed token.
-fn with_proof(content: &Fingerprint, caller: &Caller) -> Fingerprint {
-    let digest = [&content.digest[..], &caller.proof].concat();
-    Fingerprint { algorithm: content.algorithm.clone(), digest }
+/// Combines the digests of the content and the credentials. Only the first 32 bytes are part of the
+/// effect key, so the proof usually comes last: a retry may have a renewed token. But if callers
+/// have no names and may choose the same key, only the proof separates them.
+fn with_proof(content: &Fingerprint, caller: &Caller, key: &str) -> Fingerprint {
+    let mut parts = [&content.digest[..], &caller.proof];
+    if caller.name.is_none() && !is_random(key) {
+        parts.reverse();
+    }
+    Fingerprint { algorithm: content.algorithm.clone(), digest: parts.concat() }
+}
+
+/// Whether a key resembles a UUID rather than `subscription-2026-12`: it is long, and within its
+/// words, digits and letters of either case alternate often.
+fn is_random(key: &str) -> bool {
+    let class = |byte: u8| (byte.is_ascii_digit(), byte.is_ascii_uppercase());
+    let alternates = |pair: &&[u8]| pair.iter().all(u8::is_ascii_alphanumeric) && class(pair[0]) != class(pair[1]);
+    key.len() >= 16 && key.as_bytes().windows(2).filter(alternates).count() >= 4
 }
 
 /// Undoes the attempt on [`KeyedRequest::second`], which frees the key in that record.

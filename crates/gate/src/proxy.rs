@@ -548,8 +548,9 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
     }
     // Only the gate may set the `TENURE_KEY` header, so remove the client's value.
     parts.headers.remove(TENURE_KEY);
-    // CGI and its successors treat this name as the same header.
+    // CGI and PHP treat these names as the same header.
     parts.headers.remove("tenure_key");
+    parts.headers.remove("tenure.key");
     let wants_trailers = names_in(&parts.headers, &TE).iter().any(|name| name == "trailers");
     without_hops_in(&mut parts.headers, |name| routes.is_protected(name));
     parts.headers.remove(EXPECT);

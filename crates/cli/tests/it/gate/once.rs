@@ -164,8 +164,27 @@ fn the_effect_key_belongs_to_one_request_of_one_caller() {
     ok(gate.records(), &["gate", "delete", &of_ann]);
     assert_ne!(effect_key("/named", "X-User: ann", 201, "30"), of_ann);
 
-    let with_old_token = effect_key("/opaque", "Authorization: Bearer old", 409, "30");
-    assert_eq!(effect_key("/opaque", "Authorization: Bearer renewed", 201, "30"), with_old_token);
+    // Opaque tokens name no caller. Two callers may choose the same word, but not the same UUID.
+    for (key, is_one_caller) in [("subscription-2026-12", false), ("8e03978e-40d5-43e8-bc93-6894a57f9324", true)] {
+        let [first, retry, other] = ["a", "a", "b"].map(|token| {
+            let headers = format!("Idempotency-Key: {key}\r\nAuthorization: Bearer {token}\r\nX-Status: 429\r\n");
+            assert_eq!(gate.send("POST /opaque", &headers, "30").status(), 429);
+            app.last().header("tenure-key")
+        });
+        assert_eq!((first == retry, first == other), (true, is_one_caller), "{key}");
+    }
+}
+
+#[test]
+fn the_result_of_an_operator_is_always_a_valid_response() {
+    let app = App::start(|_, conn| respond(conn, 500, "", ""));
+    let gate = Gate::with_defaults(&app);
+    gate.post("/charge", "k", "");
+    ok(
+        gate.records(),
+        &["gate", "settle", "complete", "k", "--status=101", "--header=content-length=99", "--body=paid"],
+    );
+    assert_eq!(gate.post("/charge", "k", ""), "200 paid, again");
 }
 
 /// Both the client and the gate time out long before the application responds.
