@@ -493,10 +493,13 @@ mod watchers {
                 tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(|_| stream).unwrap()
             });
         }
-        let streams = crate::rust_client::within_limit(readers.join_all()).await;
-        assert!(streams.iter().all(|stream| stream.limit() == 0), "every stream gets the change");
+        // The memory is enough for 20 streams at a time, so some of these had to wait for it.
+        for _ in 0..25 {
+            let stream = crate::rust_client::within_limit(readers.join_next()).await.unwrap().unwrap();
+            assert_eq!(stream.limit(), 0, "the stream ended early");
+        }
         let grown = server.resident_bytes().saturating_sub(before);
-        assert!(grown < 160 << 20, "{} MiB more", grown >> 20);
+        assert!(grown < 128 << 20, "{} MiB more", grown >> 20);
     }
 
     /// The server stops reading requests while their responses are not read.
