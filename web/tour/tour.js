@@ -70,7 +70,7 @@ function rule(story, next) {
     element("p", { class: "lead" }, story.rule),
     element("h3", {}, "Try it"),
     story.commands.map(command),
-    story.code && [element("h3", {}, "In a program"), element("pre", {}, story.code)],
+    story.code && [element("h3", {}, `In ${story.language}`), element("pre", {}, story.code)],
     next && element("p", { class: "next" }, "Next: ", link(next, next.title)),
   );
 }

@@ -77,7 +77,7 @@ fn body(run: &StoryRun) -> String {
         escaped_lines(&commands.join("\n"))
     );
     if !story.code.is_empty() {
-        let _ = writeln!(html, "<pre>{}</pre>", escaped_lines(story.code));
+        let _ = writeln!(html, "<p>In {}:</p>\n<pre>{}</pre>", story.language, escaped_lines(story.code));
     }
     html
 }

@@ -17,8 +17,10 @@ pub struct Chapter {
     pub rule: &'static str,
     /// Commands that let the reader try the mechanism, each beginning with `tenure `.
     pub commands: Vec<&'static str>,
-    /// A few lines of Rust, SQL or HTTP that use the mechanism in a program. May be empty.
+    /// A few lines of Rust or SQL that use the mechanism in a program. May be empty.
     pub code: &'static str,
+    /// The language of `code`, as it is shown to the reader.
+    pub language: &'static str,
     text: &'static str,
 }
 
@@ -33,6 +35,7 @@ impl Chapter {
             description: paragraph(section, 1),
             play: *play,
         };
+        let (language, fence) = if rule.contains("```sql\n") { ("SQL", "```sql\n") } else { ("Rust", "```rust\n") };
         Self {
             name,
             title: paragraph(opening, 0).trim_start_matches("# "),
@@ -40,7 +43,8 @@ impl Chapter {
             acts: acts.iter().zip(plays).map(act).collect(),
             rule: paragraph(rule, 1),
             commands: commands(code(rule, "```sh\n")),
-            code: code(rule, "```text\n"),
+            code: code(rule, fence),
+            language,
             text,
         }
     }

@@ -46,6 +46,7 @@ pub fn rule(StoryRun { story, skipped, .. }: &StoryRun, address: &str) -> String
         skipped.as_ref().map_or_else(String::new, |reason| paragraph("  ", &format!("Not played here: {reason}"))),
         paragraph("  ", &format!("REMEMBER: {}", story.rule)),
         commands.join("\n"),
+        if story.code.is_empty() { String::new() } else { format!("  In {}:", story.language) },
         story.code.lines().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"),
     ];
     let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();

@@ -36,7 +36,7 @@ mod wiki_page;
 
 use crate::Story;
 
-/// The stories, grouped by heading: first the five use cases of the README, then the rest.
+/// The stories, grouped by heading: first the five jobs of the tutorial, then the rest.
 pub static GROUPS: &[(&str, &[&Story])] = &[
     (
         "Never charge twice",

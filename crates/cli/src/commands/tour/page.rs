@@ -127,7 +127,7 @@ fn contents() -> Value {
         let commands: Vec<_> = story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
         json!({
             "name": story.name, "title": story.title, "intro": story.intro, "rule": story.rule,
-            "commands": commands, "code": story.code,
+            "commands": commands, "code": story.code, "language": story.language,
         })
     };
     let groups = GROUPS.iter().map(|(title, stories)| (title, stories.iter().map(texts).collect::<Value>()));
