@@ -61,7 +61,7 @@ Other tasks:
   bench             compares everything that etcd can do too with the real etcd
 
 Proofs:
-  jobs              the jobs of README.md and docs/recipes, each killed in the middle, and every way to end a supervisor
+  jobs              the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects in a real store, with workers that are frozen in the middle of a write
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute

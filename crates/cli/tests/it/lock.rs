@@ -354,7 +354,7 @@ fn the_lock_outlives_the_command_while_its_background_processes_run() {
     kill_process(pid(&background), Signal::KILL).unwrap();
 }
 
-/// The demo of the README, as a user runs it.
+/// The demo in `examples/guarded-job`, as a user runs it.
 #[test]
 fn the_demo_shows_the_damage_and_the_guard() {
     let demo = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/guarded-job/demo.sh");

@@ -1,4 +1,4 @@
-//! The examples in README.md and docs/recipes, pasted into a terminal as a reader would paste them.
+//! The examples in the README, the tutorial and the recipes, pasted into a terminal.
 //!
 //! - Every block `sh` is pasted as a whole into an interactive bash on a terminal of 80 columns.
 //!   `RECIPES_SHELL='zsh -f'` selects another shell, and `--nocapture` shows the screen.
@@ -25,16 +25,25 @@ const COLUMNS: usize = 80;
 const PASTE_ON: &str = "\x1b[?2004h";
 const PASTE_OFF: &str = "\x1b[?2004l";
 
+/// The Python client's `tests/test_docs.py` runs the README's Python.
+#[test]
+#[ignore = "needs curl, script, user namespaces"]
+fn the_first_commands_of_the_readme_work() {
+    let (computer, start) = (Computer::new(), steps(section(&page("README.md"), "## Start")));
+    let _server = computer.serve(&start[0].commands, "http://127.0.0.1:2379");
+    computer.terminal().follow(&start[1..]);
+}
+
 #[test]
 #[ignore = "needs PostgreSQL, curl, script, Python, user namespaces"]
-fn the_readme_and_all_recipes_work_one_after_the_other() {
+fn the_tutorial_and_all_recipes_work_one_after_the_other() {
     let (postgres, computer) = (Postgres::start(), Computer::new());
-    let readme = page("README.md");
-    let steps_of_readme = steps(&readme.replace(section(&readme, "## Three machines"), ""));
-    let _server = computer.serve(&steps_of_readme[0].commands, "http://127.0.0.1:2379");
+    let tutorial = page("docs/tutorial.md");
+    let tutorial_steps = steps(&tutorial.replace(section(&tutorial, "## Three machines"), ""));
+    let _server = computer.serve(&tutorial_steps[0].commands, "http://127.0.0.1:2379");
     let mut terminal = computer.terminal();
     terminal.run(&format!("export PGHOST={} PGUSER=postgres PGDATABASE=postgres", postgres.0.path().display()));
-    terminal.follow(&steps_of_readme[1..]);
+    terminal.follow(&tutorial_steps[1..]);
 
     let index = page("docs/recipes/README.md");
     let recipes: Vec<_> = index.lines().filter_map(|row| row.strip_suffix(") |")?.rsplit('(').next()).collect();
@@ -47,13 +56,13 @@ fn the_readme_and_all_recipes_work_one_after_the_other() {
 
 #[test]
 #[ignore = "needs curl, script, user namespaces"]
-fn the_readme_grows_a_cluster_to_three_members() {
-    let (computer, readme) = (Computer::new(), page("README.md"));
-    let start = steps(section(&readme, "## Start"));
+fn the_tutorial_grows_a_cluster_to_three_members() {
+    let (computer, tutorial) = (Computer::new(), page("docs/tutorial.md"));
+    let start = steps(section(&tutorial, "## Start"));
     let mut members = vec![computer.serve(&start[0].commands, "http://127.0.0.1:2379")];
     let mut terminal = computer.terminal();
     terminal.follow(&start[1..]);
-    let steps = steps(section(&readme, "## Three machines"));
+    let steps = steps(section(&tutorial, "## Three machines"));
     for (step, voters) in steps.iter().zip(2..=3) {
         let screen = terminal.run(&step.commands);
         let command = screen.iter().find(|line| line.starts_with("tenure serve")).expect("it prints a command");
@@ -69,12 +78,12 @@ fn the_readme_grows_a_cluster_to_three_members() {
 #[test]
 #[ignore = "needs curl, script, user namespaces"]
 fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
-    let (computer, readme) = (Computer::new(), page("README.md"));
-    let start = steps(section(&readme, "## Start"));
+    let (computer, tutorial) = (Computer::new(), page("docs/tutorial.md"));
+    let start = steps(section(&tutorial, "## Start"));
     let _server = computer.serve(&start[0].commands, "http://127.0.0.1:2379");
     let mut terminal = computer.terminal();
     terminal.follow(&start[1..]);
-    let (_, crontab) = blocks(&readme).find(|(language, _)| *language == "crontab").unwrap();
+    let (_, crontab) = blocks(&tutorial).find(|(language, _)| *language == "crontab").unwrap();
     // The line as cron passes it to the shell. The date is fixed, because midnight may pass.
     let line = crontab.trim().splitn(6, ' ').last().unwrap().replace("date +\\%F", "echo today");
     let dying = line.replace("--wait", "--ttl 5s --wait");
