@@ -39,6 +39,7 @@ Suites:
   generated         checks that crates/wire matches proto/
   rust              the tests in Rust, including the ignored ones; `lock::` selects some
   docs              the examples and links in the documentation
+  site              builds the documentation site in target/site; UPDATE=1 rewrites the generated pages
   sim               simulated members: `cluster --seeds 2000`, `cluster --seed 17 --trace`
   page              the web page in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
   diff-etcd         the same random operations against the real etcd and Tenure: `-seed 17`
@@ -65,7 +66,7 @@ Proofs:
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects in a real store, with workers that are frozen in the middle of a write
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
-  speed             prints the first tables of docs/performance.md: beside nginx, the clients of Redis, and etcd
+  speed             measures Tenure beside nginx, the clients of Redis, and etcd
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
   fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`
@@ -98,7 +99,7 @@ fn tests() -> Vec<Suite> {
         etcd::CLIENTS,
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
-        &[etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::GENERATED],
+        &[etcd::DIFF, dist::MONITORING, dist::SITE, etcd::KILL_LOOP, rust::GENERATED],
     ];
     groups.concat()
 }

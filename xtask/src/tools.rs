@@ -16,12 +16,13 @@ const QUIET_PIP: &str = "--quiet --disable-pip-version-check";
 pub(crate) type Install = fn(&Runner) -> Result<String>;
 
 /// What `cargo xtask test` downloads, with the package manager that does it.
-pub(crate) const DOWNLOADS: [(&Need, &str, Install); 17] = [
+pub(crate) const DOWNLOADS: [(&Need, &str, Install); 18] = [
     (&GO, "etcd", etcd),
     (&GO, "a reverse proxy", gate_proxy),
     (&PYTHON, "OpenAPI tools", openapi_validator),
     (&PYTHON, "Django", gunicorn),
     (&PYTHON, "Playwright", page_tests),
+    (&PYTHON, "MkDocs", mkdocs),
     (&PYTHON, "etcd3", etcd3),
     (&PYTHON, "etcd3-py", etcd3_py),
     (&PYTHON, "kazoo", kazoo),
@@ -98,6 +99,11 @@ pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
 /// pytest for the web page tests, with a browser driver.
 pub(crate) fn page_tests(t: &Runner) -> Result<String> {
     pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.8")
+}
+
+/// A Python interpreter with the packages that build the documentation site.
+pub(crate) fn mkdocs(t: &Runner) -> Result<String> {
+    Ok(python(t, "site", "mkdocs-material markdown-it-py --constraint=site/constraints.txt")? + "/bin/python3")
 }
 
 /// pytest with the Python client `etcd3`, and the newest packages that work with it. `etcd3`
