@@ -1,4 +1,4 @@
-# Prometheus alert rules for Tenure. docs/operating.md#with-prometheus shows how to install them.
+# Prometheus alert rules for Tenure. docs/operating/monitor.md#with-prometheus shows how to install them.
 #
 # `critical` means that writes fail, or will fail within the hour. A `warning` can wait for the
 # morning. Members report on the whole cluster, so most rules drop the labels `instance` and `pod`:
@@ -12,105 +12,105 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Prometheus reaches no member of {{ $labels.job }}."
-          runbook_url: docs/operating.md#no-majority
+          runbook_url: docs/operating/health.md#no-majority
       - alert: TenureUnavailable
         expr: min without (instance, pod) (tenure_health_level) == 3
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Writes fail at every member of {{ $labels.job }}. `tenure status` shows why."
-          runbook_url: docs/operating.md#health
+          runbook_url: docs/operating/health.md#health
       - alert: TenureMemberWithoutMajority
         expr: tenure_health_problems{kind="NO_MAJORITY"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no contact with a majority, and cannot serve writes."
-          runbook_url: docs/operating.md#no-majority
+          runbook_url: docs/operating/health.md#no-majority
       - alert: TenureMemberUnreachable
         expr: up == 0 and on (job, instance) last_over_time(tenure_build_info[1d])
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Prometheus does not reach {{ $labels.instance }}."
-          runbook_url: docs/operating.md#a-member-is-down-or-behind
+          runbook_url: docs/operating/health.md#a-member-is-down-or-behind
       - alert: TenureMemberDownOrBehind
         expr: max without (instance, pod) (tenure_health_problems{kind=~"DOWN|BEHIND|PARTITIONED|LEARNER_BEHIND"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} is not caught up or not connected ({{ $labels.kind }})."
-          runbook_url: docs/operating.md#a-member-is-down-or-behind
+          runbook_url: docs/operating/health.md#a-member-is-down-or-behind
       - alert: TenureFrequentElections
         expr: max without (instance, pod) (increase(etcd_server_leader_changes_seen_total[15m]) and tenure_voters) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The leader of {{ $labels.job }} has changed more than five times in 15 minutes."
-          runbook_url: docs/operating.md#timeouts
+          runbook_url: docs/operating/time.md#timeouts
       - alert: TenureMemberDiverged
         expr: max without (instance, pod) (tenure_health_problems{kind="DIVERGED"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} has stopped, because its state differs from the majority's."
-          runbook_url: docs/operating.md#a-member-whose-state-differs
+          runbook_url: docs/operating/repair.md#a-member-whose-state-differs
       - alert: TenureStatesDiffer
         expr: max without (instance, pod) (tenure_health_problems{kind="STATES_DIFFER"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "No majority of {{ $labels.job }} has the same state. Writes fail until an operator chooses one."
-          runbook_url: docs/operating.md#no-majority-has-the-same-state
+          runbook_url: docs/operating/repair.md#no-majority-has-the-same-state
       - alert: TenureDiskLow
         expr: max without (instance, pod) (tenure_health_problems{kind="DISK_LOW"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The disk of a member of {{ $labels.job }} is nearly full."
-          runbook_url: docs/operating.md#full-disk
+          runbook_url: docs/operating/disks.md#full-disk
       - alert: TenureDiskFull
         expr: max without (instance, pod) (tenure_health_problems{kind="NOSPACE"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "The disk of a member of {{ $labels.job }} is full."
-          runbook_url: docs/operating.md#full-disk
+          runbook_url: docs/operating/disks.md#full-disk
       - alert: TenureDiskSlow
         expr: max without (instance, pod) (tenure_health_problems{kind=~"SLOW_DISK|STALLED"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} waits for its disk ({{ $labels.kind }})."
-          runbook_url: docs/operating.md#slow-disk
+          runbook_url: docs/operating/disks.md#slow-disk
       - alert: TenureCertificateExpiring
         expr: max without (instance, pod) (tenure_health_problems{kind="CERT_EXPIRING"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.job }} expires soon."
-          runbook_url: docs/operating.md#expiring-certificates
+          runbook_url: docs/operating/tls.md#expiring-certificates
       - alert: TenureCertificateExpired
         expr: max without (instance, pod) (tenure_health_problems{kind="CERT_EXPIRED"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "A certificate of {{ $labels.job }} has expired."
-          runbook_url: docs/operating.md#expiring-certificates
+          runbook_url: docs/operating/tls.md#expiring-certificates
       - alert: TenureAuditLogFails
         expr: max without (instance, pod) (tenure_health_problems{kind=~"AUDIT_LOG|AUDIT_LOG_REQUIRED"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} cannot write its audit log."
-          runbook_url: docs/operating.md#alarms
+          runbook_url: docs/operating/health.md#alarms
       - alert: TenureAlarm
         expr: max without (instance, pod) (tenure_health_problems{kind=~"JOB_FAILED|SNAPSHOT_DAMAGED|TORN_TAIL|CLOCK_SKEW|PEER|OTHER"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} has the alarm {{ $labels.kind }}."
-          runbook_url: docs/operating.md#alarms
+          runbook_url: docs/operating/health.md#alarms
   - name: tenure-memory
     rules:
       - alert: TenureMemoryFilling
@@ -119,35 +119,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The state of {{ $labels.job }} is close to its memory limit."
-          runbook_url: docs/operating.md#full-memory
+          runbook_url: docs/operating/memory.md#full-memory
       - alert: TenureMemoryFullSoon
         expr: min without (instance, pod) (tenure_memory_full_in_seconds and tenure_memory_level > 0) < 3600
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The memory of {{ $labels.job }} will be full in {{ $value | humanizeDuration }}."
-          runbook_url: docs/operating.md#full-memory
+          runbook_url: docs/operating/memory.md#full-memory
       - alert: TenureMemoryFull
         expr: max without (instance, pod) (tenure_health_problems{kind=~"MEMORY_DATA_REFUSED|MEMORY_FULL"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses writes for lack of memory ({{ $labels.kind }})."
-          runbook_url: docs/operating.md#full-memory
+          runbook_url: docs/operating/memory.md#full-memory
       - alert: TenureRequestIdsFull
         expr: max without (instance, pod) (tenure_health_problems{kind="REQUEST_IDS_FULL"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses requests with new ids, because it remembers too many."
-          runbook_url: docs/operating.md#request-ids
+          runbook_url: docs/operating/memory.md#request-ids
       - alert: TenureBuffersFull
         expr: sum without (kind) (rate(tenure_buffer_refused_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses requests, because its buffers are full."
-          runbook_url: docs/operating.md#limits
+          runbook_url: docs/operating/limits.md#limits
   - name: tenure-primitives
     rules:
       - alert: TenureLockWaitsLong
@@ -156,35 +156,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "In {{ $labels.job }}, half of the callers that wait for a lock need more than 5 s."
-          runbook_url: docs/operating.md#lock-waits
+          runbook_url: docs/operating/applications.md#lock-waits
       - alert: TenureDeadlocks
         expr: min without (instance, pod) (increase(tenure_lock_deadlocks_total[10m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Callers of {{ $labels.job }} keep running into deadlocks."
-          runbook_url: docs/operating.md#lock-waits
+          runbook_url: docs/operating/applications.md#lock-waits
       - alert: TenureQueueStuck
         expr: max without (instance, pod) (tenure_job_oldest_ready_seconds) > 900
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A job in {{ $labels.job }} has waited {{ $value | humanizeDuration }} for a worker."
-          runbook_url: docs/operating.md#stuck-queues
+          runbook_url: docs/operating/applications.md#stuck-queues
       - alert: TenureDeadJobs
         expr: max without (instance, pod) (tenure_jobs{state="dead"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} jobs in {{ $labels.job }} have used up their attempts."
-          runbook_url: docs/operating.md#stuck-queues
+          runbook_url: docs/operating/applications.md#stuck-queues
       - alert: TenureUndecidedRecords
         expr: max without (instance, pod) (tenure_idempotency_undecided) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} idempotency records in {{ $labels.job }} need a decision: their work may or may not have run."
-          runbook_url: docs/operating.md#undecided-records
+          runbook_url: docs/operating/applications.md#undecided-records
   - name: tenure-protocols
     rules:
       - alert: TenureNativeRequestsFail
@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to the native API of {{ $labels.instance }} fail."
-          runbook_url: docs/operating.md#failing-requests
+          runbook_url: docs/operating/applications.md#failing-requests
       - alert: TenureEtcdRequestsFail
         expr: >-
           sum without (grpc_service, grpc_method, grpc_type, grpc_code) (rate(grpc_server_handled_total{grpc_service=~"etcdserverpb.*", grpc_type="unary", grpc_code=~"Unavailable|Internal|DeadlineExceeded|DataLoss"}[5m]))
@@ -206,21 +206,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to the etcd API of {{ $labels.instance }} fail."
-          runbook_url: docs/operating.md#failing-requests
+          runbook_url: docs/operating/applications.md#failing-requests
       - alert: TenureZooKeeperSlow
         expr: rate(tenure_zookeeper_request_seconds_total[5m]) / rate(tenure_zookeeper_requests_total[5m]) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "ZooKeeper requests to {{ $labels.instance }} take {{ $value | humanizeDuration }} on average."
-          runbook_url: docs/operating.md#failing-requests
+          runbook_url: docs/operating/applications.md#failing-requests
       - alert: TenureZooKeeperConnectionsRefused
         expr: rate(tenure_zookeeper_connections_refused_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses ZooKeeper clients, because their address has too many connections."
-          runbook_url: docs/operating.md#failing-requests
+          runbook_url: docs/operating/applications.md#failing-requests
       - alert: TenureConsulRequestsFail
         expr: >-
           sum without (code) (rate(tenure_consul_requests_total{code="5xx"}[5m]))
@@ -229,4 +229,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the Consul requests to {{ $labels.instance }} fail."
-          runbook_url: docs/operating.md#failing-requests
+          runbook_url: docs/operating/applications.md#failing-requests

@@ -40,7 +40,7 @@ impl HealthLevel {
 /// and its words in the summary, where `{}` stands for the names of the members.
 macro_rules! problem_kinds {
     ($($number:literal $kind:ident $name:literal $level:ident $phrase:literal)*) => {
-        /// A kind of problem. `docs/operating.md` explains each under its [name](Self::name).
+        /// A kind of problem. `docs/operating/health.md` explains each by [name](Self::name).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ProblemKind {
             $($kind = $number,)*
@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_problem_changes_the_summary_and_is_in_the_manual() {
-        let manual = include_str!("../../../docs/operating.md");
+        let manual = include_str!("../../../docs/operating/health.md");
         for &kind in ProblemKind::ALL {
             let health = assessed(3, |all| all[0].alarms.push((kind, "text".to_owned())));
             assert!(health.level > HealthLevel::Healthy && !health.summary.contains("healthy"), "{health:?}");

@@ -104,7 +104,7 @@ fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
 #[ignore = "needs curl, script, user namespaces"]
 fn a_member_starts_with_the_settings_file_for_operators() {
     let computer = Computer::new();
-    let steps = steps(section(&page("docs/operating.md"), "### A settings file"));
+    let steps = steps(section(&page("docs/operating/start.md"), "## A settings file"));
     let mut terminal = computer.terminal();
     terminal.run("mount -t tmpfs none /var/lib && ip address add 10.0.0.1/24 dev lo");
     terminal.run("PATH=$PWD/target/release:$PATH");

@@ -24,7 +24,7 @@ const REFUSED: [(&str, &str); 6] = [
         "http_config.block_endpoints http_config.allow_write_http_from serf_lan_allowed_cidrs",
         "use a firewall, or give Tenure's users their permissions: see docs/access.md",
     ),
-    ("limits.request_limits.mode", "see docs/operating.md for Tenure's own limits"),
+    ("limits.request_limits.mode", "see docs/operating/limits.md for Tenure's own limits"),
     ("audit.enabled", "set TENURE_AUDIT_LOG"),
 ];
 
