@@ -1,7 +1,7 @@
 //! Runs unmodified ZooKeeper clients and applications against Tenure.
 
 use crate::clients::with_member;
-use crate::needs::{CLICKHOUSE, FAKETIME, GO, JAVA, NODE, PYTHON};
+use crate::needs::{CLICKHOUSE, FAKETIME, GO, JAVA, NODE, POSTGRESQL, PYTHON};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
@@ -45,6 +45,9 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("zookeeper/kraft", &[PYTHON, JAVA], "3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kraft.py", args)),
     suite("zookeeper/hbase", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "hbase")?, "hbase/hbase.py", args)),
     suite("zookeeper/solr", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "solr")?, "solr/solr.py", args)),
+    suite("zookeeper/spring", &[PYTHON, JAVA, POSTGRESQL], "3", |t, args| {
+        each(&with_jars(t, "spring")?, "spring/spring.py", args)
+    }),
     suite("zookeeper/clickhouse", &[PYTHON, CLICKHOUSE], "1 3", |t, args| {
         each(&with_tenure(t)?, "clickhouse.py", args)
     }),
