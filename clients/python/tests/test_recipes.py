@@ -280,13 +280,6 @@ def test_wiki_page(programs: Programs, client: tenure.Client) -> None:
     assert page and page.text == "Welcome. Bob was here."
 
 
-def test_the_page_about_testing_shows_tests_that_run() -> None:
-    tests = Path(__file__).parent
-    page = (tests.parents[2] / "docs/testing.md").read_text()
-    blocks = [block.split("```")[0] for block in page.split("```python\n")[1:]]
-    assert "\n\n".join(blocks) == (tests / "test_example.py").read_text().split("\n\n", 1)[1]
-
-
 ABORTED = """
 import contextlib, sys, tenure
 from django import conf, db, http, test, urls

@@ -1,0 +1,31 @@
+"""Makes docs/images/page.png, the README's screenshot, from a real cluster with a small shop's data.
+
+`cargo xtask page` installs the browser. Then run this in the repository's root:
+
+    TENURE=target/release/tenure PYTHONPATH=tests target/tools/browser/bin/python tests/page/screenshot.py
+"""
+
+import pathlib
+import time
+
+from playwright.sync_api import sync_playwright
+
+import traffic
+from conftest import CHROMIUM, Browser
+from members import Cluster
+
+PICTURE = pathlib.Path(__file__).parents[2] / "docs/images/page.png"
+
+with Cluster() as shop, sync_playwright() as playwright:
+    shop.hold("jobs/nightly", "web-1", "./nightly.sh --full")
+    waiter = shop.session("web-2", "./nightly.sh --full")
+    shop.wait("locks:acquire", name="jobs/nightly", session=waiter, forever=True)
+    shop.hold("reports/monthly", "web-3", "python3 report.py")
+    traffic.unknown(shop, "order-1042", "POST /payments")
+    for part in (traffic.leaders, traffic.queues, traffic.keep_busy):
+        time.sleep(6)  # Gives the bars different lengths.
+        part(shop)
+    browser = Browser(playwright.chromium.launch(**CHROMIUM))
+    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1200, "height": 586}))
+    page.wait_for_timeout(10_000)  # Lets the page notice the queue that has no worker.
+    page.screenshot(path=PICTURE)
