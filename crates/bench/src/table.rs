@@ -1,4 +1,4 @@
-//! The tables of docs/performance.md. Each row has Tenure's result, etcd's result, and the
+//! The tables of `tenure-bench compare`. Each row has Tenure's result, etcd's result, and the
 //! project's goal for Tenure.
 
 /// The unit of most rows: operations per second of server CPU time.

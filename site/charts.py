@@ -1,0 +1,176 @@
+"""Draws the charts of docs/performance.md from the benchmark output in docs/performance.
+
+A chart is a list of comparisons: a title, a unit, and each server's result. The same numbers become
+the chart's alternative text in the page.
+"""
+
+import html
+import pathlib
+import re
+
+DOCS = pathlib.Path(__file__).resolve().parents[1] / "docs"
+STYLE = (
+    "svg{--paper:#f6f7f9;--ours:#2f5fd0;--peer:#9aa3b0;--quiet:#59616e;fill:#1b1f27}"
+    "@media(prefers-color-scheme:dark){svg{--paper:#272a35;--ours:#92b4ff;--peer:#6b7482;--quiet:#a0a8b5;fill:#e6e8ec}}"
+    ".paper{fill:var(--paper)}.ours{fill:var(--ours)}.peer{fill:var(--peer)}.quiet{fill:var(--quiet)}"
+)
+RATE, PER_CPU = "per second; more is better", "per second of server CPU time; more is better"
+CPU, TIME, MEMORY = "µs of server CPU time; less is better", "ms; less is better", "MiB; less is better"
+FAILOVER = "Three members: leader killed, to the next write"
+
+
+def row(file, *labels):
+    """The first number of each further cell, in the table row that begins with these labels."""
+    for line in (DOCS / f"performance/{file}.txt").read_text().splitlines():
+        # tests/zookeeper/load.py prints columns of a fixed width. All others print Markdown.
+        cells = [line[:47], line[47:68], line[68:]] if file == "zookeeper" else line.strip("|").split("|")
+        if tuple(it.strip() for it in cells[: len(labels)]) == labels:
+            numbers = [re.search(r"\d[\d.]*", it.replace(",", "")) for it in cells[len(labels) :]]
+            return [it and float(it[0]) for it in numbers]
+    raise SystemExit(f"docs/performance/{file}.txt has no row {labels}")
+
+
+def number(value):
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def bar(server, value):
+    return server, value, number(value)
+
+
+def etcd(*labels):
+    return list(map(bar, ["Tenure", "etcd"], row(*labels)))
+
+
+def beside(peer, label):
+    theirs, ours = row(peer.lower(), label)[:2]
+    return [bar("Tenure", ours), bar(peer, theirs)]
+
+
+def peers(work, *others):
+    return [bar(it, row("peers", work, it)[0]) for it in ("Tenure", "PostgreSQL", "Redis", *others)]
+
+
+def size(label):
+    return [bar(it, row("scale", label, it)[3]) for it in ("Tenure", "Redis")]
+
+
+def client(language, callers):
+    ours, _, factor = row("speed", "[speed/clients]", language, callers, "lock")[:3]
+    return [bar("Tenure", ours), ("Redis", ours * factor, f"× {factor}")]
+
+
+def gate(work, column):
+    proxies = {"Tenure": "tenure gate", "nginx": "nginx"}
+    return [bar(name, row("speed", "[speed/gate]", work, it)[column]) for name, it in proxies.items()]
+
+
+def charts():
+    yield (
+        "etcd",
+        [
+            ("Puts, 64 clients", PER_CPU, etcd("speed", "[speed/member]", "put 256 B, 64 clients")),
+            ("Linearizable gets, 64 clients", PER_CPU, etcd("speed", "[speed/member]", "linearizable get, 64 clients")),
+            ("Lock and release, one client", RATE, etcd("etcd", "lock acquire + release, 1 client")),
+            ("Handoffs of one lock, 64 waiters", RATE, etcd("etcd", "one lock, 64 contenders")),
+            ("Memory with a million keys", MEMORY, etcd("etcd", "a million keys of 256 B: resident memory")),
+            (
+                "Empty member: start to first write",
+                TIME,
+                etcd("speed", "[speed/member]", "empty: start to first write"),
+            ),
+            ("Three members: puts, 64 clients", PER_CPU, etcd("speed", "[speed/cluster]", "put 256 B, 64 clients")),
+            (FAILOVER, TIME, etcd("failover", "kill -9 of the leader: median of 9")),
+        ],
+    )
+    yield (
+        "zookeeper",
+        [
+            ("A write, 64 clients", CPU, beside("ZooKeeper", "set, 256 bytes, 64 clients")),
+            ("A read, 64 clients", CPU, beside("ZooKeeper", "getData, 64 clients")),
+            ("Memory with a million znodes", MEMORY, beside("ZooKeeper", "memory with 1,000,000 nodes of 256 bytes")),
+            (FAILOVER, TIME, beside("ZooKeeper", "kill -9 of the leader to the next write")),
+        ],
+    )
+    yield (
+        "consul",
+        [
+            ("A write, 64 clients", CPU, beside("Consul", "put, 256 bytes, 64 clients: server CPU each")),
+            ("A read, 64 clients", CPU, beside("Consul", "get: server CPU each")),
+            (
+                "Memory for a blocking query",
+                "KB; less is better",
+                beside("Consul", "10000 readers of their own keys: memory each"),
+            ),
+            (FAILOVER, TIME, beside("Consul", "`kill -9` of the leader to the next write (`raft_multiplier` 1)")),
+        ],
+    )
+    yield (
+        "peers",
+        [
+            ("Jobs, one worker", RATE, peers("queue, 1 worker", "beanstalkd")),
+            ("Jobs, 16 workers", RATE, peers("queue, 16 workers", "beanstalkd")),
+            ("Idempotent operations, 64 clients", RATE, peers("idempotency, 64 clients")),
+            ("Handoffs of one lock, 64 waiters", RATE, peers("one lock, 64 waiters")),
+            ("Memory for a queued job", "bytes; less is better", size("queued jobs of 256 B")),
+            ("Memory for an idempotency key", "bytes; less is better", size("completed idempotency records of 256 B")),
+        ],
+    )
+    yield (
+        "clients",
+        [
+            (f"{language}: lock and release, {callers}", RATE, client(language, callers.split()[0]))
+            for callers in ("1 caller", "32 callers")
+            for language in ("Python", "Node", "Go")
+        ],
+    )
+    yield (
+        "gate",
+        [
+            ("GET, 64 clients", RATE, gate("GET, 64 clients", 0)),
+            ("POST without a key, 64 clients", RATE, gate("POST, 64 clients", 0)),
+            ("POST with a key, 64 clients", RATE, gate("POST with a key, 64 clients", 0)),
+            ("POST with a key, one client: median latency", TIME, gate("POST with a key, 1 client", 1)),
+        ],
+    )
+
+
+def svg(comparisons):
+    """A chart that is narrow enough for a phone. Each comparison has its own scale, from zero."""
+    lines, y = [], 0
+    for title, unit, bars in comparisons:
+        lines.append(f'<text x="14" y="{y + 26}" font-weight="600">{html.escape(title)}</text>')
+        lines.append(f'<text x="14" y="{y + 42}" font-size="11.5" class="quiet">{unit}</text>')
+        y += 50
+        for server, value, label in bars:
+            width = max(1, round(220 * value / max(it[1] for it in bars)))
+            kind = "ours" if server == "Tenure" else "peer"
+            lines.append(
+                f'<text x="14" y="{y + 12}">{server}</text>'
+                f'<rect x="96" y="{y}" width="{width}" height="15" rx="2" class="{kind}"/>'
+                f'<text x="{102 + width}" y="{y + 12}">{label}</text>'
+            )
+            y += 19
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="380" height="{y + 12}" viewBox="0 0 380 {y + 12}"'
+        f' font-family="system-ui, sans-serif" font-size="12.5">\n<style>{STYLE}</style>\n'
+        '<rect class="paper" width="100%" height="100%" rx="10"/>\n' + "\n".join(lines) + "\n</svg>\n"
+    )
+
+
+def description(title, unit, bars):
+    return f"{title} ({unit}): " + ", ".join(f"{server} {label}" for server, _, label in bars) + "."
+
+
+def files():
+    page = (DOCS / "performance.md").read_text()
+    for name, comparisons in charts():
+        # Two pictures fit side by side on a wide screen, and wrap on a phone.
+        middle = (len(comparisons) + 1) // 2
+        for at, half in enumerate([comparisons[:middle], comparisons[middle:]], 1):
+            file = f"performance/{name}-{at}.svg"
+            text = "\n".join(description(*it) for it in half)
+            page, count = re.subn(rf"!\[[^]]*\]\({file}\)", f"![{text}]({file})", page)
+            assert count == 1, f"docs/performance.md must show {file}"
+            yield file, svg(half)
+    yield "performance.md", page
