@@ -1,0 +1,154 @@
+"""Makes MkDocs read the repository the way a repository browser does.
+
+- Every Markdown file is a page, and is parsed as CommonMark with tables.
+- A source file or directory that a page links to gets a page too, outside the search index.
+- The headings and lists of docs/README.md are the navigation. A listed index page, `NAME/README.md`
+  or `NAME.md`, adds the pages in `NAME/` that it links to.
+"""
+
+import collections
+import functools
+import pathlib
+import posixpath
+import re
+import subprocess
+from xml.etree import ElementTree
+
+import markdown
+import pygments
+from markdown_it import MarkdownIt
+from mkdocs.structure.files import File, InclusionLevel
+from pygments.formatters import HtmlFormatter
+from pygments.lexers import get_lexer_by_name
+from pygments.util import ClassNotFound
+
+ROOT = pathlib.Path(__file__).resolve().parents[1]
+HOME = "docs/README.md"
+IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
+
+
+def parser():
+    return MarkdownIt("commonmark").enable(["table", "strikethrough"])
+
+
+def resolve(page, link):
+    """The repository path of a relative link's target, or None for any other link."""
+    if not re.match(r"\w+:|[#/]", link):
+        return posixpath.normpath(posixpath.join(posixpath.dirname(page), link.split("#")[0]))
+
+
+@functools.cache
+def targets(page):
+    """The paths that a page links to, in order."""
+    tokens = [it for block in parser().parse((ROOT / page).read_text()) for it in block.children or []]
+    paths = [resolve(page, it.attrs["href"]) for it in tokens if it.type == "link_open"]
+    return list(dict.fromkeys(filter(None, paths)))
+
+
+def page_of(path):
+    """The name of the page that shows a file or a directory."""
+    if path.endswith((".md", *IMAGES)):
+        return path
+    return f"{path}/README.md" if (ROOT / path / "README.md").exists() else f"{path}.source.md"
+
+
+def navigation():
+    sections, listed = [{"Home": HOME}], targets(HOME)
+    for section in (ROOT / HOME).read_text().split("\n## ")[1:]:
+        entries = []
+        for item in section.split("\n- ")[1:]:
+            links = [(title, resolve(HOME, link)) for title, link in re.findall(r"\[([^]]+)\]\((.+?)\)", item)]
+            if not item.startswith("["):
+                # A group: `- Title: [one](one.md), [two](two.md)`.
+                entries.append({item.split(":")[0]: [{title: page} for title, page in links]})
+                continue
+            title, page = links[0]
+            directory = page.removesuffix(".md").removesuffix("/README") + "/"
+            linked = targets(page) if (ROOT / page).exists() else []
+            children = [it for it in linked if it.startswith(directory) and it.endswith(".md") and it not in listed]
+            entries.append({title: [{"Overview": page}, *children] if children else page})
+        sections.append({section.split("\n")[0]: entries})
+    return sections
+
+
+def source_page(path, names):
+    if path in names:
+        text, language = (ROOT / path).read_text(), path.rsplit(".", 1)[-1]
+    else:
+        text, language = "\n".join(it for it in names if it.startswith(path + "/")), "text"
+    header = "---\nsearch: {exclude: true}\nhide: [navigation, toc]\n---"
+    return f"{header}\n# {path}\n\n~~~~~~~~{language}\n{text.rstrip()}\n~~~~~~~~\n"
+
+
+def on_config(config):
+    config.nav = navigation()
+    config.markdown_extensions.append(COMMONMARK)
+
+
+def on_files(files, config):
+    git = "git ls-files -z --cached --others --exclude-standard".split()
+    names = sorted(it for it in subprocess.check_output(git, cwd=ROOT, text=True).split("\0") if (ROOT / it).is_file())
+
+    def add(name, **options):
+        file = File(name, str(ROOT), config.site_dir, config.use_directory_urls, **options)
+        file.dest_uri = (
+            file.dest_uri.removeprefix("docs/") if name.startswith("docs/") else f"repository/{file.dest_uri}"
+        )
+        files.append(file)
+        return file
+
+    for name in names:
+        if name.endswith((".md", *IMAGES)):
+            add(name)
+    for path in sorted({it for name in names if name.endswith(".md") for it in targets(name)}):
+        if page_of(path).endswith(".source.md") and any(f"{it}/".startswith(f"{path}/") for it in names):
+            add(page_of(path), inclusion=InclusionLevel.NOT_IN_NAV).content_string = source_page(path, names)
+
+
+def on_page_markdown(_, page, **__):
+    COMMONMARK.page = page.file.src_uri
+
+
+def highlight(token):
+    try:
+        lexer = get_lexer_by_name(re.match(r"\w*", token.info)[0])
+    except ClassNotFound:
+        lexer = get_lexer_by_name("text")
+    return pygments.highlight(token.content, lexer, HtmlFormatter(wrapcode=True))
+
+
+class CommonMark(markdown.Extension):
+    """Replaces the parser of Python-Markdown, whose lists, tables and anchors are different.
+
+    MkDocs still builds the table of contents and checks the links, from the same kind of tree.
+    """
+
+    def extendMarkdown(self, md):
+        md.preprocessors = markdown.util.Registry()
+        md.treeprocessors.deregister("inline")
+        md.parser.parseDocument = lambda lines: self.parse("\n".join(lines), md.htmlStash.store)
+
+    def parse(self, text, stash):
+        reader = parser()
+        reader.add_render_rule("fence", lambda _, tokens, at, *__: f"<p>{stash(highlight(tokens[at]))}</p>")
+        for rule in "html_block", "html_inline":
+            reader.add_render_rule(rule, lambda _, tokens, at, *__: stash(tokens[at].content))
+        # XML does not allow the control characters that mark stashed HTML.
+        hide, restore = str.maketrans("\2\3", "\ue002\ue003"), str.maketrans("\ue002\ue003", "\2\3")
+        root = ElementTree.fromstring(f"<div>{reader.render(text).translate(hide)}</div>")
+        anchors = collections.Counter()
+        for it in root.iter():
+            if re.fullmatch(r"h\d", it.tag):
+                anchor = re.sub(r"[^\w -]", "", "".join(it.itertext())).lower().replace(" ", "-")
+                it.set("id", f"{anchor}-{anchors[anchor]}" if anchors[anchor] else anchor)
+                anchors[anchor] += 1
+            it.text, it.tail = (part and part.translate(restore) for part in (it.text, it.tail))
+            if it.tag == "td" and len("".join(it.itertext())) > 50:
+                it.set("data-prose", "")
+            if it.tag == "a" and (path := resolve(self.page, it.get("href"))):
+                relative = posixpath.relpath(page_of(path), posixpath.dirname(self.page) or ".")
+                it.set("href", re.sub("^[^#]*", relative, it.get("href")))
+        return ElementTree.ElementTree(root)
+
+
+COMMONMARK = CommonMark()
