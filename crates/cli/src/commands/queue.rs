@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::job;
 use crate::common::{
-    BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload, print_deleted,
+    BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload, print_deleted, quoted,
     text_or_bytes,
 };
 use crate::connection::CommonArgs;
@@ -431,7 +431,7 @@ pub(crate) struct SchedulePutArgs {
     /// Minute, hour, day of the month, month, day of the week; or @hourly, @daily, @weekly,
     /// @monthly, @yearly, '@every 90s'
     calendar: String,
-    /// The queue for its jobs
+    /// The queue for its jobs. `tenure queue work` runs a program for each of them
     queue: String,
     /// The payload of its jobs; `-` reads standard input
     #[arg(default_value = "")]
@@ -507,13 +507,24 @@ fn print_schedule(it: &v1::Schedule) {
 }
 
 async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
+    // In a crontab, the command follows the calendar.
+    let queue = quoted(&args.queue);
+    let is_path = ["./", "../", "~/"].iter().any(|start| args.queue.starts_with(start));
+    if is_path || args.queue.starts_with('/') && Path::new(&args.queue).is_file() {
+        let (name, calendar) = (quoted(&args.name), quoted(&args.calendar));
+        let reason = format!("`{}` looks like a program, but a schedule only adds jobs to a queue", args.queue);
+        return Err(Failure::usage(reason).hint(format!(
+            "name a queue, and keep a worker running for it:\n  tenure schedule put {name} {calendar} {name}\n  \
+             tenure queue work {name} {queue}"
+        )));
+    }
     let missed = if args.run_missed { v1::MissedTicks::RunLastMissed } else { v1::MissedTicks::SkipMissed };
     let expect = if args.if_absent { Some(Fact::Absent(true)) } else { args.if_revision.map(Fact::Revision) };
     let request = v1::SchedulePutRequest {
         name: args.name.clone(),
         calendar: args.calendar,
         time_zone: args.zone.clone(),
-        queue: args.queue,
+        queue: args.queue.clone(),
         job: Some(v1::NewJob { dedup_key: args.key.unwrap_or_default(), ..args.job.job(args.payload)? }),
         missed: missed.into(),
         no_overlap: args.no_overlap,
@@ -525,6 +536,7 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
     show::<v1::SchedulePutReply>(&args.name, || {
         out!("{} at revision {}", if stored.created { "created" } else { "stored" }, stored.revision);
         stored.next_unix_ms.iter().for_each(|at| out!("next {}", format_in_zone(*at, &args.zone)));
+        out!("its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} COMMAND", args.queue);
     })
 }
 

@@ -6,6 +6,17 @@ use crate::common::{Server, json, ok, tenure, wait_for};
 use serde_json::Value;
 
 #[test]
+fn a_program_instead_of_the_queue_is_refused() {
+    let server = Server::start(&[]);
+    for program in ["./backup.sh", "/bin/sh"] {
+        let refused = tenure(&server.address, &["schedule", "put", "backup", "0 3 * * *", program]);
+        let hint = format!("tenure schedule put backup '0 3 * * *' backup\n  tenure queue work backup {program}\n");
+        assert!(refused.code == 64 && refused.err.ends_with(&hint), "{}", refused.err);
+    }
+    assert_eq!(tenure(&server.address, &["schedule", "get", "backup"]).code, 19);
+}
+
+#[test]
 fn schedules_from_a_shell() {
     let server = Server::start(&[]);
     let at = &server.address;
@@ -16,8 +27,9 @@ fn schedules_from_a_shell() {
     let nightly = ["schedule", "put", "nightly", &calendar, "reports", "full", "--zone", "Asia/Kolkata"];
     let said = ok(at, &[&nightly[..], &["--no-overlap", "--run-missed", "--header", "a=b"]].concat());
     let lines: Vec<&str> = said.lines().collect();
-    assert!(lines[0].starts_with("created at revision ") && lines.len() == 6, "{said}");
-    assert!(lines[1..].iter().all(|line| line.starts_with("next 2") && line.ends_with(&time)), "{said}");
+    assert!(lines[0].starts_with("created at revision ") && lines.len() == 7, "{said}");
+    assert!(lines[6].ends_with("needs a worker: tenure queue work reports COMMAND"), "{said}");
+    assert!(lines[1..6].iter().all(|line| line.starts_with("next 2") && line.ends_with(&time)), "{said}");
     let seen = json(at, &["schedule", "list", "nightly"])["schedules"][0].clone();
     let revision = seen["revision"].as_str().unwrap();
     assert_eq!((seen["time_zone"].as_str(), seen["paused"].as_bool()), (Some("Asia/Kolkata"), Some(false)), "{seen}");
