@@ -67,6 +67,7 @@ Proofs:
   objects           guarded objects in a real store, with workers that are frozen in the middle of a write
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   speed             measures Tenure beside nginx, the clients of Redis, and etcd
+  platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
   fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`

@@ -75,6 +75,7 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     need("MariaDB", "command -v mariadbd && command -v mariadb", "mariadb-server"),
     need("openssl", "command -v openssl", "openssl"),
     need("PgBouncer", "command -v pgbouncer", "pgbouncer"),
+    need("ps", "ls /bin/ps", "procps"),
     need("script", "command -v script", "bsdutils"),
     need("sqlite3", "command -v sqlite3", "sqlite3"),
     need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", ""),

@@ -1,7 +1,7 @@
 //! The checks and tests of the Rust code.
 
 use crate::needs::{self, CXX, GIT, GO, OF_RUST_TESTS, PYTHON};
-use crate::run::{Result, Runner, path, root};
+use crate::run::{Result, Runner, path, root, search_path};
 use crate::suite::{Suite, suite};
 use crate::tidy;
 use crate::tools::{self, Install, WORKSPACE, ours};
@@ -47,7 +47,23 @@ pub(crate) const PROOFS: &[Suite] = &[
     SIM.named("members/alone").with_args("member --seeds 2000"),
     SIM.named("members/cluster").with_args("cluster --seeds 10000"),
     SIM.named("members/divergence").with_args("divergence --seeds 2000"),
+    suite("platforms/compile", &[PYTHON], "aarch64-apple-darwin aarch64-unknown-linux-gnu", check_targets),
+    TESTS.named("platforms/macos").with_args(MACOS_TESTS).with_environment(&[("PRETEND_MACOS", "1")]),
 ];
+
+/// The tests of the commands that differ on macOS. Each skipped test is for a guarantee that
+/// `docs/platforms.md` excludes.
+const MACOS_TESTS: &str = "supervise:: lock:: once:: elect:: nesting:: tour:: serve:: queue:: rust_testing:: gate:: \
+                           --skip what_a_command_leaves_behind --skip work_in_the_background_is_";
+
+/// Checks the program and the Rust client's test fixtures for other targets, without linking.
+fn check_targets(t: &Runner, targets: &[&str]) -> Result {
+    let zigbuild = tools::zigbuild(t)?;
+    t.run("rustup", "target add", targets)?;
+    let t = t.with("PATH", &format!("{zigbuild}:{}", search_path()));
+    let check = "check --package tenure --features tenure-client/testing --target-dir target/platforms --target";
+    targets.iter().try_for_each(|target| t.run(&format!("{zigbuild}/cargo-zigbuild"), check, &[target]))
+}
 
 /// Runs the property tests with the seeds in `args`, or with twenty new ones.
 fn properties(t: &Runner, args: &[&str]) -> Result {

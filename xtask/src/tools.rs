@@ -161,6 +161,11 @@ pub(crate) fn py_consul(t: &Runner) -> Result<(String, String)> {
     Ok((format!("{tools}/bin/pytest"), python_source(t, &tools, "py-consul", "1.8.0")?))
 }
 
+/// A directory with `cargo-zigbuild` and Zig, whose C compiler has the headers of other systems.
+pub(crate) fn zigbuild(t: &Runner) -> Result<String> {
+    Ok(python(t, "zigbuild", "cargo-zigbuild==0.24.1 ziglang==0.17.1")? + "/bin")
+}
+
 pub(crate) fn consul_template(t: &Runner) -> Result<String> {
     t.plain().with("GOBIN", &built("")).run("go", "install github.com/hashicorp/consul-template@v0.41.1", &[])?;
     Ok(built("consul-template"))

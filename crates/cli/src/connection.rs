@@ -19,7 +19,6 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::fd::IntoRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -28,13 +27,13 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory as _, FromArgMatches as _, Subcommand};
-use rustix::fs::MemfdFlags;
 use rustix::termios::{InputModes, LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenure_client::file::NewFile;
 use tenure_client::units::duration;
 use tenure_client::{AuthToken, Client, ClientOptions, Code, Problem, Remote, TlsOptions};
+use tenure_platform::PLATFORM;
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
@@ -490,11 +489,7 @@ impl Identity {
             Some(file) => read_password_file(Path::new(file))?,
             None => prompt(&format!("Password of {user}: "), true)?,
         };
-        let file = rustix::fs::memfd_create("password", MemfdFlags::CLOEXEC).ok().and_then(|file| {
-            let mut file = File::from(file);
-            file.write_all(password.as_bytes()).ok()?;
-            Some(format!("/proc/{}/fd/{}", std::process::id(), file.into_raw_fd()))
-        });
+        let file = PLATFORM.share_secret(password.as_bytes());
         *cached = Some(CachedPassword { user: user.to_owned(), password: password.clone(), file });
         Ok(password)
     }

@@ -394,13 +394,25 @@ fn is_mounted(_: &Path) -> bool {
     false
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(target_os = "macos")]
+fn is_network(directory: &File) -> io::Result<bool> {
+    const MNT_LOCAL: u32 = 0x1000;
+    Ok(rustix::fs::fstatfs(directory)?.f_flags & MNT_LOCAL == 0)
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
 fn is_network(_: &File) -> io::Result<bool> {
     Ok(false)
 }
 
+#[cfg(not(target_os = "linux"))]
+fn holder(_: &File) -> Option<u32> {
+    None
+}
+
 /// The process that holds the lock, from lines like
 /// `1: FLOCK  ADVISORY  WRITE 4711 fe:00:9986098 0 EOF`.
+#[cfg(target_os = "linux")]
 fn holder(lock: &File) -> Option<u32> {
     let lock = lock.metadata().ok()?;
     let (major, minor) = (rustix::fs::major(lock.dev()), rustix::fs::minor(lock.dev()));

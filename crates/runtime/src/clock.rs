@@ -9,6 +9,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure_machine::WallTime;
+use tenure_platform::PLATFORM;
 use tenure_replica::Millis;
 
 /// How long a clock jump must last before the new time is used, in milliseconds.
@@ -18,8 +19,7 @@ const JUMP_THRESHOLD: u64 = 1_000;
 
 /// Milliseconds of a monotonic clock that pauses while the computer is suspended.
 pub fn now() -> Millis {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    Millis(time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000)
+    Millis(PLATFORM.monotonic_time().as_millis() as u64)
 }
 
 /// Provides the time of day, and detects jumps by comparing the system clock with a monotonic

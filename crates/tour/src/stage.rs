@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 use tenure_client::{Client, ClientOptions};
+use tenure_platform::PLATFORM;
 use tenure_server::{Config, Server};
 use tokio::net::TcpSocket;
 use tokio::sync::{oneshot, watch};
@@ -29,7 +30,7 @@ pub struct Stage {
 
 struct Inner {
     member: Server,
-    _peer_port: TcpSocket,
+    _peer_port: Option<TcpSocket>,
     client: Client,
     directory: TempDir,
     began: Instant,
@@ -52,11 +53,12 @@ pub fn clean_up() {
 
 /// A free address, and a socket that reserves it. The socket does not listen: connections are
 /// refused, and no other program gets the port, but a listener with `SO_REUSEADDR` can bind it.
-pub(crate) fn reserve_address() -> Result<(SocketAddr, TcpSocket)> {
+/// macOS does not allow that, so there the port stays unreserved.
+pub(crate) fn reserve_address() -> Result<(SocketAddr, Option<TcpSocket>)> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind(([127, 0, 0, 1], 0).into())?;
-    Ok((socket.local_addr()?, socket))
+    Ok((socket.local_addr()?, PLATFORM.can_reserve_ports().then_some(socket)))
 }
 
 impl Stage {

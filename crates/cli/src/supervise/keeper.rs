@@ -5,7 +5,7 @@
 //! line and the command's own standard input, followed by one-byte orders. The keeper sends
 //! [`KeeperEvent`]s. The socket closes when the supervisor exits. The keeper is a subreaper: a
 //! descendant that loses its parent becomes its child. So when the keeper has no children, all of
-//! the command's processes have exited.
+//! the command's processes have exited. macOS has no subreapers, so there it polls for them.
 //!
 //! The command has its own process group, so that a signal to the supervisor's group reaches it
 //! only once. But a terminal stops a process that reads from it, unless its group is in the
@@ -13,7 +13,6 @@
 //! foreground, as a shell does, and restores the previous foreground group when the command stops
 //! or exits.
 
-use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read as _, Write as _};
@@ -25,7 +24,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use rustix::io::Errno;
+use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };
@@ -34,10 +33,12 @@ use rustix::process::{
     waitid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use tenure_platform::PLATFORM;
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::signals_to_catch;
+use super::tree::{ProcessTracker, descendants, parent_of};
 
 /// The keeper's name in process lists, followed by the process id of its supervisor. A `pkill` for
 /// `tenure` or for the command must not match the keeper.
@@ -63,6 +64,8 @@ pub(super) fn order(signal: Signal) -> u8 {
 
 /// How often to check the terminal while the command waits for it.
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a [`ProcessTracker`] looks for the processes that a command has left behind.
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An event that the keeper (the helper process that runs the command) reports to the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,18 +141,19 @@ fn receive_command(mut socket: &UnixStream) -> io::Result<CommandSpec> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
     let mut has_terminal = [0];
-    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::WAITALL;
-    rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut has_terminal)], &mut with, flags)?;
+    rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut has_terminal)], &mut with, RecvFlags::WAITALL)?;
     let input = with.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
+    let input = input.ok_or(ErrorKind::InvalidData)?;
+    fcntl_setfd(&input, FdFlags::CLOEXEC)?;
     let mut length = [0; 4];
     socket.read_exact(&mut length)?;
     let mut words = vec![0; u32::from_le_bytes(length) as usize];
     socket.read_exact(&mut words)?;
     let words = words.split(|&byte| byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect();
-    Ok(CommandSpec { words, has_terminal: has_terminal == [1], input: input.ok_or(ErrorKind::InvalidData)? })
+    Ok(CommandSpec { words, has_terminal: has_terminal == [1], input })
 }
 
 /// Runs the keeper (the helper that spawns and reaps a supervised command), if this process was
@@ -170,8 +174,8 @@ async fn run_keeper() -> io::Result<()> {
     // helper process must outlive the command.
     let _caught: Vec<_> = signals_to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
     let mut child_changed = signal(SignalKind::child())?;
-    let _ = rustix::thread::set_name(c"keeper");
-    rustix::process::set_child_subreaper(Some(getpid()))?;
+    PLATFORM.set_process_name(c"keeper");
+    PLATFORM.prepare_to_supervise()?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let task = receive_command(&socket)?;
     let command = match start_command(&task) {
@@ -185,6 +189,7 @@ async fn run_keeper() -> io::Result<()> {
     drop(task);
     let mut state = KeeperState {
         command,
+        tracker: ProcessTracker::if_needed(Some(command)),
         has_ended: false,
         is_empty: false,
         is_stop_ordered: false,
@@ -225,6 +230,9 @@ async fn run_keeper() -> io::Result<()> {
             // meantime.
             () = tokio::time::sleep(Duration::from_millis(10)), if is_killing => {}
             () = tokio::time::sleep(TERMINAL_POLL_INTERVAL), if state.waits_for_terminal => {}
+            () = tokio::time::sleep(SCAN_INTERVAL), if state.has_ended && state.tracker.is_some() => {
+                state.tracker.as_mut().map(ProcessTracker::scan);
+            }
         }
         if is_killing {
             state.execute(KILL_ALL);
@@ -248,6 +256,7 @@ fn start_command(task: &CommandSpec) -> io::Result<Pid> {
 
 struct KeeperState {
     command: Pid,
+    tracker: Option<ProcessTracker>,
     has_ended: bool,
     is_empty: bool,
     /// Whether the command was stopped at the supervisor's request.
@@ -292,6 +301,7 @@ impl KeeperState {
                 },
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => return,
+                Err(_) if self.tracker.as_ref().is_some_and(|tracker| !tracker.is_empty()) => return,
                 // There are no children, so everything that the command has started has ended.
                 Err(_) => {
                     self.is_empty = true;
@@ -361,6 +371,15 @@ impl KeeperState {
             Signal::CONT => false,
             _ => self.is_stop_ordered,
         };
+        // Scan first, because a process that the signal ends no longer leads to its children.
+        let tracked = self.tracker.as_mut().map(|tracker| {
+            if order == KILL_ALL {
+                // The command must not run past its deadline during the scan.
+                self.is_stop_ordered = true;
+                let _ = kill_process_group(self.command, Signal::STOP);
+            }
+            tracker.scan()
+        });
         if order & (ALL_DESCENDANTS | OUTSIDE_GROUP) == 0 || order == KILL_ALL {
             let _ = match order & COMMAND_ONLY != 0 {
                 false => kill_process_group(self.command, signal),
@@ -369,10 +388,9 @@ impl KeeperState {
             };
         }
         if order & (ALL_DESCENDANTS | OUTSIDE_GROUP) != 0 {
-            for process in descendants(getpid(), &[]) {
-                let is_in_group = || process_ids(process).is_some_and(|it| it.group == self.command.as_raw_pid());
-                if order & OUTSIDE_GROUP == 0 || !is_in_group() {
-                    let _ = kill_process(process, signal);
+            for process in tracked.unwrap_or_else(|| descendants(getpid(), &[])) {
+                if order & OUTSIDE_GROUP == 0 || process.group != self.command.as_raw_pid() {
+                    let _ = kill_process(process.pid, signal);
                 }
             }
         }
@@ -382,62 +400,15 @@ impl KeeperState {
 /// Whether a process group contains this supervisor or an enclosing one, such as a `tenure lock`
 /// that runs `tenure once`.
 pub(super) fn contains_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool {
-    let is_keeper = |process: &Pid| {
-        let line = fs::read(format!("/proc/{}/cmdline", process.as_raw_pid()));
-        line.is_ok_and(|line| line.starts_with(NAME.as_bytes()))
-    };
+    let is_keeper = |&process: &Pid| PLATFORM.command_line(process).is_some_and(|it| it.starts_with(NAME.as_bytes()));
     while let Some(process) = supervisor {
-        if process_ids(process).is_some_and(|it| it.group == group.as_raw_pid()) {
+        if PLATFORM.process(process).is_some_and(|it| it.group == group.as_raw_pid()) {
             return true;
         }
         let outer = std::iter::successors(parent_of(process), |process| parent_of(*process)).find(is_keeper);
         supervisor = outer.and_then(parent_of);
     }
     false
-}
-
-/// All descendants of `root`, excluding the processes in `except` and their descendants.
-pub(super) fn descendants(root: Pid, except: &[Pid]) -> Vec<Pid> {
-    let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
-        if let Some(pid) = pid
-            && let Some(parent) = parent_of(pid)
-        {
-            children.entry(parent).or_default().push(pid);
-        }
-    }
-    let (mut found, mut parents) = (Vec::new(), vec![root]);
-    while let Some(parent) = parents.pop() {
-        let mut more = children.remove(&parent).unwrap_or_default();
-        more.retain(|child| !except.contains(child));
-        parents.extend(&more);
-        found.append(&mut more);
-    }
-    found
-}
-
-pub(super) fn parent_of(pid: Pid) -> Option<Pid> {
-    Pid::from_raw(process_ids(pid)?.parent)
-}
-
-/// The parent, process group and session ids of a process. A process outside of this PID namespace,
-/// such as the shell that started a container, has the id 0, for which rustix's `getpgid` and
-/// `getsid` panic.
-pub(super) struct ProcessIds {
-    pub(super) parent: i32,
-    pub(super) group: i32,
-    pub(super) session: i32,
-}
-
-pub(super) fn process_ids(pid: Pid) -> Option<ProcessIds> {
-    // The format is `4711 (any name) S 4710 4711 4700 ...`: pid, name, state, parent, group,
-    // session.
-    let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    let name_end = stat.iter().rposition(|&byte| byte == b')')?;
-    let mut fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);
-    let mut next = || fields.next()?.parse().ok();
-    Some(ProcessIds { parent: next()?, group: next()?, session: next()? })
 }
 
 #[cfg(test)]

@@ -28,11 +28,13 @@
 //! - Processes of another user (`sudo`, setuid) cannot be killed. Neither can processes that root
 //!   has moved below another parent.
 //! - If the supervisor and the keeper are killed at the same moment, the command continues.
+//! - macOS has no subreapers, so a daemon can escape there: see [`tree`].
 //!
 //! Because of these limits, writes should carry the fencing token.
 
 mod keeper;
 pub(crate) mod signals;
+mod tree;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Read, Write};
@@ -42,8 +44,8 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Child, ExitCode, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{
@@ -51,12 +53,14 @@ use rustix::process::{
 };
 use rustix::termios::tcgetpgrp;
 use tenure_client::{BootTime, Client, Error};
+use tenure_platform::PLATFORM;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::keeper::{
-    ALL_DESCENDANTS, COMMAND_ONLY, DETACH, KILL_ALL, KeeperEvent, OUTSIDE_GROUP, contains_supervisor, descendants,
-    order, parent_of, process_ids, send_command,
+    ALL_DESCENDANTS, COMMAND_ONLY, DETACH, KILL_ALL, KeeperEvent, OUTSIDE_GROUP, contains_supervisor, order,
+    send_command,
 };
+use self::tree::{ProcessTracker, descendants, parent_of};
 use crate::common::{locked, quoted};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
@@ -89,8 +93,8 @@ const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The help paragraph for every command that runs another program.
-pub(crate) const SUPERVISION_HELP: &str = "The command and everything that it starts end with this program, even if it is killed. This needs \
-/proc, and does not reach processes of other users (sudo).";
+pub(crate) const SUPERVISION_HELP: &str = "The command and everything that it starts end with this program, even if it is killed. This does not \
+reach processes of other users (sudo), nor daemons on macOS.";
 
 /// The help paragraph for commands that use [`Leftovers::Finish`].
 pub(crate) const BACKGROUND_HELP: &str = "After a success, the work is done only when the processes that the command left in the \
@@ -228,9 +232,7 @@ impl Command {
     /// A command from a program and its arguments. Its environment has the connection flags of this
     /// program, such as TENURE_ENDPOINTS.
     pub(crate) fn new(common: &CommonArgs, words: &[OsString]) -> Self {
-        // `/proc/self/exe` is the running version of the program, even after an upgrade has
-        // replaced its file.
-        let mut keeper = std::process::Command::new("/proc/self/exe");
+        let mut keeper = std::process::Command::new(PLATFORM.current_exe());
         // Give the keeper (the helper process that runs the command) its own process group, so that
         // it survives a SIGKILL to the supervisor's group.
         keeper.arg0(format!("{}{}", keeper::NAME, std::process::id())).process_group(0);
@@ -311,7 +313,7 @@ impl Command {
     /// The command has not run. The exit code is 127 if the program does not exist, 126 if it
     /// cannot be started, and 76 if the lease has already ended.
     pub(crate) async fn run(self) -> Result<CommandExit, Failure> {
-        let (ours, theirs) = UnixStream::pair().map_err(cannot_start)?;
+        let (ours, theirs) = between_spawns(UnixStream::pair).map_err(cannot_start)?;
         let socket = KeeperSocket::open(ours);
         let (done, ended) = tokio::sync::oneshot::channel();
         let (exit_sender, watchdog_exited) = mpsc::channel();
@@ -383,7 +385,10 @@ impl Signals {
     /// This machine cannot supervise a command.
     pub(crate) fn catch() -> Result<Self, Failure> {
         crate::output::stop_recording();
-        prepare()?;
+        // As a subreaper, this process inherits the children of a keeper that is killed.
+        PLATFORM
+            .prepare_to_supervise()
+            .map_err(|error| Failure::new(exit::NOT_EXECUTABLE, format!("cannot supervise a command: {error}")))?;
         mark_handled(&CAUGHT);
         let (sender, receiver) = tokio::sync::mpsc::channel(64);
         for number in signals_to_catch() {
@@ -507,9 +512,9 @@ pub(crate) fn signal_reload(signal: Signal) {
 /// Whether a shell could resume this program after a stop. A shell with job control gives each job
 /// its own process group. For other groups, the kernel ignores Ctrl-Z.
 fn is_continued_by_a_shell() -> bool {
-    let Some(own) = process_ids(getpid()) else { return false };
+    let Some(own) = PLATFORM.process(getpid()) else { return false };
     let ancestors = std::iter::successors(parent_of(getpid()), |process| parent_of(*process));
-    let mut others = ancestors.filter_map(process_ids).skip_while(|it| it.group == own.group);
+    let mut others = ancestors.filter_map(|it| PLATFORM.process(it)).skip_while(|it| it.group == own.group);
     others.next().is_some_and(|shell| shell.session == own.session)
 }
 
@@ -518,22 +523,10 @@ pub(crate) fn is_in_background() -> bool {
     tcgetpgrp(io::stderr()).is_ok_and(|foreground| !contains_supervisor(Some(getpid()), foreground))
 }
 
-fn prepare() -> Result<(), Failure> {
-    if let Err(error) = fs::read_to_string("/proc/self/stat") {
-        let failure = Failure::new(exit::NOT_EXECUTABLE, format!("cannot supervise a command without /proc: {error}"));
-        return Err(failure.hint("mount it: mount -t proc proc /proc"));
-    }
-    // Become a subreaper, so that this process inherits the children of a keeper (helper process)
-    // that is killed.
-    rustix::process::set_child_subreaper(Some(getpid())).map_err(|error| cannot_start(error.into()))
-}
-
 /// The signals in [`CAUGHT`], minus SIGHUP if it was ignored when this program started. Under
 /// nohup(1), both this program and the command must survive the terminal closing.
 pub(crate) fn signals_to_catch() -> impl Iterator<Item = Signal> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let ignores_hangup = ignored.is_some_and(|signals| signals & 1 != 0);
+    let ignores_hangup = PLATFORM.ignores_hangup();
     CAUGHT.into_iter().filter(move |&signal| signal != Signal::HUP || !ignores_hangup)
 }
 
@@ -553,6 +546,13 @@ struct KeeperSocket {
 }
 
 static RUNNING: Mutex<Vec<Arc<KeeperSocket>>> = Mutex::new(Vec::new());
+
+/// Opens descriptors while no keeper is being started. macOS sets close-on-exec in a second step,
+/// so another command could inherit them and keep them open.
+fn between_spawns<T>(open: fn() -> T) -> T {
+    let _running = locked(&RUNNING);
+    open()
+}
 
 impl KeeperSocket {
     fn open(stream: UnixStream) -> Arc<Self> {
@@ -595,24 +595,27 @@ impl KeeperSocket {
         }
     }
 
-    /// Whether an event from the keeper process can be read without blocking.
-    fn has_event(&self) -> bool {
-        poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    /// Whether the socket becomes readable within `limit`. A signal ends the wait early.
+    fn has_event(&self, limit: Duration) -> bool {
+        let limit = Timespec::try_from(limit).expect("it is short");
+        poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
     }
 
     /// The next event from the keeper process, or `None` if none arrives within `limit`.
     fn receive(&self, limit: Duration) -> io::Result<Option<KeeperEvent>> {
-        self.stream.set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
+        // A read timeout would lose the keeper's last events: macOS refuses to set one on a socket
+        // whose other end is closed.
+        if !self.has_event(limit.max(Duration::from_millis(1))) {
+            return Ok(None);
+        }
         let mut event = [0; KeeperEvent::BYTES];
         match (&self.stream).read(&mut event) {
             // The keeper writes each event with a single write, so a partial read means that the
             // socket was closed.
             Ok(KeeperEvent::BYTES) => KeeperEvent::read(event).map(Some),
             Ok(_) => Err(ErrorKind::UnexpectedEof.into()),
-            Err(error) => match error.kind() {
-                ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => Ok(None),
-                _ => Err(error),
-            },
+            Err(error) if error.kind() == ErrorKind::Interrupted => Ok(None),
+            Err(error) => Err(error),
         }
     }
 }
@@ -727,7 +730,7 @@ fn prepare_pipes(command: &mut Command, keeper: &mut Child) -> io::Result<(Vec<P
         pumps.push(Pump::start(from, io::stderr(), tap)?);
     }
     let Some(bytes) = command.input.take() else { return Ok((pumps, None)) };
-    let (reader, mut writer) = io::pipe()?;
+    let (reader, mut writer) = between_spawns(io::pipe)?;
     // It is not a failure if the command does not read its input.
     thread::Builder::new().name("input".to_owned()).spawn(move || drop(writer.write_all(&bytes)))?;
     Ok((pumps, Some(reader)))
@@ -740,7 +743,8 @@ impl Watchdog<'_> {
             // Check the lease first in every iteration, so that the check is the first action after
             // this process was frozen. But work that finished during the freeze must be reported as
             // done, not as stopped.
-            let may_have_finished = self.command.leftovers == Leftovers::Finish && self.socket.has_event();
+            let may_have_finished =
+                self.command.leftovers == Leftovers::Finish && self.socket.has_event(Duration::ZERO);
             let pause = if may_have_finished { Duration::ZERO } else { self.check() };
             if self.status.is_some() && self.is_done() {
                 return Ok(());
@@ -898,16 +902,16 @@ impl Watchdog<'_> {
     /// under timeout(1), or we capture its standard output or error. End of file on the pipe cannot
     /// detect the latter, because the keeper process holds the pipe open too.
     fn has_attached_process(&self) -> bool {
-        let target = |process: Pid, descriptor: usize| {
-            fs::read_link(format!("/proc/{}/fd/{descriptor}", process.as_raw_pid())).ok()
-        };
+        if !PLATFORM.has_subreapers() {
+            return false;
+        }
         let keeper = Pid::from_child(&self.keeper);
-        let pipes: Vec<_> = self.tapped.iter().filter_map(|&descriptor| target(keeper, descriptor)).collect();
-        let session = |process| process_ids(process).map(|relatives| relatives.session);
-        let ours = session(keeper);
+        let pipes: Vec<_> =
+            self.tapped.iter().filter_map(|&descriptor| PLATFORM.open_file(keeper, descriptor)).collect();
+        let ours = PLATFORM.process(keeper).map(|keeper| keeper.session);
         descendants(keeper, &[]).into_iter().any(|process| {
-            let mut outputs = [1, 2].into_iter().filter_map(|descriptor| target(process, descriptor));
-            ours.is_some() && session(process) == ours || outputs.any(|output| pipes.contains(&output))
+            let mut outputs = [1, 2].into_iter().filter_map(|descriptor| PLATFORM.open_file(process.pid, descriptor));
+            Some(&process.session) == ours.as_ref() || outputs.any(|output| pipes.contains(&output))
         })
     }
 
@@ -956,6 +960,8 @@ impl Watchdog<'_> {
         if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());
         }
+        let mut tracker = ProcessTracker::if_needed(self.group);
+        tracker.as_mut().map(ProcessTracker::scan);
         if let Some(group) = self.group {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -964,13 +970,16 @@ impl Watchdog<'_> {
             {
                 let running = locked(&RUNNING);
                 let keepers = running.iter().filter_map(|socket| Pid::from_raw(socket.keeper.load(Ordering::Relaxed)));
-                let strays = descendants(getpid(), &keepers.collect::<Vec<_>>());
+                let strays = match &mut tracker {
+                    Some(tracker) => tracker.scan(),
+                    None => descendants(getpid(), &keepers.collect::<Vec<_>>()),
+                };
                 if strays.is_empty() {
                     return Ok(());
                 }
                 for stray in strays {
-                    let _ = kill_process(stray, Signal::KILL);
-                    let _ = waitpid(Some(stray), WaitOptions::NOHANG);
+                    let _ = kill_process(stray.pid, Signal::KILL);
+                    let _ = waitpid(Some(stray.pid), WaitOptions::NOHANG);
                 }
             }
             thread::sleep(Duration::from_millis(10));
@@ -1010,7 +1019,7 @@ impl Pump {
         mut to: impl Write + Send + 'static,
         mut tap: Tap,
     ) -> io::Result<Self> {
-        let (ended, running) = io::pipe()?;
+        let (ended, running) = between_spawns(io::pipe)?;
         let thread = thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut buffer = vec![0; 64 << 10];
             loop {

@@ -97,6 +97,17 @@ pub(crate) fn is_alive(pid: &str) -> bool {
 
 // ---- The supervisor ----
 
+/// Runs other tests again with the code for macOS. `cargo xtask proof platforms` runs more of them.
+#[test]
+#[ignore = "needs ps"]
+fn commands_are_supervised_without_a_subreaper() {
+    let mut tests = Command::new(std::env::current_exe().unwrap());
+    tests.args(["supervise::v1_", "supervise::v3_", "supervise::work_in_the_background_that_is_interrupted"]);
+    let output = tests.arg("--test-threads=1").env("PRETEND_MACOS", "1").output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 5 passed"), "{report}");
+}
+
 /// Each way to run a command, up to the `--`. `queue work` is separate, because it releases its job
 /// when it ends.
 const COMMANDS: [&[&str]; 5] = [

@@ -25,6 +25,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use ring::hmac;
 use tenure_machine::User;
+use tenure_platform::PLATFORM;
 use tokio::sync::oneshot;
 
 use super::AuthError;
@@ -173,9 +174,7 @@ impl Passwords {
 fn start(waiting: Arc<Mutex<PasswordQueue>>) -> mpsc::Sender<()> {
     let (sender, wakes) = mpsc::channel();
     let run = move || {
-        // On Linux, each thread has its own priority. A failure to lower it is ignored: logins then
-        // just take more CPU from other requests.
-        let _ = rustix::process::setpriority_process(None, NICE);
+        PLATFORM.set_thread_priority(NICE);
         for () in wakes {
             let next = lock(&waiting).queue.next();
             if let Some(work) = next {

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tenure_platform::PLATFORM;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, watch};
@@ -252,7 +253,7 @@ pub fn configure_socket(stream: &TcpStream, unread_timeout: Duration) {
     // These calls fail only if the socket is closed already.
     let _ = stream.set_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keepalive);
-    let _ = socket.set_tcp_user_timeout(Some(unread_timeout));
+    PLATFORM.set_tcp_user_timeout(&socket, unread_timeout);
 }
 
 /// Counts an open connection, even if its task is aborted.

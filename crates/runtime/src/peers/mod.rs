@@ -45,6 +45,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tenure_machine::{MemberId, MemberRecord};
+use tenure_platform::PLATFORM;
 use tenure_replica::{Hello, Lane, PeerRefusal, is_loopback, is_unspecified};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -524,8 +525,7 @@ fn configure_socket(stream: &TcpStream, unacknowledged: Option<Duration>) {
     // These calls fail only if the socket is closed already.
     let _ = stream.set_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keepalive);
-    #[cfg(target_os = "linux")]
-    if unacknowledged.is_some() {
-        let _ = socket.set_tcp_user_timeout(unacknowledged);
+    if let Some(timeout) = unacknowledged {
+        PLATFORM.set_tcp_user_timeout(&socket, timeout);
     }
 }

@@ -109,6 +109,8 @@ impl Database {
         let command = |program: &Path| {
             let mut command = Command::new(program);
             command.current_dir(&directory).stdout(Stdio::null()).stderr(Stdio::null());
+            // On macOS, PostgreSQL refuses to start without a locale.
+            command.env("LC_ALL", "C");
             if let Some(user) = user {
                 command.uid(user);
             }

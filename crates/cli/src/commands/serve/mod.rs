@@ -11,8 +11,7 @@ use std::ffi::OsString;
 use std::io::{IsTerminal as _, Write as _};
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{self as unix, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -20,8 +19,9 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, FromArgMatches as _};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 use tenure_client::units::bytes;
+use tenure_platform::PLATFORM;
 use tenure_replica::OpenError;
 use tenure_server::{Config, DirectoryError, HttpConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
 use tokio::sync::Notify;
@@ -380,14 +380,7 @@ pub(crate) fn prepare_process(args: &ServeArgs) -> Result<(), Failure> {
 
 /// Like [`prepare_process`], but does not initialise logging.
 pub(crate) fn prepare_system() -> Result<(), Failure> {
-    // Transparent huge pages double the memory of an empty member, and make it grow in steps. Redis
-    // and others advise against them too. The call fails on a kernel without huge pages, which is
-    // fine.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
-    // Raise the file descriptor limit to its maximum, because the soft limit is 1,024 on most
-    // systems. If that fails, the server works with the old limit.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    PLATFORM.tune_for_server();
     let signals = [Signal::TERM, Signal::INT];
     mark_handled(&signals);
     on_signals(&signals, stop_on_signal)
@@ -487,10 +480,7 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) ->
 /// Reports the state of this process to systemd, if `NOTIFY_SOCKET` is set (sd_notify(3)).
 fn notify_systemd(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let address = match socket.as_encoded_bytes().strip_prefix(b"@") {
-        Some(name) => unix::SocketAddr::from_abstract_name(name),
-        None => unix::SocketAddr::from_pathname(&socket),
-    };
+    let address = PLATFORM.unix_address(&socket);
     let sent = address.and_then(|to| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &to));
     if let Err(error) = sent {
         tracing::warn!("NOTIFY_SOCKET {}: {error}", socket.display());

@@ -22,6 +22,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tenure_http::origin_check::OriginCheck;
 use tenure_http::web::set_page_headers;
+use tenure_platform::PLATFORM;
 use tenure_server::TourBody;
 use tenure_tour::book::{self, DEFAULT_ADDRESS, with_endpoint};
 use tenure_tour::{ActRun, GROUPS, Progress, Scene, Story, svg};
@@ -156,8 +157,7 @@ fn start(story: &'static Story) -> Response<TourBody> {
 
 /// Runs a tour story in a child process, and sends its output to `lines`.
 async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> anyhow::Result<()> {
-    // `/proc/self/exe` is the running program, even after an upgrade has replaced its file.
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = Command::new(PLATFORM.current_exe());
     command.arg0("tenure").args(["tour", story.name, "--events"]).process_group(0);
     // Pass only `PATH` and `TMPDIR`, because other variables may hold the secrets of a member.
     command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "TMPDIR"));
