@@ -168,6 +168,8 @@ pub(crate) struct RecoveredLog {
     /// The index and term of the entry just before the first one in the log.
     pub(crate) before: (u64, u64),
     pub(crate) entries: Vec<Entry>,
+    /// The entries up to this index may lack their data, which is only on disk.
+    pub(crate) unloaded: u64,
     /// The file and offset at which a torn write was truncated, if any.
     pub(crate) torn: Option<(String, u64)>,
 }
@@ -187,6 +189,14 @@ impl RecoveredLog {
     fn truncate(&mut self, from: u64) {
         let keep = from.saturating_sub(self.before.0 + 1) as usize;
         self.entries.truncate(keep);
+    }
+
+    /// Frees the data of the entries up to `index`, and with it the buffers of their segments.
+    fn unload(&mut self, index: u64) {
+        let first = self.entries.partition_point(|e| e.index <= self.unloaded);
+        for entry in self.entries[first..].iter_mut().take_while(|e| e.index <= index) {
+            (entry.data, entry.context, self.unloaded) = (Bytes::new(), Bytes::new(), entry.index);
+        }
     }
 
     /// Replays one record. Returns `None` if it is inconsistent with the preceding records.
@@ -269,7 +279,7 @@ impl Log {
         covered: u64,
     ) -> Result<(Self, RecoveredLog), OpenError> {
         let mut files = LogFiles::find(disk, identity)?;
-        let (recovered, segments, tail) = files.read(disk, identity)?;
+        let (recovered, segments, tail) = files.read(disk, identity, covered)?;
         files.check(&recovered, covered)?;
         files.free_disk_space(disk, 2 * sizes.growth())?;
         let mut log = Self::new(identity, sizes, files.next_id, &recovered);
@@ -280,7 +290,7 @@ impl Log {
 
     /// Reads the log of an existing directory without changing anything.
     pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity) -> Result<RecoveredLog, OpenError> {
-        LogFiles::find(disk, identity)?.read(disk, identity).map(|(recovered, ..)| recovered)
+        LogFiles::find(disk, identity)?.read(disk, identity, 0).map(|(recovered, ..)| recovered)
     }
 
     /// Creates a log with the given contents that has no segment yet.
@@ -317,7 +327,7 @@ impl Log {
         recovered: &RecoveredLog,
     ) -> Result<Vec<String>, OpenError> {
         let bytes: usize = recovered.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
-        if bytes <= COPY_WHOLE_BYTES {
+        if bytes <= COPY_WHOLE_BYTES && recovered.unloaded == 0 {
             let mut body = Vec::new();
             record::put_entries(&mut body, recovered.hard_state.commit, &recovered.entries);
             let whole = Record { kind: RecordKind::Entries, synced: 0, body: body.into() };
@@ -787,11 +797,13 @@ impl LogFiles {
         Ok(Self { chain, unused, torn, next_id: highest + 1 })
     }
 
-    /// Reads all segments. Also returns the trailing records that are not proven to be synced.
+    /// Reads all segments. Also returns the trailing records that are not proven to be synced. A
+    /// long log keeps only the data of the entries after `covered` in memory.
     fn read(
         &self,
         disk: &mut dyn Disk,
         identity: &Identity,
+        covered: u64,
     ) -> Result<(RecoveredLog, VecDeque<Segment>, Vec<Record>), OpenError> {
         let mut recovered = RecoveredLog::default();
         let mut segments = VecDeque::new();
@@ -804,6 +816,9 @@ impl LogFiles {
                 recovered.before = (header.first_index.saturating_sub(1), header.before_term);
             }
             let (segment, unproven) = read_segment(disk, identity, header, closed, &mut recovered)?;
+            if closed.is_some_and(|end| end as usize > COPY_WHOLE_BYTES) {
+                recovered.unload(covered);
+            }
             segments.push_back(segment);
             tail = unproven;
         }

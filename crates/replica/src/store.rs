@@ -77,6 +77,7 @@ impl Store {
             wants_snapshot: Cell::new(false),
         };
         store.append(log.entries);
+        store.trim(log.unloaded, 0);
         store
     }
 

@@ -128,7 +128,7 @@ const MAINTAIN_BUDGET: usize = 1_000;
 /// How many bytes of applied entries stay in memory, for replication to other members.
 const CACHE_BYTES: usize = 8 << 20;
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// A snapshot is due when the log has more segments than this, regardless of its size.
+/// A snapshot is due when the log of a small state has more segments than this, however short.
 const SEGMENTS_MAX: usize = 24;
 /// A request sent to a slow but reachable leader is abandoned after this many election timeouts.
 const SLOW_LEADER_TIMEOUTS: u64 = 5;
@@ -1250,8 +1250,12 @@ impl<D: Disk> Member<D> {
         if self.raft.store().wants_snapshot.take() {
             self.snapshots.wanted = true;
         }
-        let (is_due, free) = (self.log.segments() > SEGMENTS_MAX, self.space.free());
-        self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), is_due, self.config.snapshot_log_bytes, free);
+        let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
+        let interval = self.snapshots.interval(configured, self.machine.memory().used, free);
+        // The log reaches back two intervals, and grows while a snapshot is written.
+        let more_segments = 3 * (interval - configured) / self.config.segment_bytes;
+        let is_due = self.log.segments() > SEGMENTS_MAX + more_segments as usize;
+        self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), is_due, interval, free);
     }
 
     /// Removes the snapshots and log segments that are no longer needed.

@@ -27,6 +27,8 @@ const BLOCKS_PER_POLL: usize = 2;
 const KEPT: usize = 2;
 /// The free disk space that a new snapshot needs in addition to the size of the state.
 const SPARE_BYTES: u64 = 4 << 20;
+/// Above this size, a snapshot determines the interval until the next one.
+const LARGE_BYTES: u64 = 64 << 20;
 
 pub(super) struct Snapshots {
     /// The index and size of each snapshot file, oldest first.
@@ -59,6 +61,14 @@ impl Snapshots {
     /// The log index and file size of the newest snapshot; zeros if there is none.
     pub(super) fn newest(&self) -> (u64, u64) {
         self.files.last().copied().unwrap_or_default()
+    }
+
+    /// After how many bytes of log the next snapshot is due. For a large state, that is the size of
+    /// the last snapshot, so the bytes written for each request do not grow with the state. But the
+    /// log must leave the space for a snapshot of `state_bytes`.
+    pub(super) fn interval(&self, configured: u64, state_bytes: u64, free: u64) -> u64 {
+        let (_, last) = self.newest();
+        if last > LARGE_BYTES && free / 2 > state_bytes { configured.max(last) } else { configured }
     }
 
     /// Counts an expensive entry as a longer one, so that the replay after a restart stays short.
@@ -189,5 +199,18 @@ impl Snapshots {
             jobs.push(Job::Remove { name: snapshot::file(index) });
         }
         self.files.first().map(|(index, _)| *index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_interval_grows_with_the_state_while_the_disk_has_space() {
+        let interval = |mib: u64, free_mib: u64| {
+            Snapshots::new(vec![(1, mib << 20)], Vec::new(), 0).interval(64 << 20, mib << 20, free_mib << 20) >> 20
+        };
+        assert_eq!([interval(1, 9_000), interval(1_000, 9_000), interval(1_000, 1_900)], [64, 1_000, 64]);
     }
 }
