@@ -36,6 +36,7 @@ use super::{Member, SendFn};
 use crate::disk::Disk;
 use crate::effects::Alarm;
 use crate::fault::Fault;
+use crate::health::ProblemKind;
 use crate::identity::{self, DIVERGED_FILE};
 use std::collections::BTreeSet;
 use tenure_machine::{Index, MemberId, Txn};
@@ -124,9 +125,9 @@ impl<D: Disk> Member<D> {
             None if votes.values().min() != votes.values().max() => {
                 (self.comparison.stalemate, self.comparison.decided) = (Some(votes), None);
             }
-            // A voter that differed does not become absent by missing one round.
-            None if self.is_disputed() => {}
-            None => self.comparison.stalemate = None,
+            // Only a majority ends a stalemate. If the voter that differs has merely left, its
+            // return would commit the writes that were accepted meanwhile.
+            None => {}
         }
         None
     }
@@ -161,6 +162,14 @@ impl<D: Disk> Member<D> {
         });
         let all = reported.chain([(self.config.member, round.checksum)]);
         all.filter(|(id, _)| is_voter(self.raft.conf(), *id)).collect()
+    }
+
+    /// Whether writes must be refused. A member that has just started takes the word of its peers.
+    pub(super) fn is_in_stalemate(&self) -> bool {
+        let voters = self.links.connected.iter().filter(|(id, _)| is_voter(self.raft.conf(), **id));
+        let mut alarms = voters.filter_map(|(_, link)| link.stats.as_ref()).flat_map(|stats| &stats.alarms);
+        self.comparison.stalemate.is_some()
+            || self.comparison.confirmed == 0 && alarms.any(|(kind, _)| *kind == ProblemKind::StatesDiffer)
     }
 
     /// Whether the state of a connected voter differs from this member's.

@@ -1579,3 +1579,19 @@ fn the_last_member_gives_up_a_request_that_never_reached_the_former_leader() {
     assert_eq!(group.wait_for_completion(lost), Completion::Unknown);
     assert_eq!(group.member(last).status().voters, [MemberId(last)]);
 }
+
+#[test]
+fn a_stalemate_outlasts_the_restart_of_a_voter() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    group.crash(followers[1]);
+    group.corrupt(leader);
+    group.until("both refuse writes", |g| g.refuses_writes(leader) && g.refuses_writes(followers[0]));
+    group.crash(followers[0]);
+    for step in 0..500 {
+        if step == 50 {
+            group.start(followers[0]);
+        }
+        group.step();
+        assert!(group.member(leader).submit(put("b", b"2")).is_err(), "after {step} steps");
+    }
+}

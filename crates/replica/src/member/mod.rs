@@ -286,7 +286,7 @@ impl<D: Disk> Member<D> {
 
     fn check_request(&self, txn: &Txn, size: usize) -> Result<(), AdmissionError> {
         self.check_available()?;
-        if self.comparison.stalemate.is_some() && !allowed_in_stalemate(txn) {
+        if self.is_in_stalemate() && !allowed_in_stalemate(txn) {
             return Err(AdmissionError::StatesDiffer);
         }
         if size > self.config.max_request_bytes {
