@@ -1,7 +1,8 @@
 //! Decides from the latest syncs of the log whether a disk is slow.
 //!
 //! Most of them must be slow, so a single pause raises no alarm. An idle member syncs nothing, so
-//! after a slow sync it measures again, until the disk is known to be fast.
+//! it takes samples: often after a slow sync, and otherwise rarely. That also finds a disk that
+//! hangs or a directory that is gone before a client's write does.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,6 +13,8 @@ const SAMPLES: usize = 5;
 /// A measurement blocks the member, so the pause before it is this many times the last sync.
 const PAUSE_FACTOR: u32 = 5;
 const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The pause before a disk that was fast is measured again.
+const PAUSE_IF_FAST: Duration = Duration::from_secs(10);
 
 /// The latest syncs: when each ended, and how long it took.
 #[derive(Debug, Default)]
@@ -32,10 +35,11 @@ impl RecentSyncs {
         slow.iter().rev().nth(SAMPLES / 2).copied()
     }
 
-    /// Whether the disk may be slow, and should be measured again.
+    /// Whether the disk should be measured again.
     pub(crate) fn wants_sample(&self) -> bool {
         self.0.back().is_some_and(|(ended, took)| {
-            (*took >= SLOW || self.slow_median().is_some()) && ended.elapsed() >= PAUSE_MIN.max(*took * PAUSE_FACTOR)
+            let may_be_slow = *took >= SLOW || self.slow_median().is_some();
+            ended.elapsed() >= if may_be_slow { PAUSE_MIN.max(*took * PAUSE_FACTOR) } else { PAUSE_IF_FAST }
         })
     }
 }
@@ -53,6 +57,13 @@ mod tests {
         };
         let medians = [9_000, 1, 400, 300, 1, 1, 500].map(&mut after);
         assert_eq!(medians, [None, None, None, Some(300), Some(300), None, Some(300)]);
+    }
+
+    #[test]
+    fn even_a_fast_disk_is_measured_now_and_then() {
+        let mut syncs = RecentSyncs::default();
+        syncs.record(Instant::now().checked_sub(PAUSE_IF_FAST).unwrap(), Duration::ZERO);
+        assert!(syncs.wants_sample());
     }
 
     #[test]
