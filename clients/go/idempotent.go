@@ -214,7 +214,8 @@ func WrapServer(next http.Handler) http.Handler {
 		}
 		wrapped := &wrappedRequest{name: requestName(r), target: r.RequestURI, path: r.URL.Path}
 		ctx := context.WithValue(r.Context(), wrappedContextKey{}, wrapped)
-		if key, _ := keyOf(r.Method, keyHeader(r)); key == "" { // middleware may still set a key, such as a webhook's id
+		if key, _ := keyOf(r.Method, "Idempotency-Key", keyHeader(r)); key == "" {
+			// Middleware may still set a key, such as a webhook's id.
 			r = r.WithContext(ctx)
 		} else {
 			r = plainRequest(ctx, r)
@@ -375,10 +376,10 @@ func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // findKey is keyOf for the header or field that KeyFrom names. It leaves the body readable.
 func (m *middleware) findKey(r *http.Request) (string, *refusal) {
 	if m.keyFrom == "" {
-		return keyOf(r.Method, keyHeader(r))
+		return keyOf(r.Method, "Idempotency-Key", keyHeader(r))
 	}
 	if !strings.HasPrefix(m.keyFrom, "/") {
-		return keyOf(r.Method, r.Header.Values(m.keyFrom))
+		return keyOf(r.Method, m.keyFrom, r.Header.Values(m.keyFrom))
 	}
 	copied := copyBody(r, m.maxBody)
 	body, refusal := m.readBody(r, copied, wrappedOf(r))
@@ -387,9 +388,9 @@ func (m *middleware) findKey(r *http.Request) (string, *refusal) {
 	}
 	r.Body = io.NopCloser(bytes.NewReader(copied.bytes))
 	if field, ok := fieldIn(body, m.keyFrom); ok {
-		return keyOf(r.Method, []string{field})
+		return keyOf(r.Method, m.keyFrom, []string{field})
 	}
-	return keyOf(r.Method, nil)
+	return keyOf(r.Method, m.keyFrom, nil)
 }
 
 // serveOnce runs or replays a request that has a key, or returns why it does neither.
@@ -686,11 +687,12 @@ func keyHeader(r *http.Request) []string {
 }
 
 // keyOf returns the key among the given values, or "" if the request has none and needs none.
-func keyOf(method string, given []string) (string, *refusal) {
+// The values come from the header or field named source.
+func keyOf(method, source string, given []string) (string, *refusal) {
 	if len(given) == 0 {
 		if method == "POST" || method == "PATCH" {
 			return "", refuse(400, "key-missing", "new-key",
-				"this request needs an idempotency key: a new random one, and the same for each retry")
+				"this request needs an idempotency key in `"+source+"`: a new random one, and the same for each retry")
 		}
 		return "", nil
 	}

@@ -127,7 +127,7 @@ def test_an_expired_attempt_follows_on_death(tenure_server: testing.Server) -> N
 
 def test_a_missing_program_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_BINARY", "/missing/tenure")
-    with pytest.raises(tenure.Unavailable, match="pip install tenure-server"), testing.serve():
+    with pytest.raises(tenure.Unavailable, match="target/release on PATH"), testing.serve():
         pass
 
 

@@ -609,6 +609,7 @@ def test_only_a_success_ends_a_webhook_event(
         ({}, "caller"),
         ({"profile": "hook"}, "profile"),
         ({"profile": "webhook", "on_death": "ask"}, "on_death"),
+        ({"profile": "webhook", "retention": 2}, "retention"),
     ],
 )
 def test_wrong_options_fail_at_the_start(client: tenure.Client, given: Any, wrong: str) -> None:

@@ -184,6 +184,9 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
     on_death: (options.onDeath ?? "ask").toUpperCase(),
   };
+  if (settings.retention_ms < 60_000) {
+    throw new InvalidError(`retention: ${inspect(options.retention)} is too short: use at least a minute`);
+  }
   const waitMs = waitMillis(options.wait ?? { ms: DEFAULTS.wait_ms });
   interceptRequests(maxBody, options.key !== undefined);
 
@@ -286,7 +289,8 @@ async function nameOf<R>(
     return { status: 400, type: "key-malformed", detail, retry: "new-key" };
   };
   if (given === undefined) {
-    const detail = "this request needs an idempotency key: a new random one, and the same for each retry";
+    const where = typeof source === "function" ? "" : ` in \`${source || "Idempotency-Key"}\``;
+    const detail = `this request needs an idempotency key${where}: a new random one, and the same for each retry`;
     return { status: 400, type: "key-missing", detail, retry: "new-key" };
   }
   // Check `headersDistinct`, because `headers` joins duplicate headers into one value.

@@ -128,7 +128,7 @@ async function launch(): Promise<{ endpoint: string; kill: () => Promise<void> }
   child.stderr.on("data", (text) => (log += text));
   const endpoint = await new Promise<string>((resolve, reject) => {
     const fail = (reason: string) => reject(new TenureError("UNAVAILABLE", reason));
-    const hint = "run `npm install --save-dev tenure-server`, or set TENURE_BINARY to the program's path";
+    const hint = "put your Tenure clone's target/release on PATH, or the program in TENURE_BINARY";
     child.on("error", (error) => fail(`\`tenure\` cannot be started (${error.message}): ${hint}`));
     child.once("close", () => fail(`\`${binary} serve --dev\` has failed: ${log}`));
     child.stdout.on("data", (text) => (output += text).endsWith("\n") && resolve(output.trim()));

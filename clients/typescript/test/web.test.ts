@@ -838,6 +838,17 @@ test("a webhook can have its id in a header, and a final error", async () => {
   assert.throws(() => idempotent({ profile: "hook" as any }), InvalidError);
 });
 
+test("a retention below a minute fails at the start", () => {
+  assert.throws(() => idempotent({ caller: () => "ada", retention: "2s" }), /at least a minute/);
+  idempotent({ caller: () => "ada", retention: "60s" });
+});
+
+test("the response to a missing key names the header", async () => {
+  const protect = idempotent({ caller: () => "ada" });
+  const url = await listen((request, response) => protect(request, response, () => response.end()));
+  assert.match(await (await fetch(url, { method: "POST" })).text(), /in `Idempotency-Key`/);
+});
+
 test("a key that JSON.parse has rounded is refused", async () => {
   const url = await listen(express5().use(express5.json(), idempotent({ key: (request) => request.body.id })));
   assert.equal((await post(url, `{"id": ${2n ** 60n + 1n}}`)).summary, "500 failed");

@@ -24,7 +24,7 @@ def main() -> int:
     command = find_binary()
     if command is None:
         print(
-            "error: the command `tenure` is not installed: `pip install tenure-server`",
+            "error: `tenure` is not installed: put your Tenure clone's target/release on PATH",
             file=sys.stderr,
         )
         return 127

@@ -231,7 +231,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         default is the host name of the request, or the name of this program if that is an address.
         ttl: how soon others notice that a process has died during a request.
         wait: how many seconds a retry waits for the first request. After that, it gets 409.
-        retention: how many seconds a response is stored, or `math.inf`.
+        retention: how many seconds a response is stored: at least 60, or `math.inf`.
         key_retention: how many seconds the key is remembered, even after its response is gone.
         max_body: the largest request body in bytes. Larger ones get 413.
         on_death: what a retry gets if the outcome is unknown. `ask`, the default: it is refused,

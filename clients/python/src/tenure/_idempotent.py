@@ -65,7 +65,9 @@ FOREVER_MS = 3_155_760_000_000
 UNSAFE = ("POST", "PATCH")
 # The parameters in which FastAPI passes the request, and the result of the caller's dependency.
 REQUEST, CALLER = "tenure_request", "tenure_caller"
-KEY_MISSING = "this request needs an idempotency key: a new random one, and the same for each retry"
+KEY_MISSING = (
+    "this request needs an idempotency key{where}: a new random one, and the same for each retry"
+)
 BLOCKS_LOOP = (
     "a plain function with @idempotent was called on the event loop, and would block it forever: "
     "declare it with `async def`, or put @idempotent directly below the route"
@@ -117,8 +119,8 @@ class Rule:
             "key_retention_ms": round(min(key_retention * 1000, FOREVER_MS)),
             "on_death": self.on_death.upper(),
         }
-        if self.retention < 0:
-            raise Invalid(f"retention is {self.retention} s: it cannot be negative")
+        if self.retention < 60:
+            raise Invalid(f"retention is {self.retention} s: it must be at least 60")
         BodyCopy.limit = max(BodyCopy.limit, self.max_body)
         BodyCopy.has_custom_keys |= self.key is not None
         install()
@@ -331,9 +333,8 @@ class Call:
         if given is None:
             if request.method not in UNSAFE:
                 return None
-            is_named = isinstance(rule.key, str)
-            detail = f"this request needs a key in `{rule.key}`" if is_named else KEY_MISSING
-            return problem(400, "key-missing", "new-key", detail)
+            where = "" if callable(rule.key) else f" in `{rule.key or 'Idempotency-Key'}`"
+            return problem(400, "key-missing", "new-key", KEY_MISSING.format(where=where))
         caller = yield from self._read_caller(adapter, exchange)
         try:
             key = key_in(str(given))

@@ -119,7 +119,7 @@ def serve() -> Iterator[Server]:
 def _process() -> Iterator[str]:
     """Runs a server, and returns its address."""
     binary = os.environ.get("TENURE_BINARY") or find_binary()
-    hint = "run `pip install tenure-server`, or set TENURE_BINARY to the program's path"
+    hint = "put your Tenure clone's target/release on PATH, or the program in TENURE_BINARY"
     if binary is None:
         raise Unavailable(f"the program `tenure` is not installed: {hint}")
     # If this process is killed, the pipe closes, and the server removes its directory.
