@@ -25,6 +25,8 @@ from pygments.util import ClassNotFound
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 HOME = "docs/README.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
+# These pages mention nearly every term, so the search would rank them above the guides.
+DEMOTED = ("docs/record.md", "CHANGELOG.md", "docs/reference/")
 
 
 def parser():
@@ -107,6 +109,8 @@ def on_files(files, config):
 
 def on_page_markdown(_, page, **__):
     COMMONMARK.page = page.file.src_uri
+    if page.file.src_uri.startswith(DEMOTED):
+        page.meta.setdefault("search", {})["boost"] = 0.01
 
 
 def highlight(token):
@@ -145,6 +149,8 @@ class CommonMark(markdown.Extension):
             it.text, it.tail = (part and part.translate(restore) for part in (it.text, it.tail))
             if it.tag == "td" and len("".join(it.itertext())) > 50:
                 it.set("data-prose", "")
+            if it.tag == "img":
+                it.set("tabindex", "0")  # style.css enlarges the focused image.
             if it.tag == "a" and (path := resolve(self.page, it.get("href"))):
                 relative = posixpath.relpath(page_of(path), posixpath.dirname(self.page) or ".")
                 it.set("href", re.sub("^[^#]*", relative, it.get("href")))
