@@ -268,9 +268,9 @@ const ROWS_MAX = 10_000;
  * Reads all pages of a list. If it stops at a limit, `more` is not empty. With a filter, a page may
  * be empty even if others follow.
  */
-export async function all(resource, { after = "", ...fields }, name = resource) {
+export async function all(resource, { after = "", ...fields }, name = resource, pagesMax = PAGES_MAX) {
   const found = { rows: [], more: after };
-  for (let pages = 0; pages < PAGES_MAX && found.rows.length < ROWS_MAX; pages += 1) {
+  for (let pages = 0; pages < pagesMax && found.rows.length < ROWS_MAX; pages += 1) {
     const reply = await list(resource, {
       ...fields,
       limit: 1_000,

@@ -168,19 +168,31 @@ function parseRecordName(name) {
 }
 
 const SCOPES_MAX = 20;
+/** Pages per scope in a prefix search. Each page may read up to 16 record files from disk. */
+const SEARCH_PAGES_MAX = 2;
+
+/** A list may contain a record twice. */
+const distinct = records => [...new Map(records.map(record => [recordName(record), record])).values()];
 
 /**
  * Lists records. The server can only filter the keys of one scope. So if there are too many to
  * read, a prefix applies to the scopes of the first records, and to records without a scope.
+ * That search may stop early, so the prefix is also looked up as a whole key in those scopes.
  * `known` has the first records, if the caller has read them.
  */
 export async function listRecords(prefix, known) {
   const first = known ?? (await all("idempotency", { all_scopes: true }, "records"));
-  if (!prefix) return first;
-  if (!first.more) return { rows: first.rows.filter(record => record.key.startsWith(prefix)) };
+  if (!prefix) return { ...first, rows: distinct(first.rows) };
+  if (!first.more) return { rows: distinct(first.rows.filter(record => record.key.startsWith(prefix))) };
   const scopes = [...new Set(["", ...first.rows.map(record => record.scope)])].slice(0, SCOPES_MAX);
-  const found = await Promise.all(scopes.map(scope => all("idempotency", { scope, prefix }, "records")));
-  return { rows: found.flatMap(one => one.rows), more: first.more };
+  const ids = scopes.map(scope => ({ scope, key: prefix }));
+  const [replies, ...found] = await Promise.all([
+    batch("idempotency:get", ids),
+    ...scopes.map(scope => all("idempotency", { scope, prefix }, "records", SEARCH_PAGES_MAX)),
+  ]);
+  const exact = replies.flatMap(reply => reply.record ?? []);
+  const listed = [first, ...found].flatMap(one => one.rows).filter(record => record.key.startsWith(prefix));
+  return { rows: distinct([...listed, ...exact]), more: first.more };
 }
 
 function recordActions(records, selection) {
@@ -273,8 +285,10 @@ export function secret(text, bytes, label = "value") {
   );
 }
 
-const result = ({ body, body_bytes: bytes, not_retained: lost }) =>
-  lost ? `${size(lost.size)}, not stored` : secret(body, bytes, "result");
+function result({ body, body_bytes: bytes, not_retained: lost }) {
+  if (!lost) return secret(body, bytes, "result");
+  return Number(lost.size) ? `${size(lost.size)}, not stored` : "not stored";
+}
 
 const once = {
   title: "Done once",

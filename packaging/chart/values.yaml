@@ -36,7 +36,8 @@ settings: {}
   # memory-hard-limit: 2GiB
 
 storage:
-  # The volume of one member: four times the size of the state, plus 1 GiB.
+  # The volume of one member: eight times the size of the state, plus 1 GiB, plus the record files,
+  # which hold finished idempotency records. See docs/operating/sizing.md.
   size: 20Gi
   className: null
 
@@ -57,7 +58,7 @@ backup:
   schedule: "0 3 * * *"
   # How many backups to keep. An old one is deleted only after a new one is complete.
   rotate: 7
-  # The volume for the backups. Each of them is about as large as the state.
+  # The volume for the backups. Each of them is about as large as the state plus the record files.
   size: 10Gi
   # An existing volume claim. By default the chart creates one, and never deletes it.
   claim: ""

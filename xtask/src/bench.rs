@@ -9,6 +9,7 @@ pub(crate) const BENCH: Suite =
     suite("bench", &[GO], "", |t, args| measure(t, "compare --etcd", &[&[tools::etcd(t)?.as_str()], args].concat()));
 
 pub(crate) const PROOFS: &[Suite] = &[
+    suite("records", &[], "", |t, args| measure(t, "records", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
     suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),
     BENCH.named("speed/member").with_args("--only empty,put,get"),

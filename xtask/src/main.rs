@@ -68,6 +68,7 @@ Proofs:
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   speed             measures Tenure beside nginx, the clients of Redis, and etcd
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
+  records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
   fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`

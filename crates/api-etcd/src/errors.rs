@@ -139,8 +139,8 @@ pub fn from_request_error(failure: &RequestError) -> Status {
         RequestError::Denied(refusal) => return from_denial(refusal),
         RequestError::Refused(refusal) => match refusal {
             AdmissionError::Overloaded => TOO_MANY_REQUESTS,
-            AdmissionError::NoQuorum => NO_LEADER,
-            AdmissionError::Memory(_) | AdmissionError::DiskFull => NO_SPACE,
+            AdmissionError::NoQuorum | AdmissionError::ResultUnavailable => NO_LEADER,
+            AdmissionError::Memory(_) | AdmissionError::DiskFull | AdmissionError::DiskFullForRecords => NO_SPACE,
             AdmissionError::TooExpensive(rejection) => return from_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
             // Unreachable in practice: even the oldest state machine behaviour version supports all

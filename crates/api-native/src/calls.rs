@@ -15,7 +15,7 @@ use crate::errors::{self, CallKind};
 use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use crate::{
     ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit, check_rate_limit, header_of,
-    into_status, invalid_field, mount_planned, namespace, registry, request_id, schedules, to_error,
+    into_status, invalid_field, mount_planned, namespace, records, registry, request_id, schedules, to_error,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -121,14 +121,15 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
             _ => None,
         };
         let found = with_query_context(view, namespace, |state| request.run(state));
-        Ok((found, header_of(view, consistency).unwrap_or_default(), permit))
+        Ok((request, found, header_of(view, consistency).unwrap_or_default(), permit))
     });
-    let (found, header, permit): (_, v1::Header, _) = found.await?.map_err(errors::limit_exceeded)?;
+    let (request, found, header, permit): (_, _, v1::Header, _) = found.await?.map_err(errors::limit_exceeded)?;
     let mut found = found.map_err(|rule_error| {
         let mut refused = to_error(rule_error);
         refused.outcome = v1::Outcome::None.into();
         refused
     })?;
+    records::add_archived(context, namespace, request, &mut found).await?;
     let locks = match &mut found {
         QueryReply::LockGet(reply) => reply.lock.as_mut_slice(),
         QueryReply::LockList(reply) => &mut reply.locks,

@@ -273,11 +273,16 @@ pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::
         RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => ("RATE_LIMITED", None),
         RequestError::Stopping
         | RequestError::Unknown
-        | RequestError::Refused(AdmissionError::Stopping | AdmissionError::NoQuorum | AdmissionError::StatesDiffer) => {
-            ("NO_QUORUM", None)
-        }
+        | RequestError::Refused(
+            AdmissionError::Stopping
+            | AdmissionError::NoQuorum
+            | AdmissionError::StatesDiffer
+            | AdmissionError::ResultUnavailable,
+        ) => ("NO_QUORUM", None),
         RequestError::Refused(AdmissionError::Memory(_)) => ("QUOTA", Some("--memory-hard-limit")),
-        RequestError::Refused(AdmissionError::DiskFull) => ("QUOTA", Some("--disk-reserve")),
+        RequestError::Refused(AdmissionError::DiskFull | AdmissionError::DiskFullForRecords) => {
+            ("QUOTA", Some("--disk-reserve"))
+        }
         RequestError::Refused(AdmissionError::NotYet { .. }) => ("INVALID", None),
         RequestError::Refused(AdmissionError::TooLarge { .. }) => ("TOO_LARGE", Some("--max-request-bytes")),
     };
@@ -351,8 +356,7 @@ pub(crate) fn conflict_not_retained() -> v1::Error {
 
 /// The error for the retry of a call that succeeded, if its response was not retained.
 pub(crate) fn not_retained() -> v1::Error {
-    let reason =
-        "this call was carried out before, but its response was not kept: it was too large, or memory was short";
+    let reason = "this call was carried out, but its response was not kept: it was too large, memory was short, or a stored result is lost";
     let mut e = error("TOO_LARGE", reason.to_owned(), CallKind::Change);
     e.outcome = v1::Outcome::Applied.into();
     add_fact(&mut e, "result_not_retained", true);

@@ -16,6 +16,7 @@ pub mod errors;
 pub(crate) mod kv;
 pub mod members;
 pub(crate) mod pipeline;
+mod records;
 mod registry;
 mod render;
 mod schedules;

@@ -1,17 +1,18 @@
-//! Backups: streams a new snapshot file of this member.
+//! Backups: streams a new snapshot file of this member, and its record files.
 //!
 //! The snapshot has the state at one log index. It includes every change that was acknowledged
 //! before the call, unless the caller set `stale`. Writes continue meanwhile. A slow caller only
 //! costs one open file and a few chunks, which are charged to the memory budget.
 //!
-//! The server does not verify the file, which the disk may have corrupted. The caller can verify
-//! its checksums.
+//! The server does not verify the snapshot, which the disk may have corrupted. The caller can
+//! verify its checksums. Record files are verified, and repaired if necessary.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
+use tenure_replica::backup_part;
 use tenure_runtime::call::{Incoming, Outgoing, Status, frame_message};
 use tenure_runtime::snapshot::{run_blocking, take_snapshot, unreadable};
 use tenure_runtime::{Consistency, Context};
@@ -31,20 +32,34 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request = v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
-    query(&context, Consistency::stale_if(request.stale), |_| ()).await.map_err(into_status)?;
-    let (index, mut file, total_bytes) = take_snapshot(&context, failed).await?;
-    let (mut remaining, mut first) = (total_bytes, true);
-    while remaining > 0 || first {
-        let (back, chunk) = read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
+    let consistency = Consistency::stale_if(request.stale);
+    let _pin = query(&context, consistency, |view| view.member.pin_record_files()).await.map_err(into_status)?;
+    let (mut index, mut file, mut remaining) = take_snapshot(&context, failed).await?;
+    let files = query(&context, Consistency::Stale, |view| view.member.record_file_ids()).await.map_err(into_status)?;
+    let mut total_bytes = remaining;
+    while remaining > 0 {
+        let (back, bytes) = read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
         file = back;
-        remaining -= chunk.len() as u64;
-        let (index, total_bytes) = if std::mem::take(&mut first) { (index, total_bytes) } else { (0, 0) };
-        let message = v1::SnapshotSaveReply { index, total_bytes, bytes: chunk };
-        let mut framed = BytesMut::new();
-        frame_message(&message, &mut framed);
-        outgoing.send_chunk(framed.freeze()).await?;
+        remaining -= bytes.len() as u64;
+        send(&outgoing, v1::SnapshotSaveReply { index: std::mem::take(&mut index), bytes, total_bytes: 0 }).await?;
     }
-    Ok(())
+    for &id in &files {
+        let records = context.read_records(id, None, consistency).await.map_err(failed)?;
+        let mut part = Bytes::from(run_blocking(move || Ok(backup_part(id, &records))).await.map_err(unreadable)?);
+        total_bytes += part.len() as u64;
+        while !part.is_empty() {
+            let bytes = part.split_to(part.len().min(CHUNK_BYTES));
+            send(&outgoing, v1::SnapshotSaveReply { bytes, ..Default::default() }).await?;
+        }
+    }
+    let bytes = if files.is_empty() { Bytes::new() } else { backup_part(0, &[]).into() };
+    send(&outgoing, v1::SnapshotSaveReply { index: 0, total_bytes: total_bytes + bytes.len() as u64, bytes }).await
+}
+
+async fn send(outgoing: &Outgoing, message: v1::SnapshotSaveReply) -> Result<(), Status> {
+    let mut framed = BytesMut::new();
+    frame_message(&message, &mut framed);
+    outgoing.send_chunk(framed.freeze()).await
 }
 
 async fn read(mut file: File, len: usize) -> io::Result<(File, Bytes)> {

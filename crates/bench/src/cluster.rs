@@ -263,7 +263,7 @@ async fn count(endpoint: &str) -> Result<i64> {
 const LEADER_CHANGES: &str = "etcd_server_leader_changes_seen_total";
 
 /// Fetches a page over plain HTTP and returns its body.
-async fn page(endpoint: &str, path: &str) -> Result<String> {
+pub(crate) async fn page(endpoint: &str, path: &str) -> Result<String> {
     let mut socket = TcpStream::connect(endpoint).await?;
     // With HTTP/1.0 the page ends with the connection and is not chunked.
     socket.write_all(format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n").as_bytes()).await?;
@@ -275,7 +275,7 @@ async fn page(endpoint: &str, path: &str) -> Result<String> {
 }
 
 /// The value of a metric without labels.
-fn metric(page: &str, name: &str) -> Result<f64> {
+pub(crate) fn metric(page: &str, name: &str) -> Result<f64> {
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(value.with_context(|| format!("no metric {name}"))?.trim().parse()?)
 }

@@ -25,6 +25,7 @@ mod member;
 mod native;
 mod one;
 mod peers;
+mod records;
 mod rpc;
 mod table;
 mod three;
@@ -57,6 +58,8 @@ enum Command {
     /// Measure our clients for other languages against their Redis clients, and print a Markdown
     /// table
     Languages(languages::LanguagesArgs),
+    /// Measure millions of idempotency records on disk, and print a Markdown table
+    Records(records::RecordsArgs),
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -158,6 +161,7 @@ async fn main() -> Result<()> {
         Command::Gate(args) => gate::run(args).await,
         Command::Access(args) => access::run(args).await,
         Command::Languages(args) => languages::run(args).await,
+        Command::Records(args) => records::run(args).await,
     }
 }
 

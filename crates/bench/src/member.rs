@@ -125,6 +125,10 @@ impl Member {
         &self.address
     }
 
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.directory.path().join("data")
+    }
+
     pub(crate) fn rss_mib(&self) -> Result<f64> {
         rss_mib(self.pid())
     }

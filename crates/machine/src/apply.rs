@@ -37,7 +37,7 @@ use crate::tables::members;
 use crate::tables::permissions::AccessChanges;
 use crate::tables::requests::{Lookup, forgotten_with_session, too_many_retries};
 use crate::tables::schema::{AccessMode, LOCKS};
-use crate::tables::schema::{LockEventKind, ObjectKey};
+use crate::tables::schema::{LockEventKind, ObjectKey, RecordFile, Stored as _};
 use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
@@ -134,6 +134,8 @@ impl Machine {
         out.changes.clear();
         out.replies.clear();
         out.sessions.clear();
+        out.archived.clear();
+        out.changed_files.clear();
         out.work = 0;
         self.check_entry(at, &batch)?;
         self.position = at;
@@ -152,6 +154,12 @@ impl Machine {
                 && out.is_awaited(ticket)
             {
                 out.replies.push((ticket, reply));
+            }
+            if self.is_archiving_due(txn.namespace) {
+                self.system_commit(out, |commit| {
+                    commit.archive_records(txn.namespace);
+                    Ok(())
+                });
             }
         }
         if access != (self.access_revision(), self.access_mode()) {
@@ -260,7 +268,8 @@ impl Machine {
         for _ in 0..DUE_PER_ENTRY {
             let Some(key) = self.objects.first_due(self.stamp, self.age(), self.wall) else { return };
             self.system_commit(out, |commit| commit.object_due(&key));
-            if out.work > self.work_portion() {
+            // One record file is as much work as a thousand other objects.
+            if out.work > self.work_portion() || key.kind() == RecordFile::KIND {
                 break;
             }
         }

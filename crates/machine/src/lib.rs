@@ -48,9 +48,11 @@ pub use metrics::{BEGIN_OUTCOMES, FENCED_KINDS, MachineMetrics, WAIT_BOUNDS_MS, 
 pub use query::{Counts, Overload};
 pub use restore::revision_at;
 pub use rules::access::checks::{NameSet, PrincipalRef};
+pub use rules::archive::{FILE_RECORDS_MAX, FinishedRecord, RecordRef};
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};
 pub use rules::consul::reads::{NodeEntry, ServiceEntry};
 pub use rules::counters::SEQUENCE_MAX;
+pub use rules::idempotency::file_of_page;
 pub use rules::pages::page_limit;
 pub use rules::queues::reads::JobCounts;
 pub use rules::quota::Usage;
@@ -71,8 +73,8 @@ pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{
     Access, AccessMode, CheckDeadline, Config, ConfigCandidate, ConfigSchema, ConfigVersion, Counter, Health, Hold,
     HoldState, IdempotencyRecord, Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents,
-    Namespace, Object, Permission, Pool, Queue, ROOT, RecordState, Role, SESSIONS, Schedule, Sequence, Service, Stored,
-    TickFailure, User, is_busy, kind_of,
+    NameHash, Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role, SESSIONS, Schedule,
+    Sequence, Service, Stored, TickFailure, User, is_busy, kind_of,
 };
 pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};
 #[cfg(debug_assertions)]

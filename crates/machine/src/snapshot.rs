@@ -217,8 +217,10 @@ impl Default for SnapshotLoader {
 
 impl SnapshotLoader {
     pub fn new() -> Self {
+        let mut machine = Machine::new();
+        machine.objects.indexes.records.is_loading = true;
         Self {
-            machine: Machine::new(),
+            machine,
             section: None,
             compacted: Revision(0),
             cuts: Vec::new(),
@@ -264,6 +266,7 @@ impl SnapshotLoader {
         m.busy_ring = ChangeRing::busy(m.revision.next());
         m.marks = CompactionMarks::load(self.marks);
         m.requests.finish_load();
+        m.objects.indexes.records.finish_load();
         attach_keys(&mut m)?;
         check_links(&m)?;
         Ok(m)

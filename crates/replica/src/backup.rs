@@ -1,6 +1,12 @@
 //! Backups: reads a snapshot file outside of any data directory, and makes a directory for a new
 //! member from it.
 //!
+//! # Layout
+//!
+//! A snapshot file. If there are record files, a part for each follows, and then an empty part with
+//! the id zero. A part has a CRC32C over its rest (u32), the id (u64), a length (u32), and the
+//! file.
+//!
 //! # Restoring
 //!
 //! The restored member forms a single-member cluster, and serves the backup's state at
@@ -19,11 +25,14 @@ use crate::disk::{Disk, rename_synced};
 use crate::fault::{IoContext, OpenError};
 use crate::identity::Identity;
 use crate::log::{Log, SegmentSizes};
+use crate::record_file;
 use crate::snapshot::{self, LoadError, SnapshotMeta};
+use bytes::{Buf as _, BufMut as _};
 use raft::eraftpb::ConfState;
 use sha2::Digest as _;
+use std::collections::BTreeMap;
 use std::{fmt, io};
-use tenure_machine::{Index, Machine, MemberId, Position, Rejection, Revision, Term};
+use tenure_machine::{FinishedRecord, Index, Machine, MemberId, Position, Rejection, Revision, Term};
 
 /// The same segment sizes as in `Config::alone`.
 const SIZES: SegmentSizes = SegmentSizes { first_segment: 1 << 20, segment: 16 << 20 };
@@ -39,6 +48,52 @@ pub struct Backup {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub machine: Machine,
+    /// The offset and the length of each record file in the backup. `None` for a bare snapshot.
+    pub record_files: Option<BTreeMap<u64, (u64, usize)>>,
+}
+
+/// Returns the bytes of the record file with an id, or none if it is missing.
+pub type RecordSource = Box<dyn FnMut(u64) -> io::Result<Vec<u8>> + Send>;
+
+const PART_HEAD_BYTES: usize = 16;
+
+/// Encodes a record file as a part of a backup. The id zero makes the last part.
+pub fn backup_part(file: u64, records: &[FinishedRecord]) -> Vec<u8> {
+    let bytes = if file == 0 { Vec::new() } else { record_file::encode(records) };
+    let mut part = vec![0; 4];
+    part.put_u64_le(file);
+    part.put_u32_le(bytes.len() as u32);
+    part.extend_from_slice(&bytes);
+    let crc = crc32c::crc32c(&part[4..]);
+    part[..4].copy_from_slice(&crc.to_le_bytes());
+    part
+}
+
+/// Checks the parts from `offset` to the end of the backup, and returns where each file is.
+fn read_parts(disk: &mut dyn Disk, name: &str, mut offset: u64) -> Result<BTreeMap<u64, (u64, usize)>, LoadError> {
+    let (mut files, end) = (BTreeMap::new(), disk.len(name).map_err(LoadError::Io)?);
+    loop {
+        let damaged = move |reason: &str| Err(LoadError::Damaged { offset, reason: reason.to_owned() });
+        let head = disk.read(name, offset, PART_HEAD_BYTES).map_err(LoadError::Io)?;
+        let Some(mut fields) = head.get(..PART_HEAD_BYTES) else { return damaged("the last part is missing") };
+        let (crc, file, len) = (fields.get_u32_le(), fields.get_u64_le(), fields.get_u32_le() as usize);
+        let start = offset + PART_HEAD_BYTES as u64;
+        let bytes = disk.read(name, start, len.min(record_file::FILE_BYTES_MAX)).map_err(LoadError::Io)?;
+        if bytes.len() != len || crc32c::crc32c_append(crc32c::crc32c(&head[4..]), &bytes) != crc {
+            return damaged("the checksum of this part is wrong");
+        }
+        offset = start + len as u64;
+        match file {
+            0 if offset == end => return Ok(files),
+            0 => return damaged("something follows the last part"),
+            _ => files.insert(file, (start, len)),
+        };
+    }
+}
+
+/// How many archived records of the state are missing in `source`.
+pub fn count_lost_results(machine: &Machine, source: &mut RecordSource) -> io::Result<usize> {
+    machine.record_files().map(|(id, index)| Ok(index.count_missing(&record_file::decode(&source(id)?), None))).sum()
 }
 
 /// The identity and first revision of the member that a restore creates.
@@ -130,17 +185,20 @@ impl Backup {
     pub fn read(disk: &mut dyn Disk, file: &str) -> Result<Self, BackupError> {
         let unreadable = |error| BackupError::Unreadable { file: file.to_owned(), error };
         let bytes = disk.len(file).map_err(unreadable)?;
-        let (meta, machine) = snapshot::load(disk, file).map_err(|error| from_load_error(file, error))?;
+        let (meta, machine, end) = snapshot::load_prefix(disk, file).map_err(|error| from_load_error(file, error))?;
+        let record_files = end.map(|end| read_parts(disk, file, end)).transpose();
+        let record_files = record_files.map_err(|error| from_load_error(file, error))?;
         let digest = digest(disk, file, bytes).map_err(unreadable)?;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let (voters, learners) = (ids(&meta.conf.1.voters), ids(&meta.conf.1.learners));
-        Ok(Self { bytes, digest, position: machine.position(), voters, learners, machine })
+        Ok(Self { bytes, digest, position: machine.position(), voters, learners, machine, record_files })
     }
 
     /// Creates the data directory of a single-member cluster from the state of a backup, in any
     /// format. Returns the position where its log begins.
     pub fn restore(
         mut machine: Machine,
+        mut records: Option<RecordSource>,
         directory: &mut dyn Disk,
         restore: &RestoreOptions,
     ) -> Result<Position, BackupError> {
@@ -152,7 +210,14 @@ impl Backup {
             BackupError::Refused { reason }
         })?;
         assert_eq!(machine.position(), position, "the log continues where the state ends");
-        create_from_import(directory, &mut machine, restore)?;
+        check_empty(directory)?;
+        for (id, _) in machine.record_files() {
+            let Some(source) = &mut records else { break };
+            let copied =
+                source(id).and_then(|bytes| record_file::write(directory, id, &record_file::decode(&bytes), true));
+            copied.during("copy", &record_file::name(id)).map_err(|error| BackupError::Directory(error.into()))?;
+        }
+        write_directory(directory, &mut machine, restore).map_err(BackupError::Directory)?;
         Ok(position)
     }
 }
@@ -164,11 +229,13 @@ pub fn create_from_import(
     machine: &mut Machine,
     restore: &RestoreOptions,
 ) -> Result<(), BackupError> {
+    check_empty(directory)?;
+    write_directory(directory, machine, restore).map_err(BackupError::Directory)
+}
+
+fn check_empty(directory: &mut dyn Disk) -> Result<(), BackupError> {
     let names = directory.list().map_err(|error| BackupError::Unreadable { file: ".".to_owned(), error })?;
-    match names.into_iter().next() {
-        Some(file) => Err(BackupError::NotEmpty { file }),
-        None => write_directory(directory, machine, restore).map_err(BackupError::Directory),
-    }
+    names.into_iter().next().map_or(Ok(()), |file| Err(BackupError::NotEmpty { file }))
 }
 
 fn digest(disk: &mut dyn Disk, file: &str, bytes: u64) -> io::Result<[u8; 32]> {
@@ -334,7 +401,7 @@ mod tests {
         );
         let issuer = backup.machine.issuer();
         let mut directory = MemoryDisk::new();
-        let position = Backup::restore(backup.machine, &mut directory, &restore(1 << 40, None)).unwrap();
+        let position = Backup::restore(backup.machine, None, &mut directory, &restore(1 << 40, None)).unwrap();
         assert!(position.index.0 >= 1 << 40);
         let mut tokens = vec![token];
         for round in 0..3u64 {
@@ -363,8 +430,13 @@ mod tests {
         for moment in [1_700_000_000_000, 1_700_000_000_001] {
             let mut directory = MemoryDisk::new();
             let revision = revision_at(moment).0;
-            Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, &mut directory, &restore(revision, None))
-                .unwrap();
+            Backup::restore(
+                Backup::read(&mut disk, &file).unwrap().machine,
+                None,
+                &mut directory,
+                &restore(revision, None),
+            )
+            .unwrap();
             let mut new = SingleMember::start(directory, 2);
             new.open_session(10);
             given.extend((0..100).map(|i| new.lock(&format!("l{i}"), 10)));
@@ -372,7 +444,7 @@ mod tests {
         assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
         let mut directory = MemoryDisk::new();
         let clone = restore(revision_at(1_700_000_000_002).0, Some((77, [8; 16])));
-        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, &mut directory, &clone).unwrap();
+        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, None, &mut directory, &clone).unwrap();
         let new = SingleMember::start(directory, 2);
         assert_eq!((new.member.machine().cluster(), new.member.machine().issuer()), (77, [8; 16]));
     }
@@ -384,12 +456,12 @@ mod tests {
         let mut directory = MemoryDisk::new();
         let low = backup(&mut disk).unwrap().machine.revision().0;
         let error =
-            Backup::restore(backup(&mut disk).unwrap().machine, &mut directory, &restore(low, None)).unwrap_err();
+            Backup::restore(backup(&mut disk).unwrap().machine, None, &mut directory, &restore(low, None)).unwrap_err();
         assert!(matches!(&error, BackupError::Refused { reason } if reason.contains("above")), "{error}");
         assert!(directory.names().is_empty());
         directory.create("notes", 0).unwrap();
-        let error =
-            Backup::restore(backup(&mut disk).unwrap().machine, &mut directory, &restore(1 << 40, None)).unwrap_err();
+        let error = Backup::restore(backup(&mut disk).unwrap().machine, None, &mut directory, &restore(1 << 40, None))
+            .unwrap_err();
         assert!(matches!(&error, BackupError::NotEmpty { file } if file == "notes"), "{error}");
         let len = disk.edit(&file, |b| b.len()).unwrap();
         for at in [0, 30, len / 2, len - 1] {
@@ -407,7 +479,8 @@ mod tests {
     fn no_member_starts_from_an_interrupted_restore() {
         let (mut disk, file, _) = saved();
         let mut whole = MemoryDisk::new();
-        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, &mut whole, &restore(1 << 40, None)).unwrap();
+        Backup::restore(Backup::read(&mut disk, &file).unwrap().machine, None, &mut whole, &restore(1 << 40, None))
+            .unwrap();
         let without = whole.copy();
         without.clone().remove("identity").unwrap();
         let config = || Config::alone(MemberId(2), "n0", 1, [7; 32]);

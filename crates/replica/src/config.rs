@@ -98,6 +98,7 @@ pub enum Sabotage {
     LocalFlagInApply,
     ApplyTwice,
     ForgetVote,
+    SkipRecordSync,
 }
 
 /// How much key history to keep: versions younger than `keep_ms` or among the newest

@@ -100,13 +100,21 @@ mod tests {
         files: BTreeMap<String, File>,
         capacity: u64,
         fail_syncs: bool,
+        unreadable: Option<String>,
         syncs: u64,
         writes: u64,
     }
 
     impl Default for MemoryFiles {
         fn default() -> Self {
-            Self { files: BTreeMap::new(), capacity: u64::MAX, fail_syncs: false, syncs: 0, writes: 0 }
+            Self {
+                files: BTreeMap::new(),
+                capacity: u64::MAX,
+                fail_syncs: false,
+                unreadable: None,
+                syncs: 0,
+                writes: 0,
+            }
         }
     }
 
@@ -185,6 +193,10 @@ mod tests {
             self.directory().files.get_mut(name).map(|f| edit(&mut f.data))
         }
 
+        pub(crate) fn fail_reads(&self, name: Option<String>) {
+            self.directory().unreadable = name;
+        }
+
         pub(crate) fn names(&self) -> Vec<String> {
             self.directory().files.keys().cloned().collect()
         }
@@ -211,6 +223,9 @@ mod tests {
 
         fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
             let mut directory = self.directory();
+            if directory.unreadable.as_deref() == Some(name) {
+                return Err(io::Error::other("a bad sector"));
+            }
             let data = &directory.file(name)?.data;
             let start = data.len().min(offset as usize);
             Ok(data[start..data.len().min(start.saturating_add(len))].to_vec())

@@ -5,8 +5,8 @@ use crate::job::Job;
 use crate::peer::PeerStats;
 use std::fmt;
 use tenure_machine::{
-    Change, MemberId, MemberRecord, MemoryLevel, Overload, Rejection, Reply, SessionId, SessionToken, Ticket,
-    format_size as size,
+    Change, FinishedRecord, MemberId, MemberRecord, MemoryLevel, Overload, Rejection, Reply, SessionId, SessionToken,
+    Ticket, format_size as size,
 };
 
 /// The results of one poll. The driver must deliver the changes to watchers before it sends the
@@ -48,6 +48,11 @@ pub enum Completion {
     /// acknowledged before the read arrived.
     ReadReady,
     Renewed(Result<Renewal, Rejection>),
+    /// The result of `Member::read_records`. Unless it is final, a later try may find more.
+    Records {
+        records: Vec<FinishedRecord>,
+        is_final: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +74,10 @@ pub enum AdmissionError {
     /// it with the same message.
     TooExpensive(Box<Rejection>),
     DiskFull,
+    /// The disk still has space for everything but new idempotency records.
+    DiskFullForRecords,
+    /// The request replays a result that this member cannot read, or fetch from a peer, right now.
+    ResultUnavailable,
     /// The states of the voters differ, and none has a majority.
     StatesDiffer,
     TooLarge {
@@ -91,6 +100,14 @@ impl fmt::Display for AdmissionError {
             Self::Memory(overload) => write!(f, "{overload}"),
             Self::TooExpensive(rejection) => write!(f, "{rejection}"),
             Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
+            Self::DiskFullForRecords => write!(
+                f,
+                "the disk is too full for new idempotency records: enlarge it, or delete records; replays and all other requests still work"
+            ),
+            Self::ResultUnavailable => write!(
+                f,
+                "a stored result is missing or damaged on this member, and no other member has supplied it yet: try again, and see `tenure status`"
+            ),
             Self::StatesDiffer => write!(
                 f,
                 "writes are refused, because no majority of the members has the same state: see `tenure status`, and choose a state with `tenure member keep NAME`"
@@ -123,6 +140,10 @@ pub enum Alarm {
     Memory { level: MemoryLevel, used: u64, limit: u64, largest: String, full_in_s: Option<u64> },
     /// The table of remembered requests is full, so most requests with a new id are refused.
     RequestIdsFull { limit: u64 },
+    /// New idempotency records are refused, because less than `reserve` is free.
+    DiskFullForRecords { free: u64, reserve: u64 },
+    /// A record file, and a number of others, are missing or damaged and not repaired yet.
+    ResultsMissing { file: String, others: usize, error: Option<String> },
     /// The disk will be full soon.
     DiskLow { free: u64, reserve: u64 },
     /// Most of the latest syncs of the log took at least `ms`.
@@ -188,6 +209,18 @@ impl fmt::Display for Alarm {
                     "all {limit} slots for request ids are taken, so requests with a new id are refused until older ids expire, after ten minutes. Make the clients number their requests instead of sending a UUID with each"
                 )
             }
+            Self::DiskFullForRecords { free, reserve } => write!(
+                f,
+                "the disk of the data directory is too full for new idempotency records: {} are free, and they need {}; free some space there or enlarge it",
+                size(*free),
+                size(*reserve)
+            ),
+            Self::ResultsMissing { file, others, error } => write!(
+                f,
+                "{file}{} is missing or damaged{}, and no other member has supplied its results: start any member that is down, or copy the file from a restored backup. The work does not run again",
+                if *others > 0 { format!(" (like {others} more)") } else { String::new() },
+                error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default()
+            ),
             Self::DiskLow { free, reserve } => write!(
                 f,
                 "the disk of the data directory is nearly full: {} are free, and writes stop at {}; free some space there or enlarge it",
@@ -233,7 +266,7 @@ impl fmt::Display for Alarm {
                 };
                 write!(
                     f,
-                    "no majority of the members has the same state, so writes are refused: start any voter that is down, or run {}",
+                    "no majority of the members has the same state, so writes are refused: start any voter that is down. Otherwise back up each state with `tenure snapshot save --stale FILE`, which `tenure restore` can bring back, and run {}",
                     groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
                 )
             }
@@ -279,6 +312,9 @@ pub struct Status {
     pub disk_free: u64,
     pub log_file_bytes: u64,
     pub log_segments: usize,
+    /// The number of idempotency records on disk, and the size of their files.
+    pub archived_records: u64,
+    pub record_file_bytes: u64,
     pub snapshot_index: u64,
     pub snapshot_bytes: u64,
     pub snapshot_running: bool,

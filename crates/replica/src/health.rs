@@ -97,6 +97,8 @@ problem_kinds! {
     22 StatesDiffer "STATES_DIFFER" Unavailable "the members have different states"
     23 Diverged "DIVERGED" Degraded "a member with a different state has stopped"
     24 AuditLogRequired "AUDIT_LOG_REQUIRED" Degraded "no changes without the audit log at {}"
+    25 DiskFullForRecords "NOSPACE_RECORDS" Degraded "no disk space for new records at {}"
+    26 ResultsMissing "RESULTS_MISSING" Warning "missing results at {}"
 }
 
 impl ProblemKind {
@@ -111,6 +113,8 @@ impl Alarm {
     pub fn kind(&self) -> ProblemKind {
         match self {
             Self::DiskFull { .. } => ProblemKind::DiskFull,
+            Self::DiskFullForRecords { .. } => ProblemKind::DiskFullForRecords,
+            Self::ResultsMissing { .. } => ProblemKind::ResultsMissing,
             Self::DiskLow { .. } => ProblemKind::DiskLow,
             Self::SlowDisk { .. } => ProblemKind::SlowDisk,
             Self::Certificate { has_expired: true, .. } => ProblemKind::CertificateExpired,

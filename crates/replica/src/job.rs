@@ -1,4 +1,4 @@
-//! Background jobs: slow disk work that no reply waits for.
+//! Background jobs: disk work that must not delay the driver.
 //!
 //! The member returns jobs, and the driver runs them in order on another thread, with its own
 //! handle to the directory. The driver then passes the results back to the member. A job only
@@ -7,6 +7,7 @@
 
 use crate::disk::{Disk, remove_if_exists, rename_synced};
 use crate::log::segment_file;
+use crate::record_file::{RecordJob, RecordJobOutput};
 use crate::snapshot::{self, LoadedSnapshot};
 use std::io;
 use tenure_machine::MemberId;
@@ -61,13 +62,23 @@ pub enum Job {
     Remove {
         name: String,
     },
+    Records {
+        file: u64,
+        job: RecordJob,
+    },
 }
 
 impl Job {
+    /// Whether a caller waits for the job. It only reads, so it may overtake others.
+    pub fn is_urgent(&self) -> bool {
+        matches!(self, Self::Records { job: RecordJob::Read { only: Some(_), .. }, .. })
+    }
+
     /// An upper bound on the bytes that the job adds to the data directory.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::PrepareSegment { bytes, spare: None, .. } => *bytes,
+            Self::Records { job, .. } => job.bytes(),
             Self::WritePiece { bytes, .. } | Self::FinishSnapshot { bytes, .. } => bytes.len() as u64,
             Self::PrepareSegment { .. }
             | Self::RecycleSegment { .. }
@@ -88,6 +99,7 @@ pub(crate) enum JobOutput {
     None,
     Piece(Vec<u8>),
     Loaded(LoadedSnapshot),
+    Records(RecordJobOutput),
 }
 
 pub fn run_job(disk: &mut dyn Disk, job: Job) -> JobResult {
@@ -133,6 +145,7 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
             }
             return Ok(JobOutput::Piece(bytes));
         }
+        Job::Records { file, job } => return job.run(disk, *file).map(JobOutput::Records),
         Job::Remove { name } => {
             disk.remove(name)?;
             disk.sync_directory()?;

@@ -21,8 +21,9 @@
 //!
 //! # Where to start reading
 //!
-//! `member/mod.rs` is the main loop. `log.rs` and `snapshot.rs` implement the two kinds of files,
-//! and `sessions.rs` the leader's session deadlines. Only this crate uses the consensus library.
+//! `member/mod.rs` is the main loop. `log.rs`, `snapshot.rs` and `record_file.rs` implement the
+//! three kinds of files, and `sessions.rs` the leader's session deadlines. Only this crate uses the
+//! consensus library.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod address;
@@ -40,13 +41,16 @@ mod log;
 mod member;
 mod peer;
 mod record;
+pub mod record_file;
 mod sessions;
 mod skipped_entries;
 mod snapshot;
 mod store;
 
 pub use address::{is_loopback, is_unspecified};
-pub use backup::{Backup, BackupError, RestoreOptions, create_from_import, read_blocks};
+pub use backup::{
+    Backup, BackupError, RecordSource, RestoreOptions, backup_part, count_lost_results, create_from_import, read_blocks,
+};
 pub use clock::Millis;
 pub use config::{AutoCompact, Config, Join, Sabotage};
 pub use disk::Disk;

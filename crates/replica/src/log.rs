@@ -1161,6 +1161,20 @@ mod tests {
     }
 
     #[test]
+    fn a_start_leaves_old_entries_on_disk_where_peers_can_still_get_them() {
+        let mut disk = MemoryDisk::new();
+        let mut log = new_log(&mut disk);
+        let entries = [1, 2, 3, 4].map(|index| entry(index, 1, 300_000));
+        entries.chunks(1).for_each(|one| write(&mut log, &mut disk, one));
+        for _ in 0..2 {
+            let (log, recovered) = Log::open(&mut disk, &identity(), SIZES, 2).unwrap();
+            assert!(recovered.entries.iter().map(|e| e.data.len()).eq([0, 0, 300_000, 300_000]));
+            assert!(log.read(&mut disk, 1, 5, usize::MAX, |_| Some(1)).unwrap() == entries);
+            assert!(crate::store::Store::new(recovered, None).after(0).eq(&entries[2..]));
+        }
+    }
+
+    #[test]
     fn only_entries_after_the_snapshot_are_kept() {
         let mut disk = MemoryDisk::new();
         let mut log = new_log(&mut disk);

@@ -150,6 +150,7 @@ pub(crate) enum ForwardRefusal {
     /// The request exceeds the cost limit for one transaction.
     TooExpensive = 6,
     StatesDiffer = 7,
+    DiskFullForRecords = 8,
 }
 
 /// The reply to a renewal.
@@ -225,6 +226,11 @@ messages! {
     12 Stats { stats: PeerStats }
     /// Asks the leader of this term to transfer leadership to a member, or to `ANY_MEMBER`.
     13 TransferLeadership { term: u64, to: MemberId }
+    14 GetRecordFile { file: u64 }
+    /// The sender's copy of a record file, unchecked. It is empty if the sender has none.
+    15 RecordFile { file: u64, bytes: &'a [u8] }
+    /// The sender's disk has reported an error, which may pass.
+    16 RecordFileUnreadable { file: u64 }
 }
 
 /// Whether a heartbeat message is a request or a response.
@@ -311,8 +317,8 @@ numbers! {
     };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
-        use ForwardRefusal::{TooExpensive, DiskFull, NotLeader, Memory, Overloaded, StatesDiffer, Stopping};
-        let all = [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive, StatesDiffer];
+        use ForwardRefusal::*;
+        let all = [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive, StatesDiffer, DiskFullForRecords];
         all.into_iter().find(|reason| *reason as u64 == n)
     };
 }
@@ -484,6 +490,9 @@ mod tests {
                 },
             },
             PeerMessage::TransferLeadership { term: 2, to: MemberId(7) },
+            PeerMessage::GetRecordFile { file: 1 },
+            PeerMessage::RecordFile { file: 1, bytes: b"ab" },
+            PeerMessage::RecordFileUnreadable { file: 1 },
         ]
     }
 
@@ -508,8 +517,13 @@ mod tests {
             assert_eq!(PeerMessage::decode(&bytes), Some(message.clone()));
             // These messages end in a byte slice without a length prefix, so only the frame
             // delimits them.
-            let open =
-                matches!(message, PeerMessage::Raft { .. } | PeerMessage::Forward { .. } | PeerMessage::Piece { .. });
+            let open = matches!(
+                message,
+                PeerMessage::Raft { .. }
+                    | PeerMessage::Forward { .. }
+                    | PeerMessage::Piece { .. }
+                    | PeerMessage::RecordFile { .. }
+            );
             assert_eq!(PeerMessage::decode(&[&bytes[..], &[0]].concat()).is_none(), !open, "{message:?}");
             for cut in 0..bytes.len() {
                 let _ = PeerMessage::decode(&bytes[..cut]);
@@ -547,6 +561,9 @@ mod tests {
                 "0b01",
                 "0c010203010405010903686f740207ac02010701ac0201010901",
                 "0d0207",
+                "0e01",
+                "0f016162",
+                "1001",
             ]
         );
     }

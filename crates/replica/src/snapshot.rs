@@ -153,8 +153,16 @@ impl std::fmt::Display for LoadError {
 }
 
 pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Machine), LoadError> {
+    match load_prefix(disk, name)? {
+        (meta, machine, None) => Ok((meta, machine)),
+        (.., Some(offset)) => Err(LoadError::Damaged { offset, reason: "something follows the trailer".to_owned() }),
+    }
+}
+
+/// Loads the snapshot at the start of a file. If more bytes follow, also returns their offset.
+pub(crate) fn load_prefix(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Machine, Option<u64>), LoadError> {
     let mut loader = SnapshotLoader::new();
-    let meta = read(disk, name, |offset, block| {
+    let (meta, end) = read(disk, name, |offset, block| {
         loader.push(block).map_err(|e| LoadError::Damaged { offset, reason: format!("this block cannot be read: {e}") })
     })?;
     let machine = loader
@@ -165,15 +173,16 @@ pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Mac
         let reason = format!("the header says entry {}, but the state is at entry {}", meta.index, position.index);
         return Err(LoadError::Damaged { offset: 0, reason });
     }
-    Ok((meta, machine))
+    Ok((meta, machine, end))
 }
 
-/// Checks the blocks of a file one by one, and passes them to `block`.
+/// Checks the blocks of a file one by one, and passes them to `block`. If bytes follow the trailer,
+/// also returns their offset.
 pub(crate) fn read(
     disk: &mut dyn Disk,
     name: &str,
     mut block: impl FnMut(u64, &[u8]) -> Result<(), LoadError>,
-) -> Result<SnapshotMeta, LoadError> {
+) -> Result<(SnapshotMeta, Option<u64>), LoadError> {
     let len = disk.len(name).map_err(LoadError::Io)?;
     let mut file = Source { disk, name, len, at: 0, buffer: Bytes::new() };
     let meta = read_meta(&mut file)?;
@@ -189,7 +198,7 @@ pub(crate) fn read(
             if crc32c::crc32c(&totals) != crc || !is_complete {
                 return Err(damaged("the trailer is wrong"));
             }
-            return if file.at == file.len { Ok(meta) } else { Err(damaged("something follows the trailer")) };
+            return Ok((meta, (file.at < file.len).then_some(file.at)));
         }
         if len > BLOCK_BYTES_MAX {
             return Err(damaged("the length of this block is wrong"));
@@ -318,7 +327,8 @@ mod tests {
             assert!(blocks(&disk).is_err(), "bit {bit}");
         }
         let disk = written();
+        let len = disk.edit("s", |b| b.len() as u64);
         disk.edit("s", |b| b.push(0));
-        assert!(blocks(&disk).is_err());
+        assert_eq!(read(&mut disk.clone(), "s", |_, _| Ok(())).unwrap().1, len, "`load` refuses what follows");
     }
 }

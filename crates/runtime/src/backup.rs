@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 pub use tenure_machine::{Machine, MemberId, Revision};
-pub use tenure_replica::{Backup, BackupError};
-use tenure_replica::{Disk, RestoreOptions, revision_at};
+pub use tenure_replica::{Backup, BackupError, RecordSource};
+use tenure_replica::{Disk, RestoreOptions, count_lost_results, record_file, revision_at};
 
 use crate::driver::disk_fs::{DirectoryError, FsDisk, read_at_most};
 use crate::member_id;
@@ -72,13 +72,37 @@ pub enum RestoreError {
     Random(getrandom::Error),
 }
 
-/// Reads and checks a whole file or pipe; `-` is standard input.
-pub fn read(file: &Path) -> Result<Backup, BackupError> {
+/// A backup that was read and checked, with its record files.
+pub struct OpenBackup {
+    pub backup: Backup,
+    pub records: RecordSource,
+    /// The number of idempotency records whose results it lacks.
+    pub lost_results: usize,
+}
+
+/// Reads and checks a whole file or pipe; `-` is standard input. The file may also be a snapshot in
+/// a data directory, whose record files are beside it.
+pub fn read(file: &Path) -> Result<OpenBackup, BackupError> {
     let name = file.display().to_string();
-    match ReadOnlyDisk::open(file) {
-        Ok(mut disk) => Backup::read(&mut disk, &name),
-        Err(error) => Err(BackupError::Unreadable { file: name, error }),
-    }
+    let unreadable = |error| BackupError::Unreadable { file: name.clone(), error };
+    let mut disk = ReadOnlyDisk::open(file).map_err(unreadable)?;
+    let mut backup = Backup::read(&mut disk, &name)?;
+    let is_of_member = file.ends_with(format!("snapshot-{:016x}", backup.position.index.0));
+    let path = file.to_owned();
+    let mut records: RecordSource = match backup.record_files.take() {
+        Some(parts) => Box::new(move |id| parts.get(&id).map_or(Ok(Vec::new()), |&(at, len)| disk.read("", at, len))),
+        None if backup.machine.archived_records() > 0 && !is_of_member => {
+            let reason = "the results of its idempotency records are missing; a member's own snapshot must keep its \
+                          name, and have the files records-* beside it";
+            return Err(BackupError::Damaged { file: name, offset: backup.bytes, reason: reason.to_owned() });
+        }
+        None => Box::new(move |id| match std::fs::read(path.with_file_name(record_file::name(id))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            read => read,
+        }),
+    };
+    let lost_results = count_lost_results(&backup.machine, &mut records).map_err(unreadable)?;
+    Ok(OpenBackup { backup, records, lost_results })
 }
 
 fn is_stream(file: &Path) -> bool {
@@ -86,7 +110,11 @@ fn is_stream(file: &Path) -> bool {
 }
 
 /// Creates a data directory from `machine`, the state in `config.file`.
-pub fn restore(machine: Machine, config: &RestoreConfig) -> Result<RestoredMember, RestoreError> {
+pub fn restore(
+    machine: Machine,
+    records: Option<RecordSource>,
+    config: &RestoreConfig,
+) -> Result<RestoredMember, RestoreError> {
     let (backup_revision, sessions_ended) = (machine.revision(), machine.counts().sessions);
     let lost_from_ms = Some(machine.wall().0.0).filter(|ms| *ms > 0);
     let revision = match config.revision {
@@ -101,7 +129,7 @@ pub fn restore(machine: Machine, config: &RestoreConfig) -> Result<RestoredMembe
     let member = member_id(&name, &cluster_token);
     let mut directory = FsDisk::open(&config.data_dir, true)?;
     let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage };
-    let position = Backup::restore(machine, &mut directory, &wanted).map_err(RestoreError::Backup)?;
+    let position = Backup::restore(machine, records, &mut directory, &wanted).map_err(RestoreError::Backup)?;
     directory.make_private();
     let (index, lost_until_ms) = (position.index.0, unix_ms(SystemTime::now()));
     Ok(RestoredMember {
@@ -175,7 +203,7 @@ pub fn cluster_id() -> Result<u64, RestoreError> {
 pub enum ReadOnlyDisk {
     File(File),
     /// A backup read from a pipe. It is buffered in memory, because a pipe can be read only once
-    /// and in order, and the state has to fit into memory anyway.
+    /// and in order.
     Bytes(Vec<u8>),
 }
 

@@ -391,8 +391,11 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     let help = "Searches for deadlocks that gave up because there was too much to check.";
     out.counter("tenure_lock_deadlock_searches_given_up_total", help, &[], locks.searches_given_up as f64);
     out.gauge("tenure_remembered_requests", "Requests whose responses are remembered.", &[], counts.requests as f64);
-    let on_disk = (status.log_file_bytes + status.snapshot_bytes) as f64;
-    out.gauge("tenure_disk_used_bytes", "Bytes of the log and the newest snapshot on disk.", &[], on_disk);
+    let on_disk = (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64;
+    out.gauge("tenure_disk_used_bytes", "Bytes of the log, the newest snapshot and the record files.", &[], on_disk);
+    let (archived, bytes) = (status.archived_records as f64, status.record_file_bytes as f64);
+    out.gauge("tenure_idempotency_archived", "Finished idempotency records that are in record files.", &[], archived);
+    out.gauge("tenure_idempotency_file_bytes", "Bytes of the record files.", &[], bytes);
     out.gauge("tenure_disk_free_bytes", "Free space on the disk of the data directory.", &[], status.disk_free as f64);
     out.gauge("tenure_log_segments", "Files of the log.", &[], status.log_segments as f64);
     out.gauge("tenure_snapshot_index", "Log index of the newest snapshot.", &[], status.snapshot_index as f64);

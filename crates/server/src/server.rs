@@ -293,7 +293,8 @@ fn open_audit(config: &Config) -> Result<Option<Arc<Audit>>, StartError> {
 
 fn log_start(config: &Config, status: &Status, is_new: bool) {
     let directory = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-    let mebibytes = (status.log_file_bytes + status.snapshot_bytes) as f64 / f64::from(1 << 20);
+    let mebibytes =
+        (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64 / f64::from(1 << 20);
     let state = if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());

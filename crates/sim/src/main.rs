@@ -55,11 +55,15 @@ enum Case {
     Tree,
     /// A cluster with Consul's clients
     Consul,
+    /// A cluster, or one member, whose idempotency records move to files that get damaged
+    Records,
+    /// One member that writes record files, and loses its power at one call to its disk
+    RecordsCrash,
 }
 
 /// For each test case: the number of fixed seeds that CI runs, and the number of seeds that vary
 /// per commit.
-const CI: [(Case, u64, u64); 10] = [
+const CI: [(Case, u64, u64); 12] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -70,6 +74,8 @@ const CI: [(Case, u64, u64); 10] = [
     (Case::Divergence, 120, 0),
     (Case::Tree, 20, 20),
     (Case::Consul, 20, 20),
+    (Case::Records, 40, 10),
+    (Case::RecordsCrash, 300, 0),
 ];
 
 impl Case {
@@ -90,6 +96,10 @@ impl Case {
             Self::Divergence => world::run_divergence(seed, verbose).map(|report| report.counts),
             Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
             Self::Consul => simulate(seed, Options { consul: true, ..cluster }),
+            Self::Records => simulate(seed, Options { records: true, alone: seed % 5 == 4, ..cluster }),
+            Self::RecordsCrash => {
+                simulate(seed / 1_000, Options { records: true, die_at: Some(seed % 1_000), ..alone })
+            }
         }
     }
 

@@ -21,7 +21,7 @@ use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
 
-use crate::commands::once::{DecisionArg, ResultArgs};
+use crate::commands::once::{DecisionArg, ResultArgs, find_records};
 use crate::commands::serve;
 use crate::common::{duration, print_deleted, quoted};
 use crate::connection::{CommonArgs, command_prefix};
@@ -480,24 +480,16 @@ async fn list_requests(
     state: &str,
 ) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
     let mut open = Vec::new();
-    let page = |after, limit| v1::IdempotencyListRequest {
-        all_scopes: true,
-        state: state.to_owned(),
-        limit: Some(limit),
-        after,
-        ..Default::default()
-    };
-    for record in client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await? {
+    let is_match = |record: &IdempotencyRecord| {
         let (method, path) = record.note.split_once(' ').unwrap_or_default();
-        let is_match = record.scope.starts_with(SCOPE_PREFIX)
+        record.scope.starts_with(SCOPE_PREFIX)
             && filter.key.as_ref().is_none_or(|key| *key == record.key || *key == record.effect_key)
             && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
             && filter.route.as_ref().is_none_or(|route| {
                 method.parse().is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
-            });
-        if !is_match {
-            continue;
-        }
+            })
+    };
+    for record in find_records(client, state, is_match).await? {
         // The record may have expired since it was listed.
         let Some(full_record) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
         let response_status = full_record

@@ -366,6 +366,7 @@ fn print_serve_command(common: &CommonArgs, member: &Member, token: &str) {
         out!("--peer-cert, --peer-key and --peer-ca must name its certificate, its key and your CA.");
     }
     out!("\n{line}\n");
+    out!("Add the other flags that your members have, such as --zookeeper, --consul and limits.");
     if is_local {
         out!("To start it on another machine, change --listen and --peer-listen to addresses of that machine.");
     }

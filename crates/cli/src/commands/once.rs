@@ -139,7 +139,7 @@ enum OnceCommand {
         #[command(flatten)]
         scope: ScopeArg,
     },
-    /// List keys by name
+    /// List keys
     #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
@@ -310,16 +310,7 @@ async fn find_scope(client: &Client, key: &str, given: Option<String>) -> Result
         Err(error) => return Err(error.into()),
     };
     // Finished records count too, or repeating the command would decide for another caller.
-    let (mut records, mut after) = (Vec::new(), String::new());
-    loop {
-        let request = v1::IdempotencyListRequest { all_scopes: true, limit: Some(1_000), after, ..Default::default() };
-        let page = client.read(request).await?;
-        records.extend(page.records.into_iter().filter(|record| record.key == key));
-        after = page.next;
-        if after.is_empty() {
-            break;
-        }
-    }
+    let mut records = find_records(client, "", |record| record.key == key).await?;
     records.sort_by_key(|record| record.state != "needs-reconcile");
     let choices = records.iter().take(SCOPES_MAX).map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
     let hint = format!("use one of these:{}", choices.collect::<String>());
@@ -332,6 +323,27 @@ async fn find_scope(client: &Client, key: &str, given: Option<String>) -> Result
                 .hint(hint))
         }
     }
+}
+
+/// The matching records of all scopes, in `state` unless it is empty, sorted by scope and key.
+pub(crate) async fn find_records(
+    client: &Client,
+    state: &str,
+    is_match: impl Fn(&v1::IdempotencyRecord) -> bool,
+) -> Result<Vec<v1::IdempotencyRecord>, Error> {
+    let page = |after, limit| v1::IdempotencyListRequest {
+        all_scopes: true,
+        state: state.to_owned(),
+        limit: Some(limit),
+        after,
+        ..Default::default()
+    };
+    let matching = |page: v1::IdempotencyListReply| (page.records.into_iter().filter(&is_match).collect(), page.next);
+    let mut records = client.list(usize::MAX, page, matching).await?;
+    // A record that moves to a file during the search is listed twice.
+    records.sort_by(|a, b| (&a.scope, &a.key).cmp(&(&b.scope, &b.key)));
+    records.dedup_by(|a, b| (&a.scope, &a.key) == (&b.scope, &b.key));
+    Ok(records)
 }
 
 // ---- Output ----

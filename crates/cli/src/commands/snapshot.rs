@@ -17,7 +17,7 @@ use tenure_machine::Machine;
 use tenure_machine::consul::{CatalogService, MEMBERS_SERVICE};
 use tenure_migrate::import;
 use tenure_replica::ProblemKind;
-use tenure_runtime::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, RestoredMember};
+use tenure_runtime::backup::{self, Backup, BackupError, OpenBackup, RestoreConfig, RestoreError, RestoredMember};
 use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
 use tenure_wire::tenure::v1::{SnapshotSaveRequest, StatusGetRequest};
 use tonic::Code;
@@ -75,7 +75,7 @@ pub(crate) async fn run(common: &CommonArgs, command: SnapshotCommand) -> Comman
             Ok(saved)
         }
         SnapshotCommand::Save { file, stale, format, rotate: None } => save(common, &file, stale, format).await,
-        SnapshotCommand::Status { file } => show(&file, &read(&file)?),
+        SnapshotCommand::Status { file } => show(&file, &read(&file)?.backup),
     }
 }
 
@@ -128,7 +128,7 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
         }
     };
     let backup = match (new.temp_path(), format) {
-        (Some(written), Format::Tenure) => Some(read(written)?),
+        (Some(written), Format::Tenure) => Some(read(written)?.backup),
         (Some(written), Format::Etcd) => {
             let mut written = std::fs::File::open(written).map_err(unwritable)?;
             import::check(&mut written, file).map_err(|error| Failure::new(exit::DAMAGED, error.to_string()))?;
@@ -219,12 +219,12 @@ async fn fetch(
     let mut chunks = with_timeout(grpc::stream(channel, auth_token, SnapshotSaveRequest { stale })).await?;
     let (mut total, mut received) = (None, 0);
     while let Some(chunk) = with_timeout(chunks.message()).await? {
-        total.get_or_insert(chunk.total_bytes);
+        total = Some(chunk.total_bytes);
         received += chunk.bytes.len() as u64;
         file.write_all(&chunk.bytes).map_err(&unwritable)?;
     }
     if total != Some(received) {
-        let reason = format!("the backup ended after {received} bytes of {}", total.unwrap_or(0));
+        let reason = format!("the backup ended early, after {received} bytes");
         return Err(Failure::new(exit::UNAVAILABLE, reason));
     }
     Ok(received)
@@ -251,8 +251,15 @@ fn status_failure(status: &tonic::Status) -> Failure {
     if unavailable { failure.hint("--stale saves the state of this member without a majority") } else { failure }
 }
 
-fn read(file: &Path) -> Result<Backup, Failure> {
-    backup::read(file).map_err(|error| backup_failure(&error))
+fn read(file: &Path) -> Result<OpenBackup, Failure> {
+    let open = backup::read(file).map_err(|error| backup_failure(&error))?;
+    if open.lost_results > 0 {
+        err!(
+            "warning: the backup lacks the results of {} idempotency records: a retry gets an error, and does not run again",
+            open.lost_results
+        );
+    }
+    Ok(open)
 }
 
 pub(crate) fn backup_failure(error: &BackupError) -> Failure {
@@ -394,14 +401,14 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
         clone: args.clone,
         revision: args.revision,
     };
-    let machine = match read_of_etcd(&config.file)? {
+    let (machine, records) = match read_of_etcd(&config.file)? {
         Some(machine) => {
             err!(
                 "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids"
             );
-            machine
+            (machine, None)
         }
-        None => read(&config.file)?.machine,
+        None => read(&config.file).map(|open| (open.backup.machine, Some(open.records)))?,
     };
     let members: Vec<String> = machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
     let has_services =
@@ -411,7 +418,7 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
             "warning: Consul services are registered at member `{member}`: they stay critical until a member has that name"
         );
     }
-    let made = backup::restore(machine, &config).map_err(restore_failure)?;
+    let made = backup::restore(machine, records, &config).map_err(restore_failure)?;
     let (file, directory, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
     let (lost_from, lost_until) = (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
     let document = json!({
@@ -433,6 +440,7 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
             made.sessions_ended
         );
         args.member.print_next_steps();
+        out!("add the other flags that the old members had, such as --zookeeper, --consul and limits");
         out!(
             "it has a new certificate authority: all clients need the new `tenure certs ca`, and those with \
              certificates need new ones (tenure certs client NAME)"

@@ -649,7 +649,7 @@ mod memory {
         }
         let status = server.get("/v1/status").body;
         assert!(status.contains("mostly by idempotency records") && status.contains("in about"), "{status}");
-        let refused = (0..100).map(|_| once()).find(|response| response.status != 200).expect("the limit holds");
+        let refused = (0..1_000).map(|_| once()).find(|response| response.status != 200).expect("the limit holds");
         assert!(refused.status == 507 && refused.body.contains("--memory-hard-limit"), "{refused:?}");
         assert!(server.get("/v1/status").body.contains("MEMORY_DATA_REFUSED"));
         wait_for("the metric", || metric(&server.address, "tenure_memory_level ") == 2.0);

@@ -38,6 +38,7 @@ mod once;
 mod peer_port;
 mod queue;
 mod recipes;
+mod records;
 mod refusals;
 mod reserve;
 mod rust_client;

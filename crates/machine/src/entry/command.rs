@@ -806,11 +806,13 @@ pub enum Limit {
     TxnWork = 9,
     /// Bytes of the state without its history: the leader's `--memory-hard-limit`.
     MemoryBytes = 10,
+    /// How many finished idempotency records of a namespace fill a record file: see `archive.rs`.
+    RecordsPerFile = 11,
 }
 
 impl Limit {
     /// Every limit, in the order of the numbers.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::TxnOps,
         Self::LockWaiters,
         Self::SessionResources,
@@ -821,6 +823,7 @@ impl Limit {
         Self::TxnReplyBytes,
         Self::TxnWork,
         Self::MemoryBytes,
+        Self::RecordsPerFile,
     ];
 
     /// The limit's default value, which applies until an `Op::SetLimit` changes it.
@@ -836,6 +839,7 @@ impl Limit {
             Self::TxnReplyBytes => 32 << 20,
             Self::TxnWork => 128 << 20,
             Self::MemoryBytes => 4 << 30,
+            Self::RecordsPerFile => 1_024,
         }
     }
 }

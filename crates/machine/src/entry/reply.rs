@@ -535,6 +535,11 @@ pub struct ApplyOutput {
     /// The replies of this entry's transactions that do not wait, by ticket.
     pub replies: Vec<(Ticket, Reply)>,
     pub sessions: Vec<SessionEvent>,
+    /// The id and the encoded `FinishedRecord`s of each new record file. The state no longer has
+    /// them, so they must be synced before a snapshot replaces this entry.
+    pub archived: Vec<(u64, Vec<Vec<u8>>)>,
+    /// The record files that may need less space now, or none.
+    pub changed_files: Vec<u64>,
     /// The work of the entry in logical bytes, including work that was rolled back.
     pub work: u64,
 }

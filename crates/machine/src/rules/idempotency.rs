@@ -38,6 +38,11 @@
 //! larger than what its attempt has reserved. Later callers are refused then: the work must not run
 //! again.
 //!
+//! # Records on disk
+//!
+//! Finished records move to files, and leave a stub for these rules: see `archive.rs`. So a rule
+//! that may meet a finished record uses `Machine::record` and `Commit::set_record`.
+//!
 //! # The effect key
 //!
 //! The effect key is a hash of the issuer, the record's name and its fingerprint. It needs no
@@ -49,6 +54,8 @@
 //! Work in the outside world can still happen twice, because an attempt whose lease has expired may
 //! still be running. So send the effect key to the other system, or check the token of the attempt.
 
+use std::borrow::Cow;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -66,16 +73,18 @@ use crate::entry::command::{Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
 use crate::entry::texts;
+use crate::rules::archive::FinishedRecord;
 use crate::rules::calls::Rule;
-use crate::rules::pages::{page, page_limit};
+use crate::rules::pages::{PAGE_BYTES, page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
+use crate::tables::record_index::{file_id, short_hash};
 use crate::tables::schema::{
-    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt, RecordState,
-    RecordTombstone, Stored, Tracked,
+    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, Kind, ObjectKey, OpenRecord, PreviousAttempt, RecordFile,
+    RecordState, RecordTombstone, Stored, Tracked,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -184,7 +193,8 @@ impl Rule for Begin {
     }
 
     fn cost(&self, machine: &Machine, namespace: NamespaceId) -> Cost {
-        let known = machine.object::<IdempotencyRecord>(namespace, &object_name(&self.scope, &self.key));
+        let known =
+            machine.record(&ObjectKey::of::<IdempotencyRecord>(namespace, &object_name(&self.scope, &self.key)));
         Cost { keys: 10, bytes: if known.is_some() { (BODY_BYTES + HEADER_BYTES) as u64 } else { 0 } }
     }
 
@@ -194,7 +204,10 @@ impl Rule for Begin {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let now = commit.m.stamp;
         commit.keeps_changes = commit.extend_retention(&key, self) && commit.alone;
-        let record = commit.object::<IdempotencyRecord>(&key);
+        let record = commit.m.record(&key);
+        let record = record.as_deref();
+        // A replay grows by this much when the member has read the record.
+        record.and_then(IdempotencyRecord::archived).iter().for_each(|it| commit.meter.charge(it.bytes as usize));
         if let Some((record, refusal)) = record.and_then(|record| Some((record, record.fingerprint_mismatch(self)?))) {
             if let Some((first, done)) = record.corrected(self, now) {
                 return Ok(begin_reply(self, replay(&self.key, first, done, now)?));
@@ -244,7 +257,8 @@ impl Rule for v1::IdempotencyOnceRequest {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (begin, now) = (begin_of_once(self), commit.m.stamp);
         commit.keeps_changes = commit.extend_retention(&key, &begin) && commit.alone;
-        let record = commit.object::<IdempotencyRecord>(&key);
+        let record = commit.m.record(&key);
+        let record = record.as_deref();
         let already_done = record.is_some_and(|record| record.is_claimed(now));
         if commit.server_input == ServerInput::WasDone(!already_done) {
             // An earlier operation of the same transaction has changed the record since the
@@ -273,7 +287,9 @@ impl Rule for v1::IdempotencyOnceRequest {
             let result = spared.as_ref().unwrap_or(result).encode_to_vec().into();
             commit.store_attempt_result(&key, record, false, result);
         }
-        let record = commit.object::<IdempotencyRecord>(&key).expect("it exists or was just stored");
+        let record = &*commit.m.record(&key).expect("it exists or was just stored");
+        // The reply grows by this much when the member has read the record.
+        record.archived().iter().for_each(|archived| commit.meter.charge(archived.bytes as usize));
         let result = if let RecordState::Done(done) = &record.state { Some(done.result()) } else { None };
         let record = Some(v1::IdempotencyRecord { result, ..commit.m.record_message(&key, record) });
         Ok(v1::IdempotencyOnceReply { already_done, record, unconfirmed, ..Default::default() })
@@ -309,11 +325,11 @@ impl Rule for v1::IdempotencyDeleteRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyDeleteReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let Some(record) = commit.object::<IdempotencyRecord>(&key) else {
+        let Some(record) = commit.m.record(&key) else {
             return Ok(v1::IdempotencyDeleteReply::default());
         };
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
-            return Err(fenced(&self.key, attempt, Some(record), commit.m.stamp));
+            return Err(fenced(&self.key, attempt, Some(&record), commit.m.stamp));
         }
         let (generation, now) = (record.attempt, commit.m.stamp);
         let tombstone = RecordTombstone { generation, until: record.remembered_until(now), unused_since: Some(now) };
@@ -509,7 +525,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyReconcileReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (name, now) = (&self.key, commit.m.stamp);
-        let Some(record) = commit.object::<IdempotencyRecord>(&key).cloned() else {
+        let Some(record) = commit.m.record(&key).map(Cow::into_owned) else {
             return Err(RuleError::not_found("record", name).into());
         };
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
@@ -557,7 +573,7 @@ impl Read for v1::IdempotencyGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::IdempotencyGetReply, RuleError> {
         let name = RecordName::sorted(&self.scope, &self.key);
         let record = view.machine.idempotency_record(view.namespace, &name);
-        let record = record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
+        let record = &*record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
         let key = ObjectKey::of::<IdempotencyRecord>(view.namespace, &name.object_name());
         let mut message = with_age(view.machine.record_message(&key, record), view.idle_ms);
         message.checkpoints = record.checkpoints().iter().map(Checkpoint::to_message).collect();
@@ -570,21 +586,90 @@ impl Read for v1::IdempotencyGetRequest {
 
 impl Read for v1::IdempotencyListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::IdempotencyListReply, RuleError> {
-        let (max, now) = (page_limit(self.limit)?, view.machine.stamp);
+        let max = page_limit(self.limit)?;
         let is_one = !self.all_scopes || (self.prefix.is_empty() && self.scope.is_empty());
         ensure(is_one, "all_scopes", "set `all_scopes`, or one scope and a prefix")?;
         let is_state = self.state.is_empty() || STATES.contains(&&*self.state);
         ensure(is_state, "state", &format!("unknown state: use one of {}", STATES.join(", ")))?;
-        let prefix = if self.all_scopes { Vec::new() } else { object_name(&self.scope, &self.prefix) };
-        let after = if self.after.is_empty() { None } else { Some(read_page_token(&self.after)?) };
-        let found = view.visible::<IdempotencyRecord>(&prefix, after.as_deref().unwrap_or_default());
-        let listed = |(key, record): (&ObjectKey, &IdempotencyRecord)| {
-            let is_listed = record.state_at(now).is_some_and(|state| self.state.is_empty() || self.state == state);
-            let message = || with_age(view.machine.record_message(key, record), view.idle_ms);
-            (page_token(key.name()), is_listed.then(message))
-        };
-        let (records, next) = page(found.map(listed), max);
+        if let Some((file, _)) = read_file_token(&self.after) {
+            let next = if view.first_file(Bound::Included(file)) == Some(file) {
+                self.after.clone()
+            } else {
+                view.token_after_file(file)
+            };
+            return Ok(v1::IdempotencyListReply { next, ..Default::default() });
+        }
+        let prefix = name_prefix(self);
+        let found = view.visible::<IdempotencyRecord>(&prefix, &read_page_token(&self.after)?);
+        let (records, mut next) = page(found.map(|(key, record)| view.listed(self, key, record)), max);
+        if next.is_empty() && matches!(&*self.state, "" | "completed" | "failed") {
+            next = view.token_after_file(0);
+        }
         Ok(v1::IdempotencyListReply { records, next, ..Default::default() })
+    }
+}
+
+fn name_prefix(list: &v1::IdempotencyListRequest) -> Vec<u8> {
+    if list.all_scopes { Vec::new() } else { object_name(&list.scope, &list.prefix) }
+}
+
+/// The record file with which a page continues, unless the page is full or complete. A list has the
+/// records in memory first, and then those of each file. So it misses no record that is archived
+/// meanwhile, but may have it twice.
+pub fn file_of_page(list: &v1::IdempotencyListRequest, page: &v1::IdempotencyListReply) -> Option<u64> {
+    let is_full = page.records.len() >= page_limit(list.limit).ok()? || page.encoded_len() >= PAGE_BYTES;
+    read_file_token(&page.next).filter(|_| !is_full).map(|(file, _)| file)
+}
+
+impl QueryContext<'_> {
+    /// The page token of a record, and its message if the list selects its state.
+    fn listed(
+        &self,
+        list: &v1::IdempotencyListRequest,
+        key: &ObjectKey,
+        record: &IdempotencyRecord,
+    ) -> (String, Option<v1::IdempotencyRecord>) {
+        let is_listed = record.state_at(self.machine.stamp).is_some_and(|it| list.state.is_empty() || list.state == it);
+        (page_token(key.name()), is_listed.then(|| with_age(self.machine.record_message(key, record), self.idle_ms)))
+    }
+
+    fn first_file(&self, from: Bound<u64>) -> Option<u64> {
+        let from = from.map(u64::to_be_bytes);
+        let mut files = self.machine.objects.list::<RecordFile>(self.namespace, &[], from.as_ref().map(|it| &it[..]));
+        files.next().filter(|_| self.caller().sees_namespace(self.namespace)).map(|(key, _)| file_id(key))
+    }
+
+    fn token_after_file(&self, file: u64) -> String {
+        self.first_file(Bound::Excluded(file)).map(|next| format!("{next}/")).unwrap_or_default()
+    }
+
+    /// Adds to a page the matching `records` of the file that [`file_of_page`] has named.
+    ///
+    /// # Errors
+    /// The request has an invalid page token.
+    pub fn list_archived(
+        &self,
+        list: &v1::IdempotencyListRequest,
+        mut reply: v1::IdempotencyListReply,
+        records: &[FinishedRecord],
+    ) -> Result<v1::IdempotencyListReply, RuleError> {
+        let Some((file, after)) = read_file_token(&reply.next) else { return Ok(reply) };
+        let (prefix, after, caller) = (name_prefix(list), read_page_token(after)?, self.caller());
+        let is_wanted = |key: &ObjectKey| {
+            let scope = key.name().split(|byte| *byte == 0).next().unwrap_or_default();
+            key.is_among(IdempotencyRecord::KIND, self.namespace, &prefix)
+                && *key.name() > *after
+                && caller.sees(Kind::Idempotency, scope)
+        };
+        let mut wanted: Vec<_> = records.iter().filter(|it| is_wanted(&it.key)).collect();
+        wanted.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        let index = self.machine.record_file(file);
+        let found =
+            wanted.into_iter().filter_map(|it| Some(self.listed(list, &it.key, &it.current(self.machine, index?)?)));
+        let (more, next) = page(found, page_limit(list.limit)? - reply.records.len());
+        reply.records.extend(more);
+        reply.next = if next.is_empty() { self.token_after_file(file) } else { format!("{file}/{next}") };
+        Ok(reply)
     }
 }
 
@@ -601,7 +686,15 @@ fn page_token(object_name: &[u8]) -> String {
     format!("{}:{scope}{key}", scope.len())
 }
 
+/// Splits the position in a record file into the file's id and a page token.
+fn read_file_token(token: &str) -> Option<(u64, &str)> {
+    token.split_once('/').and_then(|(file, after)| Some((file.parse().ok()?, after)))
+}
+
 fn read_page_token(token: &str) -> Result<Vec<u8>, RuleError> {
+    if token.is_empty() {
+        return Ok(Vec::new());
+    }
     let parts = token.split_once(':').and_then(|(len, rest)| rest.split_at_checked(len.parse().ok()?));
     let (scope, key) = parts.ok_or_else(|| RuleError::invalid("after", "use the `next` of the previous page"))?;
     Ok(object_name(scope, key))
@@ -719,7 +812,7 @@ fn may_repeat(begin: &Begin) -> bool {
 // ---- Records ----
 
 impl IdempotencyRecord {
-    fn fingerprint(&self) -> Option<v1::Fingerprint> {
+    pub(super) fn fingerprint(&self) -> Option<v1::Fingerprint> {
         let stored = Some(&*self.fingerprint).filter(|stored| !stored.is_empty())?;
         Some(v1::Fingerprint::decode(stored).expect("it was encoded by `grant_attempt`"))
     }
@@ -729,7 +822,7 @@ impl IdempotencyRecord {
     pub fn state_at(&self, now: LogTime) -> Option<&'static str> {
         let is_over = self.deadline().is_some_and(|deadline| deadline <= now);
         match &self.state {
-            RecordState::Done(_) if is_over && !self.outlives_result() => None,
+            RecordState::Done(done) if self.remembered_until(done.at) <= now => None,
             RecordState::Done(done) => Some(if done.failed { "failed" } else { "completed" }),
             RecordState::Open(open) => match open.phase {
                 AttemptPhase::Running if !is_over => Some("running"),
@@ -776,9 +869,13 @@ impl IdempotencyRecord {
         now.plus(self.retention_ms.max(self.key_retention_ms))
     }
 
-    /// Whether the key is remembered for longer than its result.
-    fn outlives_result(&self) -> bool {
-        self.key_retention_ms > self.retention_ms
+    /// The effect key: the idempotency key to pass to external systems. It is the same for all
+    /// attempts.
+    pub(super) fn effect_key(&self, key: &ObjectKey, issuer: &[u8; 16]) -> String {
+        let digest = self.fingerprint().filter(|_| self.began_with_fingerprint).unwrap_or_default().digest;
+        let digest = &digest[..digest.len().min(EFFECT_DIGEST_BYTES)];
+        let parts = [&issuer[..], &self.generation.0.to_be_bytes(), &[digest.len() as u8], digest, key.as_bytes()];
+        format!("{:x}", Sha256::digest(parts.concat()))
     }
 
     /// Returns the record with the retention periods from `begin`, if either is longer and `begin`
@@ -825,8 +922,12 @@ impl IdempotencyRecord {
     fn fingerprint_mismatch(&self, begin: &Begin) -> Option<Rejection> {
         begin.fingerprint.as_ref()?;
         let stored = self.fingerprint();
+        let is_same = |print: &v1::Fingerprint, stored: &v1::Fingerprint| match self.archived() {
+            Some(_) => print.algorithm == stored.algorithm && short_hash(&print.digest) == *stored.digest,
+            None => print == stored,
+        };
         let (algorithm, reason) = match &stored {
-            Some(stored) if fingerprints(begin).any(|print| print == stored) => return None,
+            Some(stored) if fingerprints(begin).any(|print| is_same(print, stored)) => return None,
             Some(stored) if fingerprints(begin).any(|print| print.algorithm == stored.algorithm) => {
                 (&*stored.algorithm, "for another request".to_owned())
             }
@@ -856,7 +957,7 @@ impl IdempotencyRecord {
 
     /// Whether the result allows another request under the same key.
     fn is_replaceable(&self) -> bool {
-        matches!(&self.state, RecordState::Done(done) if done.result().replaceable)
+        matches!(&self.state, RecordState::Done(done) if done.stored_result().replaceable)
     }
 
     fn in_flight(&self, now: LogTime) -> v1::IdempotencyInFlight {
@@ -912,8 +1013,8 @@ impl IdempotencyRecord {
 }
 
 impl DoneRecord {
-    pub fn result(&self) -> v1::IdempotencyResult {
-        v1::IdempotencyResult::decode(&*self.result).expect("it was encoded by `finish_attempt` or `reconcile`")
+    pub(super) fn without_body(&self) -> Self {
+        Self { result: encoded_without_body(&self.stored_result()), ..self.clone() }
     }
 }
 
@@ -940,14 +1041,6 @@ impl Commit<'_> {
         }
     }
 
-    /// Drops the body of a result. The record stays, so that the work does not run again.
-    pub(crate) fn drop_idempotency_result(&mut self, key: &ObjectKey) {
-        let Some(record) = self.object::<IdempotencyRecord>(key).cloned() else { return };
-        let RecordState::Done(done) = &record.state else { return };
-        let state = RecordState::Done(DoneRecord { result: encoded_without_body(&done.result()), ..done.clone() });
-        self.set_object_silently(key, Some(IdempotencyRecord { state, ..record }.into_object()));
-    }
-
     /// The object key of a record. If the record's deadline has passed, handles the expiry first.
     fn idempotency_key(&mut self, scope: &str, key: &str) -> Result<ObjectKey, Rejection> {
         let key = self.object_key::<IdempotencyRecord>(&object_name(scope, key));
@@ -961,7 +1054,7 @@ impl Commit<'_> {
     /// Extends an idempotency record's retention if `begin` asks for a longer one. Returns whether
     /// it was extended.
     fn extend_retention(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
-        let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
+        let Some(record) = self.m.record(key) else { return false };
         let extended = record.extended(begin).or_else(|| {
             // If the caller repeats the original request while a different one is replacing its
             // result, extend the original record.
@@ -969,10 +1062,10 @@ impl Commit<'_> {
             record.fingerprint_mismatch(begin)?;
             let corrects = Some(Arc::new(record.corrected(begin, self.m.stamp)?.0.extended(begin)?));
             let state = RecordState::Open(Box::new(OpenRecord { corrects, ..(**open).clone() }));
-            Some(IdempotencyRecord { state, ..record.clone() })
+            Some(IdempotencyRecord { state, ..(*record).clone() })
         });
         let Some(extended) = extended else { return false };
-        self.put_object(key, extended);
+        self.set_record(key, Some(extended));
         true
     }
 
@@ -983,7 +1076,7 @@ impl Commit<'_> {
         for (_, begin) in waiters {
             self.extend_retention(key, begin);
         }
-        self.object::<IdempotencyRecord>(key).expect("it was just stored").clone()
+        self.m.record(key).expect("it was just stored").into_owned()
     }
 
     fn wait_for_attempt(&mut self, key: &ObjectKey, begin: &Begin) -> Result<(), Rejection> {
@@ -1088,7 +1181,7 @@ impl Commit<'_> {
             let used = RecordTombstone { generation, until, unused_since: None };
             self.set_object_silently(&tombstone_key, Some(used.into_object()));
         }
-        let effect_key = self.m.effect_key(key, &record);
+        let effect_key = record.effect_key(key, &self.m.issuer);
         self.put_object(key, record);
         Ok(v1::IdempotencyGranted { effect_key, ..granted })
     }
@@ -1101,7 +1194,8 @@ impl Commit<'_> {
         name: &str,
         attempt: u64,
     ) -> Result<(IdempotencyRecord, OpenRecord), Rejection> {
-        let record = self.object::<IdempotencyRecord>(key);
+        let record = self.m.record(key);
+        let record = record.as_deref();
         match record.map(|record| (record, &record.state)) {
             Some((record, RecordState::Open(open)))
                 if record.attempt.0 == attempt && open.phase != AttemptPhase::Released =>
@@ -1137,12 +1231,12 @@ impl Commit<'_> {
     ) -> Result<(u64, bool), Rejection> {
         let encoded: Arc<[u8]> = result.encode_to_vec().into();
         // A repeated call succeeds again, even if the body was not stored or has been dropped.
-        if let Some(record) = self.object::<IdempotencyRecord>(key)
+        if let Some(record) = self.m.record(key)
             && let RecordState::Done(done) = &record.state
             && (record.attempt.0, done.failed) == (attempt, failed)
-            && (done.result == encoded || done.result == encoded_without_body(result))
+            && (done.has_result(&encoded) || done.has_result(&encoded_without_body(result)))
         {
-            return Ok((record.remaining_ms(self.m.stamp), result.not_retained.is_some() || done.result != encoded));
+            return Ok((record.remaining_ms(self.m.stamp), done.stored_result().not_retained.is_some()));
         }
         let (record, _) = self.attempt_of(key, name, attempt)?;
         let (stored, not_retained) = match self.strip_body_if_full(&record, result, Tier::Data) {
@@ -1160,9 +1254,9 @@ impl Commit<'_> {
         result: Arc<[u8]>,
     ) -> u64 {
         let now = self.m.stamp;
-        let done = DoneRecord { at: now, failed, result };
+        let done = DoneRecord { at: now, failed, result, archived: None };
         let has_fingerprint = !record.fingerprint.is_empty();
-        self.put_object(key, IdempotencyRecord { state: RecordState::Done(done.clone()), ..record });
+        self.set_record(key, Some(IdempotencyRecord { state: RecordState::Done(done.clone()), ..record }));
         if !has_fingerprint {
             self.reject_mismatched_waiters(key);
         }
@@ -1245,10 +1339,10 @@ impl Commit<'_> {
     fn forget_attempts(&mut self, key: &ObjectKey, corrects: Option<Arc<IdempotencyRecord>>) -> Result<(), Rejection> {
         let now = self.m.stamp;
         let Some(first) = corrects.filter(|first| first.state_at(now).is_some()) else {
-            self.remove_object(key);
+            self.set_record(key, None);
             return self.grant_first_attempt(key, |_| true).map(drop);
         };
-        self.put_object(key, IdempotencyRecord::clone(&first));
+        self.set_record(key, Some(IdempotencyRecord::clone(&first)));
         let (own, others): (Vec<_>, Vec<_>) =
             self.waiting_begins(key).into_iter().partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
         let first = Arc::new(self.extend_for_waiters(key, &own));
@@ -1280,9 +1374,9 @@ impl Commit<'_> {
                 let open = (**open).clone();
                 self.end_unknown(key, record, open)?;
             }
-            RecordState::Done(done) if record.outlives_result() => {
-                let state =
-                    RecordState::Done(DoneRecord { result: encoded_without_body(&done.result()), ..done.clone() });
+            // The key is remembered for longer than its result.
+            RecordState::Done(done) if record.state_at(self.m.stamp).is_some() => {
+                let state = RecordState::Done(done.without_body());
                 let record = IdempotencyRecord { retention_ms: record.key_retention_ms, state, ..record };
                 self.put_object(key, record);
             }
@@ -1375,13 +1469,22 @@ fn is_predictable(key: &str) -> bool {
 /// Replays the stored result. If it was not retained, returns an error, because the work must not
 /// run again.
 fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime) -> Result<BeginResult, Rejection> {
-    let result = done.result();
+    let mut result = done.stored_result();
     if let Some(lost) = &result.not_retained {
-        let reason = format!("`{key}` has run; its result of {} bytes is not kept", lost.size);
+        let refuse = |reason: String| {
+            let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("status", result.status);
+            record.add_details(refusal.fact("failed", done.failed), key, now)
+        };
+        // A stub has neither the size nor the digest.
+        if done.archived.is_some() {
+            return Err(refuse(format!("`{key}` has run; its result is not kept")).into());
+        }
+        let refusal = refuse(format!("`{key}` has run; its result of {} bytes is not kept", lost.size));
         let sha256: String = lost.sha256.iter().map(|b| format!("{b:02x}")).collect();
-        let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("status", result.status);
-        let refusal = refusal.fact("failed", done.failed);
-        return Err(record.add_details(refusal, key, now).fact("size", lost.size).fact("sha256", sha256).into());
+        return Err(refusal.fact("size", lost.size).fact("sha256", sha256).into());
+    }
+    if done.archived.is_some() {
+        result = done.result();
     }
     Ok(BeginResult::Replay(v1::IdempotencyReplay {
         result: Some(result),
@@ -1425,8 +1528,8 @@ fn fenced(key: &str, presented: u64, record: Option<&IdempotencyRecord>, now: Lo
 
 impl Machine {
     /// A record that has not expired.
-    pub fn idempotency_record(&self, ns: NamespaceId, name: &RecordName) -> Option<&IdempotencyRecord> {
-        let record = self.object::<IdempotencyRecord>(ns, &name.object_name());
+    pub fn idempotency_record(&self, ns: NamespaceId, name: &RecordName) -> Option<Cow<'_, IdempotencyRecord>> {
+        let record = self.record(&ObjectKey::of::<IdempotencyRecord>(ns, &name.object_name()));
         record.filter(|record| record.state_at(self.stamp).is_some())
     }
 
@@ -1442,22 +1545,15 @@ impl Machine {
         }
     }
 
-    /// The effect key: the idempotency key to pass to external systems. It is the same for all
-    /// attempts.
-    fn effect_key(&self, key: &ObjectKey, record: &IdempotencyRecord) -> String {
-        let digest = record.fingerprint().filter(|_| record.began_with_fingerprint).unwrap_or_default().digest;
-        let digest = &digest[..digest.len().min(EFFECT_DIGEST_BYTES)];
-        let parts =
-            [&self.issuer[..], &record.generation.0.to_be_bytes(), &[digest.len() as u8], digest, key.as_bytes()];
-        format!("{:x}", Sha256::digest(parts.concat()))
-    }
-
     /// A record as callers see it, without checkpoints and result.
     fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
         let name = String::from_utf8_lossy(key.name());
         let (scope, name) = name.split_once('\0').unwrap_or(("", &name));
-        let effect_key = self.effect_key(key, record);
-        v1::IdempotencyRecord { effect_key, ..record.to_message(scope, name, self.stamp) }
+        let message = record.to_message(scope, name, self.stamp);
+        match record.archived() {
+            Some(_) => v1::IdempotencyRecord { fingerprint: None, ..message },
+            None => v1::IdempotencyRecord { effect_key: record.effect_key(key, &self.issuer), ..message },
+        }
     }
 
     /// Refuses unless this is the newest attempt of the record and nothing has ended it.
@@ -1468,6 +1564,7 @@ impl Machine {
         attempt: Revision,
     ) -> Result<(), Rejection> {
         let record = self.idempotency_record(ns, name);
+        let record = record.as_deref();
         match record {
             Some(r) if r.attempt == attempt && !matches!(r.phase(), None | Some(AttemptPhase::Released)) => Ok(()),
             _ => Err(fenced(&name.key, attempt.0, record, self.stamp)),

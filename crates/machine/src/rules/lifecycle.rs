@@ -10,7 +10,7 @@ use crate::entry::rule_error::text;
 use crate::entry::tree::Znode;
 use crate::tables::schema::{
     CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey, Pool, Queue,
-    RecordTombstone, Service, Stored,
+    RecordFile, RecordTombstone, Service, Stored,
 };
 
 impl Commit<'_> {
@@ -39,6 +39,7 @@ impl Commit<'_> {
             CatalogNode::KIND => self.remove_node(&text(key.name()))?,
             Hold::KIND => self.hold_due(key),
             IdempotencyRecord::KIND => self.idempotency_record_due(key),
+            RecordFile::KIND => self.record_file_due(key),
             Instance::KIND => self.evict_instance(key),
             Job::KIND => self.job_due(key),
             LockDelay::KIND | RecordTombstone::KIND => self.set_object_silently(key, None),
@@ -82,7 +83,6 @@ impl Commit<'_> {
     /// return `None`, or a later time.
     pub(crate) fn drop_unneeded(&mut self, key: &ObjectKey) {
         match key.kind() {
-            IdempotencyRecord::KIND => self.drop_idempotency_result(key),
             LockEvents::KIND => self.drop_lock_events(key),
             ConsulKey::KIND => self.consul_key_due(key),
             _ => self.set_object_silently(key, None),

@@ -7,7 +7,9 @@ use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, ConsulKey,
 use crate::entry::tree::Znode;
 use crate::state::Machine;
 use crate::tables::memory::format_size;
-use crate::tables::schema::{AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordTombstone, Stored};
+use crate::tables::schema::{
+    AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordFile, RecordTombstone, Stored,
+};
 
 const CONSUL_KINDS: [u8; 7] = [
     ConsulKey::KIND,
@@ -28,7 +30,7 @@ impl Machine {
         let mut kinds = [
             ("keys", memory.records),
             ("history", memory.history),
-            ("records", objects(&[IdempotencyRecord::KIND, RecordTombstone::KIND])),
+            ("records", objects(&[IdempotencyRecord::KIND, RecordFile::KIND, RecordTombstone::KIND])),
             ("jobs", objects(&[Job::KIND, Queue::KIND]) + self.objects.indexes.jobs.bytes.total()),
             ("sessions", self.sessions.bytes.total()),
             ("locks", objects(&[LockEvents::KIND]) + self.locks.bytes().total()),

@@ -4,6 +4,7 @@
 //! calls is in `entry/calls.rs`.
 
 pub(crate) mod access;
+pub(crate) mod archive;
 pub(crate) mod budget;
 pub(crate) mod calls;
 pub(crate) mod conditions;

@@ -10,7 +10,7 @@ use crate::entry::rule_error::{RuleError, ensure};
 const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: u32 = 1_000;
 /// A page ends when it reaches this many bytes.
-const PAGE_BYTES: usize = 1 << 20;
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// A page ends after examining this many items.
 const EXAMINED_MAX: usize = 5_000;
 

@@ -7,7 +7,7 @@
 //! 1. records of finished jobs and of free locks
 //! 2. queues without jobs and with default settings
 //! 3. the bodies of replies that are remembered for retries
-//! 4. the replies of finished idempotency keys
+//! 4. the tombstones of deleted idempotency records
 //!
 //! The fact that the work was done is kept, so nothing runs again. Old versions of keys do not
 //! count towards a quota; compaction drops them.

@@ -9,6 +9,7 @@ use crate::tables::jobs::JobIndex;
 use crate::tables::meter::{STEP_BYTES, logical_bytes};
 use crate::tables::permissions::AccessIndex;
 use crate::tables::queue_settings::default_settings;
+use crate::tables::record_index::RecordIndex;
 use crate::tables::schema::*;
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
@@ -20,6 +21,7 @@ pub(crate) struct Indexes {
     pub(crate) instances: InstanceIndex,
     pub(crate) jobs: JobIndex,
     pub(crate) lock_events: LockEventIndex,
+    pub(crate) records: RecordIndex,
     pub(crate) schedules: ScheduleIndex,
     /// The number of znodes.
     pub(crate) znodes: u64,
@@ -65,7 +67,9 @@ impl Indexes {
                 let (old, new) = both(old, new);
                 self.undecided_records += u64::from(new.is_some_and(is_undecided));
                 subtract(&mut self.undecided_records, u64::from(old.is_some_and(is_undecided)));
+                self.records.update_record(key, old, new);
             }
+            RecordFile::KIND => self.records.update_file(key, new.and_then(RecordFile::shared)),
             CatalogCheck::KIND => {
                 self.catalog.checks += u64::from(new.is_some());
                 subtract(&mut self.catalog.checks, u64::from(old.is_some()));

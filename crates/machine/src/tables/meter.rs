@@ -94,6 +94,7 @@ pub(crate) fn written_bytes(old: Option<&Object>, new: &Object) -> usize {
             };
             names + record.note.len() + record.fingerprint.len()
         }
+        Object::RecordFile(file) => 64 * file.slots.len(),
         other => logical_bytes(other),
     };
     rest + if is_kept { 0 } else { after.len() }

@@ -143,6 +143,7 @@ kinds! {
     Event = b'E', 33, Signal;
     TableIndex = b'M', 34, Signal;
     RecordTombstone = b'd', 35, No;
+    RecordFile = b'a', 36, No;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {
@@ -537,8 +538,6 @@ impl Tracked for ConfigVersion {
 
 // ---- Idempotency records ----
 
-/// Stored results up to this size are not dropped when memory is short.
-const SMALL_BODY_BYTES: usize = 1 << 10;
 /// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the
 /// request id of the call that ends it.
 const END_RESERVED_BYTES: usize = 448;
@@ -655,6 +654,99 @@ coded_struct! {
         pub failed: bool,
         /// The bytes of a `v1::IdempotencyResult`.
         pub(crate) result: Arc<[u8]>,
+        /// Set in the stub of an archived record, whose `result` has no headers and no body.
+        pub(crate) archived: Option<Box<ArchivedResult>>,
+    }
+}
+
+impl DoneRecord {
+    pub(crate) fn stored_result(&self) -> v1::IdempotencyResult {
+        v1::IdempotencyResult::decode(&*self.result).expect("it was encoded by `finish_attempt` or `reconcile`")
+    }
+}
+
+/// The hash of a record's namespace, scope and key.
+pub type NameHash = [u8; 16];
+
+coded_struct! {
+    /// Where an archived record is, and what its slot says about its result.
+    pub(crate) struct ArchivedResult as "an archived result" {
+        pub(crate) file: u64,
+        pub(crate) name: NameHash,
+        pub(crate) digest: u32,
+        pub(crate) bytes: u64,
+    }
+}
+
+coded_struct! {
+    /// The index of a file of finished records: see `rules/archive.rs`. Its name is the file's id.
+    pub struct RecordFile as "a record file" {
+        /// Sorted by name, and never empty.
+        pub(crate) slots: Box<[RecordSlot]>,
+        /// The algorithms of the fingerprints. An empty name stands for no fingerprint.
+        pub(crate) algorithms: Vec<Box<str>>,
+        /// When expired slots are removed next.
+        pub(crate) sweep_at: LogTime,
+    }
+}
+
+coded_struct! {
+    /// All that memory has of an archived record: 80 bytes.
+    #[derive(Copy)]
+    pub(crate) struct RecordSlot as "a slot of a record file" {
+        pub(crate) name: NameHash,
+        /// The hash of the fingerprint's digest.
+        pub(crate) fingerprint: [u8; 16],
+        pub(crate) attempt: Revision,
+        /// When the work finished.
+        pub(crate) at: LogTime,
+        pub(crate) retention_ms: u64,
+        pub(crate) key_retention_ms: u64,
+        pub(crate) number: u32,
+        pub(crate) status: u32,
+        pub(crate) result_digest: u32,
+        /// The size of the record in the file, in units of `SIZE_UNIT`.
+        pub(crate) size: u16,
+        /// A position in `RecordFile::algorithms`.
+        pub(crate) algorithm: u8,
+        pub(crate) flags: u8,
+    }
+}
+
+impl RecordSlot {
+    pub(crate) const SIZE_UNIT: u64 = 16;
+    /// The accounted size of a slot and its entry in the index of names.
+    const BYTES: usize = 80 + 26;
+
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        u64::from(self.size) * Self::SIZE_UNIT
+    }
+}
+
+impl Coded for Box<[RecordSlot]> {
+    fn write(&self, b: &mut Vec<u8>) {
+        b.list(self, |b, slot| slot.write(b));
+    }
+
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        // Copy them, because the allocator may keep the spare capacity of a shrunk vector.
+        Ok(Vec::<RecordSlot>::read(r, subject)?.as_slice().into())
+    }
+}
+
+impl RecordFile {
+    pub(crate) fn slot(&self, name: &NameHash) -> Option<&RecordSlot> {
+        self.slots.binary_search_by_key(name, |slot| slot.name).ok().map(|at| &self.slots[at])
+    }
+}
+
+impl Tracked for RecordFile {
+    fn bytes(&self) -> u64 {
+        (RecordSlot::BYTES * self.slots.len() + self.algorithms.iter().map(|it| 32 + it.len()).sum::<usize>()) as u64
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.sweep_at)
     }
 }
 
@@ -685,14 +777,6 @@ impl Tracked for IdempotencyRecord {
             RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile => None,
             RecordState::Open(open) => Some(open.until),
             RecordState::Done(done) => Some(done.at.plus(self.retention_ms)),
-        }
-    }
-
-    /// A large body can be dropped. The record stays, so that the work does not run again.
-    fn droppable(&self) -> Option<(DropRank, LogTime)> {
-        match &self.state {
-            RecordState::Done(done) if done.result.len() > SMALL_BODY_BYTES => Some((DropRank::Reply, done.at)),
-            _ => None,
         }
     }
 

@@ -8,9 +8,6 @@ use std::ops::{Bound, RangeBounds};
 
 use crate::tables::steps::{self, Map};
 
-/// How many entries a snapshot reads from the map per batch, while it fills a slice.
-const ENTRIES_AT_ONCE: usize = 32;
-
 #[derive(Clone, Debug)]
 pub(crate) struct SnapMap<K, V> {
     map: Map<K, V>,
@@ -87,25 +84,19 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
         max_bytes: usize,
         write: impl Fn(&mut Vec<u8>, &K, &V),
     ) -> bool {
-        loop {
-            let entries = self.next_slice(ENTRIES_AT_ONCE);
-            entries.iter().for_each(|(key, value)| write(b, key, value));
-            if entries.len() < ENTRIES_AT_ONCE {
-                return false;
-            }
+        while let Some((key, value)) = self.next_entry() {
+            write(b, &key, &value);
             if b.len() >= max_bytes {
                 return true;
             }
         }
+        false
     }
 
-    /// The next entries as they were at `begin`. If there are fewer than `max_entries`, the
-    /// snapshot is complete.
-    fn next_slice(&mut self, max_entries: usize) -> Vec<(K, V)> {
-        let mut slice = Vec::new();
-        let Some(snapshot) = &mut self.snapshot else { return slice };
-        let max = max_entries.max(1);
-        while slice.len() < max {
+    /// The next entry as it was at `begin`, or `None` if the snapshot is complete.
+    fn next_entry(&mut self) -> Option<(K, V)> {
+        let snapshot = self.snapshot.as_mut()?;
+        loop {
             let from = snapshot.written.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let now = self.map.range((from, Bound::Unbounded)).next();
             // Entries that were already written have been removed from `old_values`.
@@ -113,7 +104,7 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
             let (key, value) = match (now, old) {
                 (None, None) => {
                     self.snapshot = None;
-                    break;
+                    return None;
                 }
                 (Some((n, v)), old) if old.is_none_or(|(o, _)| n < o) => (n.clone(), Some(v.clone())),
                 (_, Some((o, v))) => (o.clone(), v.clone()),
@@ -121,9 +112,10 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
             };
             snapshot.old_values.remove(&key);
             snapshot.written = Some(key.clone());
-            slice.extend(value.map(|v| (key, v)));
+            if let Some(value) = value {
+                return Some((key, value));
+            }
         }
-        slice
     }
 
     fn save_old_value(&mut self, key: &K) {
@@ -214,7 +206,7 @@ mod tests {
                         running = Some((model.clone(), BTreeMap::new()));
                     }
                     MapAction::Slice(max) => {
-                        let slice = map.next_slice(max);
+                        let slice: Vec<_> = std::iter::from_fn(|| map.next_entry()).take(max).collect();
                         match &mut running {
                             None => assert!(slice.is_empty()),
                             Some((begun, got)) => {

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod access;
+mod archive;
 mod budget;
 mod cluster;
 mod commands;

@@ -344,7 +344,11 @@ fn the_level_rises_before_anything_is_refused() {
         levels.push(log.machine.memory().level());
     }
     levels.dedup();
-    assert_eq!(levels, [MemoryLevel::Normal, MemoryLevel::Filling, MemoryLevel::DataRefused]);
+    // In between, the level can fall briefly, when records move to a file.
+    assert!(
+        matches!(levels[..], [MemoryLevel::Normal, MemoryLevel::Filling, .., MemoryLevel::DataRefused]),
+        "{levels:?}"
+    );
     assert!(log.machine.largest_memory_use().starts_with("idempotency records (33"));
     let refused = log.fill(|log, n| log.run(session(n)));
     assert!(refused.is_memory_full() && refused.reason.contains("mostly used by idempotency records"), "{refused:?}");

@@ -12,6 +12,7 @@
 //! The identity file is written last, so a directory that a crash left without one is created
 //! again. A file that contains a log entry is never deleted.
 
+use super::record_store::RecordStore;
 use super::snapshots::Snapshots;
 use crate::config::Config;
 use crate::disk::{Disk, remove_if_exists, rename_synced};
@@ -20,6 +21,7 @@ use crate::fault::{IoContext, OpenError};
 use crate::identity::{self, Identity};
 use crate::job::PREPARE_TEMPORARY;
 use crate::log::{self, Log, RecoveredLog, SegmentSizes, log_bytes};
+use crate::record_file;
 use crate::skipped_entries::{ApplyObserver, SkippedEntries};
 use crate::snapshot::{self, INCOMING, LoadError, fetched_file, fetched_index};
 use crate::store::SnapshotOffer;
@@ -34,6 +36,7 @@ pub(super) struct DataDirectory {
     pub(super) recovered: RecoveredLog,
     pub(super) machine: Machine,
     pub(super) snapshots: Snapshots,
+    pub(super) records: RecordStore,
     /// The newest snapshot, which other members may fetch.
     pub(super) newest: Option<SnapshotOffer>,
     pub(super) alarms: Vec<Alarm>,
@@ -52,7 +55,7 @@ impl DataDirectory {
     /// Stops before a membership change that the stored configuration does not include yet, because
     /// the Raft library must process that entry itself.
     pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<u64, OpenError> {
-        let Self { machine, recovered, skipped_entries, .. } = self;
+        let Self { machine, recovered, skipped_entries, records, .. } = self;
         let commit = recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
         recovered.hard_state.commit = commit;
         // No caller is waiting for the replies to replayed entries.
@@ -75,12 +78,17 @@ impl DataDirectory {
                         observer.on_idle();
                         return Err(OpenError::Machine(fault));
                     }
+                    // A file with its final name is synced.
+                    applied.archived.retain(|(file, _)| !records.stored.contains_key(file));
+                    records.applied(&mut applied);
                 }
                 _ if entry.index > recovered.conf.0 => break,
                 _ => machine.skip(at),
             }
         }
         observer.on_idle();
+        records.unwritten.retain(|file, _| machine.record_file(*file).is_some());
+        records.fetch_missing(machine);
         Ok(machine.position().index.0)
     }
 }
@@ -127,7 +135,13 @@ fn read_directory<D: Disk>(
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, damaged, since_snapshot.map(log_bytes).sum());
     let skipped_entries = SkippedEntries::read(disk)?;
-    Ok(DataDirectory { identity, skipped_entries, log, recovered, machine, snapshots, newest, alarms })
+    let mut records = RecordStore::default();
+    for name in names {
+        if let Some(file) = record_file::id_of(name) {
+            records.set_stored(file, disk.len(name).during("measure", name)?);
+        }
+    }
+    Ok(DataDirectory { identity, skipped_entries, records, log, recovered, machine, snapshots, newest, alarms })
 }
 
 /// Gives a fetched snapshot its final name, if the log already continues from it but a crash
@@ -209,6 +223,7 @@ fn make_directory<D: Disk>(
         recovered,
         machine: Machine::new(),
         snapshots: Snapshots::new(Vec::new(), Vec::new(), 0),
+        records: RecordStore::default(),
         newest: None,
         alarms: Vec::new(),
     })
@@ -238,7 +253,7 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
 }
 
 fn is_temporary(name: &str) -> bool {
-    [identity::TEMPORARY, snapshot::TEMPORARY, INCOMING, PREPARE_TEMPORARY].contains(&name)
+    [identity::TEMPORARY, snapshot::TEMPORARY, INCOMING, PREPARE_TEMPORARY, record_file::TEMPORARY].contains(&name)
         || fetched_index(name).is_some()
 }
 

@@ -1595,3 +1595,135 @@ fn a_stalemate_outlasts_the_restart_of_a_voter() {
         assert!(group.member(leader).submit(put("b", b"2")).is_err(), "after {step} steps");
     }
 }
+
+// Record files.
+
+fn once(n: u64) -> Txn {
+    let result = Some(v1::IdempotencyResult { body: format!("result {n:05000}"), ..Default::default() });
+    Txn::of(v1::IdempotencyOnceRequest { key: n.to_string(), result, ..Default::default() }.into())
+}
+
+impl Group {
+    /// Stores the records `0..count`, four in each file.
+    fn store_records(&mut self, at: u64, count: u64) {
+        self.done(at, Txn::of(Op::SetLimit { limit: tenure_machine::Limit::RecordsPerFile, value: 4 }));
+        (0..count).for_each(|n| drop(self.done(at, once(n))));
+        self.pass(200);
+    }
+
+    fn replays(&mut self, at: u64, n: u64) -> bool {
+        let reply = format!("{:?}", self.done(at, once(n)));
+        assert!(reply.contains("already_done: true") || reply.contains("ResultNotRetained"), "{reply}");
+        reply.contains(&format!("result {n:05000}"))
+    }
+
+    /// The lengths of a member's record files.
+    fn record_files(&self, id: u64) -> Vec<usize> {
+        let disk = &self.nodes[self.at(id)].disk;
+        let names = disk.names().into_iter().filter(|name| name.starts_with("records-"));
+        names.map(|name| disk.edit(&name, |bytes| bytes.len()).unwrap()).collect()
+    }
+
+    fn damage_record(&mut self, id: u64, n: u64) {
+        let (disk, text) = (&self.nodes[self.at(id)].disk, format!("result {n:05000}"));
+        for name in disk.names().iter().filter(|name| name.starts_with("records-")) {
+            disk.edit(name, |bytes| {
+                bytes.windows(text.len()).position(|it| it == text.as_bytes()).map(|at| bytes[at] ^= 1)
+            });
+        }
+    }
+}
+
+#[test]
+fn a_result_is_lost_only_when_every_voter_lacks_it() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    group.store_records(leader, 4);
+    // Without a snapshot, a restart could produce the file again from the log.
+    group.member(followers[1]).request_snapshot();
+    group.pass(200);
+    // Every copy is damaged. Only one has record 0, and none has record 1.
+    for (id, records) in [(leader, [0, 1]), (followers[0], [0, 1]), (followers[1], [1, 2])] {
+        records.iter().for_each(|n| group.damage_record(id, *n));
+    }
+    group.crash(followers[1]);
+    assert_eq!(group.run(leader, once(0)), Completion::Refused(AdmissionError::ResultUnavailable));
+    assert!(group.replays(leader, 2));
+    assert!(matches!(group.member(leader).status().alarms[..], [Alarm::ResultsMissing { .. }]));
+    group.start(followers[1]);
+    group.agree();
+    for id in [leader, followers[0], followers[1]] {
+        assert_eq!([0, 1, 2, 3].map(|n| group.replays(id, n)), [true, false, true, true]);
+    }
+}
+
+#[test]
+fn a_snapshot_is_installed_only_with_its_results() {
+    let (mut group, leader, followers) = Group::settled(3, small_files);
+    group.crash(followers[0]);
+    group.store_records(leader, 100);
+    group.start(followers[0]);
+    group.until("it has the snapshot", |g| g.member(followers[0]).status().snapshot_index > 0);
+    group.crash(followers[0]);
+    group.start(followers[0]);
+    let status = group.member(followers[0]).status();
+    assert!(status.archived_records > 80 && status.alarms.is_empty(), "{status:?}");
+}
+
+#[test]
+fn deleted_records_free_their_space_unless_a_backup_runs() {
+    let (mut group, leader, _) = Group::settled(1, |_| {});
+    group.store_records(leader, 8);
+    let (before, pin) = (group.record_files(leader), group.member(leader).pin_record_files());
+    for n in 0..7 {
+        group.done(leader, Txn::of(v1::IdempotencyDeleteRequest { key: n.to_string(), ..Default::default() }.into()));
+    }
+    assert_eq!(group.record_files(leader), before);
+    drop(pin);
+    group.step();
+    assert!(matches!(group.record_files(leader)[..], [5_000..6_000]) && group.replays(leader, 7));
+}
+
+#[test]
+fn a_full_disk_refuses_new_records_first() {
+    let (mut group, leader, _) = Group::settled(1, |config| config.disk_reserve_bytes = 64 << 20);
+    group.store_records(leader, 4);
+    group.nodes[0].disk.set_capacity(100 << 20);
+    group.pass(2 * REFRESH_MS);
+    assert_eq!(group.member(leader).submit(once(9)), Err(AdmissionError::DiskFullForRecords));
+    assert!(group.replays(leader, 0) && group.done(leader, put("a", b"1")).result.is_ok());
+    assert!(group.member(leader).health().summary.starts_with("DEGRADED: no disk space for new records"));
+}
+
+#[test]
+fn an_unreadable_record_file_delays_no_other_file() {
+    let (mut group, leader, _) = Group::settled(1, |_| {});
+    group.store_records(leader, 4);
+    let disk = group.nodes[0].disk.clone();
+    disk.fail_reads(disk.names().into_iter().find(|name| name.starts_with("records-")));
+    assert_eq!(group.run(leader, once(0)), Completion::Refused(AdmissionError::ResultUnavailable));
+    group.pass(3_000);
+    (4..8).for_each(|n| drop(group.done(leader, once(n))));
+    group.pass(200);
+    assert_eq!(group.record_files(leader).len(), 2);
+    disk.fail_reads(None);
+    group.until("the alarm ends", |g| g.member(leader).status().alarms.is_empty());
+    assert!(group.replays(leader, 0));
+}
+
+#[test]
+fn a_follower_catches_up_although_the_leader_cannot_read_a_record_file() {
+    let (mut group, leader, followers) = Group::settled(3, small_files);
+    group.crash(followers[0]);
+    group.store_records(leader, 100);
+    let disk = group.nodes[group.at(leader)].disk.clone();
+    disk.fail_reads(disk.names().into_iter().find(|name| name.starts_with("records-")));
+    group.crash(followers[1]);
+    group.start(followers[0]);
+    group.until("it has the snapshot", |g| g.member(followers[0]).status().snapshot_index > 0);
+    group.pass(500);
+    assert_eq!(group.run(followers[0], once(0)), Completion::Refused(AdmissionError::ResultUnavailable));
+    assert!(format!("{:?}", group.member(leader).status().alarms).contains("a bad sector"));
+    group.start(followers[1]);
+    group.until("it has the file", |g| g.member(followers[0]).status().alarms.is_empty());
+    assert!(group.replays(followers[0], 0));
+}

@@ -43,6 +43,7 @@
 //! | `links`, `registration` | the other members, and whether they accept this one |
 //! | `synced` | which members keep up with the leader |
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
+//! | `records` (`record_store.rs`) | the files of finished idempotency records |
 //! | `comparison` (`votes.rs`) | whether the members have the same state |
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
@@ -72,6 +73,7 @@ use links::Links;
 use outbox::Outbox;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata};
 use reads::Reads;
+use record_store::RecordStore;
 use registration::Registration;
 use requests::{Requests, allowed_on_full_disk, weight};
 use sha2::Digest as _;
@@ -100,6 +102,8 @@ mod membership;
 mod memory_trend;
 mod outbox;
 mod reads;
+mod record_store;
+mod records;
 mod registration;
 mod requests;
 mod snapshot_fetch;
@@ -182,6 +186,7 @@ pub struct Member<D: Disk> {
     snapshots: Snapshots,
     sender: SnapshotSender,
     fetch: SnapshotFetch,
+    records: RecordStore,
 
     space: FreeSpace,
     memory_trend: memory_trend::MemoryTrend,
@@ -202,8 +207,17 @@ impl<D: Disk> Member<D> {
         let mut directory = DataDirectory::open(&mut disk, &config)?;
         let log_end_at_start = directory.recovered.last().0;
         let applied = directory.replay(&*config.apply_observer)?;
-        let DataDirectory { identity, skipped_entries, log, recovered, mut machine, snapshots, newest, alarms } =
-            directory;
+        let DataDirectory {
+            identity,
+            skipped_entries,
+            log,
+            recovered,
+            mut machine,
+            snapshots,
+            records,
+            newest,
+            alarms,
+        } = directory;
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
         // Trim the cache now, because recovered entries keep alive the large buffers that the log
@@ -244,6 +258,7 @@ impl<D: Disk> Member<D> {
             snapshots,
             sender: SnapshotSender::default(),
             fetch: SnapshotFetch::default(),
+            records,
             timers: Timers::new(),
             alarms,
             server_alarms: Vec::new(),
@@ -265,7 +280,12 @@ impl<D: Disk> Member<D> {
     pub fn submit(&mut self, txn: Txn) -> Result<Ticket, AdmissionError> {
         let size = weight(&txn);
         match self.check_request(&txn, size) {
-            Err(full @ (AdmissionError::Memory(_) | AdmissionError::TooExpensive(_) | AdmissionError::DiskFull)) => {
+            Err(
+                full @ (AdmissionError::Memory(_)
+                | AdmissionError::TooExpensive(_)
+                | AdmissionError::DiskFull
+                | AdmissionError::DiskFullForRecords),
+            ) => {
                 return self.reply_if_remembered(&txn).ok_or(full);
             }
             taken => taken?,
@@ -315,7 +335,7 @@ impl<D: Disk> Member<D> {
         if decides && self.disk_full() && !(allowed_on_full_disk(txn) && self.has_space_for(2 * queued)) {
             return Err(AdmissionError::DiskFull);
         }
-        Ok(())
+        if decides { self.admit_records(txn) } else { Ok(()) }
     }
 
     fn check_available(&self) -> Result<(), AdmissionError> {
@@ -404,6 +424,9 @@ impl<D: Disk> Member<D> {
             PeerMessage::GetPiece { index, offset, len } => self.send_piece(from, index, offset, len),
             PeerMessage::Piece { index, offset, bytes } => self.fetch.piece(from, index, offset, bytes, now),
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
+            PeerMessage::GetRecordFile { file } => self.send_record_file(from, file),
+            PeerMessage::RecordFile { file, bytes } => self.merge_record_file(from, file, bytes),
+            PeerMessage::RecordFileUnreadable { file } => self.records.set_unreadable(file, from),
             PeerMessage::CannotFetch { .. } => self.raft.report_snapshot(from, raft::SnapshotStatus::Failure),
             PeerMessage::Stats { stats } => {
                 if is_leader && !stats.synced.is_empty() {
@@ -455,12 +478,15 @@ impl<D: Disk> Member<D> {
                 Err(AdmissionError::Memory(_)) => ForwardRefusal::Memory,
                 Err(AdmissionError::TooExpensive(_)) => ForwardRefusal::TooExpensive,
                 Err(AdmissionError::DiskFull) => ForwardRefusal::DiskFull,
+                Err(AdmissionError::DiskFullForRecords) => ForwardRefusal::DiskFullForRecords,
                 Err(AdmissionError::StatesDiffer) => ForwardRefusal::StatesDiffer,
                 Err(AdmissionError::Stopping) => ForwardRefusal::Stopping,
                 // `NotYet` means that this leader has applied fewer entries than the forwarding
                 // member, which is only temporary.
                 Err(AdmissionError::NoQuorum | AdmissionError::NotYet { .. }) => ForwardRefusal::NotLeader,
-                Err(AdmissionError::Overloaded | AdmissionError::TooLarge { .. }) => ForwardRefusal::Overloaded,
+                Err(
+                    AdmissionError::Overloaded | AdmissionError::TooLarge { .. } | AdmissionError::ResultUnavailable,
+                ) => ForwardRefusal::Overloaded,
             };
             self.outbox.refuse_forwarded(from, boot, number, reason);
         }
@@ -479,6 +505,7 @@ impl<D: Disk> Member<D> {
             }
             ForwardRefusal::StatesDiffer => Some(AdmissionError::StatesDiffer),
             ForwardRefusal::DiskFull => Some(AdmissionError::DiskFull),
+            ForwardRefusal::DiskFullForRecords => Some(AdmissionError::DiskFullForRecords),
             ForwardRefusal::Overloaded => Some(AdmissionError::Overloaded),
         };
         self.requests.handle_forward_refused(from, number, refusal, &mut self.outbox);
@@ -540,6 +567,7 @@ impl<D: Disk> Member<D> {
             Job::LoadSnapshot { number, .. } => {
                 let loaded = if let Ok(JobOutput::Loaded(loaded)) = result { Some(loaded) } else { None };
                 self.fetch.loaded(number, loaded, self.machine.cluster(), &mut self.outbox);
+                self.fetch.loaded_state().iter().for_each(|state| self.records.fetch_missing(state));
                 FETCH_JOB
             }
             Job::ReadSnapshot { to, index, offset, .. } => {
@@ -551,6 +579,13 @@ impl<D: Disk> Member<D> {
                 "reading a snapshot for another member"
             }
             Job::Remove { .. } => "removing an old file",
+            Job::Records { file, job } => {
+                let output = if let Ok(JobOutput::Records(output)) = result { Some(output) } else { None };
+                let name = self.record_file_job_done(file, job, output);
+                self.records.repairs.entry(file).and_modify(|repair| repair.error.clone_from(&failure));
+                let Some(name) = name else { return };
+                name
+            }
         };
         self.record_job_result(job_name, failure);
     }
@@ -643,6 +678,7 @@ impl<D: Disk> Member<D> {
         self.run_consensus(out, send)?;
         self.record_contact();
         self.complete_reads();
+        self.resolve_replies();
         self.outbox.drain_completions(out);
         self.outbox.send(send);
         Ok(PollToken { at: now, ticks })
@@ -674,6 +710,7 @@ impl<D: Disk> Member<D> {
         if self.track_synced() || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
             self.send_stats();
         }
+        self.resolve_replies();
         let more = self.housekeeping(out)?;
         self.outbox.drain_completions(out);
         self.outbox.send(send);
@@ -735,9 +772,9 @@ impl<D: Disk> Member<D> {
                 self.leader_tracker.record_leader_end(from, message.commit);
                 // If the disk is full, drop the append; the leader will retransmit it. Attempting
                 // the write could stop this member, whereas without it the member can still vote,
-                // read and forward requests.
+                // read and forward requests. Likewise if record files pile up in memory.
                 let bytes = message.entries.iter().map(log_bytes).sum();
-                if bytes > 0 && !self.has_space_for(bytes) {
+                if bytes > 0 && (!self.has_space_for(bytes) || self.records.has_backlog()) {
                     return;
                 }
             }
@@ -759,6 +796,13 @@ impl<D: Disk> Member<D> {
     /// fetched and loaded.
     fn deliver_snapshot(&mut self) {
         let Some((from, mut message)) = self.fetch.offer() else { return };
+        // The snapshot replaces the log from which this member could produce the record files.
+        if !self.records.has_all_of(from) {
+            if self.raft.leader().is_some_and(|leader| leader != from) {
+                self.fetch.discard();
+            }
+            return;
+        }
         // The leader may have been re-elected during the fetch. Updating the term is safe, because
         // committed entries stay committed in later terms.
         if self.raft.leader() == Some(from) {
@@ -969,6 +1013,7 @@ impl<D: Disk> Member<D> {
         self.raft.mut_store().reset(meta.index, meta.term, conf);
         self.links.version += 1;
         self.machine = machine;
+        self.records.state_replaced();
         self.applied_at = self.clock.elapsed;
         self.machine.set_memory_limits(self.config.memory);
         Ok(SnapshotOffer { meta, bytes })
@@ -1064,6 +1109,7 @@ impl<D: Disk> Member<D> {
         } else {
             out.restored |= !std::mem::take(&mut applied.changes).is_empty();
         }
+        self.records.applied(&mut applied);
         self.work_in_poll += applied.work;
         self.snapshots.record_work(applied.work);
         let (leads, now) = (self.is_leader(), self.clock.elapsed);
@@ -1216,11 +1262,13 @@ impl<D: Disk> Member<D> {
         let now = self.clock.elapsed;
         let compacting = self.machine.maintain(MAINTAIN_BUDGET);
         let jobs_before = out.jobs.len();
-        if self.timers.is_due(Timer::RetryJobs, now) {
+        let may_write = self.timers.is_due(Timer::RetryJobs, now);
+        let is_cleaning = self.maintain_record_files(may_write, &mut out.jobs);
+        if may_write {
             out.jobs.extend(self.log.prepare());
             self.start_snapshot();
         }
-        if let Err(reason) = self.snapshots.write(&mut self.machine, &mut out.jobs) {
+        if let Err(reason) = self.snapshots.write(&mut self.machine, self.records.unsynced_from(), &mut out.jobs) {
             self.record_job_result(SNAPSHOT_JOB, Some(reason));
         }
         self.remove_old(out);
@@ -1242,7 +1290,7 @@ impl<D: Disk> Member<D> {
         // Without leadership, or during a leadership transfer, polling again would not drain the
         // queue.
         let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
-        Ok(compacting || (can_propose && !self.requests.queue.is_empty()) || deadlines_are_due)
+        Ok(compacting || is_cleaning || (can_propose && !self.requests.queue.is_empty()) || deadlines_are_due)
     }
 
     fn start_snapshot(&mut self) {

@@ -14,7 +14,7 @@ use crate::peer::{ForwardRefusal, Lane, PeerMessage, RENEWALS_MAX, RenewalReply}
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use std::collections::BTreeMap;
-use tenure_machine::{MemberId, Rejection, SessionId, Ticket};
+use tenure_machine::{MemberId, Rejection, Reply, SessionId, Ticket};
 
 pub(super) struct Outbox {
     /// This member's id and boot id.
@@ -104,6 +104,15 @@ impl Outbox {
             RenewalReply::Refused => Completion::Refused(AdmissionError::NoQuorum),
         };
         self.completions.push((ticket, completion));
+    }
+
+    /// Takes back the replies that are not ready to leave, with their ticket numbers.
+    pub(super) fn take_replies_if(&mut self, is_held: impl Fn(&Reply) -> bool) -> Vec<(u64, Reply)> {
+        let held = self.completions.extract_if(.., |(_, it)| matches!(it, Completion::Done(reply) if is_held(reply)));
+        held.filter_map(
+            |(ticket, it)| if let Completion::Done(reply) = it { Some((ticket.number, reply)) } else { None },
+        )
+        .collect()
     }
 
     pub(super) fn drain_completions(&mut self, out: &mut Effects) {

@@ -5,7 +5,7 @@
 //! 1. The leader's snapshot message has only the index and the file length, and is held back from
 //!    the Raft library.
 //! 2. The file is fetched in chunks. After a broken connection, the fetch resumes where it stopped.
-//! 3. A job checks every byte, and loads the state.
+//! 3. A job checks every byte, and loads the state. `records.rs` fetches the files that it needs.
 //! 4. The library receives the message. One synced write moves the log to that index.
 //! 5. The file gets its final name.
 //!
@@ -21,7 +21,7 @@ use crate::job::Job;
 use crate::peer::{Lane, PeerMessage};
 use crate::snapshot::{INCOMING, LoadedSnapshot, SnapshotMeta, fetched_file};
 use raft::eraftpb::Message;
-use tenure_machine::MemberId;
+use tenure_machine::{Machine, MemberId};
 
 /// A missing snapshot chunk is requested again after this time.
 const PIECE_MS: u64 = 1_000;
@@ -191,6 +191,10 @@ impl SnapshotFetch {
         if let Some(IncomingSnapshot { from, index, .. }) = self.incoming.take() {
             outbox.enqueue(from, Lane::Messages, &PeerMessage::CannotFetch { index });
         }
+    }
+
+    pub(super) fn loaded_state(&self) -> Option<&Machine> {
+        if let FetchState::Loaded(loaded) = &self.incoming.as_ref()?.state { Some(&loaded.1) } else { None }
     }
 
     // Passing the snapshot to the Raft library.

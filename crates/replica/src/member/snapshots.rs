@@ -19,7 +19,7 @@ use crate::job::Job;
 use crate::snapshot;
 use crate::store::SnapshotOffer;
 use raft::eraftpb::ConfState;
-use tenure_machine::Machine;
+use tenure_machine::{Machine, Revision};
 
 /// How many write jobs may be in flight, and how many blocks one poll adds.
 const JOBS_MAX: usize = 4;
@@ -46,6 +46,7 @@ pub(super) struct Snapshots {
 pub(super) struct SnapshotWrite {
     /// Identifies this attempt, to distinguish its jobs from those of an aborted one.
     number: u64,
+    revision: Revision,
     writer: snapshot::Writer,
     jobs: usize,
     /// Whether the state machine has produced all blocks of the snapshot.
@@ -100,6 +101,7 @@ impl Snapshots {
         self.number += 1;
         self.writing = Some(SnapshotWrite {
             number: self.number,
+            revision: machine.revision(),
             writer: snapshot::Writer::new(meta),
             jobs: 0,
             complete: false,
@@ -109,7 +111,15 @@ impl Snapshots {
 
     /// Issues write jobs for a few snapshot blocks per poll, without getting too far ahead of the
     /// worker. Returns an error if the state cannot be written.
-    pub(super) fn write(&mut self, machine: &mut Machine, jobs: &mut Vec<Job>) -> Result<(), String> {
+    ///
+    /// The record files from the revision `unsynced_from` on are not on disk yet. The snapshot
+    /// waits for those that it refers to.
+    pub(super) fn write(
+        &mut self,
+        machine: &mut Machine,
+        unsynced_from: Option<Revision>,
+        jobs: &mut Vec<Job>,
+    ) -> Result<(), String> {
         let Some(writing) = &mut self.writing else { return Ok(()) };
         let number = writing.number;
         let mut blocks = 0;
@@ -129,7 +139,7 @@ impl Snapshots {
             blocks += 1;
             jobs.push(Job::WritePiece { number, file: snapshot::TEMPORARY, offset, bytes });
         }
-        if writing.complete && writing.jobs == 0 {
+        if writing.complete && writing.jobs == 0 && unsynced_from.is_none_or(|from| from > writing.revision) {
             let (offset, bytes) = writing.writer.trailer();
             // Set the job count to the maximum, so that `FinishSnapshot` is issued only once.
             writing.jobs = JOBS_MAX;

@@ -80,6 +80,10 @@ impl<D: Disk> Member<D> {
         let (free, reserve) = (self.space.free(), self.config.disk_reserve_bytes);
         if self.disk_full() {
             alarms.push(Alarm::DiskFull { free, reserve });
+        } else if free < self.record_reserve() {
+            alarms.push(Alarm::DiskFullForRecords { free, reserve: self.record_reserve() });
+        } else if free / 2 < self.record_reserve() {
+            alarms.push(Alarm::DiskLow { free, reserve: self.record_reserve() });
         } else if free.saturating_sub(self.snapshots.newest().1) < reserve.saturating_mul(DISK_LOW_RESERVES) {
             alarms.push(Alarm::DiskLow { free, reserve });
         }
@@ -91,6 +95,7 @@ impl<D: Disk> Member<D> {
         }
         alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
         alarms.extend(self.stalemate_alarm().into_iter().chain(self.diverged_alarms()));
+        alarms.extend(self.record_alarm());
         alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
     }
@@ -129,6 +134,8 @@ impl<D: Disk> Member<D> {
             disk_free: self.space.free(),
             log_file_bytes: self.log.file_bytes(),
             log_segments: self.log.segments(),
+            archived_records: self.machine.archived_records(),
+            record_file_bytes: self.records.stored_bytes,
             snapshot_index,
             snapshot_bytes,
             snapshot_running: self.snapshots.writing.is_some(),

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
-use tenure_replica::Disk;
+use tenure_replica::{Disk, record_file};
 
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
@@ -273,6 +273,10 @@ impl FsDisk {
     }
 
     fn file(&self, name: &str) -> io::Result<Arc<File>> {
+        // Record files are too many to stay open, and are never written under their final name.
+        if record_file::id_of(name).is_some() {
+            return self.open_file(name, OFlags::RDONLY).map(Arc::new);
+        }
         let mut files = self.files();
         if let Some(file) = files.get(name) {
             return Ok(file.clone());
@@ -310,7 +314,7 @@ impl Disk for FsDisk {
 
     fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let file = self.file(name)?;
-        read_at_most(&file, offset, len)
+        read_at_most(&file, offset, len.min(file.metadata()?.len() as usize))
     }
 
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
@@ -352,15 +356,15 @@ impl Disk for FsDisk {
         let directory = &self.shared.directory;
         self.with_reserve(0, || Ok(rustix::fs::renameat(directory, from, directory, to)?))?;
         files.remove(to);
-        if let Some(file) = files.remove(from) {
+        if let Some(file) = files.remove(from).filter(|_| record_file::id_of(to).is_none()) {
             files.insert(to.to_owned(), file);
         }
         Ok(())
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        let mut files = self.files();
-        files.remove(name);
+        // Freeing the blocks of a large file is slow, so the lock must be released by then.
+        let _open = self.files().remove(name);
         Ok(rustix::fs::unlinkat(&self.shared.directory, name, AtFlags::empty())?)
     }
 

@@ -20,12 +20,12 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tenure_machine::{AccessMode, MemberId, OpReply, Rejection, Revision, Ticket, Txn};
+use tenure_machine::{AccessMode, MemberId, NameHash, OpReply, Rejection, Revision, Ticket, Txn};
 use tenure_replica::{Alarm, Completion, Effects, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job};
 use tokio::sync::oneshot;
 
@@ -96,6 +96,11 @@ pub enum DriverEvent {
     WantSnapshot {
         reply: oneshot::Sender<u64>,
     },
+    ReadRecords {
+        file: u64,
+        only: Option<NameHash>,
+        reply: oneshot::Sender<Completion>,
+    },
     /// The alarms that the server has found outside of the data directory.
     ServerAlarms(Vec<Alarm>),
     /// Wakes the driver, because the channel of a long read may have capacity again.
@@ -126,6 +131,7 @@ enum TicketWaiter {
     Barrier(Vec<(PendingRead, Principal)>),
     /// Signals that this member is ready to serve reads.
     Ready(oneshot::Sender<()>),
+    Records(oneshot::Sender<Completion>),
 }
 
 impl TicketWaiter {
@@ -135,6 +141,7 @@ impl TicketWaiter {
             Completion::Done(_) => matches!(self, Self::Write(_)),
             Completion::ReadReady => matches!(self, Self::Barrier(_) | Self::Ready(_)),
             Completion::Renewed(_) => matches!(self, Self::Renew { .. }),
+            Completion::Records { .. } => matches!(self, Self::Records(_)),
             Completion::Refused(_) | Completion::Unknown => true,
         }
     }
@@ -201,7 +208,7 @@ pub enum DriverExit {
 /// The running driver.
 pub struct Driver {
     pub handle: Handle,
-    /// The driver thread and the worker thread. Both keep the data directory open.
+    /// The driver thread and the threads for jobs. All keep the data directory open.
     threads: Mutex<Vec<JoinHandle<()>>>,
     ending: tokio::sync::watch::Receiver<Option<DriverExit>>,
 }
@@ -251,12 +258,17 @@ impl Driver {
             peer_rtt: transport.peer_rtt.clone(),
             stats: Arc::default(),
             stopping: Arc::default(),
+            file_scan: Arc::default(),
         });
-        let (jobs, job_queue) = std::sync::mpsc::channel::<Job>();
-        let worker_events = events;
-        let worker = std::thread::Builder::new()
-            .name("worker".to_owned())
-            .spawn(move || run_worker(disk.for_jobs(), &job_queue, &worker_events))?;
+        let mut threads = Vec::new();
+        let mut start_worker = |name: &str| {
+            let ((jobs, queue), disk, events) = (std::sync::mpsc::channel(), disk.clone().for_jobs(), events.clone());
+            threads.push(
+                std::thread::Builder::new().name(name.to_owned()).spawn(move || run_worker(disk, &queue, &events))?,
+            );
+            std::io::Result::Ok(jobs)
+        };
+        let jobs = JobQueues { ordered: start_worker("worker")?, urgent: start_worker("reader")? };
         let (batch_sender, responses) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(deliver_responses(responses));
         let (ending_to, ending) = tokio::sync::watch::channel(None);
@@ -273,7 +285,8 @@ impl Driver {
             own.end_streams();
             let _ = ending_to.send(Some(ending));
         })?;
-        Ok(Self { handle, threads: Mutex::new(vec![thread, worker]), ending })
+        threads.insert(0, thread);
+        Ok(Self { handle, threads: Mutex::new(threads), ending })
     }
 
     /// Waits until the driver has ended.
@@ -311,7 +324,13 @@ impl Driver {
     }
 }
 
-/// The worker thread: runs the disk jobs that would block the driver.
+struct JobQueues {
+    ordered: Sender<Job>,
+    /// For replays, which must not wait behind a snapshot.
+    urgent: Sender<Job>,
+}
+
+/// A worker thread: runs the disk jobs that would block the driver.
 fn run_worker(mut disk: FsDisk, jobs: &Receiver<Job>, events: &LoopSender<DriverLoop>) {
     for job in jobs {
         let done = run_job(&mut disk, job);
@@ -334,6 +353,7 @@ fn is_same(one: &Alarm, other: &Alarm) -> bool {
         (Alarm::DiskFull { .. } | Alarm::DiskLow { .. } | Alarm::SlowDisk { .. } | Alarm::Memory { .. }, _) => {
             one.kind() == other.kind()
         }
+        (Alarm::DiskFullForRecords { .. } | Alarm::ResultsMissing { .. }, _) => one.kind() == other.kind(),
         (Alarm::ClockSkew { member: one, .. }, Alarm::ClockSkew { member: other, .. }) => one == other,
         _ => one == other,
     }
@@ -358,7 +378,7 @@ pub struct DriverLoop {
     reads: ReadScheduler,
     expensive: ExpensiveWrites<(Txn, ReplyTo)>,
     handle: Handle,
-    jobs: std::sync::mpsc::Sender<Job>,
+    jobs: JobQueues,
     batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
     responses: ResponseBatch,
     effects: Effects,
@@ -401,7 +421,7 @@ impl DriverLoop {
         member: Member<FsDisk>,
         clock: fn() -> u64,
         handle: &Handle,
-        jobs: std::sync::mpsc::Sender<Job>,
+        jobs: JobQueues,
         batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
         transport: PeerTransport,
         ready: oneshot::Sender<()>,
@@ -473,7 +493,7 @@ impl DriverLoop {
         self.log_leader();
         for job in effects.jobs.drain(..) {
             // The send cannot fail, because the worker thread outlives the driver.
-            let _ = self.jobs.send(job);
+            let _ = if job.is_urgent() { self.jobs.urgent.send(job) } else { self.jobs.ordered.send(job) };
         }
         let wake_at = effects.wake_at;
         self.effects = effects;
@@ -719,6 +739,10 @@ impl DriverLoop {
             DriverEvent::WantSnapshot { reply } => {
                 let _ = reply.send(self.member.request_snapshot());
             }
+            DriverEvent::ReadRecords { file, only, reply } => {
+                let ticket = self.member.read_records(file, only);
+                self.add_waiter(ticket, TicketWaiter::Records(reply));
+            }
             DriverEvent::ServerAlarms(alarms) => self.member.set_server_alarms(alarms),
             DriverEvent::Wake => {}
             DriverEvent::FailPendingWrites => self.fail_pending_writes(),
@@ -887,6 +911,7 @@ impl DriverLoop {
                 Completion::Refused(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
                 _ => self.fail(waiting, &RequestError::Unknown),
             },
+            TicketWaiter::Records(reply) => drop(reply.send(completion)),
             TicketWaiter::Ready(reply) => match completion {
                 Completion::ReadReady => drop(reply.send(())),
                 // The cluster has no leader yet, so retry the read.
@@ -1001,8 +1026,8 @@ impl DriverLoop {
                 TicketWaiter::Write(caller) => self.responses.reply(caller, Err(RequestError::Unknown)),
                 TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, Completion::Unknown),
                 TicketWaiter::Barrier(waiting) => self.fail(waiting, &RequestError::Stopping),
-                // Dropping the sender wakes the task that waits for readiness.
-                TicketWaiter::Ready(_) => {}
+                // Dropping the sender wakes the task that waits for it.
+                TicketWaiter::Ready(_) | TicketWaiter::Records(_) => {}
             }
         }
         let waiting = std::mem::take(&mut self.waiting);
@@ -1052,7 +1077,8 @@ mod tests {
         let own = tenure_replica::Config::alone(tenure_machine::MemberId(1), &config.name, 1, [1; 32]);
         let member = Member::open(disk.clone(), own, now()).unwrap();
         let (handle, _) = Handle::without_driver(8);
-        let (jobs, job_queue) = std::sync::mpsc::channel();
+        let (urgent, job_queue) = std::sync::mpsc::channel();
+        let jobs = JobQueues { ordered: urgent.clone(), urgent };
         let (batch_sender, _) = tokio::sync::mpsc::unbounded_channel();
         let (ready, mut is_ready) = oneshot::channel();
         let transport = PeerTransport {

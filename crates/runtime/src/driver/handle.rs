@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_machine::{
-    Counts, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NamespaceId, PrincipalRef, Range,
-    RangeReply, Record, Rejection, Reply, Revision, SessionApi, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
+    Counts, FinishedRecord, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NameHash,
+    NamespaceId, PrincipalRef, Range, RangeReply, Record, Rejection, Reply, Revision, SessionApi, SessionId,
+    SessionToken, Span, Txn, TxnReply, Usage,
 };
-use tenure_replica::{AdmissionError, Alarm, Health, Member, Millis, Renewal, Status, TTL_QUERY};
+use tenure_replica::{AdmissionError, Alarm, Completion, Health, Member, Millis, Renewal, Status, TTL_QUERY};
 use tokio::sync::oneshot;
 
 use crate::audit::AuditEntry;
@@ -340,6 +341,8 @@ pub struct DriverShared {
     pub peer_rtt: Arc<PeerRtt>,
     pub(crate) stats: Arc<Mutex<MemberStats>>,
     pub(crate) stopping: Arc<AtomicBool>,
+    /// Held while a whole record file is read, so that lists cannot fill the memory.
+    pub(crate) file_scan: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[cfg(test)]
@@ -358,6 +361,7 @@ impl Handle {
             peer_rtt: Arc::default(),
             stats: Arc::default(),
             stopping: Arc::default(),
+            file_scan: Arc::default(),
         });
         (handle, queue)
     }
@@ -607,6 +611,30 @@ impl Handle {
         let (reply, receiver) = oneshot::channel();
         self.send(DriverEvent::WantSnapshot { reply })?;
         receiver.await.map_err(|_| RequestError::Stopping)
+    }
+
+    /// Reads one record of a record file, or all. Records that no member has are left out. It does
+    /// not check permissions.
+    ///
+    /// # Errors
+    /// An absent member may have records that this one lacks. `Consistency::Stale` accepts that.
+    pub async fn read_records(
+        &self,
+        file: u64,
+        only: Option<NameHash>,
+        consistency: Consistency,
+    ) -> Result<Vec<FinishedRecord>, RequestError> {
+        let guard = if only.is_none() { Some(self.file_scan.clone().lock_owned().await) } else { None };
+        let (reply, receiver) = oneshot::channel();
+        self.send(DriverEvent::ReadRecords { file, only, reply })?;
+        // The read continues if the caller disconnects, so it keeps the lock.
+        let read = tokio::spawn(async move { (receiver.await, guard).0 });
+        match read.await {
+            Ok(Ok(Completion::Records { records, is_final })) if is_final || consistency.is_stale() => Ok(records),
+            Ok(Ok(Completion::Refused(error))) => Err(RequestError::Refused(error)),
+            Ok(Ok(_)) => Err(RequestError::Refused(AdmissionError::ResultUnavailable)),
+            _ => Err(RequestError::Stopping),
+        }
     }
 
     /// Returns a function that passes events of the peer connections to the driver.

@@ -605,10 +605,8 @@ async fn growth_is_refused_when_memory_is_full() {
     fixture.server.stop().await;
 }
 
-/// If responses cached for deduplication fill the memory, their bodies are dropped first, so that
-/// no request with an idempotency key is refused.
 #[tokio::test]
-async fn keyed_requests_succeed_when_remembered_responses_fill_the_memory() {
+async fn results_that_exceed_the_memory_are_all_kept() {
     let fixture = Fixture::start_with(|config| {
         config.memory_soft_limit = 4 << 20;
         config.memory_hard_limit = 4 << 20;
@@ -626,10 +624,10 @@ async fn keyed_requests_succeed_when_remembered_responses_fill_the_memory() {
         kept.push(!keys.call(complete).await.unwrap().into_inner().not_retained);
     }
     assert!(kept.iter().all(|is_kept| *is_kept), "{kept:?}");
-    for (key, is_dropped) in [("k0", true), ("k99", false)] {
+    for key in ["k0", "k99"] {
         let get = v1::IdempotencyGetRequest { key: key.to_owned(), ..Default::default() };
         let result = keys.call(get).await.unwrap().into_inner().record.unwrap().result.unwrap();
-        assert_eq!(result.not_retained.is_some(), is_dropped, "{key}");
+        assert_eq!(result.body.len(), 100 << 10, "{key}");
     }
     fixture.server.stop().await;
 }

@@ -151,6 +151,10 @@ impl World {
         let disk = self.nodes[node].disk.clone();
         let intact = disk.copy();
         let Some(flip) = disk.flip(&mut self.random) else { return Ok(()) };
+        if self.options.records && !self.may_damage(node, &flip.name) {
+            disk.apply_flip(&flip);
+            return Ok(());
+        }
         let flipped = disk.copy();
         let boot = self.nodes[node].boot;
         let (clean, damaged) = (self.open_copy(node, intact), self.open_copy(node, flipped));

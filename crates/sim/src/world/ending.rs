@@ -54,6 +54,9 @@ impl World {
             return Err(format!("members do not come to one state: {}", self.describe_members()));
         }
         self.compare_states()?;
+        if self.options.records {
+            self.check_record_files(&self.healthy_members())?;
+        }
         for call in std::mem::take(&mut self.calls).into_values() {
             self.record_unknown(&call);
         }

@@ -21,6 +21,7 @@
 //!   reply.
 //! - `tree.rs`: ZooKeeper clients, and a model of the ZooKeeper API.
 //! - `consul.rs`: Consul clients.
+//! - `records.rs`: clients whose idempotency records move to disk.
 //! - `leader_tasks.rs`: the leader's own work: schedules and health checks.
 //! - `faults.rs`, `directories.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   directories, and changes of the members.
@@ -52,6 +53,7 @@ mod members;
 mod native;
 mod network;
 mod process;
+mod records;
 mod replies;
 mod timeline;
 mod tree;
@@ -96,6 +98,8 @@ pub struct Options {
     pub tree: bool,
     /// Whether Consul clients run alongside the normal clients.
     pub consul: bool,
+    /// Whether clients fill record files, which are tiny, alongside the normal clients.
+    pub records: bool,
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
     pub tamper_request: Option<fn(&mut ApiRequest<'_>)>,
@@ -156,6 +160,7 @@ impl RunParams {
         let (members, rest_s) = match seed % 36 {
             _ if options.alone => (1, 0),
             _ if options.tree || options.consul => (members, 0),
+            n if options.records => (members, if n % 4 == 0 { 62 } else { 0 }),
             3 => (members, *random.fork().pick(&[62, 660])),
             20 => (1, 3_700),
             _ => (members, 0),
@@ -207,6 +212,7 @@ struct World {
     newest_call: u64,
     tree: TreeClients,
     consul: ConsulClients,
+    records: records::RecordClients,
     ledger: Ledger,
     guarantees: Guarantees,
     primitives: PrimitiveOracle,
@@ -270,6 +276,7 @@ impl World {
         let clients = match options {
             Options { size: Some(size), .. } => size.clients,
             Options { die_at: Some(_), .. } | Options { tree: true, .. } | Options { consul: true, .. } => 2,
+            Options { records: true, .. } => 2,
             _ => random.between(2, 5) as usize,
         };
         Self {
@@ -318,6 +325,9 @@ impl World {
         }
         if self.options.consul {
             self.start_consul_clients();
+        }
+        if self.options.records {
+            self.schedule(200_000, Self::use_records);
         }
         self.schedule(SECOND, Self::inject_fault);
         self.schedule(0, Self::run_leader_tasks);

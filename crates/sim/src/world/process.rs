@@ -320,6 +320,7 @@ impl World {
         }
         self.inspect(node)?;
         self.consul_effects(&mut out);
+        self.record_effects(node, &mut out)?;
         self.deliver_completions(node, out.completions)?;
         let when = out.wake_at.map_or(self.now + 100_000, |at| self.nodes[node].clock.when(at));
         let late = if self.random.chance(1, 200) { self.random.below(30_000) } else { self.random.below(300) };

@@ -85,6 +85,12 @@ fn inside(sabotage: Sabotage, seeds: Range<u64>, words: &[&str]) {
 }
 
 #[test]
+fn a_log_that_is_dropped_before_the_results_are_synced() {
+    let bug = Some(Bug::Inside(Sabotage::SkipRecordSync));
+    caught_in(Options { bug, records: true, alone: true, ..Options::default() }, 0..20, &["has lost"]);
+}
+
+#[test]
 fn an_acknowledgement_before_the_sync() {
     inside(
         Sabotage::AckBeforeSync,

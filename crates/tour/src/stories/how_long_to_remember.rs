@@ -9,7 +9,7 @@ use tenure_machine::v1::{
     idempotency_begin_reply::Result as BeginResult,
 };
 use tenure_machine::{
-    ApplyOutput, BEHAVIOUR, Batch, CallReply, Index, LogTime, Machine, Op, OpReply, Position, Term, Txn,
+    ApplyOutput, BEHAVIOUR, Batch, CallReply, Index, Limit, LogTime, Machine, Op, OpReply, Position, Term, Txn,
 };
 
 use crate::{Ending, Stage, Tone};
@@ -83,6 +83,8 @@ impl Records {
     fn new(retention: u64) -> Result<Self> {
         let mut new = Self { machine: Machine::new(), entries: 0, hour: 0, retention };
         new.apply(vec![Op::RaiseBehaviour { to: BEHAVIOUR }])?;
+        // Move records to disk every hour, so that they cost as little as those of a busy shop.
+        new.apply(vec![Op::SetLimit { limit: Limit::RecordsPerFile, value: ORDERS_AN_HOUR }])?;
         Ok(new)
     }
 

@@ -95,7 +95,8 @@ async fn save(server: &Server, file: &Path) -> Result<()> {
 fn restore(file: PathBuf, data_dir: PathBuf) -> Result<PathBuf> {
     let Config { name, cluster_token, .. } = Config::default();
     let config = RestoreConfig { file, data_dir, name, cluster_token, clone: false, revision: None };
-    backup::restore(backup::read(&config.file)?.machine, &config)?;
+    let saved = backup::read(&config.file)?;
+    backup::restore(saved.backup.machine, Some(saved.records), &config)?;
     Ok(config.data_dir)
 }
 

@@ -224,8 +224,8 @@ pub struct LogoutRequest {}
 pub struct LogoutReply {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessEnableRequest {
-    /// Refuse nothing, but count by user what would be refused, in the metric
-    /// `tenure_access_would_refuse_total`.
+    /// Refuse nothing, but count by user what would be refused, in
+    /// `AccessStatusReply.would_refuse`.
     #[prost(bool, tag = "1")]
     pub observe: bool,
     #[prost(message, optional, tag = "15")]
@@ -1914,7 +1914,7 @@ pub struct IdempotencyListRequest {
     /// Only keys with this prefix.
     #[prost(string, tag = "2")]
     pub prefix: ::prost::alloc::string::String,
-    /// Records of every scope, ordered by scope; `prefix` must be empty.
+    /// Records of every scope; `prefix` must be empty.
     #[prost(bool, tag = "3")]
     pub all_scopes: bool,
     /// Only records in this state, as in IdempotencyRecord. A page may be short or empty even
@@ -5543,14 +5543,13 @@ pub struct SnapshotSaveRequest {
     #[prost(bool, tag = "1")]
     pub stale: bool,
 }
-/// One chunk of the snapshot file, in order. The file is complete when `total_bytes` bytes have
-/// arrived.
+/// One chunk of the backup, in order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotSaveReply {
-    /// Only in the first chunk: the index of the last log entry in the snapshot, and the length of
-    /// the file.
+    /// Only in the first chunk: the index of the last log entry in the snapshot.
     #[prost(uint64, tag = "1")]
     pub index: u64,
+    /// Only in the last chunk: the length of the whole backup.
     #[prost(uint64, tag = "2")]
     pub total_bytes: u64,
     #[prost(bytes = "bytes", tag = "3")]

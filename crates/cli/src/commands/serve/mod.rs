@@ -195,8 +195,9 @@ pub(crate) struct ServeArgs {
     insecure: bool,
     /// Size of the state above which finished work is deleted. History gets a quarter of it
     ///
-    /// Finished work is: records of finished jobs, events of free locks, and the contents of old
-    /// responses. History is cut where it takes more than its quarter, whatever the rest needs.
+    /// Finished work is: records of finished jobs, events of free locks, and the responses that
+    /// are kept for request ids. History is cut where it takes more than its quarter, whatever the
+    /// rest needs.
     #[arg(long, env = "TENURE_MEMORY_SOFT_LIMIT", default_value = "3GiB", value_parser = bytes, value_name = "SIZE")]
     memory_soft_limit: u64,
     /// Size of the state above which it may not grow. Deleting, releasing and renewing still work

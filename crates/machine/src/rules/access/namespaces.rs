@@ -164,19 +164,22 @@ impl Machine {
         }
         let first = ObjectKey::from_native(Key::new(Space::Native, namespace, b"").as_bytes());
         let mut all = self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
-        let (key, _) = all.find(|(_, object)| !is_history_only(object))?;
-        Some(Kind::of_letter(key.kind()).map_or("objects", Kind::name))
+        let (key, object) = all.find(|(_, object)| !is_history_only(object, self.stamp))?;
+        let kind =
+            if let Object::RecordFile(_) = object { Some(Kind::Idempotency) } else { Kind::of_letter(key.kind()) };
+        Some(kind.map_or("objects", Kind::name))
     }
 }
 
 /// Whether an object only records past activity. Such an object expires by itself and cannot be
 /// deleted.
-fn is_history_only(object: &Object) -> bool {
+fn is_history_only(object: &Object, now: LogTime) -> bool {
     match object {
         // An active reservation hold needs no check here: its pool already makes the namespace
         // non-empty.
         Object::LockEvents(_) | Object::Hold(_) | Object::RecordTombstone(_) => true,
         Object::Service(service) => service.remove_at.is_some(),
+        Object::RecordFile(file) => file.has_expired(now),
         _ => false,
     }
 }

@@ -276,11 +276,10 @@ fn an_expiry_of_many_is_spread() {
         let granted = log.granted(&key);
         log.one(complete(&key, granted.attempt, "200:ok"));
     }
-    let full = log.machine.memory().used;
-    log.clock += 60_000;
+    // Archived records are removed a little after their retention.
+    log.clock += 62_000;
     assert_eq!(log.granted("order-003499").attempt_no, 1);
-    let after_one = log.machine.memory().used;
-    assert!(after_one > before + (full - before) / 2, "one entry does a bounded part of it");
+    assert_eq!(log.machine.archived_records(), 2_048, "one entry does a bounded part of it");
     assert!(log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock), "and says that there is more");
     assert!(log.machine.idempotency_record(NamespaceId::DEFAULT, &RecordName::new(SCOPE, "order-003400")).is_none());
     while log.machine.next_deadline(0).is_some_and(|at| at.0 <= log.clock) {

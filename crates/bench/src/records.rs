@@ -1,0 +1,195 @@
+//! Measures millions of idempotency records on disk: the figures of docs/operating/sizing.md.
+
+use crate::cluster::{Cluster, metric, page};
+use crate::load::{Rng, in_parallel};
+use crate::measure::{Histogram, cpu_seconds, rss_mib};
+use crate::member::{Kind, Member, Programs};
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::process::Signal;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+use tenure_client::Client;
+use tenure_wire::tenure::v1::{self, idempotency_begin_reply::Result as BeginResult};
+
+const RESULT_BYTES: usize = 1_024;
+const CALLERS: u64 = 256;
+const REPLAYS: u64 = 2_000;
+const DAY_MS: u64 = 86_400_000;
+const MIB: f64 = 1_048_576.0;
+
+#[derive(clap::Args)]
+pub(crate) struct RecordsArgs {
+    #[command(flatten)]
+    tenure: crate::TenureArg,
+    /// Records on one member. A tenth of them go to three members, and as many expire
+    #[arg(long, default_value_t = 10_000_000)]
+    records: u64,
+}
+
+pub(crate) async fn run(args: RecordsArgs) -> Result<()> {
+    let programs = Programs { tenure: args.tenure.program()?, etcd: Default::default() };
+    let (disk, needed) = (rustix::fs::statvfs(std::env::temp_dir())?, args.records * 2_000 + (2 << 30));
+    ensure!(disk.f_bavail * disk.f_frsize > needed, "this needs {} GiB of free space in TMPDIR", needed >> 30);
+    println!("| Measured | Result |\n|---|---|");
+    one_member(&programs, args.records).await?;
+    expiry(&programs, args.records / 10).await?;
+    three_members(&programs, args.records / 10).await
+}
+
+async fn one_member(programs: &Programs, records: u64) -> Result<()> {
+    let mut member = Member::start(Kind::Tenure, programs).await?;
+    let (endpoint, began) = (member.endpoint(), Instant::now());
+    let sample = records / 10;
+    store(&endpoint, 0..records - sample, |_| DAY_MS).await?;
+    println!("| one member: new records a second | {:.0} |", (records - sample) as f64 / began.elapsed().as_secs_f64());
+    // Alternate with empty members, because the speed of a shared machine drifts.
+    let (mut full, mut empty) = (0.0, 0.0);
+    for first in (records - sample..records).step_by(sample.div_ceil(10) as usize) {
+        let part = first..records.min(first + sample.div_ceil(10));
+        let (other, before) = (Member::start(Kind::Tenure, programs).await?, cpu_seconds(member.pid())?);
+        store(&endpoint, part.clone(), |_| DAY_MS).await?;
+        store(&other.endpoint(), part, |_| DAY_MS).await?;
+        full += (cpu_seconds(member.pid())? - before) * 1e6 / sample as f64;
+        empty += cpu_seconds(other.pid())? * 1e6 / sample as f64;
+    }
+    println!("| server CPU for begin and complete, empty member | {empty:.0} us |");
+    println!("| the same for the last tenth of {records} records | {full:.0} us, {:.2} times |", full / empty);
+    let each = |bytes: f64| bytes / records as f64;
+    println!("| resident memory for each record | {:.0} bytes |", each(member.rss_mib()? * MIB));
+    let files = metric(&page(&endpoint, "/metrics").await?, "tenure_idempotency_file_bytes")?;
+    let sizes = std::fs::read_dir(member.data_dir())?.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
+    println!(
+        "| disk for each record: its file, and all files | {:.0} and {:.0} bytes |",
+        each(files),
+        each(sizes.sum::<u64>() as f64)
+    );
+    let written = each(process_number(&member, "io", "write_bytes:")?) / RESULT_BYTES as f64;
+    println!("| bytes written for each byte of a result | {written:.1} |");
+
+    member.signal(Signal::KILL)?;
+    member.wait_for_end().await?;
+    evict(&member)?;
+    member.spawn_again(&[])?;
+    member.wait_for_write().await?;
+    println!("| restart after kill -9, cold cache | {:.1} s |", member.first_write.as_secs_f64());
+    println!("| replay with a cold cache | {} |", percentiles(&replay(&endpoint, records).await?));
+    let (peak, now) = (each(process_number(&member, "status", "VmHWM:")? * 1_024.0), each(member.rss_mib()? * MIB));
+    println!("| resident memory for each record during and after the restart | {peak:.0} and {now:.0} bytes |");
+    Ok(())
+}
+
+/// Measures a lock before and while records expire, all within a few seconds.
+async fn expiry(programs: &Programs, records: u64) -> Result<()> {
+    let member = Member::start(Kind::Tenure, programs).await?;
+    let (endpoint, end) = (member.endpoint(), Instant::now() + Duration::from_secs(60 + records / 12_000));
+    store(&endpoint, 0..records, move |now| (end.saturating_duration_since(now).as_millis() as u64).max(60_000))
+        .await?;
+    let session = Client::connect([&endpoint]).await?.session().await?;
+    let (mut before, mut during) = (Histogram::new(), Histogram::new());
+    loop {
+        for _ in 0..100 {
+            let began = Instant::now();
+            let guard = session.lock("bench").await?;
+            if began < end {
+                before.add(began.elapsed())
+            } else {
+                during.add(began.elapsed())
+            }
+            guard.release().await?;
+            // Otherwise the fast samples would outnumber the slow ones.
+            tokio::time::sleep_until((began + Duration::from_millis(5)).into()).await;
+        }
+        if metric(&page(&endpoint, "/metrics").await?, "tenure_idempotency_file_bytes")? == 0.0 {
+            break;
+        }
+        ensure!(end.elapsed() < Duration::from_secs(600), "the files of expired records are not removed");
+    }
+    println!("| a lock on an idle member | {} |", percentiles(&before));
+    println!("| a lock while {records} records expire in {} s | {} |", end.elapsed().as_secs(), percentiles(&during));
+    Ok(())
+}
+
+async fn three_members(programs: &Programs, records: u64) -> Result<()> {
+    let mut cluster = Cluster::start(Kind::Tenure, programs, 3).await?;
+    let (leader, began) = (cluster.leader().await?, Instant::now());
+    store(&cluster.endpoint(leader), 0..records, |_| DAY_MS).await?;
+    println!("| three members: new records a second | {:.0} |", records as f64 / began.elapsed().as_secs_f64());
+    println!("| the leader's resident memory with {records} records | {:.0} MiB |", rss_mib(cluster.pids()[leader])?);
+    println!("| a fourth member has all results after | {:.1} s |", cluster.grow(programs).await?.as_secs_f64());
+    println!("| replay at that member | {} |", percentiles(&replay(&cluster.endpoint(3), records).await?));
+    Ok(())
+}
+
+/// The request for a record, with a key as long as a UUID, and its result.
+fn record(n: u64) -> (v1::IdempotencyBeginRequest, v1::IdempotencyResult) {
+    let mut random = Rng::new(n + 1);
+    let begin = v1::IdempotencyBeginRequest {
+        scope: "POST /payments".to_owned(),
+        key: format!("{:016x}{n:020}", random.next()),
+        fingerprint: Some(v1::Fingerprint { algorithm: "sha256".to_owned(), digest: random.bytes(32).into() }),
+        ..Default::default()
+    };
+    (begin, v1::IdempotencyResult { status: 201, body_bytes: random.bytes(RESULT_BYTES).into(), ..Default::default() })
+}
+
+/// Begins and completes records. The client numbers its requests.
+async fn store(
+    endpoint: &str,
+    numbers: Range<u64>,
+    retention_ms: impl Fn(Instant) -> u64 + Copy + Send + 'static,
+) -> Result<()> {
+    let (client, first) = (Client::connect([endpoint]).await?, numbers.start);
+    in_parallel(numbers.end - first, CALLERS, move |n| {
+        let (client, (mut begin, result)) = (client.clone(), record(first + n));
+        begin.retention_ms = Some(retention_ms(Instant::now()));
+        async move {
+            let (scope, key, result) = (begin.scope.clone(), begin.key.clone(), Some(result));
+            let Some(BeginResult::Granted(granted)) = client.change(begin).await?.result else {
+                bail!("{key} is not new")
+            };
+            let attempt = granted.attempt;
+            client.change(v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() }).await?;
+            Ok(())
+        }
+    })
+    .await
+}
+
+/// Replays evenly spread records, one at a time, and checks their results.
+async fn replay(endpoint: &str, records: u64) -> Result<Histogram> {
+    let (client, mut latencies) = (Client::connect([endpoint]).await?, Histogram::new());
+    for n in (0..REPLAYS).map(|step| step * records / REPLAYS) {
+        let ((begin, result), began) = (record(n), Instant::now());
+        let found = client.change(begin).await?.result;
+        latencies.add(began.elapsed());
+        ensure!(
+            matches!(found, Some(BeginResult::Replay(it)) if it.result == Some(result)),
+            "record {n} is not replayed"
+        );
+    }
+    Ok(latencies)
+}
+
+fn percentiles(latencies: &Histogram) -> String {
+    let [median, p99, max] = [0.5, 0.99, 1.0].map(|quantile| latencies.percentile_ms(quantile));
+    format!("median {median:.1} ms, p99 {p99:.1} ms, longest {max:.0} ms")
+}
+
+/// Drops the member's files from the page cache.
+fn evict(member: &Member) -> Result<()> {
+    for file in std::fs::read_dir(member.data_dir())? {
+        rustix::fs::fadvise(std::fs::File::open(file?.path())?, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    Ok(())
+}
+
+/// The number after `name` in one of the member's files in `/proc`.
+fn process_number(member: &Member, file: &str, name: &str) -> Result<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{}/{file}", member.pid()))?;
+    Ok(text
+        .split_whitespace()
+        .skip_while(|word| *word != name)
+        .nth(1)
+        .with_context(|| format!("no {name}"))?
+        .parse()?)
+}

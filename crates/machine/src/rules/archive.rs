@@ -1,0 +1,505 @@
+//! The archive: finished idempotency records move from memory into record files on disk.
+//!
+//! When a namespace has enough finished records, one commit replaces them with a [`RecordFile`]: a
+//! slot of fixed size for each record. The records themselves leave in `ApplyOutput::archived`,
+//! and the member writes them to a file. The file's id is the revision of that commit.
+//!
+//! # Rules never read a file
+//!
+//! A slot has all that decides between run, replay and mismatch. [`Machine::record`] turns it into
+//! a *stub*: a finished record without note and result, and with a hash as its fingerprint. The
+//! rules treat a stub like any other record, and [`Commit::set_record`] writes it back to its slot.
+//! So a missing or damaged file can cost a result, but never makes work run again.
+//!
+//! Where a reply needs the rest of the record, it has a [`RecordRef`] in place of the result. The
+//! member reads the record, and calls [`Reply::resolve`] before the reply leaves.
+//!
+//! # Expiry
+//!
+//! A slot is ignored from the end of its retention on. It is removed a little later, together with
+//! its neighbours, because each change copies the slots of the whole file.
+//!
+//! `docs/design/0008-record-files.md` has the reasons.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use prost::Message as _;
+use tenure_wire::tenure::v1;
+use v1::idempotency_begin_reply::Result as BeginResult;
+
+use crate::commit::Commit;
+use crate::entry::calls::{Call, CallReply};
+use crate::entry::codec::{self, Reader};
+use crate::entry::command::{Limit, Op, RecordName, Txn};
+use crate::entry::reply::{OpReply, Reply};
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::state::Machine;
+use crate::tables::objects;
+use crate::tables::record_index::{file_bytes, file_id, file_key, short_hash};
+use crate::tables::schema::{
+    ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
+    Stored as _,
+};
+use crate::types::*;
+
+/// The most records in a file, whatever `Limit::RecordsPerFile` says.
+pub const FILE_RECORDS_MAX: usize = 1_024;
+/// A file ends with the record that takes it to this size. It is smaller if memory is scarce.
+const FILE_BYTES: std::ops::RangeInclusive<u64> = 16 << 10..=2 << 20;
+/// The files of a namespace may take this many times its quota of memory. Further records stay in
+/// memory, where the quota refuses them.
+const DISK_PER_QUOTA: u64 = 32;
+/// An expired slot may stay for this fraction of its retention.
+const SWEEP_DELAY_DIVISOR: u64 = 32;
+/// The assumed `RecordSlot::size` of a record that has outlived its result.
+const SIZE_WITHOUT_RESULT: u16 = 16;
+
+// The bits of `RecordSlot::flags`.
+const FAILED: u8 = 1;
+const REPLACEABLE: u8 = 2;
+const HAS_RESULT: u8 = 4;
+
+// ---- Slots ----
+
+impl RecordSlot {
+    fn new(key: &ObjectKey, record: &IdempotencyRecord, done: &DoneRecord, algorithm: u8) -> Self {
+        let result = done.stored_result();
+        let flags =
+            [(FAILED, done.failed), (REPLACEABLE, result.replaceable), (HAS_RESULT, result.not_retained.is_none())];
+        Self {
+            name: short_hash(key.as_bytes()),
+            fingerprint: short_hash(&record.fingerprint().unwrap_or_default().digest),
+            attempt: record.attempt,
+            at: done.at,
+            retention_ms: record.retention_ms,
+            key_retention_ms: record.key_retention_ms,
+            number: record.number,
+            status: result.status,
+            result_digest: result_digest(&done.result),
+            size: u16::try_from(file_bytes(key, record).div_ceil(Self::SIZE_UNIT)).unwrap_or(u16::MAX),
+            algorithm,
+            flags: flags.iter().filter(|(_, is_set)| *is_set).map(|(bit, _)| bit).sum(),
+        }
+    }
+
+    fn has(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    /// The slot without what has expired by `now`.
+    fn as_of(mut self, now: LogTime) -> Option<Self> {
+        if self.at.plus(self.retention_ms) <= now {
+            self.retention_ms = self.key_retention_ms;
+            self.size = self.size.min(SIZE_WITHOUT_RESULT);
+            self.flags &= !HAS_RESULT;
+        }
+        (now < self.at.plus(self.retention_ms)).then_some(self)
+    }
+
+    fn stub(&self, id: u64, file: &RecordFile) -> IdempotencyRecord {
+        let algorithm = file.algorithms.get(usize::from(self.algorithm)).filter(|name| !name.is_empty());
+        let fingerprint = algorithm
+            .map(|name| v1::Fingerprint { algorithm: name.to_string(), digest: self.fingerprint.to_vec().into() });
+        let result = v1::IdempotencyResult {
+            status: self.status,
+            replaceable: self.has(REPLACEABLE),
+            not_retained: (!self.has(HAS_RESULT)).then(Default::default),
+            ..Default::default()
+        };
+        let archived =
+            ArchivedResult { file: id, name: self.name, digest: self.result_digest, bytes: self.disk_bytes() };
+        IdempotencyRecord {
+            attempt: self.attempt,
+            number: self.number,
+            first: self.at,
+            generation: Revision(0),
+            began_with_fingerprint: false,
+            retention_ms: self.retention_ms,
+            key_retention_ms: self.key_retention_ms,
+            note: Box::default(),
+            fingerprint: fingerprint.unwrap_or_default().encode_to_vec().into(),
+            decided_by: None,
+            state: RecordState::Done(DoneRecord {
+                at: self.at,
+                failed: self.has(FAILED),
+                result: result.encode_to_vec().into(),
+                archived: Some(Box::new(archived)),
+            }),
+        }
+    }
+}
+
+/// Recognises a repeated `complete`. Only the attempt's own worker could exploit a collision.
+fn result_digest(encoded: &[u8]) -> u32 {
+    codec::fold(0, encoded) as u32
+}
+
+impl IdempotencyRecord {
+    /// Where the rest of the record is, if this is a stub.
+    pub(super) fn archived(&self) -> Option<&ArchivedResult> {
+        if let RecordState::Done(done) = &self.state { done.archived.as_deref() } else { None }
+    }
+}
+
+impl DoneRecord {
+    /// The result for a reply. That of a stub is a reference: see [`RecordRef`].
+    pub fn result(&self) -> v1::IdempotencyResult {
+        let mut result = self.stored_result();
+        if let Some(archived) = &self.archived {
+            let sha256 = [&archived.name[..], &[result.not_retained.is_none().into()]].concat().into();
+            result.not_retained = Some(v1::IdempotencyBodyLost { size: archived.file, sha256 });
+        }
+        result
+    }
+
+    /// Whether these are the bytes of the result.
+    pub(super) fn has_result(&self, encoded: &[u8]) -> bool {
+        self.archived.as_ref().map_or_else(|| *self.result == *encoded, |it| it.digest == result_digest(encoded))
+    }
+}
+
+impl Machine {
+    /// A record from memory, or the stub of an archived one.
+    pub(super) fn record(&self, key: &ObjectKey) -> Option<Cow<'_, IdempotencyRecord>> {
+        self.objects.get(key).map(Cow::Borrowed).or_else(|| {
+            let (id, file, slot) = self.objects.indexes.records.find(key)?;
+            Some(Cow::Owned(slot.as_of(self.stamp)?.stub(id, file)))
+        })
+    }
+
+    /// The id and the index of every record file that the state refers to, the oldest first.
+    pub fn record_files(&self) -> impl Iterator<Item = (u64, &Arc<RecordFile>)> {
+        self.objects.indexes.records.files.iter().map(|(id, file)| (*id, file))
+    }
+
+    /// The index of a record file, or `None` if the state does not refer to it.
+    pub fn record_file(&self, id: u64) -> Option<&Arc<RecordFile>> {
+        self.objects.indexes.records.files.get(&id)
+    }
+
+    /// The number of records in record files.
+    pub fn archived_records(&self) -> u64 {
+        self.objects.indexes.records.archived
+    }
+
+    /// Whether the transaction may create an idempotency record.
+    pub fn adds_record(&self, txn: &Txn) -> bool {
+        txn.then.iter().chain(&txn.otherwise).any(|op| self.op_adds_record(txn.namespace, op))
+    }
+
+    fn op_adds_record(&self, namespace: NamespaceId, op: &Op) -> bool {
+        match op {
+            Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).any(|op| self.op_adds_record(namespace, op)),
+            Op::Call(logged) => match &logged.call {
+                Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
+                | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => {
+                    self.idempotency_record(namespace, &RecordName::new(scope, key)).is_none()
+                }
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    /// Whether the finished records of a namespace fill a file.
+    pub(crate) fn is_archiving_due(&self, namespace: NamespaceId) -> bool {
+        let index = &self.objects.indexes.records;
+        let count = index.pending_count.get(&namespace);
+        if count == 0 {
+            return false;
+        }
+        let quota = Some(self.quota(namespace).bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+        let bytes = (quota.min(self.limit(Limit::MemoryBytes)) / 32).clamp(*FILE_BYTES.start(), *FILE_BYTES.end());
+        let is_full = count >= self.limit(Limit::RecordsPerFile) || index.pending_bytes.get(&namespace) >= bytes;
+        is_full && index.disk_bytes.get(namespace) < quota.saturating_mul(DISK_PER_QUOTA)
+    }
+}
+
+impl Commit<'_> {
+    /// Stores or removes a record, which may be a stub.
+    pub(super) fn set_record(&mut self, key: &ObjectKey, record: Option<IdempotencyRecord>) {
+        // A result keeps its slot while a correction runs, because it may be restored.
+        let finished = match record.as_ref().map(|record| &record.state) {
+            Some(RecordState::Open(open)) => open.corrects.as_deref(),
+            _ => record.as_ref(),
+        };
+        self.set_slot(key, finished.filter(|it| it.archived().is_some()));
+        match record.filter(|record| record.archived().is_none()) {
+            Some(record) => self.put_object(key, record),
+            None => self.remove_object(key),
+        }
+    }
+
+    /// Extends the retention of a record's slot to that of `stub`, or removes the slot.
+    fn set_slot(&mut self, key: &ObjectKey, stub: Option<&IdempotencyRecord>) {
+        let Some((id, file, &old)) = self.m.objects.indexes.records.find(key) else { return };
+        let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| RecordSlot {
+            retention_ms: slot.retention_ms.max(stub.retention_ms),
+            key_retention_ms: slot.key_retention_ms.max(stub.key_retention_ms),
+            ..slot
+        });
+        if new != Some(old) {
+            let slots = file.slots.iter().filter_map(|slot| if slot.name == old.name { new } else { Some(*slot) });
+            let (slots, algorithms): (Vec<_>, _) = (slots.collect(), file.algorithms.clone());
+            self.set_file(&file_key(key.namespace(), id), &slots, algorithms);
+        }
+    }
+
+    fn set_file(&mut self, key: &ObjectKey, slots: &[RecordSlot], algorithms: Vec<Box<str>>) {
+        let latest = |slot: &RecordSlot| slot.at.plus(slot.retention_ms).plus(slot.retention_ms / SWEEP_DELAY_DIVISOR);
+        let sweep_at = slots.iter().map(latest).min();
+        let file = sweep_at.map(|sweep_at| RecordFile { slots: slots.into(), algorithms, sweep_at }.into_object());
+        self.set_object(key, file);
+        self.out.changed_files.push(file_id(key));
+    }
+
+    /// Removes the expired slots of a file.
+    pub(crate) fn record_file_due(&mut self, key: &ObjectKey) {
+        let Some(file) = self.object::<RecordFile>(key) else { return };
+        let slots: Vec<_> = file.slots.iter().filter_map(|slot| slot.as_of(self.m.stamp)).collect();
+        self.set_file(key, &slots, file.algorithms.clone());
+    }
+
+    /// Moves the oldest finished records of a namespace into a new file. It cannot be undone.
+    pub(crate) fn archive_records(&mut self, namespace: NamespaceId) {
+        let keys: Vec<_> = self.m.objects.indexes.records.pending(namespace).take(FILE_RECORDS_MAX).cloned().collect();
+        let (mut slots, mut algorithms, mut encoded) = (Vec::new(), Vec::<Box<str>>::new(), Vec::new());
+        let mut bytes = 0;
+        for key in keys {
+            let record = self.m.objects.shared::<IdempotencyRecord>(&key).expect("it is indexed").clone();
+            let RecordState::Done(done) = &record.state else { unreachable!("only finished records are pending") };
+            let algorithm = record.fingerprint().unwrap_or_default().algorithm;
+            let position = algorithms.iter().position(|known| **known == algorithm).unwrap_or(algorithms.len());
+            let Some(number) = u8::try_from(position).ok().filter(|_| bytes < *FILE_BYTES.end()) else { break };
+            if position == algorithms.len() {
+                algorithms.push(algorithm.into());
+            }
+            let slot = RecordSlot::new(&key, &record, done, number);
+            bytes += slot.disk_bytes();
+            slots.push(slot);
+            self.set_object_silently(&key, None);
+            encoded.push(FinishedRecord { name: slot.name, key, record }.encode());
+        }
+        slots.sort_unstable_by_key(|slot| slot.name);
+        self.set_file(&file_key(namespace, self.at.0), &slots, algorithms);
+        self.out.archived.push((self.at.0, encoded));
+    }
+}
+
+// ---- The contents of files ----
+
+/// A whole finished record, as a record file has it. Clones share the result.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FinishedRecord {
+    pub name: NameHash,
+    pub(super) key: ObjectKey,
+    record: Arc<IdempotencyRecord>,
+}
+
+impl FinishedRecord {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(file_bytes(&self.key, &self.record) as usize);
+        objects::write(&mut bytes, &self.key, &Object::IdempotencyRecord(self.record.clone()));
+        bytes
+    }
+
+    /// Returns `None` for any bytes that are not a finished record.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (key, Object::IdempotencyRecord(record)) = objects::read(&mut Reader::new(bytes)).ok()? else {
+            return None;
+        };
+        let RecordState::Done(DoneRecord { result, archived: None, .. }) = &record.state else { return None };
+        v1::IdempotencyResult::decode(&**result).ok()?;
+        v1::Fingerprint::decode(&*record.fingerprint).ok()?;
+        Some(Self { name: short_hash(key.as_bytes()), key, record })
+    }
+
+    fn done(&self) -> &DoneRecord {
+        let RecordState::Done(done) = &self.record.state else { unreachable!("`decode` has checked it") };
+        done
+    }
+
+    fn result(&self, is_retained: bool) -> v1::IdempotencyResult {
+        if is_retained { self.done().stored_result() } else { self.done().without_body().stored_result() }
+    }
+
+    /// The time from the first attempt to the completion. A stub does not have it.
+    fn duration_ms(&self) -> u64 {
+        self.done().at.0.saturating_sub(self.record.first.0)
+    }
+
+    /// The record with its current retention, or `None` if it has expired or was replaced.
+    pub(super) fn current(&self, machine: &Machine, file: &RecordFile) -> Option<IdempotencyRecord> {
+        let RecordSlot { retention_ms, key_retention_ms, .. } = file.slot_of(self)?.as_of(machine.stamp)?;
+        let record = || IdempotencyRecord { retention_ms, key_retention_ms, ..(*self.record).clone() };
+        machine.objects.any(&self.key).is_none().then(record)
+    }
+}
+
+impl RecordFile {
+    fn slot_of(&self, record: &FinishedRecord) -> Option<&RecordSlot> {
+        self.slot(&record.name).filter(|slot| (slot.attempt, slot.at) == (record.record.attempt, record.done().at))
+    }
+
+    /// About how many bytes of the file are still needed.
+    pub fn live_bytes(&self) -> u64 {
+        self.slots.iter().map(RecordSlot::disk_bytes).sum()
+    }
+
+    /// About how large a record is, or zero if the file no longer has it.
+    pub fn bytes_of(&self, name: &NameHash) -> u64 {
+        self.slot(name).map_or(0, RecordSlot::disk_bytes)
+    }
+
+    /// Whether all records have expired, and only wait to be removed.
+    pub(crate) fn has_expired(&self, now: LogTime) -> bool {
+        self.slots.iter().all(|slot| slot.as_of(now).is_none())
+    }
+
+    /// How many of the file's records are not among `records`, which must be distinct. With `only`,
+    /// other names are ignored, and must not be among them.
+    pub fn count_missing(&self, records: &[FinishedRecord], only: Option<NameHash>) -> usize {
+        let wanted = only.map_or(self.slots.len(), |name| self.slot(&name).is_some().into());
+        wanted.saturating_sub(records.iter().filter(|record| self.slot_of(record).is_some()).count())
+    }
+
+    /// What the file must keep of a record: nothing, all of it, or all but its result.
+    pub fn live_part(&self, record: &FinishedRecord) -> Option<FinishedRecord> {
+        let mut kept = record.clone();
+        if !self.slot_of(record)?.has(HAS_RESULT) && record.done().stored_result().not_retained.is_none() {
+            Arc::make_mut(&mut kept.record).state = RecordState::Done(record.done().without_body());
+        }
+        Some(kept)
+    }
+}
+
+// ---- References in replies ----
+
+/// The location of an archived record.
+///
+/// A reply carries it in `IdempotencyResult::not_retained`, with the file as the size, and the name
+/// and a flag as the digest. Callers cannot forge one, because their digests must have 32 bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordRef {
+    pub file: u64,
+    pub name: NameHash,
+    is_retained: bool,
+}
+
+impl RecordRef {
+    /// The reference that a result consists of, if any.
+    pub fn of(result: Option<&v1::IdempotencyResult>) -> Option<Self> {
+        let v1::IdempotencyBodyLost { size: file, sha256 } = result?.not_retained.as_ref()?;
+        let (name, &[is_retained]) = sha256.split_first_chunk()? else { return None };
+        Some(Self { file: *file, name: *name, is_retained: is_retained != 0 })
+    }
+
+    fn of_call(reply: &CallReply) -> Option<Self> {
+        Self::of(match reply {
+            CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
+                result: Some(BeginResult::Replay(it)), ..
+            }) => it.result.as_ref(),
+            CallReply::IdempotencyOnce(it) => it.record.as_ref()?.result.as_ref(),
+            _ => None,
+        })
+    }
+
+    fn find(self, attempt: u64, records: &[FinishedRecord]) -> Option<&FinishedRecord> {
+        records.iter().find(|it| it.name == self.name && it.record.attempt.0 == attempt)
+    }
+
+    /// Completes the message of a stub. If `records` lacks the record, the message says that the
+    /// result is not retained, and has neither a fingerprint nor an effect key.
+    pub fn resolve(self, message: &mut v1::IdempotencyRecord, records: &[FinishedRecord], issuer: &[u8; 16]) {
+        let Some(found @ FinishedRecord { key, record, .. }) = self.find(message.attempt, records) else {
+            message.result.get_or_insert_default().not_retained = Some(Default::default());
+            (message.fingerprint, message.effect_key) = (None, String::new());
+            return;
+        };
+        message.result = Some(found.result(self.is_retained));
+        message.first_seen_ms += found.duration_ms();
+        message.fingerprint = record.fingerprint();
+        message.note = record.note.to_string();
+        message.decided_by = record.decided_by.as_deref().map(str::to_owned);
+        message.effect_key = record.effect_key(key, issuer);
+    }
+
+    /// Completes a reply, or fails if its result is lost.
+    fn resolve_call(
+        self,
+        reply: &mut CallReply,
+        records: &[FinishedRecord],
+        issuer: &[u8; 16],
+    ) -> Result<(), RuleError> {
+        let (result, failed, attempt) = match reply {
+            CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
+                result: Some(BeginResult::Replay(it)), ..
+            }) => {
+                if let Some(found) = self.find(it.attempt, records) {
+                    it.result = Some(found.result(self.is_retained));
+                    it.first_seen_ms += found.duration_ms();
+                    it.note = found.record.note.to_string();
+                }
+                (&it.result, it.failed, it.attempt)
+            }
+            CallReply::IdempotencyOnce(v1::IdempotencyOnceReply { record: Some(it), .. }) => {
+                self.resolve(it, records, issuer);
+                (&it.result, it.state == "failed", it.attempt)
+            }
+            _ => return Ok(()),
+        };
+        let Some(result) = result.as_ref().filter(|result| result.not_retained.is_some()) else { return Ok(()) };
+        let lost = RuleError::new(RuleErrorCode::ResultNotRetained, "the work has run, but no member has its result");
+        let state = if failed { "failed" } else { "completed" };
+        Err(lost.fact("status", result.status).fact("failed", failed).fact("state", state).fact("attempt", attempt))
+    }
+}
+
+impl Reply {
+    /// The archived records that the member must read before it sends this reply.
+    pub fn record_refs(&self) -> Vec<RecordRef> {
+        fn collect(results: &[OpReply], refs: &mut Vec<RecordRef>) {
+            for result in results {
+                match result {
+                    OpReply::Txn(nested) => collect(&nested.results, refs),
+                    OpReply::Call(reply) => refs.extend(RecordRef::of_call(reply)),
+                    _ => {}
+                }
+            }
+        }
+        let mut refs = Vec::new();
+        self.result.iter().for_each(|reply| collect(&reply.results, &mut refs));
+        refs
+    }
+
+    /// Whether this is the reply to a single call. If that call replays a result, an error may
+    /// replace the reply. Any other transaction may have made changes.
+    pub fn is_of_single_call(&self) -> bool {
+        self.result.as_ref().is_ok_and(|reply| matches!(reply.results[..], [OpReply::Call(_)]))
+    }
+
+    /// Replaces all references. A record that is not among `records` counts as lost.
+    pub fn resolve(&mut self, records: &[FinishedRecord], issuer: &[u8; 16]) {
+        fn resolve(results: &mut [OpReply], records: &[FinishedRecord], issuer: &[u8; 16]) -> Option<RuleError> {
+            let mut lost = None;
+            for result in results {
+                if let OpReply::Txn(nested) = result {
+                    lost = resolve(&mut nested.results, records, issuer).or(lost);
+                } else if let OpReply::Call(reply) = result
+                    && let Some(reference) = RecordRef::of_call(reply)
+                {
+                    lost = reference.resolve_call(Arc::make_mut(reply), records, issuer).err().or(lost);
+                }
+            }
+            lost
+        }
+        let is_single = self.is_of_single_call();
+        let Ok(reply) = &mut self.result else { return };
+        match resolve(&mut reply.results, records, issuer) {
+            Some(lost) if is_single => self.result = Err(lost.into()),
+            Some(_) => reply.results = vec![OpReply::ResultNotRetained],
+            None => {}
+        }
+    }
+}

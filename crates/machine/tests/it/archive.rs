@@ -1,0 +1,246 @@
+//! Archived idempotency records behave like those in memory.
+
+use std::collections::BTreeMap;
+
+use crate::script::{load, snapshot};
+use proptest::prelude::*;
+use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
+use tenure_machine::v1::idempotency_fail_request::How;
+use tenure_machine::*;
+
+const NS: NamespaceId = NamespaceId::DEFAULT;
+const MINUTE: u64 = 60_000;
+
+/// A machine with its record files, which are compacted after every entry.
+#[derive(Default)]
+struct Member {
+    machine: Machine,
+    clock: u64,
+    files: BTreeMap<u64, Vec<FinishedRecord>>,
+    /// Effect keys can depend on revisions, so they are compared by their first appearance.
+    effect_keys: Vec<String>,
+}
+
+impl Member {
+    fn new(records_per_file: u64) -> Self {
+        let mut member = Self::default();
+        member.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+        member.run(Op::SetLimit { limit: Limit::RecordsPerFile, value: records_per_file });
+        member
+    }
+
+    fn run(&mut self, op: impl Into<Op>) -> Vec<Reply> {
+        self.apply(vec![Txn::of(op.into())])
+    }
+
+    fn apply(&mut self, txns: Vec<Txn>) -> Vec<Reply> {
+        let batch = Batch { behaviour: self.machine.behaviour(), stamp: LogTime(self.clock), txns, ..Batch::default() };
+        let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(1) };
+        let mut out = ApplyOutput::default();
+        self.machine.apply(at, batch, &mut out).unwrap();
+        for (file, encoded) in out.archived {
+            self.files.insert(file, encoded.iter().map(|it| FinishedRecord::decode(it).unwrap()).collect());
+        }
+        let mut replies: Vec<Reply> = out.replies.into_iter().map(|(_, reply)| reply).collect();
+        for reply in &mut replies {
+            let records: Vec<_> = reply.record_refs().iter().flat_map(|it| self.files[&it.file].clone()).collect();
+            reply.resolve(&records, &self.machine.issuer());
+        }
+        for file in out.changed_files {
+            let live = self.files[&file].iter().filter_map(|it| self.machine.record_file(file)?.live_part(it));
+            self.files.insert(file, live.collect());
+        }
+        replies
+    }
+
+    fn list(&self, mut request: v1::IdempotencyListRequest) -> Vec<v1::IdempotencyRecord> {
+        let (view, mut all) = (QueryContext::new(&self.machine, NS), Vec::new());
+        loop {
+            let Ok(QueryReply::IdempotencyList(mut page)) = Query::IdempotencyList(request.clone()).run(&view) else {
+                panic!("{request:?} fails")
+            };
+            while let Some(file) = file_of_page(&request, &page) {
+                page = view.list_archived(&request, page, &self.files[&file]).unwrap();
+            }
+            assert!(page.records.len() <= request.limit.unwrap() as usize);
+            all.extend(page.records);
+            request.after = page.next;
+            if request.after.is_empty() {
+                all.sort_by(|a, b| a.key.cmp(&b.key));
+                return all;
+            }
+        }
+    }
+
+    fn get(&self, key: &str) -> Option<v1::IdempotencyRecord> {
+        let get = Query::IdempotencyGet(v1::IdempotencyGetRequest { key: key.into(), ..Default::default() });
+        let QueryReply::IdempotencyGet(found) = get.run(&QueryContext::new(&self.machine, NS)).ok()? else { panic!() };
+        let mut record = found.record?;
+        if let Some(reference) = RecordRef::of(record.result.as_ref()) {
+            reference.resolve(&mut record, &self.files[&reference.file], &self.machine.issuer());
+        }
+        Some(record)
+    }
+
+    fn effect_number(&mut self, key: &str) -> String {
+        self.effect_keys.push(key.to_owned());
+        self.effect_keys.iter().position(|known| known == key).unwrap().to_string()
+    }
+
+    fn describe_record(&mut self, record: v1::IdempotencyRecord) -> String {
+        format!(
+            "{:?}",
+            v1::IdempotencyRecord { attempt: 0, effect_key: self.effect_number(&record.effect_key), ..record }
+        )
+    }
+
+    /// A reply without its tokens, because archiving takes revisions too.
+    fn describe(&mut self, reply: Reply) -> String {
+        let call = match reply.result.map(|mut it| it.results.pop()) {
+            Ok(Some(OpReply::Call(call))) => CallReply::clone(&call),
+            Err(Rejection::Refused(mut error)) => {
+                error
+                    .facts
+                    .retain(|(name, _)| ["state", "status", "failed", "algorithm", "attempt_no"].contains(&&**name));
+                return format!("{:?} {:?}", error.code, error.facts);
+            }
+            Err(Rejection::At { position, .. }) => return format!("undone at {position}"),
+            other => return format!("{other:?}"),
+        };
+        match call {
+            CallReply::IdempotencyBegin(begun) => match begun.result.unwrap() {
+                BeginResult::Granted(it) => format!("granted {} {}", it.attempt_no, self.effect_number(&it.effect_key)),
+                BeginResult::InFlight(it) => format!("{:?}", v1::IdempotencyInFlight { attempt: 0, ..it }),
+                BeginResult::Replay(it) => format!("{:?}", v1::IdempotencyReplay { attempt: 0, ..it }),
+            },
+            CallReply::IdempotencyOnce(it) => {
+                format!("{} {}", it.already_done, self.describe_record(it.record.unwrap()))
+            }
+            other => format!("{other:?}"),
+        }
+    }
+
+    /// Does one step, and describes its replies and all records afterwards.
+    fn step(&mut self, [action, key, print, minutes, choice]: [u8; 5], is_wild: bool) -> Vec<String> {
+        // A result that expires during its correction is gone from a file, but not from memory.
+        let (replaceable, outlives) = (is_wild || key % 4 < 2, is_wild || key % 4 == 2);
+        let (key, note) = (format!("key/{}", key % 4), format!("note {choice}"));
+        let attempt = self.machine.idempotency_record(NS, &RecordName::new("", &key)).map_or(1, |it| it.attempt.0);
+        let fingerprint = [None, Some(("a", "1")), Some(("a", "1")), Some(("a", "2")), Some(("b", "1"))]
+            [usize::from(print % 5)]
+        .map(|(algorithm, digest)| v1::Fingerprint { algorithm: algorithm.into(), digest: digest.into() });
+        let result = v1::IdempotencyResult {
+            status: 7,
+            body: format!("body {}", choice % 2),
+            replaceable,
+            ..Default::default()
+        };
+        let retention_ms = Some(MINUTE * u64::from(1 + minutes % 3));
+        let delete = Op::from(v1::IdempotencyDeleteRequest { key: key.clone(), ..Default::default() });
+        let name = key.clone();
+        let replies = match action % 16 {
+            0..5 => self.run(v1::IdempotencyBeginRequest {
+                key,
+                fingerprint,
+                retention_ms,
+                key_retention_ms: if outlives { MINUTE * u64::from(choice % 5) } else { 0 },
+                wait_ms: u64::from(choice % 3) * MINUTE,
+                on_death: i32::from(minutes / 3 % 3),
+                note,
+                ..Default::default()
+            }),
+            5..8 => {
+                self.run(v1::IdempotencyCompleteRequest { key, attempt, result: Some(result), ..Default::default() })
+            }
+            8..10 => {
+                let how = [How::Final(result), How::NothingRan(true), How::Retryable(true), How::Unknown(true)];
+                let how = Some(how[usize::from(minutes % 4)].clone());
+                self.run(v1::IdempotencyFailRequest { key, attempt, how, ..Default::default() })
+            }
+            10 => self.run(v1::IdempotencyOnceRequest {
+                key,
+                fingerprint,
+                retention_ms,
+                note,
+                result: Some(result),
+                ..Default::default()
+            }),
+            11 if choice < 100 => self.run(delete),
+            11 => {
+                let fenced = v1::IdempotencyHeartbeatRequest { key, attempt, ..Default::default() };
+                self.apply(vec![Txn { then: vec![delete, fenced.into()], ..Txn::default() }])
+            }
+            12 => {
+                self.machine = load(&snapshot(&mut self.machine, 100));
+                Vec::new()
+            }
+            _ => {
+                self.clock += 10_000 * u64::from(choice % 4);
+                (0..5).flat_map(|_| self.apply(Vec::new())).collect()
+            }
+        };
+        let mut seen: Vec<String> = replies.into_iter().map(|reply| self.describe(reply)).collect();
+        let list = v1::IdempotencyListRequest { limit: Some(1 + u32::from(choice % 3)), ..Default::default() };
+        for record in self.list(list).into_iter().chain(self.get(&name)) {
+            seen.push(self.describe_record(record));
+        }
+        seen
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_call_sees_whether_a_record_is_archived(per_file in 1..4u64, steps in prop::collection::vec(any::<[u8; 5]>(), 1..200)) {
+        let (mut archiving, mut in_memory, mut wild) = (Member::new(per_file), Member::new(1_000), Member::new(per_file));
+        for step in steps {
+            prop_assert_eq!(archiving.step(step, false), in_memory.step(step, false));
+            wild.step(step, true);
+        }
+    }
+}
+
+fn once(n: usize, bytes: usize) -> Txn {
+    let result = Some(v1::IdempotencyResult { body: "x".repeat(bytes), ..Default::default() });
+    let (scope, key) = (format!("scope-{}", n % 2), n.to_string());
+    Txn::of(v1::IdempotencyOnceRequest { scope, key, result, retention_ms: Some(MINUTE), ..Default::default() }.into())
+}
+
+#[test]
+fn a_record_takes_little_memory_and_none_after_its_retention() {
+    let mut member = Member::new(Limit::RecordsPerFile.default_value());
+    let empty = member.machine.memory().used;
+    member.apply((0..4_096).map(|n| once(n, 1_024)).collect());
+    assert_eq!((member.machine.archived_records(), (member.machine.memory().used - empty) / 4_096), (4_096, 106));
+    member.clock = member.machine.next_deadline(0).unwrap().0;
+    for files in (0..4).rev() {
+        member.apply(Vec::new());
+        assert_eq!(member.machine.record_files().count(), files, "one entry removes one file");
+    }
+    assert_eq!(member.machine.memory().used, empty);
+}
+
+#[test]
+fn a_lost_result_never_runs_again_and_hides_no_change() {
+    let mut member = Member::new(1);
+    member.apply(vec![once(1, 10)]);
+    member.files.values_mut().for_each(Vec::clear);
+    let Err(Rejection::Refused(error)) = member.apply(vec![once(1, 10)]).remove(0).result else {
+        panic!("not refused")
+    };
+    assert_eq!(error.code, RuleErrorCode::ResultNotRetained);
+    let with_another = Txn { then: [once(1, 10).then, once(2, 10).then].concat(), ..Txn::default() };
+    assert_eq!(member.apply(vec![with_another]).remove(0).result.unwrap().results, [OpReply::ResultNotRetained]);
+}
+
+#[test]
+fn the_file_of_another_cluster_does_not_count() {
+    let [ours, theirs] = [0, 1].map(|clock| {
+        let mut member = Member { clock, ..Member::new(1) };
+        member.apply(vec![once(1, 10)]);
+        member
+    });
+    let (file, index) = ours.machine.record_files().next().unwrap();
+    assert_eq!([&ours, &theirs].map(|it| index.count_missing(&it.files[&file], None)), [0, 1]);
+}
