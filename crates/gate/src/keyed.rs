@@ -136,9 +136,10 @@ pub(crate) struct KeyedRequest {
 /// The idempotency attempts that were granted for a running request.
 struct Run {
     attempt: Attempt,
-    /// The attempt on [`KeyedRequest::second`]. It is never completed, because that record only
-    /// marks the key as used.
+    /// The attempt on [`KeyedRequest::second`]. That record only marks the key as used.
     second: Option<Attempt>,
+    /// The second record with a longer retention, if an earlier request has finished it.
+    shared: Option<Idempotent>,
 }
 
 impl GateState {
@@ -377,9 +378,14 @@ impl GateState {
             }
         })
         .await;
+        let mut second_age = None;
         let (second, other) = match second {
             Some(Ok(BeginOutcome::Granted(second))) => (Some(second), None),
-            Some(Err(error)) => (None, Some(error)),
+            Some(Ok(BeginOutcome::Replay(replay))) => {
+                second_age = Some(replay.finished);
+                (None, None)
+            }
+            Some(Err(error)) if error.code() != Some(Code::ResultNotRetained) => (None, Some(error)),
             _ => (None, None),
         };
         let has_name = keyed.caller.name.is_some();
@@ -389,7 +395,7 @@ impl GateState {
             && !(has_name && matches!(begun, Ok(BeginOutcome::Replay(_))))
         {
             if let Ok(BeginOutcome::Granted(attempt)) = begun {
-                Run { attempt, second: None }.end(AttemptEnd::NothingRan).await;
+                Run { attempt, second: None, shared: None }.end(AttemptEnd::NothingRan).await;
             }
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
             return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) }));
@@ -404,7 +410,11 @@ impl GateState {
             };
             let error = match begun {
                 Ok(BeginOutcome::Granted(attempt)) => {
-                    let run = Run { attempt, second };
+                    // Named callers share the second record, so it must last as long as the newest
+                    // of their responses.
+                    let shared = keyed.second.clone().zip(second_age);
+                    let shared = shared.map(|(records, age)| records.retention(age + keyed.route.retention));
+                    let run = Run { attempt, second, shared };
                     if self.tokens.observe(known, run.attempt.token(), BootTime::now()) {
                         return Ok(run);
                     }
@@ -425,6 +435,8 @@ impl GateState {
                     // record: a corrected request must still be able to use the key.
                     if replay.result.replaceable {
                         release_second(second.as_ref()).await;
+                    } else {
+                        finish_second(second.as_ref()).await;
                     }
                     if keyed.route.check.is_some() && !is_accepted {
                         self.check(&keyed.route, &keyed.parts).await?;
@@ -447,16 +459,25 @@ impl GateState {
                 Err(error) if error.code() == Some(Code::NotFound) => continue,
                 Err(error) => return Err(self.refuse(Rejection::of(&error))),
             };
+            // The record's file is lost, so this may be the same request with other credentials.
+            let Some(stored) = stored else {
+                let reason = "a request with this key has run, but its details are lost: read what it has changed";
+                return Err(self.refuse(Rejection::new(
+                    StatusCode::CONFLICT,
+                    "result-not-retained",
+                    Retry::Ask,
+                    reason,
+                )));
+            };
             let content = &keyed.content.digest;
-            if stored.as_ref().is_some_and(|print| print.digest.starts_with(content) || print.digest.ends_with(content))
-            {
+            if stored.digest.starts_with(content) || stored.digest.ends_with(content) {
                 // The request is the same, but the credentials differ.
                 if keyed.caller.name.is_none() || keyed.route.check.is_none() || is_accepted {
                     return Err(self.refuse(caller_unsure(keyed)));
                 }
                 self.check(&keyed.route, &keyed.parts).await?;
                 is_accepted = true;
-                records = records.fingerprint(stored.expect("the fingerprint was read above"));
+                records = records.fingerprint(stored);
             } else {
                 release_second(second.as_ref()).await;
                 return Err(self.refuse(Rejection::of(&error)));
@@ -805,6 +826,15 @@ async fn release_second(second: Option<&Attempt>) {
     }
 }
 
+/// Completes [`KeyedRequest::second`], because only finished records leave the server's memory.
+async fn finish_second(second: Option<&Attempt>) {
+    if let Some(second) = second
+        && let Err(error) = second.complete(&StoredResult::default()).await
+    {
+        tracing::debug!(%error, "a second record stays unfinished");
+    }
+}
+
 fn caller_unsure(keyed: &KeyedRequest) -> Rejection {
     let how = match &keyed.caller.name {
         Some(_) => "To let the application confirm the caller, set `check` in the settings of the gate",
@@ -901,14 +931,14 @@ impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
     /// Tenure server has stored the outcome, but the client waits only briefly.
     async fn end(&self, end: AttemptEnd) -> bool {
-        let (attempt, second) = (self.attempt.clone(), self.second.clone());
+        let (attempt, second, shared) = (self.attempt.clone(), self.second.clone(), self.shared.clone());
         let storing = tokio::spawn(async move {
             let frees_key = match &end {
                 AttemptEnd::NothingRan | AttemptEnd::Released => true,
                 AttemptEnd::Unknown(_) => false,
                 AttemptEnd::Result(result) => result.replaceable,
             };
-            if let Some(second) = second.filter(|_| frees_key)
+            if let Some(second) = second.as_ref().filter(|_| frees_key)
                 && let Err(error) = retry_until_response(|| second.nothing_ran()).await
             {
                 tracing::debug!(%error, "a second record stays");
@@ -916,7 +946,11 @@ impl Run {
             let stored = match end {
                 AttemptEnd::NothingRan => retry_until_response(|| attempt.nothing_ran()).await,
                 AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
-                AttemptEnd::Result(result) => attempt.deliver(&result, false).await,
+                AttemptEnd::Result(result) => {
+                    // Concurrently, so that they share one disk sync.
+                    let second = finish_second(second.as_ref().filter(|_| !frees_key));
+                    tokio::join!(attempt.deliver(&result, false), second).0
+                }
                 AttemptEnd::Unknown(response) => {
                     match retry_until_response(|| attempt.checkpoint(RESPONSE_CHECKPOINT, response.clone())).await {
                         Ok(()) => retry_until_response(|| attempt.abandon()).await,
@@ -924,6 +958,11 @@ impl Run {
                     }
                 }
             };
+            if let Some(shared) = shared.filter(|_| !frees_key)
+                && let Err(error) = shared.begin(attempt.key()).await
+            {
+                tracing::debug!(%error, "a second record keeps its retention");
+            }
             if let Err(error) = &stored {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
             }

@@ -370,6 +370,39 @@ fn other_credentials_get_neither_a_second_run_nor_the_response() {
     assert!(gate.keyed("/a", "other", &opaque, "[2]").summary().starts_with("201 charge"));
 }
 
+/// An unfinished record would stay in the server's memory for its whole retention.
+#[test]
+fn both_records_of_a_request_are_finished() {
+    let app = App::charging();
+    let gate = Gate::with_defaults(&app);
+    let [alice, bob] = ["alice", "bob"].map(|name| jwt("https://a.test", name, 1));
+    for (key, credentials) in [("shared", &*alice), ("own", "Cookie: sessionid=1\r\n"), ("shared", &*bob)] {
+        assert!(gate.keyed("/a", key, credentials, "{}").summary().starts_with("201 charge"));
+    }
+    let list = crate::common::json(gate.records(), &["call", "idempotency", r#"{"all_scopes": true}"#]);
+    let records = list["records"].as_array().unwrap();
+    assert!(records.len() == 5 && records.iter().all(|it| it["state"] == "completed"), "{list}");
+    let shared = records.iter().find(|it| it["key"] == "shared" && it["note"] == "").unwrap();
+    assert_ne!(shared["retention_ms"], "86400000", "Bob's request has extended it");
+}
+
+/// `mismatch` would invite the client to repeat the request with a new key.
+#[test]
+fn a_lost_record_does_not_make_a_retry_look_like_another_request() {
+    let (server, app) = (Server::start(&[]), App::start(|_, conn| respond(conn, 201, "", "x".repeat(250_000))));
+    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &server.address]);
+    let send =
+        |key: u32, session: u32| gate.keyed("/a", &key.to_string(), &format!("Cookie: sessionid={session}\r\n"), "{}");
+    (0..9).for_each(|key| drop(send(key, 1)));
+    let files = || crate::records::files(&server.data, "records-");
+    wait_for("the record file", || files().len() == 1);
+    // A snapshot ends only after the member has let go of its copy in memory.
+    ok(&server.address, &["snapshot", "save", server.directory.path().join("backup").to_str().unwrap()]);
+    std::fs::remove_file(&files()[0]).unwrap();
+    assert_eq!([1, 2].map(|session| send(0, session).summary()), ["409 result-not-retained"; 2]);
+    assert_eq!(app.runs(), 9);
+}
+
 /// After the login, the retry comes with a new session.
 #[test]
 fn a_redirect_to_the_login_does_not_count_as_a_run() {
