@@ -388,7 +388,7 @@ fn both_records_of_a_request_are_finished() {
 
 /// `mismatch` would invite the client to repeat the request with a new key.
 #[test]
-fn a_lost_record_does_not_make_a_retry_look_like_another_request() {
+fn a_lost_record_is_not_reported_as_a_mismatch() {
     let (server, app) = (Server::start(&[]), App::start(|_, conn| respond(conn, 201, "", "x".repeat(250_000))));
     let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &server.address]);
     let send =
