@@ -91,7 +91,7 @@ const start = 'await (await import("tenure-client/testing")).tenureServer(); con
 
 test("a missing program is explained", async () => {
   const program = new Program(["--input-type=module", "-e", start], "impatient", { TENURE_BINARY: "/missing/tenure" });
-  await program.says("or set TENURE_BINARY");
+  await program.says("target/release on PATH");
 });
 
 test("a killed test run leaves nothing", async (t) => {
