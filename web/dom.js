@@ -167,8 +167,7 @@ export const moment = unixMs => clock(Number(unixMs), "in");
 const OFFSCREEN_PERIOD = 10;
 let tick = 0;
 
-setInterval(() => {
-  if (document.hidden) return;
+function updateTimes() {
   tick = (tick + 1) % OFFSCREEN_PERIOD;
   const isVisible = time => {
     // Measuring an element that the browser has skipped would force its layout. Old browsers lack
@@ -180,7 +179,27 @@ setInterval(() => {
   [...document.querySelectorAll("time")]
     .filter((time, at) => at % OFFSCREEN_PERIOD === tick || isVisible(time))
     .forEach(update);
+}
+
+/** Resolves after the browser has laid out and painted the next frame. */
+export const afterPaint = () => new Promise(done => requestAnimationFrame(() => setTimeout(done)));
+
+/** A slow browser skips ticks until this time, or it would have no time left for clicks. */
+let pausedUntil = 0;
+const PAUSE_MAX = 15_000;
+
+setInterval(async () => {
+  const began = performance.now();
+  if (document.hidden || began < pausedUntil) return;
+  pausedUntil = began + PAUSE_MAX;
+  updateTimes();
+  dispatchEvent(new Event("tick"));
+  await afterPaint();
+  const ended = performance.now();
+  pausedUntil = ended + Math.min(4 * (ended - began), PAUSE_MAX);
 }, 1_000);
+// A hidden page paints no frames, which says nothing about the browser's speed.
+document.addEventListener("visibilitychange", () => afterPaint().then(() => (pausedUntil = 0)));
 
 // ---- Sizes, numbers, names ----
 

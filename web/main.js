@@ -4,7 +4,7 @@
 // a view when it opens, after each change, and every few seconds, because leases expire. Loading
 // pauses while the page is hidden, and never takes more than a tenth of the time.
 
-import { address, count, h, isDetailParam, patch, plural, showExact, drawName, table } from "./dom.js";
+import { address, afterPaint, count, h, isDetailParam, patch, plural, showExact, drawName, table } from "./dom.js";
 import { access, cluster, statusKnown, listen } from "./server.js";
 import { fullLabel, label, drawError } from "./dialog.js";
 import { find } from "./search.js";
@@ -97,7 +97,7 @@ class Pane {
     this.draw();
     menu();
     // Wait for the next frame, so that the measured time includes the layout of a long table.
-    await new Promise(done => requestAnimationFrame(() => setTimeout(done)));
+    await afterPaint();
     if (generation !== this.generation) return;
     this.busy = false;
     this.readAt = performance.now();
@@ -273,13 +273,21 @@ function title() {
  */
 let renderedMembers = "";
 
+/** A visible page updates this on a tick, to avoid a repaint for each status of a busy cluster. */
+let renderedRevision;
+
+function drawHealth() {
+  if (!renderedRevision || document.hidden) renderedRevision = cluster.status?.revision;
+  const [tone, word] = now.condition();
+  const at = cluster.status && h("span", { "aria-hidden": true }, `revision ${count(renderedRevision)} · `);
+  patch(health, h("p", { id: "health", role: "status", class: tone }, at, word));
+}
+
 function onStatus() {
   const { status, live, isLoggedOut } = cluster;
   const name = document.getElementById("label");
-  name.textContent = name.title = label();
-  const [tone, word] = now.condition();
-  const at = status && h("span", { "aria-hidden": true }, `revision ${count(status.revision)} · `);
-  patch(health, h("p", { id: "health", role: "status", class: tone }, at, word));
+  if (name.title !== label()) name.textContent = name.title = label();
+  drawHealth();
   const wrong = now.trouble();
   // The age of the data is outside of the alert element, or a screen reader would repeat the alert
   // every second.
@@ -395,6 +403,10 @@ document.addEventListener("keydown", event => {
 });
 addEventListener("hashchange", navigate);
 addEventListener("status", onStatus);
+addEventListener("tick", () => {
+  renderedRevision = cluster.status?.revision;
+  if (cluster.status) drawHealth();
+});
 let reader;
 addEventListener("access", () => {
   login.updateDialog();

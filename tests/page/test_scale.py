@@ -160,6 +160,25 @@ def test_the_page_stays_quick(fragment, busy, browser):
     assert grown < 4 << 20
 
 
+# Makes each change of the revision in the header cost 500 ms. Returns the share of the time that
+# this takes. A busy machine only makes the share smaller.
+SLOW_HEADER = """() => new Promise(done => {
+  let before;
+  new MutationObserver(() => {
+    const began = performance.now();
+    if (before) return done(500 / (began - before));
+    before = began;
+    while (performance.now() < began + 500);
+  }).observe(document.querySelector("#health span"), { subtree: true, characterData: true });
+})"""
+
+
+def test_a_slow_browser_has_time_left_for_clicks(busy, browser):
+    page = browser.open(busy.url, "services")
+    expect(page.locator("#health")).to_contain_text("revision")
+    assert page.wait_for_function(SLOW_HEADER).json_value() <= 0.25
+
+
 def test_large_dead_jobs(crowd, browser):
     """The list does not contain payloads, so it opens fast. Deleting the jobs does not need them either."""
     context = browser.context()
