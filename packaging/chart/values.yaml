@@ -2,7 +2,8 @@
 # members that start with different lists would form two clusters.
 members: 3
 
-# How many members run; by default all. 0 stops the cluster and keeps its data.
+# How many members run; by default all. 0 stops the cluster and keeps its data. The first start of a
+# cluster needs all members.
 replicas: null
 
 # The secret with which members authenticate each other. Create it once, before the installation;
@@ -10,8 +11,8 @@ replicas: null
 #   kubectl create secret generic tenure-cluster --from-literal=secret="$(tenure member secret)"
 clusterSecret: tenure-cluster
 
-# Join tokens for members that start with an empty volume, after the loss of a volume or the restore
-# of a backup. README.md of this chart has the steps.
+# Join tokens for members that are added after the restore of a backup. README.md of this chart has
+# the steps. A member that has lost its volume needs no token.
 join: {}
   # tenure-1: tenure1-...
 

@@ -48,6 +48,20 @@ groups:
         annotations:
           summary: "The leader of {{ $labels.job }} has changed more than five times in 15 minutes."
           runbook_url: docs/operating/time.md#timeouts
+      - alert: TenureFirstStartWaits
+        expr: max without (instance, pod) (tenure_health_problems{kind="FIRST_START"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member of {{ $labels.job }} has no data, and waits for the other initial members."
+          runbook_url: docs/operating/start.md#three-members
+      - alert: TenureRejoinRefused
+        expr: max without (instance, pod) (tenure_health_problems{kind="REJOIN_REFUSED"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member of {{ $labels.job }} has lost its data, and cannot rejoin."
+          runbook_url: docs/operating/members.md#a-rejoin-is-refused
       - alert: TenureMemberDiverged
         expr: max without (instance, pod) (tenure_health_problems{kind="DIVERGED"}) > 0
         for: 1m

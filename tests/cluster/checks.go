@@ -416,10 +416,10 @@ func checkStale(h *history) *verdict {
 	return v
 }
 
-func livesOf(reads []staleRead) map[[2]int][]staleRead {
-	lives := map[[2]int][]staleRead{}
+func livesOf(reads []staleRead) map[[3]int][]staleRead {
+	lives := map[[3]int][]staleRead{}
 	for _, s := range reads {
-		life := [2]int{s.At, s.Life}
+		life := [3]int{s.At, s.Life, int(s.ID)}
 		lives[life] = append(lives[life], s)
 	}
 	return lives

@@ -74,6 +74,7 @@ func (o op) String() string {
 type staleRead struct {
 	At     int
 	Life   int
+	ID     uint64 // a rejoin starts a new member, possibly in the same process
 	Key    string
 	Got    string
 	GotRev int64

@@ -11,6 +11,7 @@
 //   - Watchers get every event once and in order.
 //   - All members have the same data at the end.
 //   - A majority serves again after every fault and every heal.
+//   - A wiped or damaged member votes again without help, and keeps its old files.
 //   - Without a majority, writes and linearizable reads are refused, while stale reads and
 //     /livez get a response.
 //
@@ -42,6 +43,7 @@ type options struct {
 	faults    string
 	dir       string
 	check     bool
+	rejoin    bool
 	loopback  bool
 	list      bool
 	etcd      bool
@@ -58,6 +60,7 @@ func main() {
 	flag.StringVar(&o.faults, "faults", "", "only faults whose names contain one of these texts, separated by commas")
 	flag.StringVar(&o.dir, "dir", os.TempDir(), "directory for the working directory")
 	flag.BoolVar(&o.check, "selfcheck", false, "test the checks: modify a real history in several ways, and require that each modification is detected")
+	flag.BoolVar(&o.rejoin, "rejoin", false, "instead of the usual faults, damage every kind of file, and time the rejoin of a wiped member with 100 MiB of state")
 	flag.BoolVar(&o.loopback, "loopback", false, "use no namespaces, and only the faults that work on loopback")
 	flag.BoolVar(&o.list, "list", false, "list the faults")
 	flag.Parse()
@@ -95,6 +98,10 @@ func inside(o *options, directory string) (int, error) {
 		// etcd waits seven seconds for a leader, and twice as long for a read. Its error texts
 		// vary.
 		o.refusal, o.etcd = launch.Limit(16*time.Second), true
+	}
+	if o.rejoin {
+		// A short log soon leads to snapshots and spare segments.
+		o.command, o.failovers = o.command+" --snapshot-log-bytes 4MiB", 0
 	}
 	var net *network
 	if !o.loopback {
@@ -155,6 +162,8 @@ func (t *test) check(name string, err error) bool {
 	repeat := fmt.Sprintf("-seed %d -members %d -duration %v -faults '%s'", t.o.seed, t.o.members, t.o.duration, t.o.faults)
 	if t.o.check {
 		repeat = fmt.Sprintf("-seed %d -selfcheck", t.o.seed)
+	} else if t.o.rejoin {
+		repeat = fmt.Sprintf("-seed %d -members %d -rejoin", t.o.seed, t.o.members)
 	}
 	fmt.Printf("FAIL %s\nrepeat: %s\n  %v\n", name, repeat, err)
 	return false
@@ -184,7 +193,11 @@ func (t *test) soak() error {
 	for i := range t.o.failovers {
 		n.round(fmt.Sprintf("failover %d of %d", i+1, t.o.failovers), faultNamed("kill -9 of the leader"))
 	}
-	if err := n.injectFaults(); err != nil {
+	inject := n.injectFaults
+	if t.o.rejoin {
+		inject = n.proveRejoin
+	}
+	if err := inject(); err != nil {
 		return err
 	}
 	caughtUp, err := clients.watchersCatchUp(c)

@@ -42,6 +42,7 @@ type fault struct {
 	name   string
 	net    bool // needs namespaces
 	five   bool // needs five members
+	rejoin bool // needs members that rejoin by themselves, unlike those of etcd
 	first  bool // runs before all other faults
 	hold   time.Duration
 	inject func(*nemesis, victims) ([]int, error)
@@ -63,6 +64,12 @@ func catalogue() []fault {
 	return []fault{
 		{name: "no majority: every member is disconnected", net: true, first: true, inject: (*nemesis).cutAll},
 		{name: "no majority: the others are killed", first: true, inject: (*nemesis).killOthers},
+		{name: "data loss: the leader is wiped", rejoin: true, first: true, inject: func(n *nemesis, v victims) ([]int, error) { return n.wipe(v.leader) }},
+		{name: "data loss: a follower is wiped", rejoin: true, inject: func(n *nemesis, v victims) ([]int, error) { return n.wipe(v.others[0]) }},
+		{name: "data loss: damaged log of the leader", rejoin: true, inject: func(n *nemesis, v victims) ([]int, error) { return n.damageLog(v.leader) }},
+		{name: "data loss: damaged log of a follower", rejoin: true, first: true, inject: func(n *nemesis, v victims) ([]int, error) { return n.damageLog(v.others[0]) }},
+		{name: "data loss: damaged identity of a follower", rejoin: true, inject: func(n *nemesis, v victims) ([]int, error) { return n.damageIdentity(v.others[0]) }},
+		{name: "data loss: a follower is rolled back", rejoin: true, inject: func(n *nemesis, v victims) ([]int, error) { return n.rollBack(v.others[0]) }},
 		shape("the leader is disconnected from the members", func(c cuts, v victims, _ int) []int {
 			cutOff(c, v.leader, v.others)
 			return v.others
@@ -199,7 +206,7 @@ func (n *nemesis) injectFaults() error {
 	for _, f := range catalogue() {
 		wanted := o.faults == "" || slices.ContainsFunc(strings.Split(o.faults, ","), func(word string) bool { return strings.Contains(f.name, strings.TrimSpace(word)) })
 		switch {
-		case !wanted || f.five && o.members < 5:
+		case !wanted || f.five && o.members < 5 || f.rejoin && o.etcd:
 		case f.net && n.cluster.net == nil:
 			left++
 		default:
@@ -214,7 +221,7 @@ func (n *nemesis) injectFaults() error {
 	}
 	made := map[string]bool{}
 	// Even a slow machine runs the first faults, and at least one other.
-	isOver := func() bool { return time.Since(n.test.began) >= o.duration && n.rounds >= 3 }
+	isOver := func() bool { return time.Since(n.test.began) >= o.duration && n.rounds >= 5 }
 	for !isOver() {
 		n.test.rng.Shuffle(len(possible), func(a, b int) { possible[a], possible[b] = possible[b], possible[a] })
 		slices.SortStableFunc(possible, func(a, b fault) int {

@@ -243,7 +243,7 @@ func (w *worker) readStale(ctx context.Context, key string) {
 	if err != nil || life != w.only.Starts() {
 		return
 	}
-	s := staleRead{At: w.only.index, Life: life, Key: key, Rev: response.Header.Revision, Call: sent, Return: w.history().now()}
+	s := staleRead{At: w.only.index, Life: life, ID: response.Header.MemberId, Key: key, Rev: response.Header.Revision, Call: sent, Return: w.history().now()}
 	if len(response.Kvs) > 0 {
 		s.Got, s.GotRev = string(response.Kvs[0].Value), response.Kvs[0].ModRevision
 	}

@@ -39,6 +39,8 @@ CAUSES = {
     "TenureMemberUnreachable": {'up{.*"n1"': 0},
     "TenureMemberDownOrBehind": problem("BEHIND"),
     "TenureFrequentElections": {"etcd_server_leader_changes_seen_total": per_minute(1)},
+    "TenureFirstStartWaits": problem("FIRST_START"),
+    "TenureRejoinRefused": problem("REJOIN_REFUSED"),
     "TenureMemberDiverged": problem("DIVERGED"),
     "TenureStatesDiffer": problem("STATES_DIFFER"),
     "TenureDiskLow": problem("DISK_LOW"),

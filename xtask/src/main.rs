@@ -75,6 +75,7 @@ Proofs:
   steps             counts the steps of every call, with 100,000 objects of every kind
   members           2,000 simulated members and 10,000 clusters: an hour or more
   faults            three real members under every fault, for half an hour
+  rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd

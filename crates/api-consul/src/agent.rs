@@ -50,7 +50,8 @@ fn leader_address(view: &View<'_>) -> Box<str> {
 
 pub(crate) async fn peers(call: &Call) -> HandlerResult {
     let voters = |view: &View<'_>| {
-        view.machine.members().filter(|it| it.role == MemberRole::Voter).map(|it| json!(it.peer)).collect()
+        let voters = view.machine.members().filter(|it| it.role == MemberRole::Voter);
+        json!(voters.map(|it| &it.peer).collect::<std::collections::BTreeSet<_>>())
     };
     call.reply(&call.context.query(Consistency::Stale, voters).await?)
 }

@@ -21,6 +21,8 @@ pub struct Config {
     /// All members of a new cluster, including this one: id, name, address. Empty for a
     /// single-member cluster.
     pub peers: Vec<(MemberId, String, String)>,
+    /// Whether a majority of `peers` may found the cluster, instead of all of them.
+    pub bootstrap_with_majority: bool,
     /// This member's peer port. If the member's address in `peers` is wrong, other members try this
     /// port at the source IP address of its connections. Zero disables that fallback.
     pub peer_port: u16,
@@ -81,7 +83,7 @@ pub struct Config {
 }
 
 /// The cluster that a new member joins, as described by its join token.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
     /// The id of the cluster to join. Zero means any cluster that accepts the token.
     pub cluster: u64,
@@ -89,6 +91,12 @@ pub struct Join {
     /// Known members of the cluster: id, name, address. A member with several addresses is listed
     /// several times.
     pub peers: Vec<(MemberId, String, String)>,
+}
+
+impl Join {
+    /// The secret of a member that was added without a join token, so that none is checked. It is
+    /// not all zeros, which would mark the member as a founder of another cluster.
+    pub const NO_SECRET: [u8; 16] = [1; 16];
 }
 
 /// Bugs that a simulated member has on purpose, to test that the simulator's checks detect them.
@@ -104,6 +112,7 @@ pub enum Sabotage {
     ForgetVote,
     SkipRecordSync,
     VoteWithTornLog,
+    ReplaceConnected,
 }
 
 /// How much key history to keep: versions younger than `keep_ms` or among the newest
@@ -135,6 +144,7 @@ impl Config {
             data_dir: "DIR".to_owned(),
             cluster_token: "tenure".to_owned(),
             peers: Vec::new(),
+            bootstrap_with_majority: false,
             peer_port: 0,
             join: None,
             peers_authenticated: true,

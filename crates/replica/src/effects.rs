@@ -175,6 +175,10 @@ pub enum Alarm {
     /// The states of the voters differ, and none has a majority, so writes are refused. Each group
     /// has the names of the voters with one state.
     StatesDiffer { groups: Vec<Vec<String>> },
+    /// This member has an empty log, and waits for the `absent` initial members.
+    FirstStart { absent: Vec<String> },
+    /// A peer has lost its data, and cannot rejoin without a person.
+    RejoinRefused { member: String, reason: String },
 }
 
 impl fmt::Display for Alarm {
@@ -283,7 +287,7 @@ impl fmt::Display for Alarm {
             }
             Self::Diverged { member } => write!(
                 f,
-                "the state of member `{member}` differs from the majority's, so it has stopped: keep its data directory for a bug report, and run `tenure member replace {member} NEW-NAME --peer HOST:PORT`"
+                "the state of member `{member}` differs from the majority's, so it has stopped: keep its files for a bug report. If it does not rejoin by itself, run `tenure member replace {member} NEW-NAME --peer HOST:PORT`"
             ),
             Self::StatesDiffer { groups } => {
                 let choice = |names: &Vec<String>| {
@@ -295,6 +299,14 @@ impl fmt::Display for Alarm {
                     "no majority of the members has the same state, so writes are refused: start any voter that is down. Otherwise back up each state with `tenure snapshot save --stale FILE`, which `tenure restore` can bring back, and run {}",
                     groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
                 )
+            }
+            Self::FirstStart { absent } => write!(
+                f,
+                "this member has no data, and waits for {0}, because a first start needs all listed members: start {0}. Only if this cluster has never run, --bootstrap-with-majority lets a majority begin",
+                absent.join(" and ")
+            ),
+            Self::RejoinRefused { member, reason } => {
+                write!(f, "member `{member}` has lost its data, and cannot rejoin, because {reason}")
             }
             Self::Peer { member, reason } => write!(f, "no connection with member `{member}`: {reason}"),
         }

@@ -48,6 +48,19 @@ pub enum OpenError {
     },
 }
 
+impl OpenError {
+    /// Whether the files are unusable, as opposed to the settings, the release or the whole disk.
+    pub fn is_data_loss(&self) -> bool {
+        /// The error of an unreadable sector, on Linux and macOS.
+        const EIO: i32 = 5;
+        match self {
+            Self::Damaged { .. } | Self::Diverged { .. } | Self::OtherFormat { .. } => true,
+            Self::Io { operation: "read", error, .. } => error.raw_os_error() == Some(EIO),
+            _ => false,
+        }
+    }
+}
+
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -100,6 +100,8 @@ problem_kinds! {
     25 DiskFullForRecords "NOSPACE_RECORDS" Degraded "no disk space for new records at {}"
     26 ResultsMissing "RESULTS_MISSING" Warning "missing results at {}"
     27 LogIncomplete "LOG_INCOMPLETE" Degraded "possibly incomplete log at {}"
+    28 FirstStart "FIRST_START" Warning "no data yet at {}"
+    29 RejoinRefused "REJOIN_REFUSED" Degraded "a member that lost its data cannot rejoin"
 }
 
 impl ProblemKind {
@@ -134,6 +136,8 @@ impl Alarm {
             Self::Peer { .. } => ProblemKind::Peer,
             Self::StatesDiffer { .. } => ProblemKind::StatesDiffer,
             Self::Diverged { .. } => ProblemKind::Diverged,
+            Self::FirstStart { .. } => ProblemKind::FirstStart,
+            Self::RejoinRefused { .. } => ProblemKind::RejoinRefused,
         }
     }
 }
@@ -263,7 +267,9 @@ fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health 
     let (all, up, quorum) = (voters.len(), voters.len() - down.len(), voters.len() / 2 + 1);
     let names: Vec<&str> = down.iter().map(|voter| voter.name.as_str()).collect();
     let missing = if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
-    let consequence = if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete)) {
+    let consequence = if up < all && voters.iter().any(|it| it.has(ProblemKind::FirstStart)) {
+        "a first start needs all of them".to_owned()
+    } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete)) {
         format!("they wait for {}, so that no write is lost", names.join(", "))
     } else if up >= quorum {
         "an election is under way, or the members do not reach each other".to_owned()
@@ -299,9 +305,9 @@ fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
     let mut problems: Vec<Problem> = Vec::new();
     for member in members {
         for (kind, text) in &member.alarms {
-            // Several members can have diverged. For other kinds, only the figures vary.
-            let is_same =
-                |known: &Problem| known.kind == *kind && (*kind != ProblemKind::Diverged || known.text == *text);
+            // These texts name a member, and there may be several. In others, only figures vary.
+            let names_member = matches!(kind, ProblemKind::Diverged | ProblemKind::RejoinRefused);
+            let is_same = |known: &Problem| known.kind == *kind && (!names_member || known.text == *text);
             if kind.is_shared() && problems.iter().any(is_same) {
                 continue;
             }

@@ -12,7 +12,8 @@ use crate::disk::{Disk, read_if_exists, remove_if_exists, rename_synced};
 use crate::fault::{DiskError, IoContext, OpenError};
 use tenure_machine::MemberId;
 
-pub(crate) const FILE: &str = "identity";
+/// The name of the identity file.
+pub const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
 /// The file that records the start number with which the cluster last refused this data directory.
 pub(crate) const REFUSED_START_FILE: &str = "turned-away";

@@ -58,10 +58,12 @@ pub use disk::Disk;
 pub use effects::{AdmissionError, Alarm, Completion, Effects, PeerStatus, PollToken, Renewal, Role, Status};
 pub use fault::{Fault, OpenError};
 pub use health::{Health, HealthLevel, Problem, ProblemKind};
-pub use identity::{owner_of, read_name};
+pub use identity::{FILE as IDENTITY_FILE, owner_of, read_name};
 pub use job::{Job, JobResult, run_job};
 pub use log::{LOSS_ACCEPTED_FILE, TORN_LOG_FILE};
-pub use member::{Member, TTL_QUERY, join_digest, removals_to_keep};
-pub use peer::{HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, heartbeat_kind};
+pub use member::{Member, TTL_QUERY, is_member_file, is_unused, join_digest, removals_to_keep};
+pub use peer::{
+    DataLoss, HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, RejoinRequest, RejoinResponse, heartbeat_kind,
+};
 pub use skipped_entries::{ApplyObserver, LogEntry, LogLookup, find_entry, is_skipped, skip_entry, unskippable_reason};
 pub use tenure_machine::{Ticket, revision_at};

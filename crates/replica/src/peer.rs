@@ -11,6 +11,7 @@
 //! after their length. Any bytes can be decoded without a panic: the result is the original message
 //! or `None`.
 
+use crate::config::Join;
 use crate::health::ProblemKind;
 use raft_proto::{put_varint, take_varint};
 use std::fmt;
@@ -61,11 +62,15 @@ pub struct Hello {
     /// Set while the sender may lack acknowledged entries, of this term or an earlier one, because
     /// it has cut off the end of its log.
     pub torn_term: Option<u64>,
+    /// The member that the sender wants to reach. Zero in a reply.
+    pub dialled: MemberId,
 }
 
 const HELLO_VERSION: u64 = 1;
 /// The maximum length of names and other strings in a peer message.
 pub(crate) const TEXT_MAX: usize = 1 << 10;
+/// The longest DNS name, with a port.
+const ADDRESS_MAX: usize = 260;
 pub(crate) const ALARMS_MAX: usize = 16;
 /// How many renewals and members a message may list.
 pub(crate) const RENEWALS_MAX: usize = 10_000;
@@ -115,6 +120,109 @@ impl PeerRefusal {
 impl fmt::Display for PeerRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.reason)
+    }
+}
+
+/// The request of a process that has lost the data of a member, and wants to replace that member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RejoinRequest {
+    pub cluster_token: String,
+    pub name: String,
+    /// The peer address of the process, as `host:port`.
+    pub peer: String,
+    /// The new member id. It is random, and must be used for one data directory only.
+    pub id: MemberId,
+    pub behaviour: u16,
+    pub release: String,
+    pub loss: DataLoss,
+}
+
+/// What has happened to the data directory of a process that wants to rejoin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataLoss {
+    /// It has no entries. This may also be the member's first start.
+    Empty = 1,
+    /// It has entries, but is damaged, outdated or contradicted by the majority.
+    Damaged = 2,
+    /// Like `Damaged`, and earlier rejoins have not helped for long.
+    DamagedAgain = 3,
+}
+
+/// One member's response to a [`RejoinRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RejoinResponse {
+    /// A majority has committed the new id.
+    Granted(Join),
+    /// The cluster knows the name. Repeat the request; the text explains the delay.
+    Wait(String),
+    /// The member with that name is connected, or its connections have not timed out yet.
+    Connected,
+    /// A person is needed.
+    Refused(String),
+    /// The leader knows of no data directory with that name.
+    NeverStarted,
+    /// This member knows of none, but it has no cluster or may be behind.
+    Unknown,
+}
+
+impl RejoinRequest {
+    /// The low 20 bits of each id from [`Self::new_id`].
+    const ID_TAG: u64 = 0xe1d1;
+
+    /// Makes an id from random bits. It is tagged, so that a start can recognise the directory of a
+    /// member that has rejoined, although the flags imply another id.
+    pub fn new_id(random: u64) -> MemberId {
+        MemberId(random >> 21 << 20 | Self::ID_TAG)
+    }
+
+    pub fn is_new_id(id: MemberId) -> bool {
+        id.0 % (1 << 20) == Self::ID_TAG
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    /// Ignores trailing bytes. Returns `None` for an id or address that no member may have.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Self::take(&mut &*bytes).filter(|it| it.id != ANY_MEMBER && (1..=ADDRESS_MAX).contains(&it.peer.len()))
+    }
+}
+
+impl RejoinResponse {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let mut put_text = |kind, text: &str| {
+            out.push(kind);
+            text[..text.floor_char_boundary(TEXT_MAX)].to_owned().put(&mut out);
+        };
+        match self {
+            Self::Granted(join) => {
+                out.push(1);
+                join.put(&mut out);
+            }
+            Self::Wait(reason) => put_text(2, reason),
+            Self::Connected => out.push(3),
+            Self::Refused(reason) => put_text(4, reason),
+            Self::NeverStarted => out.push(5),
+            Self::Unknown => out.push(6),
+        }
+        out
+    }
+
+    /// Decodes a response, and leaves the bytes after it in `from`.
+    pub fn decode(from: &mut &[u8]) -> Option<Self> {
+        match take_byte(from)? {
+            1 => Field::take(from).map(Self::Granted),
+            2 => Field::take(from).map(Self::Wait),
+            3 => Some(Self::Connected),
+            4 => Field::take(from).map(Self::Refused),
+            5 => Some(Self::NeverStarted),
+            6 => Some(Self::Unknown),
+            _ => None,
+        }
     }
 }
 
@@ -300,8 +408,10 @@ macro_rules! fields {
 fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, behaviour, release, wall_ms,
-        join, addresses, port, found_at, skipped_entries, applied, torn_term
+        join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled
     }
+    RejoinRequest { cluster_token, name, peer, id, behaviour, release, loss }
+    Join { cluster, secret, peers }
     PeerStats {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
         confirmed, sync_ms
@@ -338,6 +448,9 @@ numbers! {
     ProblemKind: 0, |kind| *kind as u64, |n| {
         Some(ProblemKind::ALL.iter().copied().find(|kind| *kind as u64 == n).unwrap_or(ProblemKind::Other))
     };
+    DataLoss: 0, |loss| *loss as u64, |n| {
+        [DataLoss::Empty, DataLoss::Damaged, DataLoss::DamagedAgain].into_iter().find(|loss| *loss as u64 == n)
+    };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
         use ForwardRefusal::*;
@@ -364,6 +477,7 @@ macro_rules! tuples {
 
 tuples! {
     (u64 0, u64 1): crate::skipped_entries::MAX;
+    (MemberId 0, String 1, String 2): MEMBERS_MAX;
     (ProblemKind 0, String 1): ALARMS_MAX;
     (u64 0, RenewalReply 1): RENEWALS_MAX;
     (u64 0, SessionId 1, SessionToken 2): RENEWALS_MAX;
@@ -474,6 +588,36 @@ mod tests {
             skipped_entries: vec![(5, 2)],
             applied: (3, 8),
             torn_term: Some(3),
+            dialled: MemberId(6),
+        }
+    }
+
+    #[test]
+    fn rejoining_has_golden_bytes() {
+        let [cluster_token, name, peer, release] = ["t", "n", "h:1", "1"].map(str::to_owned);
+        let request = RejoinRequest {
+            cluster_token,
+            name,
+            peer,
+            id: MemberId(7),
+            behaviour: 2,
+            release,
+            loss: DataLoss::Damaged,
+        };
+        assert_eq!(request.encode(), b"\x01t\x01n\x03h:1\x07\x02\x011\x02");
+        assert_eq!(RejoinRequest::decode(&request.encode()).as_ref(), Some(&request));
+        assert_eq!(RejoinRequest::decode(&RejoinRequest { id: MemberId(0), ..request }.encode()), None);
+        let join = Join { cluster: 3, secret: [b's'; 16], peers: vec![(MemberId(4), "n".into(), "h:1".into())] };
+        for (response, mut bytes) in [
+            (RejoinResponse::Granted(join), &b"\x01\x03ssssssssssssssss\x01\x04\x01n\x03h:1"[..]),
+            (RejoinResponse::Wait("w".to_owned()), b"\x02\x01w"),
+            (RejoinResponse::Connected, b"\x03"),
+            (RejoinResponse::Refused("r".to_owned()), b"\x04\x01r"),
+            (RejoinResponse::NeverStarted, b"\x05"),
+            (RejoinResponse::Unknown, b"\x06"),
+        ] {
+            assert_eq!(response.encode(), bytes);
+            assert_eq!(RejoinResponse::decode(&mut bytes), Some(response));
         }
     }
 
@@ -572,7 +716,7 @@ mod tests {
         assert_eq!(
             hex(hello().encode()),
             "010174ac0207026e3009abababababababababababababababab02039003020\
-             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a31010502030804"
+             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a3101050203080406"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(

@@ -20,6 +20,12 @@ pub const REVOKED_FILE: &str = "revoked.crl";
 /// While this file is in the data directory, clients must use TLS.
 pub const TLS_ONLY_FILE: &str = "tls-only";
 
+/// The file in the data directory with the addresses of the other members, for a rejoin. Only a
+/// member that authenticates its peers has it.
+pub const PEERS_FILE: &str = "peers";
+/// The prefix of the subdirectories that hold a member's files from before a rejoin.
+pub const SET_ASIDE_PREFIX: &str = "set-aside-";
+
 /// All settings of `tenure serve`.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -65,6 +71,8 @@ pub struct Config {
     pub join: Option<String>,
     /// `name=host:port` of every member, with or without a scheme. Empty for a single member.
     pub cluster: Vec<String>,
+    /// Whether a majority of `cluster` may found the cluster, instead of all members.
+    pub bootstrap_with_majority: bool,
     /// Distinguishes clusters that were started with the same flags.
     pub cluster_token: String,
     /// Additional host names by which browsers may reach this member: `name`, `.domain` or `*`.
@@ -149,6 +157,7 @@ impl Default for Config {
             client_tls: None,
             join: None,
             cluster: Vec::new(),
+            bootstrap_with_majority: false,
             cluster_token: DEFAULT_CLUSTER_TOKEN.to_owned(),
             allowed_hosts: Vec::new(),
             insecure: false,

@@ -39,6 +39,14 @@ pub enum StartError {
     Directory(#[from] DirectoryError),
     #[error("{0}")]
     Member(#[from] tenure_replica::OpenError),
+    #[error("this member was stopped before it had received any data, and has no join token now (--join)")]
+    JoinInterrupted,
+    /// The member has lost its data, and cannot rejoin by itself.
+    #[error("{0}")]
+    Lost(String),
+    /// The cluster has refused a rejoin, and has said what to do.
+    #[error("{cause}. This member cannot rejoin: {reason}")]
+    Rejoin { cause: String, reason: String },
     #[error(transparent)]
     CrashLoop(#[from] CrashLoopError),
     #[error("the system gives no random numbers: {0}")]

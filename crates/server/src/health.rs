@@ -224,7 +224,9 @@ fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("tenure_voters_synced", help, &[], health.synced_voters as f64);
     let help = "How many more voters may fail before writes stop.";
     out.gauge("tenure_tolerated_failures", help, &[], health.tolerated_failures as f64);
-    for peer in &status.members {
+    // While a member rejoins, it has two records. Prometheus refuses a repeated series.
+    let by_name: std::collections::BTreeMap<_, _> = status.members.iter().map(|it| (&it.record.name, it)).collect();
+    for peer in by_name.into_values() {
         let help = "Whether a member leads, or responds to the leader and keeps up with the log.";
         out.gauge("tenure_member_synced", help, &[("name", &peer.record.name)], f64::from(u8::from(peer.is_synced)));
     }

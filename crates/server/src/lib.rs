@@ -14,6 +14,7 @@
 mod as_etcd;
 mod audit;
 mod health;
+mod rejoin;
 mod server;
 mod startup;
 #[cfg(test)]

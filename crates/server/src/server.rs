@@ -13,7 +13,7 @@ use tenure_api_zookeeper::ZooKeeperApi;
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
 use tenure_machine::{MemberId, Memory};
-use tenure_replica::{Member, Status};
+use tenure_replica::{DataLoss, Member, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
@@ -38,6 +38,7 @@ use tokio::task::JoinHandle;
 
 use crate::as_etcd;
 use crate::health::{MemberHealth, watch_files};
+use crate::rejoin::{Rejoin, store_peers};
 use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
 
 /// The delay before retrying a failed proposal of the transaction limits.
@@ -59,20 +60,57 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a member, and waits until it can serve requests. Needs a tokio runtime.
+    /// Starts a member, and waits until it can serve requests. Needs a tokio runtime. A member that
+    /// has lost its data first waits for a majority that lets it rejoin.
     ///
     /// This is not an `async fn`, because every crate that awaits one compiles its code: the
     /// command line and each test would compile the whole server again.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::launch(config))
+        Box::pin(Self::launch_or_rejoin(config))
+    }
+
+    /// Replaces a member that has ended with [`DriverExit::Lost`] by a new one with the same
+    /// settings, once a majority has agreed. Fails if a person is needed.
+    pub fn rejoin(
+        self,
+        mut config: Config,
+        loss: DataLoss,
+        cause: String,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let Some(rejoin) = Rejoin::of(&config)? else { return Err(StartError::Lost(cause)) };
+            // Disconnect first, so that the others elect a leader at once.
+            if let Some(peers) = self.peers.get() {
+                peers.stop().await;
+            }
+            self.stop().await;
+            drop(self);
+            rejoin.run(&mut config, loss, &cause).await?;
+            Self::launch(config).await
+        })
+    }
+
+    async fn launch_or_rejoin(mut config: Config) -> Result<Self, StartError> {
+        check(&config, TrustSource::of(&config)?.is_secure())?;
+        check_clients(&config, advertise::resolve(&config.listen)?)?;
+        if let Some(rejoin) = Rejoin::of(&config)? {
+            rejoin.run_if_wiped(&mut config).await?;
+        }
+        let (loss, error) = match Self::launch(config.clone()).await {
+            Err(StartError::Member(error)) if error.is_data_loss() => (DataLoss::Damaged, StartError::Member(error)),
+            Err(error @ StartError::JoinInterrupted) => (DataLoss::Empty, error),
+            started => return started,
+        };
+        let rejoin = Rejoin::of(&config)?.filter(|it| loss == DataLoss::Empty || it.owns_directory(&config));
+        let Some(rejoin) = rejoin else { return Err(error) };
+        rejoin.run(&mut config, loss, &error.to_string()).await?;
+        Self::launch(config).await
     }
 
     async fn launch(mut config: Config) -> Result<Self, StartError> {
         let trust = TrustSource::of(&config)?;
         let is_secure = trust.is_secure();
-        check(&config, is_secure)?;
         let address = advertise::resolve(&config.listen)?;
-        check_clients(&config, address)?;
         let audit = open_audit(&config)?;
         let listener = advertise::listen(address, "--listen")?;
         let address = listener.local_addr().map_err(|error| StartError::Listen { address, flag: "--listen", error })?;
@@ -98,7 +136,7 @@ impl Server {
         member_config.peers_authenticated = is_secure && !is_migrating;
         let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
         let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
-        let own_id = member_config.member;
+        let (own_id, has_token) = (member_config.member, member_config.join.is_some());
         let peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
             true => Some(listen_for_peers(&config, is_secure)?),
             false => None,
@@ -107,6 +145,9 @@ impl Server {
         // Reading a directory may take seconds, and must not block the runtime.
         let opening = tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
         let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
+        if member.is_empty() && member.status().voters.is_empty() && !has_token && config.as_etcd.is_none() {
+            return Err(StartError::JoinInterrupted);
+        }
         disk.make_private();
         crash_loop.enable_recording(&disk);
         let status = member.status();
@@ -393,11 +434,19 @@ async fn maintain_peers(
             }
         }
     };
+    let mut had_peers = false;
+    let may_rejoin = tls.is_some() && config.as_etcd.is_none();
     let peers = Peers::start(listener, tls, PeerLimits::default(), send_event);
     let peers = context.peers.get_or_init(|| peers).clone();
     loop {
         let list = wanted.borrow_and_update().clone();
-        peers.set_peers(list);
+        peers.set_peers(list.clone());
+        // The list is also empty until the driver has published the first one.
+        had_peers |= !list.is_empty();
+        if may_rejoin && had_peers {
+            let config = config.clone();
+            let _ = tokio::task::spawn_blocking(move || store_peers(&config, &list)).await;
+        }
         if wanted.changed().await.is_err() {
             return;
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure_http::origin_check;
 use tenure_machine::{MemberId, MemoryLimits};
-use tenure_replica::{AutoCompact, is_unspecified};
+use tenure_replica::{AutoCompact, RejoinRequest, is_unspecified};
 use tenure_runtime::auth::Jwt;
 use tenure_runtime::config::{
     Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, member_id, strip_scheme,
@@ -163,14 +163,19 @@ pub(crate) fn member_config(
             let reason = format!("the token is for a member called `{}`: start it with --name {0}", token.name);
             return Err(StartError::Join(reason));
         }
-        join = Some(token.join());
-        (own, cluster_token) = (token.member, token.cluster_token);
+        // A member that has rejoined since then has a newer id than its token.
+        own = known.map(|(id, _)| id).filter(|id| RejoinRequest::is_new_id(*id)).unwrap_or(token.member);
+        join = (own == token.member).then(|| token.join());
+        cluster_token = token.cluster_token;
+        if !config.cluster.is_empty() {
+            peers.push((own, config.name.clone(), token.peer));
+        }
     } else {
         peers = static_members(config)?;
         // A data directory keeps the member id that it was created with. Its state lists the other
         // members.
         if let Some((id, token)) = known.filter(|(id, _)| *id != own) {
-            peers.clear();
+            peers.iter_mut().filter(|peer| peer.0 == own).for_each(|peer| peer.0 = id);
             own = id;
             if cluster_token == DEFAULT_CLUSTER_TOKEN {
                 cluster_token = token;
@@ -189,6 +194,7 @@ pub(crate) fn member_config(
         cluster_token,
         peers,
         join,
+        bootstrap_with_majority: config.bootstrap_with_majority || config.as_etcd.is_some(),
         clients: advertise::client_urls(config, address),
         ports,
         peer_port: advertise::resolve(&config.peer_listen)?.port(),

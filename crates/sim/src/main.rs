@@ -61,11 +61,13 @@ enum Case {
     RecordsCrash,
     /// A cluster, or one member, whose disks become slow, rot, and damage their last write
     Disks,
+    /// A cluster whose members lose their data, and rejoin
+    Wipes,
 }
 
 /// For each test case: the number of fixed seeds that CI runs, and the number of seeds that vary
 /// per commit.
-const CI: [(Case, u64, u64); 13] = [
+const CI: [(Case, u64, u64); 14] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -79,6 +81,7 @@ const CI: [(Case, u64, u64); 13] = [
     (Case::Records, 40, 10),
     (Case::RecordsCrash, 300, 0),
     (Case::Disks, 50, 10),
+    (Case::Wipes, 50, 10),
 ];
 
 impl Case {
@@ -101,6 +104,7 @@ impl Case {
             Self::Consul => simulate(seed, Options { consul: true, ..cluster }),
             Self::Records => simulate(seed, Options { records: true, alone: seed % 5 == 4, ..cluster }),
             Self::Disks => simulate(seed, Options { disks: true, alone: seed % 10 == 9, ..cluster }),
+            Self::Wipes => simulate(seed, Options { wipes: true, ..cluster }),
             Self::RecordsCrash => {
                 simulate(seed / 1_000, Options { records: true, die_at: Some(seed % 1_000), ..alone })
             }

@@ -270,7 +270,10 @@ fn find_in(members: &[Member], text: &str) -> Result<Member, Failure> {
         let digits = text.trim_start_matches("0x").trim_start_matches('0');
         !digits.is_empty() && (format!("{:x}", member.id) == digits.to_lowercase() || member.id.to_string() == text)
     };
-    let found = members.iter().find(|member| member.name == text).or_else(|| members.iter().find(by_id));
+    // While a member rejoins, its name means the old id. Removing that one cancels the rejoin.
+    let named = members.iter().filter(|member| member.name == text);
+    let found =
+        named.min_by_key(|member| member.role() != v1::MemberRole::Voter).or_else(|| members.iter().find(by_id));
     found.cloned().ok_or_else(|| {
         let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
         Failure::new(exit::NOT_FOUND, format!("member `{text}` does not exist"))

@@ -278,15 +278,16 @@ fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) 
     down
 }
 
-/// Whether the member has stopped because its state differs. It never starts again.
+/// Whether the member has stopped because its state differs.
 fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
     view.alarm_texts.contains(&Alarm::Diverged { member: member.name.clone() }.to_string())
 }
 
 /// Returns a hint on how to restore the members that are down.
 fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
-    // The alarm says what to do. No member can be replaced until then.
-    if problems(view).any(|problem| problem.kind == ProblemKind::StatesDiffer.name()) {
+    // These alarms say what to do.
+    let explained = [ProblemKind::StatesDiffer, ProblemKind::FirstStart, ProblemKind::RejoinRefused];
+    if problems(view).any(|problem| explained.iter().any(|kind| problem.kind == kind.name())) {
         return None;
     }
     let has_successor = |member: &v1::Member| view.members.iter().any(|next| next.replaces == member.id);
@@ -298,6 +299,7 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
     if let Some(next) = view.members.iter().find(|member| member.replaces == first.id && view.has_majority) {
         let (old_name, name) = (&first.name, &next.name);
         return Some(match next.started {
+            _ if name == old_name => format!("{name} has lost its data, and is rejoining: keep it running"),
             true => format!("{name} replaces {old_name} as soon as it has caught up"),
             false => format!(
                 "{name} is to replace {old_name}, and has not started yet. Another line that starts it:\n  \
@@ -307,6 +309,12 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
         });
     }
     Some(match view.has_majority {
+        true if first.encrypted => format!(
+            "{start}. If the directory is lost or damaged, start it anyway, with the cluster's secret: it rejoins by \
+             itself. To replace it by hand:\n  \
+             {tenure} member replace {} NEW-NAME --peer HOST:PORT",
+            quoted(&first.name)
+        ),
         true => format!(
             "{start}. If the directory is lost, replace the member, here or on another machine:\n  \
              {tenure} member replace {} {} --peer {}",

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 
 use crate::common::{Server, free_address, json, metric, ok, tenure, wait_for};
-use crate::members::Member;
+use crate::members::{Member, secret_in, wait_for_roles};
 
 const PRICE: &str = "one-hundred-and-five";
 
@@ -34,10 +34,11 @@ fn flip_in_memory(server: &Server) {
 
 /// Starts a cluster, stops `absent` followers, and makes the leader's state differ. Returns the
 /// members: first the leader, and last the absent ones.
-fn with_a_wrong_leader(size: usize, absent: usize) -> Vec<Member> {
+fn with_a_wrong_leader(size: usize, absent: usize, flags: &[&str]) -> Vec<Member> {
     let peers: Vec<_> = (0..size).map(|n| (format!("n{n}"), free_address())).collect();
     let cluster = peers.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let begin = |(name, peer): &(String, String)| Member::begin(name, peer, &["--cluster", &cluster]);
+    let begin =
+        |(name, peer): &(String, String)| Member::begin(name, peer, &[&["--cluster", &cluster], flags].concat());
     let mut members: Vec<_> = peers.iter().map(begin).collect();
     members.iter_mut().for_each(|Member { server, .. }| server.await_ready());
     // The metrics can be a second behind the election.
@@ -61,7 +62,7 @@ fn with_a_wrong_leader(size: usize, absent: usize) -> Vec<Member> {
 
 #[test]
 fn a_leader_whose_state_differs_stops_alone() {
-    let mut members = with_a_wrong_leader(3, 0);
+    let mut members = with_a_wrong_leader(3, 0, &[]);
     let wrong = &mut members[0];
     let advice = format!("tenure member replace {} NEW-NAME", wrong.name);
     let (code, log) = wrong.server.await_end();
@@ -82,8 +83,18 @@ fn a_leader_whose_state_differs_stops_alone() {
 }
 
 #[test]
+fn with_the_secret_it_rejoins_in_the_same_process() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = with_a_wrong_leader(3, 0, &["--cluster-secret-file", &secret_in(directory.path())]);
+    members[0].server.await_log("the old files are in");
+    members[0].server.await_ready();
+    wait_for_roles(members[0].address(), "n0 voter, n1 voter, n2 voter");
+    assert!(ok(members[0].address(), &["get", "price"]).contains("new"));
+}
+
+#[test]
 fn an_operator_chooses_a_state_if_none_has_a_majority() {
-    let mut members = with_a_wrong_leader(2, 0);
+    let mut members = with_a_wrong_leader(2, 0, &[]);
     let (name, right) = (members[1].name.clone(), members[1].server.address.clone());
     for Member { server, .. } in &members {
         server.await_log(&format!("`tenure member keep {name}`"));
@@ -106,7 +117,7 @@ fn an_operator_chooses_a_state_if_none_has_a_majority() {
 /// The flipped bit is also in the leader's copy of the log entry, which the third member lacks.
 #[test]
 fn a_returning_voter_breaks_the_tie() {
-    let mut members = with_a_wrong_leader(3, 1);
+    let mut members = with_a_wrong_leader(3, 1, &[]);
     let right = members[1].server.address.clone();
     wait_for("the tie", || metric(&right, "tenure_states_differ") > 0.0);
     let status = tenure(&right, &["status"]);

@@ -41,6 +41,7 @@ mod queue;
 mod recipes;
 mod records;
 mod refusals;
+mod rejoin;
 mod reserve;
 mod rust_client;
 mod rust_once;

@@ -29,7 +29,7 @@ impl Member {
 
     /// Starts the member from the command that `tenure member add` printed, with another port for
     /// clients.
-    fn of_line(output: &str) -> Self {
+    pub(crate) fn of_line(output: &str) -> Self {
         let line = output.lines().find(|line| line.contains("tenure serve ")).unwrap_or_else(|| panic!("{output}"));
         let flag = |flag: &str| {
             let mut words = line.split(' ');
@@ -95,7 +95,7 @@ fn roles(endpoint: &str) -> String {
     all.join(", ")
 }
 
-fn wait_for_roles(endpoint: &str, expected: &str) {
+pub(crate) fn wait_for_roles(endpoint: &str, expected: &str) {
     wait_for(expected, || roles(endpoint) == expected);
 }
 
@@ -453,7 +453,8 @@ fn a_member_without_a_peer_port_cannot_add_members() {
 fn two_of_three_serve_everything_and_name_the_missing_member() {
     let named: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
     let cluster = named.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let begin = |n: usize| Member::begin(&named[n].0, &named[n].1, &["--cluster", &cluster]);
+    let begin =
+        |n: usize| Member::begin(&named[n].0, &named[n].1, &["--cluster", &cluster, "--bootstrap-with-majority"]);
     let mut first = begin(0);
     let waits = format!(
         "waiting for a majority: 1 of 3 members are here, 2 are needed; no connection with n1 at {} (",
@@ -633,7 +634,7 @@ fn a_stale_read_reports_its_age() {
 // ---- Authentication between members ----
 
 /// A file with a new secret, as an operator makes it.
-fn secret_in(directory: &std::path::Path) -> String {
+pub(crate) fn secret_in(directory: &std::path::Path) -> String {
     let file = directory.join("secret");
     std::fs::write(&file, ok("127.0.0.1:1", &["member", "secret"])).unwrap();
     file.to_str().unwrap().to_owned()
@@ -752,10 +753,9 @@ fn a_peer_authentication_failure_is_logged_once() {
         });
         members[0].server.await_log(by_it);
         members[2].server.await_log(to_it);
-        // Both ends of each connection log the error, but not on every reconnect. "waiting for a
-        // majority" is logged after two seconds, by which time the members have reconnected many
-        // times.
-        members[2].server.await_log("waiting for a majority");
+        // Both ends of each connection log the error, but not on every reconnect. This line is
+        // logged after two seconds, by which time the members have reconnected many times.
+        members[0].server.await_log("waiting for ");
         for member in &members {
             let log = member.server.log();
             let count = log.lines().filter(|line| line.contains("secret")).count();

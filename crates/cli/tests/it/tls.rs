@@ -687,7 +687,7 @@ fn three_members_move_to_tls_while_clients_write() {
     // The TLS-only setting survives a restart, and members without the secret are now refused.
     members[2].server.stop();
     let data = members[2].server.data.clone();
-    fs::remove_file(data.join("cluster-secret")).unwrap();
+    ["cluster-secret", "peers"].iter().for_each(|name| fs::remove_file(data.join(name)).unwrap());
     members[2].begin_again(&["--cluster", &cluster]);
     members[0].server.await_log("this connection is plain text");
 }

@@ -8,8 +8,7 @@
 //! These rules hold for every change:
 //!
 //! - An id is never used twice: a removed member stays in the table as a tombstone.
-//! - Two live members never have the same name, nor the same peer address unless one replaces the
-//!   other.
+//! - Two live members never have the same name or peer address, unless one replaces the other.
 //! - The last voter cannot be removed or replaced, nor can the last voter that has started.
 //! - A member must register with the data directory that it first started with. A directory that
 //!   has counted fewer starts than the table is an old copy, and is refused.
@@ -273,11 +272,11 @@ impl Members {
     }
 
     /// Refuses a name or a peer address that another live member has. A member and its replacement
-    /// may share the address: a dead machine is often replaced by one at the same address.
+    /// may share both: a member that has lost its data rejoins with its usual flags.
     fn check_unique(&self, record: &MemberRecord) -> Result<(), Rejection> {
         let conflicting = self.all().filter(|m| m.is_live() && m.id != record.id).find(|m| {
             let related = m.replaces == Some(record.id) || record.replaces == Some(m.id);
-            m.name == record.name || (m.peer == record.peer && !related)
+            (m.name == record.name || m.peer == record.peer) && !related
         });
         conflicting.map_or(Ok(()), |existing| Err(exists(existing)))
     }

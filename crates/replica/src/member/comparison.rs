@@ -12,7 +12,7 @@
 //!
 //! - A majority of the voters has this member's checksum: all is well.
 //! - A majority has another one: this member is outvoted. It stops, which also ends its leadership,
-//!   and leaves a file that keeps it from starting again. The majority is a quorum, and continues.
+//!   and marks its directory as unusable (`rejoin.rs`). The majority is a quorum, and continues.
 //! - Voters differ, and no checksum has a majority: a stalemate. All stay up, because any state
 //!   may be the right one. Writes are refused until an absent voter returns and breaks the tie, or
 //!   an operator chooses a state (`votes.rs`).
@@ -189,8 +189,7 @@ impl<D: Disk> Member<D> {
         format!(
             "the state of member `{name}` differs from that of the majority ({}): after entry {index} its checksum is \
              {checksum:016x}, and theirs is {winner:016x}. The cause is faulty memory or a bug. The other members \
-             continue. Keep this data directory for a bug report, and replace the member: `tenure member replace \
-             {name} NEW-NAME --peer HOST:PORT`",
+             continue. Keep this member's files for a bug report",
             self.names_with(votes, winner).join(", ")
         )
     }

@@ -21,8 +21,9 @@ use crate::fault::{DiskError, IoContext, OpenError};
 use crate::identity::{self, Identity};
 use crate::job::PREPARE_TEMPORARY;
 use crate::log::{self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes};
+use crate::peer::RejoinRequest;
 use crate::record_file;
-use crate::skipped_entries::{ApplyObserver, SkippedEntries};
+use crate::skipped_entries::{self, ApplyObserver, SkippedEntries};
 use crate::snapshot::{self, INCOMING, LoadError, fetched_file, fetched_index};
 use crate::store::{SnapshotOffer, Store};
 use raft::eraftpb::{ConfState, EntryType};
@@ -230,7 +231,8 @@ fn make_directory<D: Disk>(
     sizes: SegmentSizes,
     names: &[String],
 ) -> Result<DataDirectory, OpenError> {
-    for name in names {
+    // An operator may have put files beside those of the member that this one replaces.
+    for name in names.iter().filter(|name| !RejoinRequest::is_new_id(config.member) || is_member_file(name)) {
         check_leftover(disk, name)?;
     }
     remove_temporary(disk, names)?;
@@ -259,6 +261,11 @@ fn make_directory<D: Disk>(
     })
 }
 
+/// Whether opening this directory would create a new member.
+pub fn is_unused<D: Disk>(disk: &mut D) -> bool {
+    disk.list().is_ok_and(|names| names.iter().all(|name| check_leftover(disk, name).is_ok()))
+}
+
 /// Checks that a file in a directory without an identity file is only a leftover from an
 /// interrupted first start. A file that contains a log entry is never deleted.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
@@ -280,6 +287,13 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
         false => Ok(()),
         true => foreign("it holds entries, but the identity file is missing"),
     }
+}
+
+/// Whether a member creates files with this name.
+pub fn is_member_file(name: &str) -> bool {
+    let markers = [identity::REFUSED_START_FILE, identity::DIVERGED_FILE, TORN_LOG_FILE, LOSS_ACCEPTED_FILE];
+    let has_data = log::is_log_file(name) || snapshot::index_of(name).or(record_file::id_of(name)).is_some();
+    has_data || is_temporary(name) || markers.contains(&name) || [identity::FILE, skipped_entries::FILE].contains(&name)
 }
 
 fn is_temporary(name: &str) -> bool {

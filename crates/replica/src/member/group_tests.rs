@@ -4,7 +4,7 @@ use crate::config::Join;
 use crate::disk::MemoryDisk;
 use crate::free_space::REFRESH_MS;
 use crate::job::{Job, run_job};
-use crate::peer::{Hello, PeerRefusal};
+use crate::peer::{DataLoss, Hello, PeerRefusal, RejoinRequest, RejoinResponse};
 use protobuf::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{LogTime, MemberRole, Op, Reply, Wait, v1};
@@ -661,7 +661,7 @@ fn members_that_moved_are_followed() {
 
 #[test]
 fn two_of_three_members_start_at_the_newest_behaviour_version() {
-    let mut group = Group::new(3);
+    let mut group = Group::with(3, |config| config.bootstrap_with_majority = true);
     group.crash(3);
     let leader = group.leader();
     group.until("the cluster has begun", |g| g.member(leader).machine().cluster() != 0);
@@ -852,8 +852,7 @@ fn a_directory_that_is_not_the_registered_one_is_refused() {
     group.start(victim);
     group.pass(500);
     let fault = group.nodes[at].fault.clone().unwrap();
-    let cure = format!("`tenure member replace n{victim} NEW-NAME --peer HOST:PORT`");
-    assert!(fault.contains("a copy was put back") && fault.contains(&cure), "{fault}");
+    assert!(fault.contains("a copy was put back"), "{fault}");
     // Restart the member with a wiped data directory.
     group.nodes[at].disk = MemoryDisk::new();
     group.nodes[at].config.random = [77; 32];
@@ -934,7 +933,7 @@ fn a_slow_member_is_caught_up_from_the_files() {
 
 #[test]
 fn a_member_needed_for_its_own_registration_is_counted() {
-    let mut group = Group::new(3);
+    let mut group = Group::with(3, |config| config.bootstrap_with_majority = true);
     group.crash(3);
     group.until("two are registered", |g| g.is_registered(2));
     let leader = group.leader();
@@ -1463,7 +1462,7 @@ fn only_the_member_whose_state_differs_stops() {
         let wrong = if is_leader { leader } else { followers[0] };
         group.corrupt(wrong);
         group.until("it stops", |g| g.fault(wrong).is_some());
-        let advice = format!("tenure member replace n{wrong} NEW-NAME");
+        let advice = format!("the state of member `n{wrong}` differs");
         assert!(group.fault(wrong).unwrap().contains(&advice), "{:?}", group.fault(wrong));
         group.crash(wrong);
         let others = group.others(wrong);
@@ -1967,4 +1966,137 @@ fn a_snapshot_hides_no_change_of_the_members_that_the_log_lacks() {
     group.crash(followers[0]);
     group.start(followers[0]);
     assert_eq!(group.member(followers[0]).raft.conf().learners, [4]);
+}
+
+// Members without data.
+
+/// The request of the process that was member `old`, for the id `new`.
+fn rejoin_request(old: u64, new: u64) -> RejoinRequest {
+    let Config { cluster_token, behaviour, release, .. } = config(old);
+    let (name, peer) = (format!("n{old}"), format!("host{old}:1"));
+    RejoinRequest { cluster_token, name, peer, id: MemberId(new), behaviour, release, loss: DataLoss::Damaged }
+}
+
+impl Group {
+    /// Repeats a request at the leader for some seconds, and returns the last response.
+    fn request_rejoin(&mut self, request: &RejoinRequest) -> RejoinResponse {
+        let end = self.now + 3_000;
+        loop {
+            let leader = self.leader();
+            let response = self.member(leader).handle_rejoin(request);
+            if self.now >= end || matches!(response, RejoinResponse::Granted(_) | RejoinResponse::Refused(_)) {
+                return response;
+            }
+            self.pass(100);
+        }
+    }
+
+    fn grant(&mut self, old: u64, new: u64) -> Join {
+        match self.request_rejoin(&rejoin_request(old, new)) {
+            RejoinResponse::Granted(join) => join,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn start_rejoined(&mut self, old: u64, new: u64, granted: Join) {
+        let RejoinRequest { id, name, peer, .. } = rejoin_request(old, new);
+        let peers = vec![(id, name.clone(), peer.clone())];
+        self.add(Config { name, peers, join: Some(granted), ..join(new, 0, &[]) });
+        self.nodes.last_mut().unwrap().at = peer;
+    }
+
+    /// Waits until exactly these members are in the table, and all of them vote.
+    fn await_voters(&mut self, expected: &[u64]) {
+        let expected: BTreeSet<_> = expected.iter().copied().map(MemberId).collect();
+        self.until("the voters are as expected", |g| {
+            let leader = g.leader();
+            let status = g.member(leader).status();
+            status.members.len() == expected.len() && BTreeSet::from_iter(status.voters) == expected
+        });
+    }
+}
+
+#[test]
+fn a_first_start_waits_for_all_members_and_names_them() {
+    let mut group = Group::new(3);
+    group.crash(3);
+    group.pass(10_000);
+    for id in [1, 2] {
+        let status = group.member(id).status();
+        assert_eq!((status.term, status.alarms), (0, vec![Alarm::FirstStart { absent: vec!["n3".to_owned()] }]));
+    }
+    group.start(3);
+    group.await_voters(&[1, 2, 3]);
+}
+
+#[test]
+fn a_flag_lets_a_majority_begin_and_a_late_member_needs_none() {
+    let mut group = Group::with(5, |config| config.bootstrap_with_majority = config.member.0 <= 3);
+    [4, 5].into_iter().for_each(|id| group.crash(id));
+    group.until("three are registered", |g| g.is_registered(3));
+    let request = RejoinRequest { loss: DataLoss::Empty, ..rejoin_request(4, 9) };
+    assert_eq!(group.request_rejoin(&request), RejoinResponse::NeverStarted);
+    group.start(4);
+    group.until("four are registered", |g| g.is_registered(4));
+}
+
+#[test]
+fn members_rejoin_one_at_a_time_under_new_ids() {
+    let (mut group, leader, followers) = Group::settled(5, |_| {});
+    group.done(leader, put("a", b"1"));
+    assert_eq!(group.request_rejoin(&rejoin_request(followers[0], 8)), RejoinResponse::Connected);
+    followers[..2].iter().for_each(|id| group.crash(*id));
+    let first = group.grant(followers[0], 8);
+    let waits = RejoinResponse::Wait(format!("member `n{}` joins first", followers[0]));
+    assert_eq!(group.request_rejoin(&rejoin_request(followers[1], 9)), waits);
+    let status = group.member(leader).status();
+    assert_eq!((status.voters.len(), status.learners), (5, vec![MemberId(8)]));
+    group.start_rejoined(followers[0], 8, first);
+    group.await_voters(&[leader, 8, followers[1], followers[2], followers[3]]);
+    let second = group.grant(followers[1], 9);
+    group.start_rejoined(followers[1], 9, second);
+    group.await_voters(&[leader, 8, 9, followers[2], followers[3]]);
+    assert!(group.value(8, "a") && group.value(9, "a"));
+}
+
+#[test]
+fn a_rejoin_is_cancelled_if_the_old_directory_returns() {
+    let (mut group, _, followers) = Group::settled(3, |_| {});
+    group.crash(followers[0]);
+    group.grant(followers[0], 9);
+    group.start(followers[0]);
+    group.await_voters(&[1, 2, 3]);
+}
+
+#[test]
+fn a_member_that_an_operator_removes_or_replaces_does_not_rejoin() {
+    let (mut group, leader, followers) = Group::settled(5, |_| {});
+    group.crash(followers[0]);
+    group.grant(followers[0], 7);
+    group.done(leader, Txn::of(Op::MemberRemove { id: MemberId(followers[0]) }));
+    group.await_voters(&[leader, followers[1], followers[2], followers[3]]);
+    group.crash(followers[1]);
+    group.done(leader, member_add(8, 1, Some(followers[1])));
+    for (old, words) in [(followers[0], "was removed"), (followers[1], "by `n8`")] {
+        let response = group.request_rejoin(&rejoin_request(old, 9));
+        assert!(matches!(&response, RejoinResponse::Refused(reason) if reason.contains(words)), "{response:?}");
+    }
+}
+
+#[test]
+fn a_rejoin_that_would_not_help_raises_an_alarm() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    group.crash(followers[0]);
+    let request = rejoin_request(followers[0], 9);
+    let other_release = RejoinRequest { release: "9.9.9".to_owned(), ..request.clone() };
+    let again = RejoinRequest { loss: DataLoss::DamagedAgain, ..request };
+    for (request, words) in [(&other_release, "release 9.9.9"), (&again, "damaged again")] {
+        assert!(matches!(group.request_rejoin(request), RejoinResponse::Refused(_)));
+        let status = group.member(leader).status();
+        assert!(status.members.len() == 3 && status.alarms.iter().any(|it| it.to_string().contains(words)));
+    }
+    // The release cannot be the cause of an empty directory.
+    let wiped = RejoinRequest { loss: DataLoss::Empty, ..other_release };
+    assert!(matches!(group.request_rejoin(&wiped), RejoinResponse::Granted(_)));
+    assert_eq!(group.member(leader).status().alarms, []);
 }

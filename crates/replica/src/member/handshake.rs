@@ -16,16 +16,16 @@
 //!
 //! # Limits
 //!
-//! Two cases are not detected. One is an initial member whose directory was wiped before it ever
-//! contacted another member. The other is an old copy of a directory from when its member was the
-//! only voter, because that copy has no peer to check with.
+//! Two cases are not detected. One is an initial member whose directory was wiped before it was
+//! registered (`first_start.rs`). The other is an old copy of a directory from when its member was
+//! the only voter, because that copy has no peer to check with.
 
 use super::links::Link;
 use super::registration::is_conflicting_start;
 use super::{Member, join_digest, removed};
 use crate::config::Sabotage;
 use crate::disk::Disk;
-use crate::peer::{Hello, PeerRefusal};
+use crate::peer::{ANY_MEMBER, Hello, PeerRefusal};
 use tenure_machine::{Index, MemberId, MemberRecord, Op};
 
 /// How many unknown members may be connected at a time.
@@ -70,6 +70,7 @@ impl<D: Disk> Member<D> {
             addresses: self.config.address().map(str::to_owned).into_iter().collect(),
             port: self.config.peer_port,
             found_at: String::new(),
+            dialled: ANY_MEMBER,
             skipped_entries: self.skipped_entries.0.iter().map(|(index, term)| (*index, *term)).collect(),
             applied: (self.machine.position().term.0, self.machine.position().index.0),
             torn_term: self.torn_log.as_ref().map(|torn| torn.term),
@@ -229,7 +230,7 @@ impl<D: Disk> Member<D> {
         }
         if registered.storage.is_some_and(|storage| storage != hello.storage) {
             return fatal(format!(
-                "member `{name}` comes with another data directory than the one it was registered with: the directory was wiped or swapped, and the votes and entries it had given its word for are not in it; put the old directory back, or use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
+                "member `{name}` comes with another data directory than the one it was registered with: the directory was wiped or swapped, so it lacks the votes and entries that the member has promised to keep"
             ));
         }
         // A torn log is repaired by the leader. But it never explains a forgotten term.
@@ -239,13 +240,13 @@ impl<D: Disk> Member<D> {
             || (hello.last_index < registered.end && !is_torn)
         {
             return fatal(format!(
-                "the data directory of member `{name}` is older than what the member has acknowledged: a copy was put back; put the newest directory in its place, or use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
+                "the data directory of member `{name}` is older than what the member has acknowledged: a copy was put back, or files are missing"
             ));
         }
         let ((term, index), own) = (hello.applied, self.machine.position());
         if term < own.term.0 && self.raft.store().term_of(index.min(own.index.0)).is_some_and(|ours| ours != term) {
             return fatal(format!(
-                "member `{name}` has applied entry {index} of term {term}, which the cluster has lost, for example by `tenure log accept-loss`. Keep its data directory, in which `tenure log show {index} --data-dir DIR` shows the entry, and use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
+                "member `{name}` has applied entry {index} of term {term}, which the cluster has lost, for example by `tenure log accept-loss`; `tenure log show {index} --data-dir DIR` shows the entry"
             ));
         }
         Ok(())

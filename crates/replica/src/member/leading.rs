@@ -62,6 +62,10 @@ pub(super) struct LeaderState {
     /// registered; otherwise a member could not connect to cast the vote that commits its own
     /// registration.
     registered: BTreeMap<MemberId, [u8; 16]>,
+    /// The index of this leader's newest entry that adds or removes a member.
+    pub(super) member_change: u64,
+    /// When this leader last let a member rejoin, or else when it became leader.
+    pub(super) rejoined_at: u64,
 }
 
 impl LeaderState {
@@ -77,6 +81,8 @@ impl LeaderState {
             serving: false,
             genesis: false,
             registered: BTreeMap::new(),
+            member_change: 0,
+            rejoined_at: clock.elapsed,
         }
     }
 
@@ -265,7 +271,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// Proposes one entry, and returns whether the Raft library accepted it.
-    fn propose_batch(&mut self, origin: Origin, txns: Vec<Txn>, arrived: u64) -> Result<bool, Fault> {
+    pub(super) fn propose_batch(&mut self, origin: Origin, txns: Vec<Txn>, arrived: u64) -> Result<bool, Fault> {
         let Some(lead) = &mut self.lead else { return Ok(false) };
         let (stamp, away_ms) = (lead.stamp(&self.clock), lead.away_ms(&self.clock));
         let (behaviour, wall) = (self.machine.behaviour(), self.clock.wall);
@@ -273,6 +279,10 @@ impl<D: Disk> Member<D> {
         let Some(position) = self.raft.propose(batch.encode())? else { return Ok(false) };
         assert_eq!(position.1, lead.term, "an entry was proposed in a term that this member does not lead");
         lead.record_registrations(&batch);
+        if batch.txns.iter().any(|txn| matches!(txn.then.first(), Some(Op::MemberAdd { .. } | Op::MemberRemove { .. })))
+        {
+            lead.member_change = position.0;
+        }
         self.requests.record_proposed(position, arrived, batch);
         Ok(true)
     }

@@ -39,6 +39,8 @@ pub(super) struct Link {
     pub(super) boot: u64,
     pub(super) storage: [u8; 16],
     pub(super) behaviour: u16,
+    /// The term and index of the peer's last entry when it connected.
+    pub(super) log_end: (u64, u64),
     /// The address at which the peer reached this member. Empty if this member opened the
     /// connection.
     pub(super) found_at: String,
@@ -56,6 +58,8 @@ pub(super) struct Links {
     pub(super) connected: BTreeMap<MemberId, Link>,
     /// Problems with peers that an operator should know about, and when each last occurred.
     pub(super) problems: BTreeMap<MemberId, (String, u64)>,
+    /// The members that have lost their data and may not rejoin, with the reason.
+    pub(super) refused_rejoins: BTreeMap<MemberId, String>,
     /// The names and addresses that peers report for themselves. The membership table may lack a
     /// peer, or have an outdated address for it.
     pub(super) reported_addresses: BTreeMap<MemberId, (String, Vec<String>)>,
@@ -70,6 +74,7 @@ impl Links {
     /// Marks this incarnation of the peer as connected.
     pub(super) fn connect(&mut self, hello: &Hello, now: u64, wall_ms: u64) {
         self.problems.remove(&hello.member);
+        self.refused_rejoins.remove(&hello.member);
         let skew_ms = i64::try_from(hello.wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(wall_ms);
         if let Some(known) = self.connected.get_mut(&hello.member).filter(|known| known.boot == hello.boot) {
             known.skew_ms = skew_ms;
@@ -82,6 +87,7 @@ impl Links {
             boot: hello.boot,
             storage: hello.storage,
             behaviour: hello.behaviour,
+            log_end: (hello.last_term, hello.last_index),
             found_at: hello.found_at.clone(),
             last_message_at: now,
             last_response_at: None,

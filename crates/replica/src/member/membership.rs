@@ -63,6 +63,11 @@ impl<D: Disk> Member<D> {
         // never had.
         let founders = self.config.peers.iter().filter(|(id, ..)| self.is_listed(*id));
         founders.chain(joined).for_each(|(id, name, address)| add(*id, name, address));
+        // A member that has rejoined has another id than the flags imply.
+        for record in self.machine.members().filter(|record| record.join == [0; 32]) {
+            let named = self.config.peers.iter().filter(|(_, name, _)| **name == *record.name);
+            named.for_each(|(_, name, address)| add(record.id, name, address));
+        }
         // A member that is to be removed stays connected until the configuration no longer contains
         // it, so that it receives the change.
         let has_left = |id: MemberId| self.is_removed(id) && !self.raft.is_configured(id);
@@ -184,14 +189,20 @@ impl<D: Disk> Member<D> {
         }
         self.add_founders();
         self.raise_behaviour();
-        let applied = self.machine.position().index.0;
-        if self.raft.raft().pending_conf_index > applied || self.raft.is_transferring_leadership() {
+        if self.is_changing_members() || self.cancel_obsolete_rejoin()? {
             return Ok(());
         }
         match self.next_change() {
             Some(change) => self.raft.propose_change(change),
             None => Ok(()),
         }
+    }
+
+    /// Whether a change of the table, the configuration or the leader is in progress.
+    pub(super) fn is_changing_members(&self) -> bool {
+        let of_table = self.lead.as_ref().map_or(0, |lead| lead.member_change);
+        of_table.max(self.raft.raft().pending_conf_index) > self.machine.position().index.0
+            || self.raft.is_transferring_leadership()
     }
 
     /// Adds the initial members from the flags to the membership table. The first leader does this.

@@ -50,7 +50,8 @@
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
 //! `directory.rs` opens the data directory. `leading.rs` has the leader's work, `handshake.rs`
-//! decides who may connect, and `membership.rs` who is a member.
+//! decides who may connect, and `membership.rs` who is a member. `first_start.rs` and `rejoin.rs`
+//! have the rules for a member without data.
 
 use crate::clock::{Clock, Millis};
 use crate::config::{Config, Sabotage};
@@ -91,11 +92,13 @@ use tenure_machine::{
 use timers::{Timer, Timers};
 use votes::{Comparison, allowed_in_stalemate};
 
+pub use directory::{is_member_file, is_unused};
 pub use votes::removals_to_keep;
 
 mod comparison;
 mod consensus;
 mod directory;
+mod first_start;
 mod following;
 mod guard;
 mod handshake;
@@ -108,6 +111,7 @@ mod reads;
 mod record_store;
 mod records;
 mod registration;
+mod rejoin;
 mod repair;
 mod requests;
 mod scrubber;
@@ -771,7 +775,7 @@ impl<D: Disk> Member<D> {
 
     fn deliver_messages(&mut self) {
         for (from, mut message) in self.inbox.take() {
-            if !self.admit_despite_torn_log(&mut message) {
+            if !self.admit_at_first_start(&message) || !self.admit_despite_torn_log(&mut message) {
                 continue;
             }
             match self.check_message(&message) {

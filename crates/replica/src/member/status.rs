@@ -95,7 +95,7 @@ impl<D: Disk> Member<D> {
         }
         alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
         alarms.extend(self.stalemate_alarm().into_iter().chain(self.diverged_alarms()));
-        alarms.extend(self.torn_log_alarm());
+        alarms.extend(self.torn_log_alarm().into_iter().chain(self.first_start_alarm()).chain(self.rejoin_alarms()));
         alarms.extend(self.scrubber.damaged.values().cloned().chain(self.record_alarm()));
         alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
@@ -190,7 +190,7 @@ impl<D: Disk> Member<D> {
         has_changed
     }
 
-    fn is_synced(&self, id: MemberId) -> bool {
+    pub(super) fn is_synced(&self, id: MemberId) -> bool {
         match self.raft.leader() {
             None => false,
             Some(leader) if leader == id => true,
@@ -200,7 +200,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    fn is_connected(&self, id: MemberId) -> bool {
+    pub(super) fn is_connected(&self, id: MemberId) -> bool {
         let last_message_at = self.links.connected.get(&id).map(|link| link.last_message_at);
         id == self.config.member || last_message_at.is_some_and(|at| self.clock.elapsed < at + SILENT_MS)
     }

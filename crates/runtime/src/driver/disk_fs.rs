@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::{Disk, record_file};
 
+use crate::config::{Config, PEERS_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, TLS_ONLY_FILE};
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
 use crate::metrics::DurationHistogram;
@@ -34,10 +35,10 @@ const SYNC_BOUNDS: &[f64] =
     &[0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 
 /// The file that reserves disk space for this member.
-const RESERVE_FILE: &str = "room";
-/// Files that the server owns and the replica must not see: the reserve file, and the files of
-/// `crash_loop.rs` and `trust.rs`.
-const SERVER_FILES: [&str; 3] = [RESERVE_FILE, "applying", "cluster-secret"];
+pub const RESERVE_FILE: &str = "room";
+/// Files that the server owns and the replica must not see. They stay when the member rejoins.
+const SERVER_FILES: [&str; 7] =
+    [RESERVE_FILE, "applying", "cluster-secret", "members-without-tls", PEERS_FILE, REVOKED_FILE, TLS_ONLY_FILE];
 /// The size of the reserve: enough for the log files of many starts, and for the work that then
 /// frees space.
 const RESERVE_BYTES: u64 = 16 << 20;
@@ -47,6 +48,24 @@ const RESERVE_STEP_BYTES: u64 = 1 << 20;
 /// page cache, and every later small write into it checks all of its blocks: after steps of 256 KiB
 /// or more, a write of 400 bytes with its sync took 15 to 30 us longer (Linux 6.18, ext4).
 const STEP_BYTES: usize = 16 << 10;
+
+/// Replaces a small file of the server as a whole. Skips the write if the content is unchanged,
+/// because the disk may be full.
+pub fn replace_file(config: &Config, name: &str, content: &[u8]) -> io::Result<()> {
+    let path = config.data_dir.join(name);
+    if std::fs::read(&path).is_ok_and(|there| there == content) {
+        return Ok(());
+    }
+    // The replica ignores files that begin with a dot.
+    let temporary = config.data_dir.join(format!(".{name}.tmp"));
+    let file = File::options().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+    file.write_all_at(content, 0)?;
+    if config.fsync {
+        file.sync_all()?;
+    }
+    std::fs::rename(&temporary, path)?;
+    if config.fsync { File::open(&config.data_dir)?.sync_all() } else { Ok(()) }
+}
 
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -150,7 +169,8 @@ impl FsDisk {
         let directory = &self.shared.path;
         let entries = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let is_file = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
-        if let Some(other) = entries.iter().find(|entry| !is_file(entry) && entry.file_name() != "lost+found") {
+        let is_expected = |name: &str| name == "lost+found" || name.starts_with(SET_ASIDE_PREFIX);
+        if let Some(other) = entries.iter().find(|it| !is_file(it) && !is_expected(&it.file_name().to_string_lossy())) {
             // The operator may have named a system directory by mistake, so leave its permissions
             // alone.
             let reason = format!("it contains `{}`, which does not belong to the member", other.file_name().display());

@@ -26,7 +26,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tenure_machine::{AccessMode, MemberId, NameHash, OpReply, Rejection, Revision, Ticket, Txn};
-use tenure_replica::{Alarm, Completion, Effects, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job};
+use tenure_replica::{
+    Alarm, Completion, DataLoss, Effects, Fault, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job,
+};
 use tokio::sync::oneshot;
 
 use crate::clock::{WallClock, now, unix_ms};
@@ -205,6 +207,8 @@ pub enum DriverExit {
     Stopped,
     /// The driver hit a fatal error. The message describes what failed, and where.
     Fault(String),
+    /// The cluster refuses the data directory, or it is damaged. The member may be able to rejoin.
+    Lost { loss: DataLoss, reason: String },
 }
 
 /// The running driver.
@@ -397,7 +401,7 @@ pub struct DriverLoop {
     /// Alarms that were already logged.
     logged_alarms: Vec<Alarm>,
     stopping: bool,
-    fault: Option<String>,
+    fault: Option<Fault>,
 }
 
 impl EventLoop for DriverLoop {
@@ -468,14 +472,23 @@ impl DriverLoop {
         if let Some(fault) = self.fault.take() {
             tracing::error!(%fault, "the member stops");
             self.fail_all_pending();
-            return DriverExit::Fault(fault);
+            let (loss, reason) =
+                (if self.member.is_empty() { DataLoss::Empty } else { DataLoss::Damaged }, fault.to_string());
+            let own = self.member.machine().member(MemberId(self.handle.identity.member()));
+            let is_removed = own.is_some_and(|own| !own.is_live());
+            return match fault {
+                Fault::Expelled { .. } | Fault::Diverged { .. } | Fault::Damaged { .. } if !is_removed => {
+                    DriverExit::Lost { loss, reason }
+                }
+                _ => DriverExit::Fault(reason),
+            };
         }
         self.refuse_queue(queue);
         self.stop()
     }
 
     /// Runs one iteration: propose, persist, apply, reply. Returns how long the driver may sleep.
-    fn iterate(&mut self) -> Result<Duration, String> {
+    fn iterate(&mut self) -> Result<Duration, Fault> {
         self.check_readiness();
         self.barrier();
         let time = now();
@@ -487,12 +500,12 @@ impl DriverLoop {
         let Self { member, transport, .. } = self;
         let handled =
             member.handle_messages(time, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
-        let handled = handled.map_err(|fault| fault.to_string())?;
+        let handled = handled?;
         self.publish_and_reply(&mut effects);
         let Self { member, transport, .. } = self;
         let done =
             member.propose_and_apply(handled, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
-        done.map_err(|fault| fault.to_string())?;
+        done?;
         self.publish_and_reply(&mut effects);
         self.update_peer_list();
         for (member, reason) in self.member.take_invalid_senders() {
@@ -619,6 +632,9 @@ impl DriverLoop {
             }
             PeerEvent::Invite { address, reply } => {
                 let _ = reply.send(invite::expected_at(&self.member, &address));
+            }
+            PeerEvent::Rejoin { request, reply } => {
+                let _ = reply.send(self.member.handle_rejoin(&request));
             }
             PeerEvent::Frames { from, boot, lane, frames, credit } => {
                 tracing::trace!(%from, boot, ?lane, count = frames.len(), "messages");
@@ -769,9 +785,11 @@ impl DriverLoop {
 
     /// Serves a stale read at once. A linearizable read waits for the read barrier.
     fn read(&mut self, reader: ReadTask, consistency: Consistency, principal: Principal) {
+        // To clients that know a rejoining member, its empty state would look like a deletion.
+        let lacks_data = matches!(reader, ReadTask::Read(..)) && self.member.machine().cluster() == 0;
         match consistency {
-            Consistency::Stale => self.serve(PendingRead::Read(reader), principal),
-            Consistency::Linearizable => self.waiting.push((PendingRead::Read(reader), principal)),
+            Consistency::Stale if !lacks_data => self.serve(PendingRead::Read(reader), principal),
+            _ => self.waiting.push((PendingRead::Read(reader), principal)),
         }
     }
 
@@ -1067,7 +1085,7 @@ impl std::fmt::Display for DriverExit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Stopped => f.write_str("stopped"),
-            Self::Fault(reason) => f.write_str(reason),
+            Self::Fault(reason) | Self::Lost { reason, .. } => f.write_str(reason),
         }
     }
 }

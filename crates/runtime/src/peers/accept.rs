@@ -176,7 +176,7 @@ async fn handshake_inbound(
     }
 }
 
-/// Reads the dialler's first frame (hello, join or invite), and responds to it.
+/// Reads the dialler's first frame (hello, join, invite or rejoin), and responds to it.
 async fn greet(
     shared: &Arc<PeersShared>,
     stream: &mut BoxStream,
@@ -195,14 +195,20 @@ async fn greet(
         lane => lane?,
     };
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let (kind, body) = frame::first(stream, &mut buffer, classify_io_error).await?.ok_or(DisconnectReason::Closed)?;
+    let (kind, body) = frame::first(stream, &mut buffer, frame::HELLO_MAX, classify_io_error)
+        .await?
+        .ok_or(DisconnectReason::Closed)?;
     let response = match kind {
-        frame::kind::JOIN => Some((frame::kind::JOINED, join::admit(shared, identity, &body).await?)),
-        frame::kind::INVITE => Some((frame::kind::INVITED, invite::respond(shared, identity, &body).await?)),
+        frame::kind::JOIN => Some((frame::kind::JOINED, join::admit(shared, identity, &body).await?.into_bytes())),
+        frame::kind::INVITE => {
+            Some((frame::kind::INVITED, invite::respond(shared, identity, &body).await?.into_bytes()))
+        }
+        frame::kind::REJOIN => Some((frame::kind::REJOINED, invite::respond_to_rejoin(shared, identity, &body).await?)),
         _ => None,
     };
-    if let Some((kind, text)) = response {
-        stream.write_all(&frame::of(kind, text.as_bytes())).await.map_err(classify_io_error)?;
+    if let Some((kind, body)) = response {
+        stream.write_all(&frame::of(kind, &body)).await.map_err(classify_io_error)?;
+        stream.flush().await.map_err(classify_io_error)?;
         return Err(DisconnectReason::Closed);
     }
     let hello = if kind == frame::kind::HELLO { Hello::decode(&body) } else { None };
@@ -210,8 +216,14 @@ async fn greet(
         hello.ok_or_else(|| refused("its hello cannot be read: run the same release on both members".to_owned()))?;
     identity.check(hello.member).map_err(|reason| refused(reason.to_owned()))?;
     correct_addresses(&mut hello, from);
-    let (member, boot) = (hello.member, hello.boot);
+    let (member, boot, dialled) = (hello.member, hello.boot, hello.dialled);
     let (guard, own) = shared.greet(hello, lane).await?;
+    if dialled != own.member && dialled != MemberId::default() {
+        // The dialler wants another member at this address, such as this member's predecessor.
+        // It will hang up, so its working connection must stay.
+        stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(classify_io_error)?;
+        return Err(DisconnectReason::Closed);
+    }
     // Replacing the sender closes the peer's older connection on the same lane (message or bulk).
     let (close_sender, ended) = oneshot::channel();
     lock(&shared.accepted).insert((member, lane), close_sender);

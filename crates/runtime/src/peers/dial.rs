@@ -216,7 +216,7 @@ async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, S
 
 /// Connects to the first address that accepts. Attempts are staggered, so that the preferred
 /// address wins if several are reachable.
-async fn connect(addresses: &[String]) -> Result<(String, TcpStream), DisconnectReason> {
+pub(super) async fn connect(addresses: &[String]) -> Result<(String, TcpStream), DisconnectReason> {
     let mut attempts = JoinSet::new();
     for (index, address) in (0_u32..).zip(addresses.iter().cloned()) {
         attempts.spawn(async move {
@@ -268,6 +268,7 @@ async fn handshake(
     let (mut stream, identity) = secure(link, stream, address).await?;
     let mut own = shared.request(|reply| PeerEvent::OwnHello { reply }).await?;
     address.clone_into(&mut own.found_at);
+    own.dialled = link.member;
     let mut bytes = frame::preamble(link.lane).to_vec();
     frame::put(&mut bytes, frame::kind::HELLO, &own.encode());
     // With TLS 1.3, the side that dials learns only here that its certificate was refused.
@@ -278,7 +279,7 @@ async fn handshake(
     stream.write_all(&bytes).await.map_err(broken)?;
     stream.flush().await.map_err(broken)?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let response = frame::first(&mut stream, &mut buffer, broken).await?;
+    let response = frame::first(&mut stream, &mut buffer, frame::HELLO_MAX, broken).await?;
     let response =
         response.ok_or_else(|| DisconnectReason::Protocol("it closed the connection without a greeting".to_owned()))?;
     let mut hello = match response {
@@ -293,6 +294,9 @@ async fn handshake(
         }
         (kind, _) => return Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
     };
+    if hello.member != link.member && hello.name == link.name {
+        return Err(DisconnectReason::Protocol("it has another id, which is normal during a rejoin".to_owned()));
+    }
     if hello.member != link.member {
         // The wrong member responded. That is not its fault, so close without sending it a refusal.
         return Err(DisconnectReason::Protocol(format!(

@@ -47,6 +47,10 @@ pub(super) mod kind {
     pub(crate) const INVITE: u8 = 7;
     /// The response to `INVITE`: the join token of the expected member, as text.
     pub(crate) const INVITED: u8 = 8;
+    /// Sent instead of a hello, by a process that has lost the data of a member.
+    pub(crate) const REJOIN: u8 = 9;
+    /// The response to `REJOIN`.
+    pub(crate) const REJOINED: u8 = 10;
 }
 
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -113,10 +117,11 @@ pub(super) fn of(kind: u8, body: &[u8]) -> Vec<u8> {
 pub(super) async fn first(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
+    max: usize,
     broken: impl Fn(io::Error) -> DisconnectReason,
 ) -> Result<Option<(u8, Bytes)>, DisconnectReason> {
     loop {
-        if let Some(frame) = take(buffer, HELLO_MAX)? {
+        if let Some(frame) = take(buffer, max)? {
             return Ok(Some(frame));
         }
         if stream.read_buf(buffer).await.map_err(&broken)? == 0 {

@@ -1,4 +1,10 @@
-//! How a member that was added through etcd's API finds out which member it is.
+//! How a process without a member id gets one from the cluster.
+//!
+//! # After a loss of data
+//!
+//! It asks to rejoin under its old name, and the replica decides. This needs TLS between members.
+//!
+//! # After `etcdctl member add`
 //!
 //! etcd gives no token to a new member. The member is started with the peer URLs of all members,
 //! including its own, and asks the others which member is expected at its URL. The response is a
@@ -8,22 +14,24 @@
 //! operator's CA, or know the cluster secret. If peers use plain text, every caller gets one, as in
 //! etcd. The caller's peer URL is trusted, also as in etcd, but only until the member has joined.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tenure_certs::authority::{MEMBER_NAME, Secrets};
 use tenure_machine::MemberRecord;
-use tenure_replica::{Member, PeerRefusal};
-use tokio::net::TcpStream;
+use tenure_replica::{Join, Member, PeerRefusal, RejoinRequest, RejoinResponse};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{CertificateError, ClientConfig, Error};
 
 use super::tls::{self, PeerIdentity, PeerTls, server_name_of};
-use super::{BoxStream, DisconnectReason, PeerEvent, PeersShared, frame, join};
+use super::{BoxStream, DisconnectReason, PeerEvent, PeersShared, dial, frame, join, trust};
 use crate::clock::unix_ms;
-use crate::driver::disk_fs::FsDisk;
+use crate::config::{REVOKED_FILE, TLS_ONLY_FILE};
+use crate::driver::disk_fs::{FsDisk, replace_file};
 use crate::peers::join_token::{self, JoinToken};
 use crate::{Config, StartError, strip_scheme};
 
@@ -63,13 +71,42 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
         name: record.name.to_string(),
         peer: record.peer.to_string(),
         cluster: member.machine().cluster(),
-        // The token's secret can be all zeros: a member added through the etcd API has no stored
-        // digest to verify it against.
-        secret: [0; 16],
+        secret: Join::NO_SECRET,
         others: others.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect(),
         tls: false,
         authority: None,
     })
+}
+
+fn refuse<T>(reason: &str) -> Result<T, DisconnectReason> {
+    Err(DisconnectReason::Refused(PeerRefusal { fatal: false, reason: reason.to_owned() }))
+}
+
+const UNREADABLE: &str = "its request cannot be read: run the same release on both members";
+
+/// Checks that the caller could be a member, and returns its request without the proof.
+fn authenticate<'a>(
+    shared: &PeersShared,
+    identity: PeerIdentity,
+    request: &'a [u8],
+) -> Result<&'a [u8], DisconnectReason> {
+    let Some((proof, request)) = request.split_first_chunk::<PROOF_LEN>() else { return refuse(UNREADABLE) };
+    let is_proven = match shared.tls.as_ref().and_then(|tls| tls.secrets()) {
+        Some(secrets) => {
+            // Try all cluster secrets: during a rotation, the caller may have them in a different
+            // order.
+            let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(proof)) == *proof);
+            let until = u32::from_be_bytes(join_token::expiry_of(proof));
+            // Accept a day of clock difference: inside TLS, a long-lived proof is safe.
+            is_known && u32::from_be_bytes(join_token::expiry_from_now(unix_ms())).abs_diff(until) <= 24 * 60
+        }
+        None => identity == PeerIdentity::Unchecked,
+    };
+    if is_proven {
+        Ok(request)
+    } else {
+        refuse("it does not know the secret of the cluster: give all members the same one")
+    }
 }
 
 /// Responds to a new member with its join token, or with the reason for a refusal.
@@ -78,30 +115,39 @@ pub(super) async fn respond(
     identity: PeerIdentity,
     request: &[u8],
 ) -> Result<String, DisconnectReason> {
-    let refuse = |reason: String| Err(DisconnectReason::Refused(PeerRefusal { fatal: false, reason }));
-    let read = request.split_first_chunk::<PROOF_LEN>();
-    let read = read.and_then(|(proof, address)| Some((*proof, std::str::from_utf8(address).ok()?.to_owned())));
-    let Some((proof, address)) = read else {
-        return refuse("its request cannot be read: run the same release on both members".to_owned());
+    let Ok(address) = String::from_utf8(authenticate(shared, identity, request)?.to_vec()) else {
+        return refuse(UNREADABLE);
     };
-    let is_proven = match shared.tls.as_ref().and_then(|tls| tls.secrets()) {
-        Some(secrets) => {
-            // Try all cluster secrets: during a rotation, the caller may have them in a different
-            // order.
-            let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(&proof)) == proof);
-            let until = u32::from_be_bytes(join_token::expiry_of(&proof));
-            // Accept a day of clock difference: inside TLS, a long-lived proof is safe.
-            is_known && u32::from_be_bytes(join_token::expiry_from_now(unix_ms())).abs_diff(until) <= 24 * 60
-        }
-        None => identity == PeerIdentity::Unchecked,
-    };
-    if !is_proven {
-        return refuse("it does not know the secret of the cluster: give all members the same one".to_owned());
-    }
     match shared.request(|reply| PeerEvent::Invite { address, reply }).await? {
         Ok(token) => Ok(token.encode()),
-        Err(reason) => refuse(reason),
+        Err(reason) => refuse(&reason),
     }
+}
+
+/// Responds to a process that has lost its data. A grant is followed by this member's
+/// [`ClientRestrictions`]: one byte for `is_tls_only`, and then the revocation list.
+pub(super) async fn respond_to_rejoin(
+    shared: &PeersShared,
+    identity: PeerIdentity,
+    request: &[u8],
+) -> Result<Vec<u8>, DisconnectReason> {
+    let Some(data_dir) = shared.tls.as_ref().and_then(|tls| tls.data_dir.as_ref()) else {
+        return refuse("the members here have no cluster secret, so none can rejoin");
+    };
+    let Some(request) = RejoinRequest::decode(authenticate(shared, identity, request)?) else {
+        return refuse(UNREADABLE);
+    };
+    let response = shared.request(|reply| PeerEvent::Rejoin { request, reply }).await?;
+    let mut body = response.encode();
+    if matches!(response, RejoinResponse::Granted(_)) {
+        body.push(data_dir.join(TLS_ONLY_FILE).exists().into());
+        match std::fs::read(data_dir.join(REVOKED_FILE)) {
+            Ok(list) => body.extend(list),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return refuse(&format!("{REVOKED_FILE} cannot be read: {error}")),
+        }
+    }
+    Ok(body)
 }
 
 /// Asks the other members in `config.cluster` which member this one is.
@@ -113,24 +159,13 @@ pub async fn request_token(config: &Config) -> Result<String, StartError> {
         let reason = "--initial-cluster names only this member: add the existing members";
         return Err(StartError::Join(reason.to_owned()));
     }
-    let (mut tls, mut proof) = (None, [0; PROOF_LEN]);
-    if let Some(files) = &config.peer_tls {
-        tls = Some((PeerTls::load(files.clone()).map_err(StartError::PeerTls)?.configs().dial, None));
-    } else if let Some(text) = &config.cluster_secret {
-        let secrets = Secrets::parse(text).map_err(StartError::Secret)?;
-        let joining = secrets.keys().and_then(|keys| tls::join_config(&keys).map_err(|error| error.to_string()));
-        tls = Some((joining.map_err(StartError::Secret)?, Some(MEMBER_NAME)));
-        proof = secrets.first().invitation(NO_MEMBER, join_token::expiry_from_now(unix_ms()));
-    }
-    let request = [&proof[..], own.as_bytes()].concat();
+    let credentials = PeerCredentials::of(config)?;
     let end = Instant::now() + TOTAL_TIMEOUT;
     loop {
         let mut errors = Vec::new();
         for address in &others {
-            let result =
-                tokio::time::timeout(ATTEMPT_TIMEOUT, request_token_from(tls.as_ref(), address, &request)).await;
-            match result.unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT))) {
-                Ok(token) => return Ok(token),
+            match credentials.exchange(address, frame::kind::INVITE, own.as_bytes(), frame::kind::INVITED).await {
+                Ok(token) => return Ok(String::from_utf8_lossy(&token).into_owned()),
                 Err(end) => errors.push(format!("{address}: {end}")),
             }
         }
@@ -144,24 +179,114 @@ pub async fn request_token(config: &Config) -> Result<String, StartError> {
     }
 }
 
-/// Requests a join token from one member. `tls` holds the client configuration and the server name
-/// to expect; the name is `None` if each certificate names its own host.
-async fn request_token_from(
-    tls: Option<&(Arc<ClientConfig>, Option<&str>)>,
-    address: &str,
-    request: &[u8],
-) -> Result<String, DisconnectReason> {
-    let stream = TcpStream::connect(address).await?;
-    let mut stream: BoxStream = match tls {
-        None => Box::new(stream),
-        Some((config, name)) => {
-            let name = ServerName::try_from(name.unwrap_or(server_name_of(address)).to_owned());
-            let name = name.map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
-            let stream = TlsConnector::from(config.clone()).connect(name, stream).await;
-            Box::new(stream.map_err(|error| DisconnectReason::Tls(error.to_string()))?)
+/// The settings in a data directory that keep clients out. A wiped member has lost its own, and
+/// must not let those clients in.
+#[derive(Debug)]
+pub struct ClientRestrictions {
+    is_tls_only: bool,
+    revocation_list: Vec<u8>,
+}
+
+impl ClientRestrictions {
+    /// Creates the files that the data directory lacks.
+    pub fn inherit(&self, config: &Config) -> io::Result<()> {
+        if !self.revocation_list.is_empty() && !config.data_dir.join(REVOKED_FILE).exists() {
+            replace_file(config, REVOKED_FILE, &self.revocation_list)?;
         }
-    };
-    let response = join::exchange(&mut stream, frame::kind::INVITE, request, frame::kind::INVITED).await?;
-    String::from_utf8(response.to_vec())
-        .map_err(|_| DisconnectReason::Protocol("its response is not valid text".to_owned()))
+        if self.is_tls_only { replace_file(config, TLS_ONLY_FILE, b"") } else { Ok(()) }
+    }
+}
+
+/// Why a member has not responded to a request to rejoin.
+#[derive(Debug)]
+pub struct RejoinError {
+    pub reason: String,
+    /// Whether that member has another secret or CA.
+    pub is_untrusted: bool,
+}
+
+/// What a process without a member id proves itself with.
+pub struct PeerCredentials {
+    tls: Option<Arc<ClientConfig>>,
+    secrets: Option<Secrets>,
+}
+
+impl PeerCredentials {
+    /// Loads the operator's certificate, or the secret of the flags or of the data directory.
+    pub fn of(config: &Config) -> Result<Self, StartError> {
+        if let Some(files) = &config.peer_tls {
+            let tls = PeerTls::load(files.clone()).map_err(StartError::PeerTls)?;
+            return Ok(Self { tls: Some(tls.configs().dial), secrets: None });
+        }
+        let secrets = match &config.cluster_secret {
+            Some(text) => Secrets::parse(text),
+            None if trust::path(config).exists() => tls::read_secrets(&trust::path(config)),
+            None => return Ok(Self { tls: None, secrets: None }),
+        };
+        let secrets = secrets.map_err(StartError::Secret)?;
+        let tls = secrets.keys().and_then(|keys| tls::join_config(&keys).map_err(|error| error.to_string()));
+        Ok(Self { tls: Some(tls.map_err(StartError::Secret)?), secrets: Some(secrets) })
+    }
+
+    /// Whether there is a secret or a certificate.
+    pub fn is_secure(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Sends a request to rejoin to the member at a peer address. Takes at most three seconds.
+    pub async fn request_rejoin(
+        &self,
+        address: &str,
+        request: &RejoinRequest,
+    ) -> Result<(RejoinResponse, ClientRestrictions), RejoinError> {
+        let body = self.exchange(address, frame::kind::REJOIN, &request.encode(), frame::kind::REJOINED).await;
+        let decoded = body.and_then(|body| {
+            let rest = &mut &body[..];
+            let unreadable = || DisconnectReason::Protocol("its response cannot be read".to_owned());
+            let response = RejoinResponse::decode(rest).ok_or_else(unreadable)?;
+            let (flag, list) = rest.split_first().unwrap_or((&0, &[]));
+            Ok((response, ClientRestrictions { is_tls_only: *flag != 0, revocation_list: list.to_vec() }))
+        });
+        decoded.map_err(|end| RejoinError {
+            reason: end.to_string(),
+            is_untrusted: matches!(end, DisconnectReason::Untrusted(_)),
+        })
+    }
+
+    /// Sends the proof and a request to one member, and returns the response.
+    async fn exchange(
+        &self,
+        address: &str,
+        kind: u8,
+        request: &[u8],
+        response_kind: u8,
+    ) -> Result<Bytes, DisconnectReason> {
+        let prove = |secrets: &Secrets| secrets.first().invitation(NO_MEMBER, join_token::expiry_from_now(unix_ms()));
+        let request = [&self.secrets.as_ref().map_or([0; PROOF_LEN], prove)[..], request].concat();
+        let attempt = async { join::exchange(&mut self.connect(address).await?, kind, &request, response_kind).await };
+        tokio::time::timeout(ATTEMPT_TIMEOUT, attempt)
+            .await
+            .unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT)))
+    }
+
+    async fn connect(&self, address: &str) -> Result<BoxStream, DisconnectReason> {
+        let (_, stream) = dial::connect(&[address.to_owned()]).await?;
+        let Some(config) = &self.tls else { return Ok(Box::new(stream)) };
+        let (name, untrusted) = match self.secrets {
+            Some(_) => (MEMBER_NAME, "it has another secret: check --cluster-secret-file"),
+            None => (server_name_of(address), "its certificate is from another CA: check --peer-ca"),
+        };
+        let name =
+            ServerName::try_from(name.to_owned()).map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
+        match TlsConnector::from(config.clone()).connect(name, stream).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => Err(match error.get_ref().and_then(|error| error.downcast_ref()) {
+                Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
+                    DisconnectReason::Untrusted(untrusted)
+                }
+                _ if tls::is_refusal_of_tls(&error) => DisconnectReason::Tls("it speaks plain text".to_owned()),
+                _ => DisconnectReason::Tls(error.to_string()),
+            }),
+        }
+    }
 }

@@ -175,7 +175,9 @@ pub(super) async fn exchange(
     stream.write_all(&bytes).await?;
     stream.flush().await?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let first = frame::first(stream, &mut buffer, DisconnectReason::Io).await?;
+    // Only an authenticated member sends this kind, which may contain a long revocation list.
+    let max = if response_kind == frame::kind::REJOINED { frame::BODY_MAX } else { frame::HELLO_MAX };
+    let first = frame::first(stream, &mut buffer, max, DisconnectReason::Io).await?;
     let (kind, body) = first.ok_or(DisconnectReason::Closed)?;
     let refused = || DisconnectReason::Protocol("it refused".to_owned());
     match kind {

@@ -46,7 +46,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tenure_machine::{MemberId, MemberRecord};
 use tenure_platform::PLATFORM;
-use tenure_replica::{Hello, Lane, PeerRefusal, is_loopback, is_unspecified};
+use tenure_replica::{Hello, Lane, PeerRefusal, RejoinRequest, RejoinResponse, is_loopback, is_unspecified};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -76,6 +76,8 @@ pub enum PeerEvent {
     /// A new member at this peer address requests its identity. The error explains why no member is
     /// expected there.
     Invite { address: String, reply: oneshot::Sender<Result<join_token::JoinToken, String>> },
+    /// An authenticated process has lost the data of a member, and wants to replace it.
+    Rejoin { request: RejoinRequest, reply: oneshot::Sender<RejoinResponse> },
     /// The frames from one socket read. Further reads may be blocked until the flow control credit
     /// is dropped.
     Frames { from: MemberId, boot: u64, lane: Lane, frames: Vec<Bytes>, credit: Credit },
@@ -481,6 +483,9 @@ enum DisconnectReason {
     Handshake(Duration),
     #[error("the TLS handshake failed: {0}")]
     Tls(String),
+    /// The other side has another secret, or a certificate from another CA.
+    #[error("{0}")]
+    Untrusted(&'static str),
     #[error("{0}")]
     Protocol(String),
     /// This member has refused the other one.

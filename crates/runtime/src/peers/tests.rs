@@ -73,6 +73,7 @@ impl FakeDriver {
                 let record = lock(&self.records).iter().find(|record| record.id == member).cloned();
                 return drop(reply.send(record));
             }
+            PeerEvent::Rejoin { reply, .. } => return drop(reply.send(RejoinResponse::Unknown)),
             PeerEvent::Invite { reply, .. } => return drop(reply.send(Err("no member is expected".to_owned()))),
             PeerEvent::Frames { from, boot: _, lane, frames, credit } => {
                 lock(&self.received).extend(frames.into_iter().map(|frame| (from.0, lane, frame)));

@@ -65,6 +65,8 @@ pub struct PeerTls {
     /// The two marker files for a migration to TLS. Plain-text peers are accepted while the first
     /// exists and the second does not.
     migration: Option<(PathBuf, PathBuf)>,
+    /// The data directory, whose TLS settings a rejoining member inherits.
+    pub(super) data_dir: Option<PathBuf>,
     current: Mutex<LoadedCerts>,
 }
 
@@ -124,13 +126,22 @@ impl PeerTls {
     fn new(source: CertSource) -> Result<Self, String> {
         let (stamps, secrets, issued_at) = (source.stamps(), source.secrets()?, since_1970());
         let configs = source.configs(secrets.as_ref(), issued_at)?;
-        Ok(Self { source, migration: None, current: Mutex::new(LoadedCerts { stamps, secrets, issued_at, configs }) })
+        Ok(Self {
+            source,
+            migration: None,
+            data_dir: None,
+            current: Mutex::new(LoadedCerts { stamps, secrets, issued_at, configs }),
+        })
     }
 
     /// Accepts plain-text peers while `start_file` exists and `end_file` does not, for a cluster
     /// that is migrating to TLS.
     pub(crate) fn with_migration(self, start_file: PathBuf, end_file: PathBuf) -> Self {
         Self { migration: Some((start_file, end_file)), ..self }
+    }
+
+    pub(crate) fn with_data_dir(self, data_dir: PathBuf) -> Self {
+        Self { data_dir: Some(data_dir), ..self }
     }
 
     /// True if members may also speak plain text.
@@ -281,7 +292,7 @@ impl CertSource {
 }
 
 /// Reads the cluster secrets from a file. The error is a message for the operator.
-fn read_secrets(file: &Path) -> Result<Secrets, String> {
+pub(super) fn read_secrets(file: &Path) -> Result<Secrets, String> {
     let text = fs::read_to_string(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
     Secrets::parse(&text).map_err(|reason| format!("{}: {reason}", file.display()))
 }

@@ -18,9 +18,7 @@
 //! The secret is in the file `cluster-secret` of the data directory, which only its owner can read.
 //! It is never in the log, in a snapshot or in a backup.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,14 +26,13 @@ use std::time::Duration;
 use tenure_certs::authority::Secrets;
 use tenure_machine::MemberId;
 
-use crate::config::{TLS_ONLY_FILE, TlsFiles};
+use crate::config::{PEERS_FILE, TLS_ONLY_FILE, TlsFiles};
+use crate::driver::disk_fs::replace_file;
 use crate::peers::join_token::JoinToken;
 use crate::peers::{CERT_LIFETIME, PeerEvent, PeerTls, fetch_secrets};
 use crate::{Config, StartError};
 
 const FILE: &str = "cluster-secret";
-/// The temporary file for writing the secret. The replica ignores files that begin with a dot.
-const TEMPORARY: &str = ".cluster-secret.tmp";
 /// While this file is in the data directory, members may also speak plain text.
 const MIGRATION_FILE: &str = "members-without-tls";
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,6 +76,12 @@ impl TrustSource {
         let token = config.join.as_deref().map(JoinToken::decode).transpose().map_err(StartError::Join)?;
         Ok(match token {
             Some(token) if token.authority.is_some() => Self::Join(Box::new(token)),
+            _ if std::fs::metadata(config.data_dir.join(PEERS_FILE)).is_ok_and(|file| file.len() > 0) => {
+                return Err(StartError::Secret(format!(
+                    "{} is missing, but this member has used TLS with the others: copy the file from one of them, or use --cluster-secret-file or --peer-cert",
+                    path(config).display()
+                )));
+            }
             _ => Self::Nothing,
         })
     }
@@ -90,7 +93,8 @@ impl TrustSource {
     /// True if this member has used plain text with its peers, and has been given a secret since.
     pub fn is_migrating(&self, config: &Config, is_new: bool) -> bool {
         match self {
-            Self::Configured(_) if !path(config).exists() => !is_new,
+            // A member that has only lost its copy of the secret must not accept plain text.
+            Self::Configured(_) if !path(config).exists() && !config.data_dir.join(PEERS_FILE).exists() => !is_new,
             Self::Configured(_) | Self::Stored => config.data_dir.join(MIGRATION_FILE).exists(),
             _ => false,
         }
@@ -114,7 +118,7 @@ impl TrustSource {
         let secrets = match self {
             Self::Files(files) => {
                 let tls = PeerTls::load(files).map_err(StartError::PeerTls)?;
-                return Ok(PeerSecurity::Tls(Arc::new(tls)));
+                return Ok(PeerSecurity::Tls(Arc::new(tls.with_data_dir(config.data_dir.clone()))));
             }
             Self::Join(token) => return Ok(PeerSecurity::Join(token)),
             Self::Configured(secrets) => Some(secrets),
@@ -166,12 +170,12 @@ impl PeerSecurity {
     }
 }
 
-fn path(config: &Config) -> PathBuf {
+pub(super) fn path(config: &Config) -> PathBuf {
     config.data_dir.join(FILE)
 }
 
 fn tls(config: &Config, member: MemberId) -> Result<Arc<PeerTls>, String> {
-    let tls = PeerTls::of_secret(path(config), member, CERT_LIFETIME)?;
+    let tls = PeerTls::of_secret(path(config), member, CERT_LIFETIME)?.with_data_dir(config.data_dir.clone());
     Ok(Arc::new(tls.with_migration(config.data_dir.join(MIGRATION_FILE), config.data_dir.join(TLS_ONLY_FILE))))
 }
 
@@ -179,26 +183,24 @@ fn cannot_store(config: &Config, error: &io::Error) -> String {
     format!("cannot store the cluster secret in {}: {error}", path(config).display())
 }
 
-/// Replaces the secret file as a whole. Skips the write if the content is unchanged, because the
-/// disk may be full.
 fn store(config: &Config, secrets: &Secrets) -> io::Result<()> {
-    let text = secrets.to_text();
-    if std::fs::read_to_string(path(config)).is_ok_and(|there| there == text) {
-        return Ok(());
-    }
-    let temporary = config.data_dir.join(TEMPORARY);
-    let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    if config.fsync {
-        file.sync_all()?;
-    }
-    std::fs::rename(&temporary, path(config))?;
-    if config.fsync { File::open(&config.data_dir)?.sync_all() } else { Ok(()) }
+    replace_file(config, FILE, secrets.to_text().as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lost_copy_of_the_secret_does_not_allow_plain_text() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: directory.path().to_owned(), ..Config::default() };
+        let trust = TrustSource::Configured(Secrets::generate().unwrap());
+        assert!(trust.is_migrating(&config, false));
+        std::fs::write(directory.path().join(PEERS_FILE), "n1=h:1\n").unwrap();
+        assert!(matches!(TrustSource::of(&config), Err(StartError::Secret(_))));
+        assert!(!trust.is_migrating(&config, false));
+    }
 
     #[test]
     fn only_a_single_member_is_advised_to_make_a_new_secret() {

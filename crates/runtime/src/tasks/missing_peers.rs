@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tenure_machine::MemberId;
-use tenure_replica::Status;
+use tenure_replica::{Alarm, Status};
 
 use crate::driver::handle::{Consistency, Handle};
 use crate::peers::{LinkStats, Peers};
@@ -56,6 +56,14 @@ fn describe_missing(status: &Status, links: &[LinkStats]) -> String {
         if missing.is_empty() { String::new() } else { format!("; no connection with {}", missing.join(", ")) };
     if joins {
         return format!("waiting for the cluster to accept this member{missing}");
+    }
+    for alarm in &status.alarms {
+        let (absent, reason) = match alarm {
+            Alarm::FirstStart { absent } => (absent, "a first start needs all listed members"),
+            Alarm::LogIncomplete { absent, .. } if !absent.is_empty() => (absent, "this member's log was cut"),
+            _ => continue,
+        };
+        return format!("waiting for {}, because {reason}{missing}", absent.join(" and "));
     }
     let own = usize::from(status.voters.contains(&status.member));
     let (needed, all) = (status.voters.len() / 2 + 1, status.voters.len());

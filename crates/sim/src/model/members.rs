@@ -104,12 +104,11 @@ impl Members {
         }
     }
 
-    /// Checks that a member's name is unique, and its address too, unless one member replaces the
-    /// other.
+    /// Checks that a member's name and address are unique, unless one member replaces the other.
     fn check_unique(&self, new: &MemberRecord) -> Result<(), Rejection> {
         for other in self.all.iter().filter(|m| m.is_live() && m.id != new.id) {
             let pair = other.replaces == Some(new.id) || new.replaces == Some(other.id);
-            if other.name == new.name || (other.peer == new.peer && !pair) {
+            if !pair && (other.name == new.name || other.peer == new.peer) {
                 return Err(exists(other));
             }
         }

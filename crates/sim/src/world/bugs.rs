@@ -38,6 +38,8 @@ pub enum Bug {
     /// The ZooKeeper API emits watch events after the replies from the same poll of the member,
     /// instead of before.
     LateEvents,
+    /// A majority of empty directories founds a cluster.
+    BootstrapWithMajority,
 }
 
 /// A request in a member's API layer, before it is submitted. An injected bug may modify it.

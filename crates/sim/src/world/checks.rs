@@ -7,7 +7,7 @@
 
 use super::clients::{self, CallKind};
 use super::process::{Caller, Node, NodeCondition};
-use super::{EventKind, KnownVoters, Subject, World};
+use super::{EventKind, KnownVoters, Subject, World, founder_id};
 use crate::oracle::state;
 use tenure_machine::*;
 use tenure_replica::{Effects, Role};
@@ -50,8 +50,14 @@ impl World {
             if at > self.known_voters.index {
                 let voters = member.status().voters;
                 let table = machine.members().filter(|member| member.role == MemberRole::Voter);
-                self.known_voters =
-                    KnownVoters { index: at, voters, future_voters: table.map(|member| member.id).collect() };
+                let future_voters = table.map(|member| member.id).collect();
+                let founders = (0..self.params.members).map(|n| machine.member(founder_id(n)));
+                let have_all_registered =
+                    founders.flatten().filter(|it| it.has_registered()).count() == self.params.members;
+                if self.options.wipes && voters.len() != self.params.members {
+                    return Err(format!("the number of voters has changed: {voters:?}"));
+                }
+                self.known_voters = KnownVoters { index: at, voters, future_voters, have_all_registered };
             }
             if !n.corrupted {
                 self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;

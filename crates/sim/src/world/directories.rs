@@ -28,8 +28,12 @@ impl World {
     /// Whether the directory of one more member may be lost, considering both the current voters
     /// and the future ones.
     fn may_lose(&self, node: usize) -> bool {
+        if self.options.wipes {
+            return self.may_lose_name(node);
+        }
         let leaves = |c: &Call| matches!(c.kind, CallKind::Admin(MemberChange::Remove));
-        if self.calls.values().any(leaves) {
+        // A first start needs all members.
+        if self.calls.values().any(leaves) || !self.known_voters.have_all_registered {
             return false;
         }
         // Use the newest voters that any member has applied, because running members may lag
@@ -91,6 +95,11 @@ impl World {
             },
             _ => return self.open_directory_of_another(node),
         };
+        self.mount_for_a_while(node, other);
+        Ok(())
+    }
+
+    pub(super) fn mount_for_a_while(&mut self, node: usize, other: SimDisk) {
         self.counts.add("other directories", 1);
         self.trace.log(|| format!("{} us: n{node} gets another directory", self.now));
         let n = &mut self.nodes[node];
@@ -98,7 +107,6 @@ impl World {
         n.condition = NodeCondition::Impostor;
         let delay = self.random.between(3 * SECOND, 8 * SECOND);
         self.schedule(delay, move |w| w.restore_own_directory(node));
-        Ok(())
     }
 
     fn open_directory_of_another(&mut self, node: usize) -> Result<(), String> {

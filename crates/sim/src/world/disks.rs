@@ -67,16 +67,19 @@ impl World {
             && (n.own_disk.is_some() || n.member.as_ref().is_none_or(|it| it.hello(0).torn_term.is_some()));
         for notice in notices {
             self.trace.log(|| format!("{} us: n{node}: {notice}", self.now));
-            self.counts
-                .add(if notice.contains("repaired") { "repaired files" } else { "handovers of slow leaders" }, 1);
+            let kinds = [("repaired", "repaired files"), ("rejoins", "proposed rejoins")];
+            let kind = kinds.into_iter().find(|(word, _)| notice.contains(word));
+            self.counts.add(kind.map_or("handovers of slow leaders", |(_, kind)| kind), 1);
         }
     }
 
     /// Acts as the operator of members that wait only for voters that are gone for good. All others
     /// are up by now, so even this must lose nothing.
     pub(super) fn accept_losses(&mut self) -> Result<(), String> {
-        let is_healthy =
-            |name: &String| self.nodes.iter().any(|n| n.name == *name && n.condition == NodeCondition::Healthy);
+        let is_healthy = |name: &String| {
+            self.nodes.iter().all(|n| n.name != *name || n.condition == NodeCondition::Healthy)
+                && self.nodes.iter().any(|n| n.name == *name)
+        };
         for n in &self.nodes {
             for alarm in n.member.iter().flat_map(|it| it.status().alarms) {
                 if matches!(&alarm, Alarm::LogIncomplete { absent, .. } if !absent.is_empty() && !absent.iter().any(is_healthy))

@@ -34,9 +34,12 @@ impl World {
         for node in 0..self.nodes.len() {
             self.restore(node)?;
         }
+        self.schedule(10 * SECOND, Self::accept_losses);
+        if self.options.wipes && !self.run_to(self.now + 2 * RECOVERY_US, Self::has_all_voters)? {
+            return Err(format!("a member does not rejoin: {}", self.describe_members()));
+        }
         let began = self.now;
         self.schedule(0, Self::probe);
-        self.schedule(10 * SECOND, Self::accept_losses);
         let within = if self.options.alone { RECOVERY_ALONE_US } else { RECOVERY_US };
         if !self.run_to(began + within, Self::served)? {
             return Err(format!("a healthy cluster does not serve within {within} us: {}", self.describe_members()));

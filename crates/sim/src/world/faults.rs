@@ -7,7 +7,7 @@ use super::network::NetworkQuality;
 use super::process::NodeCondition;
 use super::{Bug, EventKind, ExitKind, Options, RunParams, SECOND, Subject, World};
 use crate::disk::FaultRates;
-use tenure_replica::{Effects, OpenError, Sabotage};
+use tenure_replica::{DataLoss, Effects, OpenError, Sabotage};
 
 /// A kind of fault: its weight in a multi-member run, its weight in a single-member run, and the
 /// function that injects it at a member.
@@ -221,6 +221,9 @@ impl World {
             return Err(format!("n{node} ({:?}): a directory that only crashed is refused: {reason}", n.condition));
         }
         if std::mem::replace(&mut n.condition, NodeCondition::Damaged) == NodeCondition::Healthy {
+            if self.options.wipes {
+                return self.rejoin(node, DataLoss::Damaged);
+            }
             self.replace_later(node);
         }
         Ok(())
@@ -298,7 +301,7 @@ impl World {
         }
     }
 
-    fn cut(&mut self, cuts: Vec<(usize, usize)>) -> Result<(), String> {
+    pub(super) fn cut(&mut self, cuts: Vec<(usize, usize)>) -> Result<(), String> {
         self.counts.add("partitions", 1);
         self.trace.log(|| format!("{} us: cut {cuts:?}", self.now));
         self.network.cuts.extend(cuts.iter().copied());

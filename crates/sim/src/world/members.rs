@@ -33,6 +33,10 @@ impl World {
     }
 
     pub(super) fn change_members(&mut self) -> Result<(), String> {
+        // An initial member that has never started waits for the other initial members.
+        if self.options.wipes || !self.known_voters.have_all_registered {
+            return Ok(());
+        }
         let roles = self.roles();
         let with = |role| roles.iter().filter(|it| it.1 == role).map(|it| it.0).collect::<Vec<_>>();
         let (voters, learners) = (with(MemberRole::Voter), with(MemberRole::Learner));

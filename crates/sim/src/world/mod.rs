@@ -26,6 +26,7 @@
 //! - `faults.rs`, `directories.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   directories, and changes of the members.
 //! - `disks.rs`: files that rot under running members, damaged last writes, and slow disks.
+//! - `wipes.rs`: members that lose their data, and rejoin.
 //! - `divergence.rs`: members whose state is changed behind their backs.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
 //!   `crate::oracle`.
@@ -59,6 +60,7 @@ mod records;
 mod replies;
 mod timeline;
 mod tree;
+mod wipes;
 
 pub use bugs::{ApiRequest, Bug};
 pub use cluster::{Cluster, Fault, RunReport, play};
@@ -104,6 +106,8 @@ pub struct Options {
     pub records: bool,
     /// Whether disks often become slow or damage their files, in addition to the other faults.
     pub disks: bool,
+    /// Whether members lose their data and rejoin. No operator changes the members then.
+    pub wipes: bool,
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
     pub tamper_request: Option<fn(&mut ApiRequest<'_>)>,
@@ -163,6 +167,7 @@ impl RunParams {
         // runs use primitives whose records expire after a retention time.
         let (members, rest_s) = match seed % 36 {
             _ if options.alone => (1, 0),
+            _ if options.wipes => (members.max(3), 0),
             _ if options.tree || options.consul || options.disks => (members, 0),
             n if options.records => (members, if n % 4 == 0 { 62 } else { 0 }),
             3 => (members, *random.fork().pick(&[62, 660])),
@@ -243,6 +248,8 @@ struct KnownVoters {
     index: u64,
     voters: Vec<MemberId>,
     future_voters: Vec<MemberId>,
+    /// Whether the first start is complete: all initial members have registered their directories.
+    have_all_registered: bool,
 }
 
 /// A request that is sent several times under one id.
@@ -262,6 +269,10 @@ struct Probe {
     did_read: bool,
 }
 
+fn founder_id(node: usize) -> MemberId {
+    MemberId(101 + node as u64)
+}
+
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Result<Report, String> {
     let mut world = World::new(seed, options);
@@ -276,7 +287,7 @@ impl World {
         let is_calm = options.die_at.is_some() || options.size.is_some();
         let quality = if is_calm { NetworkQuality::default() } else { NetworkQuality::draw(&mut random) };
         let nodes: Vec<Node> =
-            (0..params.members).map(|n| Node::new(MemberId(101 + n as u64), &format!("n{n}"), &mut random)).collect();
+            (0..params.members).map(|n| Node::new(founder_id(n), &format!("n{n}"), &mut random)).collect();
         let clients = match options {
             Options { size: Some(size), .. } => size.clients,
             Options { die_at: Some(_), .. } | Options { tree: true, .. } | Options { consul: true, .. } => 2,
@@ -335,6 +346,9 @@ impl World {
         }
         if self.options.disks {
             self.schedule(2 * SECOND, Self::inject_disk_fault);
+        }
+        if self.options.wipes {
+            self.schedule(2 * SECOND, Self::inject_wipe);
         }
         self.schedule(SECOND, Self::inject_fault);
         self.schedule(0, Self::run_leader_tasks);

@@ -191,6 +191,7 @@ impl World {
             cluster_token: "simulated".to_owned(),
             peers: if n.join.is_some() { vec![address(n)] } else { founders },
             join: n.join.clone(),
+            bootstrap_with_majority: self.options.bug == Some(Bug::BootstrapWithMajority),
             tick_ms: self.params.tick_ms,
             election_ticks: self.params.election_ticks,
             first_segment_bytes: 64 << 10,

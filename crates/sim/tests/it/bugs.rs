@@ -41,6 +41,10 @@ fn caught_alone(bug: Bug, words: &[&str]) {
     caught_in(Options { bug: Some(bug), alone: true, ..Options::default() }, 0..80, words);
 }
 
+fn caught_with_wipes(bug: Bug, words: &[&str]) {
+    caught_in(Options { bug: Some(bug), wipes: true, ..Options::default() }, 0..100, words);
+}
+
 /// Checks that a bug in the API layer that modifies requests is detected.
 fn caught_in_request(tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
     caught_in_request_from(0, tamper, words);
@@ -146,12 +150,19 @@ fn a_renewal_accepted_without_confirmation() {
 }
 
 #[test]
-fn a_replaced_directory_that_is_accepted() {
-    inside(
-        Sabotage::ForgetStorage,
-        18..218,
-        &["an invalid message", "gave", "instead of", "is led by", "on a directory that is not its own"],
-    );
+fn a_wiped_member_that_keeps_its_id() {
+    let words = ["an invalid message", "gave", "instead of", "is led by", "on a directory that is not its own"];
+    caught_with_wipes(Bug::Inside(Sabotage::ForgetStorage), &words);
+}
+
+#[test]
+fn a_majority_of_wiped_members_that_founds_a_cluster() {
+    caught_with_wipes(Bug::BootstrapWithMajority, &["on a directory that is not its own"]);
+}
+
+#[test]
+fn a_connected_member_that_is_replaced() {
+    caught_with_wipes(Bug::Inside(Sabotage::ReplaceConnected), &["replaced while it is connected"]);
 }
 
 #[test]

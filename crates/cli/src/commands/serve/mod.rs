@@ -23,7 +23,9 @@ use rustix::process::Signal;
 use tenure_client::units::bytes;
 use tenure_platform::PLATFORM;
 use tenure_replica::OpenError;
-use tenure_server::{Config, DirectoryError, HttpConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
+use tenure_server::{
+    Config, DirectoryError, DriverExit, HttpConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion,
+};
 use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
@@ -113,18 +115,24 @@ pub(crate) struct ServeArgs {
     /// Every member of a new cluster as name=host:port, comma separated, the same on each [default:
     /// this one alone]
     ///
-    /// It is only used while the data directory is empty. Later, use `tenure member` to add and
-    /// remove members.
+    /// The first start needs all of them. Later, use `tenure member` to add and remove members.
+    /// Keep the flag: a member that has lost its data finds the others with it, and rejoins.
     #[arg(long, env = "TENURE_CLUSTER", value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
     cluster: Vec<String>,
+    /// Begin a new cluster as soon as a majority of --cluster is up, instead of all members
+    ///
+    /// Use it for the first start only. If it stays, a majority that has lost its data would begin
+    /// a second, empty cluster.
+    #[arg(long, env = "TENURE_BOOTSTRAP_WITH_MAJORITY")]
+    bootstrap_with_majority: bool,
     /// Join a running cluster, with the token that `tenure member add` or `replace` printed
     #[arg(long, env = "TENURE_JOIN", hide_env_values = true, value_name = "TOKEN", conflicts_with = "cluster")]
     join: Option<String>,
     /// File with the secret that the members share to recognise each other
     ///
     /// `tenure member secret` makes one. TENURE_CLUSTER_SECRET can hold the secret itself. The
-    /// member stores it in its data directory, so only the first start needs it. A member that
-    /// joins with a token gets it from the others.
+    /// member stores it in its data directory, but needs the flag to rejoin if that is lost. A
+    /// member that joins with a token gets it from the others.
     #[arg(long, env = "TENURE_CLUSTER_SECRET_FILE", value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
     /// Certificate of the client port (PEM); clients must then use TLS. A changed file is reloaded
@@ -445,29 +453,42 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 /// Runs a member until a signal or a fatal error stops it. `announce` runs concurrently with the
-/// member, and may take a long time.
-pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) -> CommandResult {
+/// member, and may take a long time. It runs again after a rejoin.
+pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> CommandResult {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
-        let server = tokio::select! {
-            server = Server::start(config) => server.map_err(start_failure)?,
-            () = STOP.notified() => return Ok(ExitCode::SUCCESS),
+        let mut starting = Server::start(config.clone());
+        let server = loop {
+            let server = tokio::select! {
+                server = starting => server.map_err(|error| {
+                    let failure = start_failure(error);
+                    let replace = format!("member replace {} ", quoted(&config.name));
+                    Failure { hint: failure.hint.map(|hint| hint.replace("member replace NAME ", &replace)), ..failure }
+                })?,
+                () = STOP.notified() => return Ok(ExitCode::SUCCESS),
+            };
+            // The member has loaded its state and is listening. Do not wait for a majority here:
+            // systemd would then never finish starting the first member of a new cluster.
+            notify_systemd("READY=1");
+            let announced = async {
+                announce(&server).await;
+                std::future::pending().await
+            };
+            let exit = tokio::select! {
+                never = announced => never,
+                () = STOP.notified() => None,
+                exit = server.wait() => Some(exit),
+            };
+            starting = match exit {
+                None => break server,
+                Some(DriverExit::Lost { loss, reason }) => server.rejoin(config.clone(), loss, reason),
+                Some(fault) => {
+                    tracing::error!("stopped: {fault}");
+                    return Ok(ExitCode::from(exit::FAILURE));
+                }
+            };
         };
-        // The member has loaded its state and is listening. Do not wait for a majority here:
-        // systemd would then never finish starting the first member of a new cluster.
-        notify_systemd("READY=1");
-        let announced = async {
-            announce(&server).await;
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = announced => {}
-            () = STOP.notified() => tracing::info!("{}: stopping", STOP_REASON.get().unwrap_or(&"")),
-            fault = server.wait() => {
-                tracing::error!("stopped: {fault}");
-                return Ok(ExitCode::from(exit::FAILURE));
-            }
-        }
+        tracing::info!("{}: stopping", STOP_REASON.get().unwrap_or(&""));
         notify_systemd("STOPPING=1");
         server.stop().await;
         Ok(ExitCode::SUCCESS)
@@ -541,6 +562,7 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
         watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
         zookeeper_max_client_connections consul dns consul_datacenter consul_max_wait cert_expiry_warning
+        bootstrap_with_majority
     })
 }
 
@@ -655,6 +677,13 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::CrashLoop(_) => {
             Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
         }
+        // These reasons include their remedy.
+        StartError::Lost(reason) if reason.contains("`tenure member ") || reason.contains("join token") => None,
+        StartError::Lost(_) | StartError::Member(OpenError::Diverged { .. }) => Some(
+            "a member rejoins by itself only if it has the cluster's secret or a certificate, and never with `tenure etcd`. \
+             Replace this one at another member:\n  \
+             tenure member replace NAME NEW-NAME --peer HOST:PORT",
+        ),
         StartError::Member(OpenError::Damaged { .. }) => Some(
             "never replace the directory by an older copy, and do not start with an empty one.\n  \
              If other members have the data, replace this one there:\n  \

@@ -200,7 +200,9 @@ impl Machine {
         find: impl Fn(&str) -> Option<&'a Arc<CatalogService>>,
     ) -> Option<&'a Arc<CatalogService>> {
         let own = self.catalog_node(own).filter(|node| node.is_member())?;
-        let nodes = self.members().filter_map(|member| self.catalog_node(&member.name)).filter(|node| node.is_member());
+        // A member that has rejoined has several records.
+        let names: std::collections::BTreeSet<&str> = self.members().map(|member| &*member.name).collect();
+        let nodes = names.into_iter().filter_map(|name| self.catalog_node(name)).filter(|node| node.is_member());
         let mut found = nodes.filter_map(|node| Some((node, find(&node.spec.name)?)));
         let (node, service) = found.next().filter(|_| found.next().is_none())?;
         (!service.spec.address.is_empty() || !node.is_attached || node.spec.address == own.spec.address)

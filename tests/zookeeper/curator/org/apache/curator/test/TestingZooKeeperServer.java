@@ -52,6 +52,8 @@ public class TestingZooKeeperServer implements Closeable {
         List<String> flags = new ArrayList<>(
                 List.of("--name", "n" + spec.getServerId(), "--peer-listen", "127.0.0.1:" + spec.getQuorumPort()));
         if (group.size() > 1) {
+            // Curator's tests expect ZooKeeper's rule: a new ensemble serves once a majority is up.
+            flags.add("--bootstrap-with-majority");
             flags.addAll(List.of("--insecure", "--cluster", group.getInstanceSpecs().stream()
                     .map(it -> "n" + it.getServerId() + "=127.0.0.1:" + it.getQuorumPort()).collect(Collectors.joining(","))));
         }

@@ -1,0 +1,168 @@
+//! Real members that lose their data.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::common::{free_address, json, ok, tenure, wait_for};
+use crate::members::{Member, secret_in, stable_three, wait_for_roles};
+
+const VALUE: &str = "a-value-that-must-survive";
+const VOTERS: &str = "n0 voter, n1 voter, n2 voter";
+
+/// Three members with a secret outside of their data directories. Member n0 leads.
+struct Cluster {
+    members: Vec<Member>,
+    list: String,
+    secret: String,
+    _directory: tempfile::TempDir,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let secret = secret_in(directory.path());
+        let (members, list) = stable_three(&["--cluster-secret-file", &secret]);
+        let first = members[0].address();
+        wait_for("all registrations", || {
+            let list = json(first, &["member", "list"]);
+            list["members"].as_array().unwrap().iter().filter(|it| it["started"] == true).count() == 3
+        });
+        ok(first, &["member", "move-leader", "n0"]);
+        ok(first, &["put", "k", VALUE]);
+        members.iter().for_each(|member| assert_eq!(ok(member.address(), &["get", "k"]), VALUE));
+        Self { members, list, secret, _directory: directory }
+    }
+
+    fn begin(&mut self, n: usize) {
+        self.members[n].begin_again(&["--cluster", &self.list, "--cluster-secret-file", &self.secret]);
+    }
+
+    fn wipe(&mut self, n: usize) {
+        self.members[n].server.kill();
+        fs::remove_dir_all(&self.members[n].server.data).unwrap();
+    }
+}
+
+fn await_voter(member: &mut Member) {
+    member.server.await_ready();
+    wait_for_roles(member.address(), VOTERS);
+    assert_eq!(ok(member.address(), &["get", "k"]), VALUE);
+}
+
+fn paths(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    entries.filter(|it| it.file_name().to_str().unwrap().starts_with(prefix)).map(|it| it.path()).collect()
+}
+
+fn logs(directory: &Path) -> BTreeMap<OsString, Vec<u8>> {
+    paths(directory, "log-").iter().map(|it| (it.file_name().unwrap().to_owned(), fs::read(it).unwrap())).collect()
+}
+
+fn damage_log(directory: &Path) {
+    let oldest = paths(directory, "log-").into_iter().min().unwrap();
+    let mut bytes = fs::read(&oldest).unwrap();
+    bytes[20] ^= 1;
+    fs::write(oldest, bytes).unwrap();
+}
+
+#[test]
+fn a_wiped_member_rejoins_and_keeps_the_same_clients_out() {
+    let mut cluster = Cluster::start();
+    cluster.members.iter().for_each(|it| fs::write(it.server.data.join("revoked.crl"), VALUE.repeat(999)).unwrap());
+    for _ in 0..2 {
+        cluster.wipe(1);
+        cluster.begin(1);
+        await_voter(&mut cluster.members[1]);
+    }
+    assert_eq!(fs::read_to_string(cluster.members[1].server.data.join("revoked.crl")).unwrap(), VALUE.repeat(999));
+    // It restarts with its new id, and its vote counts.
+    cluster.members[1].server.stop();
+    cluster.begin(1);
+    await_voter(&mut cluster.members[1]);
+    cluster.members[2].server.kill();
+    ok(cluster.members[1].address(), &["put", "k", "w"]);
+}
+
+#[test]
+fn two_wiped_members_found_no_second_cluster() {
+    let mut cluster = Cluster::start();
+    cluster.members[0].server.kill();
+    cluster.wipe(1);
+    cluster.members[2].server.kill();
+    let data = cluster.members[2].server.data.clone();
+    fs::rename(&data, data.with_extension("unmounted")).unwrap();
+    [1, 2].into_iter().for_each(|n| cluster.begin(n));
+    cluster.members[1].server.await_log("waiting for n0, because a first start needs all");
+    let stale = cluster.members[1].server.post("/v3/kv/range", r#"{"key": "aw==", "serializable": true}"#);
+    assert_eq!(stale.status, 503, "{}", stale.body);
+    cluster.begin(0);
+    cluster.members[1].server.await_log("waits to rejoin: it needs a majority");
+    cluster.wipe(2);
+    fs::rename(data.with_extension("unmounted"), &data).unwrap();
+    cluster.begin(2);
+    await_voter(&mut cluster.members[1]);
+    assert!(paths(&cluster.members[1].server.data, "set-aside").is_empty());
+}
+
+#[test]
+fn neither_a_wrong_secret_nor_a_removed_member_gets_in() {
+    let mut cluster = Cluster::start();
+    cluster.wipe(2);
+    let directory = tempfile::tempdir().unwrap();
+    cluster.members[2].begin_again(&[
+        "--cluster",
+        &cluster.list,
+        "--cluster-secret-file",
+        &secret_in(directory.path()),
+    ]);
+    let (code, log) = cluster.members[2].server.await_end();
+    assert!(code == 1 && log.contains("it has another secret") && !cluster.members[2].server.data.exists(), "{log}");
+    wait_for_roles(cluster.members[0].address(), VOTERS);
+    ok(cluster.members[0].address(), &["member", "remove", "n2"]);
+    cluster.begin(2);
+    let (code, log) = cluster.members[2].server.await_end();
+    assert!(code == 1 && log.contains("`n2` was removed"), "{log}");
+}
+
+#[test]
+fn a_damaged_member_sets_its_files_aside_after_the_majority_has_agreed_and_only_once() {
+    let mut cluster = Cluster::start();
+    [2, 1].into_iter().for_each(|n| cluster.members[n].server.stop());
+    let data = cluster.members[2].server.data.clone();
+    damage_log(&data);
+    let damaged = logs(&data);
+    cluster.begin(2);
+    cluster.members[2].server.await_log("waits to rejoin");
+    assert!(logs(&data) == damaged && paths(&data, "set-aside").is_empty());
+    cluster.begin(1);
+    await_voter(&mut cluster.members[2]);
+    assert!(logs(&paths(&data, "set-aside")[0]) == damaged);
+
+    cluster.members[2].server.stop();
+    fs::write(data.join("identity"), "").unwrap();
+    cluster.begin(2);
+    let (code, log) = cluster.members[2].server.await_end();
+    assert!(code == 1 && log.contains("damaged again"), "{log}");
+    wait_for("the alarm", || tenure(cluster.members[0].address(), &["status"]).out.contains("damaged again"));
+    fs::remove_dir_all(&paths(&data, "set-aside")[0]).unwrap();
+    cluster.begin(2);
+    await_voter(&mut cluster.members[2]);
+}
+
+#[test]
+fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directory() {
+    let mut first = Member::begin("n0", &free_address(), &[]);
+    first.server.await_ready();
+    ok(first.address(), &["put", "k", VALUE]);
+    let _others = [("n1", "n0 voter, n1 voter"), ("n2", VOTERS)].map(|(name, roles)| {
+        let added = Member::of_line(&ok(first.address(), &["member", "add", name, "--peer", &free_address()]));
+        wait_for_roles(first.address(), roles);
+        added
+    });
+    first.server.stop();
+    fs::remove_file(first.server.data.join("identity")).unwrap();
+    first.begin_again(&[]);
+    await_voter(&mut first);
+}

@@ -1,0 +1,198 @@
+//! Decides whether a member that has lost its data may rejoin.
+//!
+//! The process draws a new id, and repeats its request at all members until one grants or refuses
+//! it. The leader adds the id to the membership table, under the old name, as the replacement of
+//! the old id. From there, `membership.rs` treats it like any replacement: it is a learner until it
+//! has caught up, and then takes the old vote in one change. So no promise of the old id binds it,
+//! and the number of voters stays the same. See `docs/design/0010-rejoining.md`.
+//!
+//! The caller must have checked that the process knows the cluster secret.
+
+use super::votes::is_voter;
+use super::{Member, READ_NUMBERS, removed};
+use crate::config::{Join, Sabotage};
+use crate::disk::Disk;
+use crate::effects::Alarm;
+use crate::fault::Fault;
+use crate::peer::{DataLoss, RejoinRequest, RejoinResponse};
+use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Origin, Txn};
+
+/// How long a replacement may take to connect, before the leader stops waiting for it.
+const CONNECT_MS: u64 = 5_000;
+
+fn wait<T>(reason: &str) -> Result<T, RejoinResponse> {
+    Err(RejoinResponse::Wait(reason.to_owned()))
+}
+
+impl<D: Disk> Member<D> {
+    /// Responds to a process that has lost its data. The leader may propose a change, so poll
+    /// afterwards. A request is granted only after that change is committed.
+    pub fn handle_rejoin(&mut self, request: &RejoinRequest) -> RejoinResponse {
+        let changes = match self.plan_rejoin(request) {
+            Ok(changes) => changes,
+            Err(response) => return response,
+        };
+        if let Err(fault) = self.propose_member_changes(changes) {
+            return RejoinResponse::Wait(fault.to_string());
+        }
+        self.lead.iter_mut().for_each(|lead| lead.rejoined_at = self.clock.elapsed);
+        self.notices.push(format!("member `{}` has lost its data, and rejoins under a new id", request.name));
+        RejoinResponse::Wait("the leader has proposed it".to_owned())
+    }
+
+    /// The changes of the membership table that let a process rejoin, or else the response.
+    fn plan_rejoin(&mut self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
+        if self.faulty || self.machine.cluster() == 0 || request.cluster_token != self.config.cluster_token {
+            return Err(RejoinResponse::Unknown);
+        }
+        if let Some(record) = self.machine.member(request.id) {
+            let is_granted = record.is_live() && *record.name == *request.name && !record.has_registered();
+            let refused = || RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned());
+            return Err(if is_granted { RejoinResponse::Granted(self.join_of(record)) } else { refused() });
+        }
+        let old = self.find_rejoining(request)?.clone();
+        // If an earlier replacement has not become a voter yet, this one takes over its task.
+        let predecessor = old.replaces.filter(|id| !self.is_removed(*id));
+        let is_connected = [old.id].into_iter().chain(predecessor).any(|id| self.is_connected_to_any(id));
+        if is_connected && self.config.sabotage != Some(Sabotage::ReplaceConnected) {
+            return Err(RejoinResponse::Connected);
+        }
+        if let Some(reason) = self.obstacle(request, &old) {
+            self.links.refused_rejoins.insert(old.id, reason.clone());
+            // A follower may be behind. With two voters, there is no leader to ask.
+            let decides = self.is_leader() || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
+            return if decides { Err(RejoinResponse::Refused(reason)) } else { wait(&reason) };
+        }
+        self.check_ready_for_rejoin()?;
+        let (id, name, peer) = (request.id, old.name.clone(), request.peer.as_str().into());
+        let add = |role, replaces| Op::MemberAdd { id, name, peer, role, replaces, join: [0; 32] };
+        match is_voter(self.raft.conf(), old.id) {
+            true if predecessor.is_some() => wait("its last replacement is not complete"),
+            true => Ok(vec![add(MemberRole::Voter, Some(old.id))]),
+            false if predecessor != old.replaces => Err(RejoinResponse::Refused(removed(&old.name))),
+            false => Ok(vec![Op::MemberRemove { id: old.id }, add(old.role, predecessor)]),
+        }
+    }
+
+    /// The newest live record with the name of the process. Only the leader refuses, because the
+    /// table of another member may be outdated.
+    fn find_rejoining(&self, request: &RejoinRequest) -> Result<&MemberRecord, RejoinResponse> {
+        let name = &request.name;
+        let named = || self.machine.members().filter(|record| *record.name == **name);
+        let leads = self.is_leader() && (self.raft.is_alone() || self.has_quorum_contact());
+        let refuse = |reason| if leads { Err(RejoinResponse::Refused(reason)) } else { wait("it does not lead") };
+        let never_started = || Err(if leads { RejoinResponse::NeverStarted } else { RejoinResponse::Unknown });
+        let Some(record) = named().find(|record| record.is_live() && self.successor_of(record.id).is_none()) else {
+            return match named().filter(|it| it.is_live()).find_map(|it| self.successor_of(it.id)) {
+                Some(next) => refuse(format!("an operator is replacing member `{name}` by `{}`", next.name)),
+                None if named().next().is_some() => refuse(removed(name)),
+                None => never_started(),
+            };
+        };
+        let has_token = record.join != [0; 32];
+        let is_founder = request.loss == DataLoss::Empty && is_voter(self.raft.conf(), record.id);
+        if !record.has_registered() && (has_token || is_founder) {
+            return never_started();
+        }
+        // The operator has given the name of a removed member to another machine.
+        let is_here = |record: &MemberRecord| *record.peer == *request.peer;
+        if !is_here(record) && named().any(|it| it.join != [0; 32]) && named().any(|it| !it.is_live() && is_here(it)) {
+            return refuse(removed(name));
+        }
+        let is_other = |it: &&MemberRecord| it.is_live() && it.id != record.id && Some(it.id) != record.replaces;
+        match self.machine.members().filter(is_other).find(|it| is_here(it)) {
+            Some(other) => refuse(format!("{} is the peer address of member `{}`", other.peer, other.name)),
+            None => Ok(record),
+        }
+    }
+
+    fn successor_of(&self, id: MemberId) -> Option<&MemberRecord> {
+        self.machine.members().find(|record| record.is_live() && record.replaces == Some(id))
+    }
+
+    /// Whether a member is connected to this one, or is a voter from which a peer gets messages.
+    fn is_connected_to_any(&self, id: MemberId) -> bool {
+        let peers = self.links.connected.iter().filter(|(peer, _)| self.is_synced(**peer) && self.is_connected(**peer));
+        let mut stats = peers.filter_map(|(_, link)| link.stats.as_ref());
+        id == self.config.member
+            || self.links.connected.contains_key(&id)
+            || (self.raft.conf().voters.contains(&id.0) && stats.any(|it| !it.unheard.contains(&id.0)))
+    }
+
+    /// Why a rejoin would not help, so that a person is needed.
+    fn obstacle(&self, request: &RejoinRequest, old: &MemberRecord) -> Option<String> {
+        let voters = &self.raft.conf().voters;
+        if voters.len() <= 2 && voters.contains(&old.id.0) {
+            return Some("the other voters are not a majority without it: restore the cluster from the state of one of them (`tenure snapshot save --stale`, `tenure restore`)".to_owned());
+        }
+        let others = || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
+        let differing: Vec<_> = others().filter(|it| it.has_registered() && *it.release != *request.release).collect();
+        // A release that misreads or misapplies the log would do so again.
+        let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
+        if is_suspect || request.behaviour < self.machine.behaviour() {
+            let (own, theirs) = (&request.release, differing.first().map_or(&*self.config.release, |it| &it.release));
+            return Some(format!("it runs release {own}, but the majority runs {theirs}: start it with that release"));
+        }
+        (request.loss == DataLoss::DamagedAgain).then(|| {
+            "its data is damaged again after a rejoin: check its disk and its memory. To let it rejoin once more, \
+             move the directories set-aside-* out of its data directory, and start it"
+                .to_owned()
+        })
+    }
+
+    /// Requires a leader with a majority that is making no other change to the members.
+    fn check_ready_for_rejoin(&self) -> Result<(), RejoinResponse> {
+        let now = self.clock.elapsed;
+        let lead = match &self.lead {
+            _ if !self.raft.is_alone() && !self.has_quorum_contact() => return wait("it has no majority"),
+            _ if self.is_in_stalemate() => return wait("the members have different states"),
+            Some(lead) if lead.serving && !self.stopping => lead,
+            _ => return wait("it does not lead"),
+        };
+        if self.is_changing_members() || !self.raft.conf().voters_outgoing.is_empty() {
+            return wait("a change of the members is under way");
+        }
+        let is_joining = |it: &&MemberRecord| {
+            let is_replacing = it.replaces.is_some_and(|old| !self.is_removed(old));
+            let is_expected = now < lead.rejoined_at + CONNECT_MS;
+            it.is_live() && (is_replacing || !it.has_registered()) && (is_expected || self.is_connected(it.id))
+        };
+        match self.machine.members().find(is_joining) {
+            Some(other) => wait(&format!("member `{}` joins first", other.name)),
+            None => Ok(()),
+        }
+    }
+
+    fn join_of(&self, new: &MemberRecord) -> Join {
+        let others = self.machine.members().filter(|it| it.is_live() && it.name != new.name);
+        let peers = others.map(|it| (it.id, it.name.to_string(), it.peer.to_string())).collect();
+        Join { cluster: self.machine.cluster(), secret: Join::NO_SECRET, peers }
+    }
+
+    /// Proposes changes of the table as one entry. They bypass the queue of requests, so that no
+    /// promotion can come between the decision and the entry.
+    fn propose_member_changes(&mut self, changes: Vec<Op>) -> Result<(), Fault> {
+        // No caller waits for the replies, and none ever gets such a high number.
+        let origin = Origin { member: self.config.member, boot: self.config.boot, first: READ_NUMBERS / 2 };
+        self.propose_batch(origin, changes.into_iter().map(Txn::of_member).collect(), self.clock.elapsed).map(drop)
+    }
+
+    /// Removes a rejoining learner if its old id has connected after all, or an operator has
+    /// removed that id. Returns whether there was one.
+    pub(super) fn cancel_obsolete_rejoin(&mut self) -> Result<bool, Fault> {
+        let is_obsolete = |new: &&MemberRecord| {
+            let Some(old) = new.replaces.and_then(|id| self.machine.member(id)) else { return false };
+            let is_rejoining = new.is_live() && new.name == old.name && new.join == [0; 32];
+            let is_back = old.id == self.config.member || self.is_synced(old.id) && self.is_connected(old.id);
+            is_rejoining && !is_voter(self.raft.conf(), new.id) && (is_back || !old.is_live())
+        };
+        let Some(id) = self.machine.members().find(is_obsolete).map(|new| new.id) else { return Ok(false) };
+        self.propose_member_changes(vec![Op::MemberRemove { id }]).map(|()| true)
+    }
+
+    pub(super) fn rejoin_alarms(&self) -> impl Iterator<Item = Alarm> {
+        let refused = self.links.refused_rejoins.iter();
+        let open = refused.filter(|(id, _)| !self.is_removed(**id) && self.successor_of(**id).is_none());
+        open.map(|(id, reason)| Alarm::RejoinRefused { member: self.name_of(*id), reason: reason.clone() })
+    }
+}

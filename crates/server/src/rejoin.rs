@@ -1,0 +1,330 @@
+//! Gets a member that has lost its data back into its cluster.
+//!
+//! It asks all members that it knows for a new id, and `replica/member/rejoin.rs` decides. Until a
+//! majority has agreed, nothing in the data directory changes and no port is open, so clients use
+//! other members. Then the old files move into a subdirectory, and the member starts as if it had
+//! been given a join token.
+//!
+//! After a crash at any point, the directory has no entries or no identity, so the next start asks
+//! again, with another id.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tenure_machine::{BEHAVIOUR, MemberId};
+use tenure_replica::{
+    DataLoss, Disk as _, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file, is_unused,
+};
+use tenure_runtime::config::{DEFAULT_CLUSTER_TOKEN, PEERS_FILE, SET_ASIDE_PREFIX};
+use tenure_runtime::driver::disk_fs::{FsDisk, RESERVE_FILE, replace_file};
+use tenure_runtime::peers::invite::{ClientRestrictions, PeerCredentials};
+use tenure_runtime::peers::join_token::JoinToken;
+use tenure_runtime::{Config, StartError, advertise};
+use tokio::time::Instant;
+
+use crate::startup::static_members;
+
+const PAUSE: Duration = Duration::from_millis(250);
+/// How long the old member may seem connected. The connections of a dead machine close sooner. A
+/// second process with the same name must not wait for the first one to restart.
+const CONNECTED_TIMEOUT: Duration = Duration::from_secs(15);
+const FIRST_WARNING_AFTER: Duration = Duration::from_secs(2);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// A member does not set its files aside again within this many seconds, nor more often than
+/// `SET_ASIDE_MAX`. Failing hardware or a bug would otherwise fill its disk.
+const AGAIN_AFTER_S: u64 = 3_600;
+const SET_ASIDE_MAX: usize = 3;
+
+/// Stores the addresses of the other members, which the flags may lack. A damaged member cannot
+/// read them from its state.
+pub(crate) fn store_peers(config: &Config, peers: &[(MemberId, String, Vec<String>)]) {
+    let lines = peers.iter().filter_map(|(_, name, addresses)| Some(format!("{name}={}\n", addresses.first()?)));
+    if let Err(error) = replace_file(config, PEERS_FILE, lines.collect::<String>().as_bytes()) {
+        tracing::warn!("cannot store the addresses of the other members in the data directory: {error}");
+    }
+}
+
+/// A process that is able to ask for a rejoin.
+pub(crate) struct Rejoin {
+    credentials: PeerCredentials,
+    request: RejoinRequest,
+    /// The names of the other members, by their peer addresses.
+    peers: BTreeMap<String, String>,
+    /// Whether the data directory has belonged to a member with peers.
+    had_peers: bool,
+}
+
+/// The combined responses of all members to one request.
+enum Verdict {
+    Granted(Join, ClientRestrictions),
+    Refused(String),
+    NeverStarted,
+    Connected,
+    /// `is_known` means that a member knows the name. `reasons` has a line for each address.
+    Open {
+        is_known: bool,
+        reasons: Vec<String>,
+    },
+}
+
+impl Rejoin {
+    /// Returns `None` for a member that never rejoins: it knows no other member, cannot prove that
+    /// it belongs to them, or follows etcd's rules.
+    pub(crate) fn of(config: &Config) -> Result<Option<Self>, StartError> {
+        if config.as_etcd.is_some() {
+            return Ok(None);
+        }
+        let (mut cluster_token, mut listed) = (config.cluster_token.clone(), static_members(config)?);
+        if let Some(token) = &config.join {
+            let token = JoinToken::decode(token).map_err(StartError::Join)?;
+            if token.name != config.name {
+                return Ok(None);
+            }
+            let peer = if config.peer_advertise.is_some() { advertise::peer_address(config)? } else { token.peer };
+            cluster_token = token.cluster_token;
+            listed = [token.others, vec![(token.member, token.name, peer)]].concat();
+        }
+        let own = listed.iter().find(|(_, name, _)| *name == config.name);
+        let peer = own.map(|(.., address)| address.clone()).unwrap_or_default();
+        let stored = fs::read(config.data_dir.join(PEERS_FILE)).unwrap_or_default();
+        let stored = String::from_utf8_lossy(&stored);
+        let all = listed.iter().map(|(_, name, address)| (&**name, &**address));
+        let others = all.chain(stored.lines().filter_map(|line| line.split_once('='))).filter(|it| it.0 != config.name);
+        let peers: BTreeMap<_, _> = others.map(|(name, address)| (address.to_owned(), name.to_owned())).collect();
+        if peers.is_empty() {
+            return Ok(None);
+        }
+        let request = RejoinRequest {
+            cluster_token,
+            name: config.name.clone(),
+            peer,
+            id: RejoinRequest::new_id(getrandom::u64().map_err(StartError::Random)?),
+            behaviour: BEHAVIOUR,
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            loss: DataLoss::Empty,
+        };
+        let credentials = PeerCredentials::of(config)?;
+        Ok(credentials.is_secure().then_some(Self { credentials, request, peers, had_peers: !stored.is_empty() }))
+    }
+
+    /// Whether the data directory has belonged to a member. If not, its files must stay.
+    pub(crate) fn owns_directory(&self, config: &Config) -> bool {
+        self.had_peers || config.data_dir.join(RESERVE_FILE).is_file()
+    }
+
+    /// If the data directory is empty although the cluster knows an earlier one, rejoins: puts a
+    /// join token into `config`.
+    pub(crate) async fn run_if_wiped(self, config: &mut Config) -> Result<(), StartError> {
+        if config.data_dir.exists() && !is_unused(&mut FsDisk::open(&config.data_dir, config.fsync)?) {
+            return Ok(());
+        }
+        let may_be_new = !self.had_peers || config.join.is_some();
+        // Otherwise each failed start would use up a member id.
+        let peer_listen = (!config.cluster.is_empty() || config.join.is_some()).then_some(&config.peer_listen);
+        for (address, flag) in [(&config.listen, "--listen")].into_iter().chain(peer_listen.zip(Some("--peer-listen")))
+        {
+            advertise::listen(advertise::resolve(address)?, flag)?;
+        }
+        let cause = "the data directory is empty";
+        let Some(grant) = self.await_grant(cause, may_be_new).await? else {
+            let reason = "its cluster has no member with this name that has started".to_owned();
+            return if may_be_new { Ok(()) } else { Err(StartError::Rejoin { cause: cause.to_owned(), reason }) };
+        };
+        let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
+        self.accept(config, grant)
+    }
+
+    /// Rejoins, because the data directory is unusable for the reason `cause`: clears the directory,
+    /// and puts a join token into `config`. Without a majority, it waits as long as any member does.
+    pub(crate) async fn run(mut self, config: &mut Config, loss: DataLoss, cause: &str) -> Result<(), StartError> {
+        tracing::warn!("{cause}. Asking the other members to let this one rejoin");
+        let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
+        if let Ok(Some((_, token))) = tenure_replica::owner_of(&mut disk, &config.name)
+            && self.request.cluster_token == DEFAULT_CLUSTER_TOKEN
+        {
+            self.request.cluster_token = token;
+        }
+        let now_s = (config.clock)() / 1_000;
+        let is_repeated = loss == DataLoss::Damaged && is_repeated(&set_aside_times(&config.data_dir), now_s);
+        self.request.loss = if is_repeated { DataLoss::DamagedAgain } else { loss };
+        let Some(grant) = self.await_grant(cause, false).await? else { return Err(StartError::Lost(cause.to_owned())) };
+        // Without this file, a crash could leave what looks like the directory of a new cluster.
+        let peers: Vec<_> = grant.0.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
+        store_peers(config, &peers);
+        let cleared = match loss {
+            DataLoss::Empty => remove_empty_log(&mut disk),
+            _ => set_aside(&mut disk, &config.data_dir, (config.clock)() / 1_000).map(|path| {
+                tracing::warn!("the old files are in {}: delete them when you no longer need them", path.display());
+            }),
+        };
+        let failed = |error| StartError::Rejoin {
+            cause: cause.to_owned(),
+            reason: format!("its files cannot be set aside: {error}"),
+        };
+        cleared.map_err(failed)?;
+        self.accept(config, grant)
+    }
+
+    fn accept(self, config: &mut Config, (join, restrictions): (Join, ClientRestrictions)) -> Result<(), StartError> {
+        restrictions
+            .inherit(config)
+            .map_err(|error| StartError::Fault(format!("cannot write to the data directory: {error}")))?;
+        let RejoinRequest { cluster_token, name, peer, id: member, .. } = self.request;
+        tracing::warn!(
+            "this member has lost its data. A majority has agreed that it rejoins, with the new id {:016x}",
+            member.0
+        );
+        let Join { cluster, secret, peers: others } = join;
+        let token =
+            JoinToken { cluster_token, member, name, peer, cluster, secret, others, tls: false, authority: None };
+        config.join = Some(token.encode());
+        Ok(())
+    }
+
+    /// Repeats the request until it is decided. Returns `None` if the member has never started, or
+    /// if it `may_be_new` and no other member knows it.
+    async fn await_grant(
+        &self,
+        cause: &str,
+        may_be_new: bool,
+    ) -> Result<Option<(Join, ClientRestrictions)>, StartError> {
+        let refused = |reason| Err(StartError::Rejoin { cause: cause.to_owned(), reason });
+        let (mut warn_at, mut connected_since) = (Instant::now() + FIRST_WARNING_AFTER, None);
+        loop {
+            let reasons = match self.request_all().await {
+                Verdict::Granted(join, restrictions) => return Ok(Some((join, restrictions))),
+                Verdict::Refused(reason) => return refused(reason),
+                Verdict::NeverStarted => return Ok(None),
+                Verdict::Open { is_known: false, .. } if may_be_new => return Ok(None),
+                Verdict::Open { reasons, .. } => {
+                    connected_since = None;
+                    format!(
+                        "it needs a majority of the voters. {}. If that majority is gone for good, see `tenure restore --help`",
+                        reasons.join("; ")
+                    )
+                }
+                Verdict::Connected => {
+                    let reason = format!("another process is connected as member `{}`", self.request.name);
+                    if connected_since.get_or_insert_with(Instant::now).elapsed() >= CONNECTED_TIMEOUT {
+                        // A supervisor does not restart a process whose settings are wrong.
+                        return Err(StartError::Setting(format!("{reason}: give each member its own --name")));
+                    }
+                    reason
+                }
+            };
+            if Instant::now() >= warn_at {
+                tracing::warn!("this member has lost its data, and waits to rejoin: {reasons}");
+                warn_at = Instant::now() + WARNING_INTERVAL;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn request_all(&self) -> Verdict {
+        let mut responses = FuturesUnordered::new();
+        for (address, name) in &self.peers {
+            responses
+                .push(async move { (name, address, self.credentials.request_rejoin(address, &self.request).await) });
+        }
+        let (mut verdict, mut is_known, mut untrusted, mut reasons) = (None, false, 0, Vec::new());
+        // A refusal does not end the round, because each member raises its own alarm.
+        while let Some((name, address, response)) = responses.next().await {
+            let mut explain = |reason: &str| reasons.push(format!("{name} at {address}: {reason}"));
+            match response {
+                Ok((RejoinResponse::Granted(join), restrictions)) => return Verdict::Granted(join, restrictions),
+                Ok((RejoinResponse::NeverStarted, _)) => return Verdict::NeverStarted,
+                Ok((RejoinResponse::Refused(reason), _)) => verdict = Some(Verdict::Refused(reason)),
+                Ok((RejoinResponse::Connected, _)) => verdict = verdict.or(Some(Verdict::Connected)),
+                Ok((RejoinResponse::Unknown, _)) => {
+                    explain("it does not know this member, or has another --cluster-token")
+                }
+                Ok((RejoinResponse::Wait(reason), _)) => {
+                    is_known = true;
+                    explain(&reason);
+                }
+                Err(error) => {
+                    untrusted += usize::from(error.is_untrusted);
+                    explain(&error.reason);
+                }
+            }
+        }
+        reasons.sort();
+        // If only a minority has another secret, that one may be wrong.
+        if !is_known && 2 * untrusted > self.peers.len() + 1 {
+            return Verdict::Refused(reasons.join("; "));
+        }
+        verdict.unwrap_or(Verdict::Open { is_known, reasons })
+    }
+}
+
+/// When files were set aside in this data directory, in seconds since 1970.
+fn set_aside_times(data_dir: &Path) -> Vec<u64> {
+    let names = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    names.filter_map(|name| name.to_str()?.strip_prefix(SET_ASIDE_PREFIX)?.parse().ok()).collect()
+}
+
+fn is_repeated(earlier_s: &[u64], now_s: u64) -> bool {
+    earlier_s.len() >= SET_ASIDE_MAX || earlier_s.iter().any(|at| at.abs_diff(now_s) < AGAIN_AFTER_S)
+}
+
+/// Moves the member's files into a new subdirectory, and returns its path.
+fn set_aside(disk: &mut FsDisk, data_dir: &Path, now_s: u64) -> io::Result<PathBuf> {
+    let partial = data_dir.join(format!("{SET_ASIDE_PREFIX}partial"));
+    DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
+    let sync = || [&partial, data_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all());
+    // The identity moves first, so that the files that a crash leaves behind are never opened.
+    let (identity, others): (Vec<_>, Vec<_>) =
+        disk.list()?.into_iter().filter(|name| is_member_file(name)).partition(|name| name == IDENTITY_FILE);
+    for names in [identity, others] {
+        for name in names {
+            let mut target = partial.join(&name);
+            while target.exists() {
+                target.as_mut_os_string().push(".newer");
+            }
+            fs::rename(data_dir.join(name), target)?;
+        }
+        sync()?;
+    }
+    let path = data_dir.join(format!("{SET_ASIDE_PREFIX}{now_s}"));
+    fs::rename(&partial, &path)?;
+    disk.sync_directory().map(|()| path)
+}
+
+/// Removes the files of a member that has never stored an entry.
+fn remove_empty_log(disk: &mut FsDisk) -> io::Result<()> {
+    disk.remove(IDENTITY_FILE)?;
+    disk.sync_directory()?;
+    disk.list()?.iter().filter(|name| is_member_file(name)).try_for_each(|name| disk.remove(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejoin_is_repeated_neither_soon_nor_often() {
+        assert!(!is_repeated(&[], 10_000) && !is_repeated(&[1, 6_400], 10_000));
+        assert!(is_repeated(&[6_401], 10_000) && is_repeated(&[1, 2, 3], 10_000));
+    }
+
+    #[test]
+    fn an_interrupted_move_is_completed_and_overwrites_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        fs::create_dir(path.join("set-aside-partial")).unwrap();
+        for name in ["set-aside-partial/identity", "identity", "diverged", "notes.txt"] {
+            fs::write(path.join(name), name).unwrap();
+        }
+        let mut disk = FsDisk::open(path, false).unwrap();
+        let old = set_aside(&mut disk, path, 7).unwrap();
+        let kept = ["identity", "identity.newer", "diverged"].map(|name| fs::read_to_string(old.join(name)).unwrap());
+        assert_eq!(kept, ["set-aside-partial/identity", "identity", "diverged"]);
+        assert_eq!(disk.list().unwrap(), ["notes.txt"]);
+        assert_eq!(set_aside_times(path), [7]);
+    }
+}
