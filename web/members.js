@@ -78,6 +78,7 @@ function drawMembers(sessions, route) {
           ["On disk", size(status.db_bytes)],
           // The server reports the numbers of keys and watchers only to root.
           ["Keys", isRoot() && count(status.keys)],
+          ["Consul keys", isRoot() && Number(status.consul?.keys) > 0 && count(status.consul.keys)],
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
         ])

@@ -101,7 +101,9 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
         let (node, endless_sessions) =
             machine.most_sessions_without_ttl().filter(|_| may_see_stats).unwrap_or_default();
         let [address, dns_address] = ports.clone();
-        let consul = v1::ConsulStatus { address, dns_address, endless_node: node.to_owned(), endless_sessions };
+        let (keys, services) = if may_see_stats { machine.consul_counts() } else { (0, 0) };
+        let consul =
+            v1::ConsulStatus { keys, services, address, dns_address, endless_node: node.to_owned(), endless_sessions };
         v1::StatusGetReply {
             consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),
             health: Some(to_health(view.member.health())),

@@ -376,6 +376,11 @@ impl Machine {
         }
     }
 
+    /// The numbers of Consul's keys, and of the service instances in its catalog.
+    pub fn consul_counts(&self) -> (u64, u64) {
+        (self.objects.indexes.consul_keys, self.objects.indexes.consul_services)
+    }
+
     /// The number of idempotency records, in all namespaces, that wait for a reconciliation.
     pub fn undecided_records(&self) -> u64 {
         self.objects.indexes.undecided_records

@@ -272,7 +272,11 @@ fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &Re
     identity.store(directory)
 }
 
-fn write_snapshot(directory: &mut dyn Disk, machine: &mut Machine, meta: SnapshotMeta) -> Result<(), OpenError> {
+pub(crate) fn write_snapshot(
+    directory: &mut dyn Disk,
+    machine: &mut Machine,
+    meta: SnapshotMeta,
+) -> Result<(), OpenError> {
     let (file, name) = (snapshot::TEMPORARY, snapshot::file(meta.index));
     directory.create(file, 0).during("create", file)?;
     let mut writer = snapshot::Writer::new(meta);

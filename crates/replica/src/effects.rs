@@ -302,7 +302,7 @@ impl fmt::Display for Alarm {
             }
             Self::FirstStart { absent } => write!(
                 f,
-                "this member has no data, and waits for {0}, because a first start needs all listed members: start {0}. Only if this cluster has never run, --bootstrap-with-majority lets a majority begin",
+                "this member waits for {0}, because a first start needs all listed members: start {0}. Only if this cluster has never run, --bootstrap-with-majority lets a majority begin",
                 absent.join(" and ")
             ),
             Self::RejoinRefused { member, reason } => {

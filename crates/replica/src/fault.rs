@@ -151,6 +151,10 @@ pub enum Fault {
     Diverged {
         reason: String,
     },
+    /// Another initial member has a newer copy of the migrated data. This one must start empty.
+    Superseded {
+        reason: String,
+    },
     /// The member was used again after an earlier fault.
     Stopped,
 }
@@ -163,7 +167,7 @@ impl fmt::Display for Fault {
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => write!(f, "consensus stopped: {reason}"),
             Self::Expelled { reason } => write!(f, "this member cannot continue with its directory: {reason}"),
-            Self::Diverged { reason } => f.write_str(reason),
+            Self::Diverged { reason } | Self::Superseded { reason } => f.write_str(reason),
             Self::Stopped => write!(f, "the member has stopped"),
         }
     }

@@ -100,7 +100,7 @@ problem_kinds! {
     25 DiskFullForRecords "NOSPACE_RECORDS" Degraded "no disk space for new records at {}"
     26 ResultsMissing "RESULTS_MISSING" Warning "missing results at {}"
     27 LogIncomplete "LOG_INCOMPLETE" Degraded "possibly incomplete log at {}"
-    28 FirstStart "FIRST_START" Warning "no data yet at {}"
+    28 FirstStart "FIRST_START" Warning "first start at {}"
     29 RejoinRefused "REJOIN_REFUSED" Degraded "a member that lost its data cannot rejoin"
 }
 

@@ -64,6 +64,8 @@ pub struct Hello {
     pub torn_term: Option<u64>,
     /// The member that the sender wants to reach. Zero in a reply.
     pub dialled: MemberId,
+    /// The revision of the sender's state, if that is migrated data that has not been used yet.
+    pub copy_revision: Option<u64>,
 }
 
 const HELLO_VERSION: u64 = 1;
@@ -408,7 +410,7 @@ macro_rules! fields {
 fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, behaviour, release, wall_ms,
-        join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled
+        join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision
     }
     RejoinRequest { cluster_token, name, peer, id, behaviour, release, loss }
     Join { cluster, secret, peers }
@@ -589,6 +591,7 @@ mod tests {
             applied: (3, 8),
             torn_term: Some(3),
             dialled: MemberId(6),
+            copy_revision: Some(8),
         }
     }
 
@@ -716,7 +719,7 @@ mod tests {
         assert_eq!(
             hex(hello().encode()),
             "010174ac0207026e3009abababababababababababababababab02039003020\
-             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a3101050203080406"
+             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(

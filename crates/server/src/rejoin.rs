@@ -39,6 +39,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// `SET_ASIDE_MAX`. Failing hardware or a bug would otherwise fill its disk.
 const AGAIN_AFTER_S: u64 = 3_600;
 const SET_ASIDE_MAX: usize = 3;
+const COPY_LABEL: &str = "copy-";
 
 /// Stores the addresses of the other members, which the flags may lack. A damaged member cannot
 /// read them from its state.
@@ -262,10 +263,34 @@ impl Rejoin {
     }
 }
 
-/// When files were set aside in this data directory, in seconds since 1970.
-fn set_aside_times(data_dir: &Path) -> Vec<u64> {
+/// Sets aside a copy of migrated data, and makes `config` name the same member in an empty
+/// directory.
+pub(crate) fn set_copy_aside(config: &mut Config, reason: &str) -> Result<(), StartError> {
+    let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
+    if let Some((_, token)) = tenure_replica::owner_of(&mut disk, &config.name)? {
+        config.cluster_token = token;
+    }
+    // Without this file, an empty directory is a first start again.
+    let _ = fs::remove_file(config.data_dir.join(PEERS_FILE));
+    let moved = set_aside(&mut disk, &config.data_dir, format!("{COPY_LABEL}{}", (config.clock)()));
+    let path = moved.map_err(|error| StartError::Fault(format!("{reason}, but it cannot be set aside: {error}")))?;
+    tracing::warn!("{reason}. All members begin with the newest copy; this one was moved to {}", path.display());
+    Ok(())
+}
+
+/// Whether this member has set a copy aside, so that another member has its data.
+pub(crate) fn had_copy(data_dir: &Path) -> bool {
+    set_aside_labels(data_dir).any(|label| label.starts_with(COPY_LABEL))
+}
+
+fn set_aside_labels(data_dir: &Path) -> impl Iterator<Item = String> {
     let names = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names.filter_map(|name| name.to_str()?.strip_prefix(SET_ASIDE_PREFIX)?.parse().ok()).collect()
+    names.filter_map(|name| Some(name.to_str()?.strip_prefix(SET_ASIDE_PREFIX)?.to_owned()))
+}
+
+/// When damaged files were set aside in this data directory, in seconds since 1970.
+fn set_aside_times(data_dir: &Path) -> Vec<u64> {
+    set_aside_labels(data_dir).filter_map(|label| label.parse().ok()).collect()
 }
 
 fn is_repeated(earlier_s: &[u64], now_s: u64) -> bool {
@@ -273,7 +298,7 @@ fn is_repeated(earlier_s: &[u64], now_s: u64) -> bool {
 }
 
 /// Moves the member's files into a new subdirectory, and returns its path.
-fn set_aside(disk: &mut FsDisk, data_dir: &Path, now_s: u64) -> io::Result<PathBuf> {
+fn set_aside(disk: &mut FsDisk, data_dir: &Path, label: impl std::fmt::Display) -> io::Result<PathBuf> {
     let partial = data_dir.join(format!("{SET_ASIDE_PREFIX}partial"));
     DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
     let sync = || [&partial, data_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all());
@@ -290,7 +315,7 @@ fn set_aside(disk: &mut FsDisk, data_dir: &Path, now_s: u64) -> io::Result<PathB
         }
         sync()?;
     }
-    let path = data_dir.join(format!("{SET_ASIDE_PREFIX}{now_s}"));
+    let path = data_dir.join(format!("{SET_ASIDE_PREFIX}{label}"));
     fs::rename(&partial, &path)?;
     disk.sync_directory().map(|()| path)
 }

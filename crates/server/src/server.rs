@@ -38,7 +38,7 @@ use tokio::task::JoinHandle;
 
 use crate::as_etcd;
 use crate::health::{MemberHealth, watch_files};
-use crate::rejoin::{Rejoin, store_peers};
+use crate::rejoin::{Rejoin, had_copy, set_copy_aside, store_peers};
 use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
 
 /// The delay before retrying a failed proposal of the transaction limits.
@@ -90,6 +90,18 @@ impl Server {
         })
     }
 
+    /// Starts a member that has ended with [`DriverExit::Superseded`] again, without its copy.
+    pub fn restart_empty(self, mut config: Config, reason: String) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            self.stop().await;
+            // The tasks own some of the ports.
+            futures_util::future::join_all(self.tasks).await;
+            set_copy_aside(&mut config, &reason)?;
+            config.as_etcd.iter_mut().for_each(|etcd| etcd.is_added = false);
+            Self::launch(config).await
+        })
+    }
+
     async fn launch_or_rejoin(mut config: Config) -> Result<Self, StartError> {
         check(&config, TrustSource::of(&config)?.is_secure())?;
         check_clients(&config, advertise::resolve(&config.listen)?)?;
@@ -131,6 +143,7 @@ impl Server {
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
         let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
         let mut member_config = member_config(&config, &mut disk, address, ports.clone())?;
+        member_config.bootstrap_with_majority &= !had_copy(&config.data_dir);
         member_config.apply_observer = crash_loop.clone();
         let is_migrating = trust.is_migrating(&config, is_new);
         member_config.peers_authenticated = is_secure && !is_migrating;
@@ -153,6 +166,19 @@ impl Server {
         let status = member.status();
         log_start(&config, &status, is_new);
         let is_alone = status.voters.len() == 1 && status.members.len() <= 1;
+        // Records of removed members show that an operator has shrunk the ensemble on purpose.
+        if config.as_zookeeper.is_some()
+            && config.cluster.len() > 1
+            && is_alone
+            && member.machine().members().count() <= 1
+        {
+            return Err(StartError::Setting(format!(
+                "the file names an ensemble, but {} has run alone, and the others may have too. Migrate again into an empty directory. Or remove the other servers from the file, and add them with `tenure member add`",
+                config.data_dir.display()
+            )));
+        }
+        // A copy has data but no secret, although it has never used plain text.
+        let is_migrating = is_migrating && member.copy_revision().is_none();
         let trust = trust.resolve(&config, own_id, is_alone, is_migrating)?;
         let is_secure = !matches!(trust, PeerSecurity::Plain);
         let (ready, is_ready) = oneshot::channel();

@@ -138,6 +138,14 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
         )
         .hint("nothing was written. Please report this; meanwhile, copy from a snapshot file"));
     }
+    let (now, _) = source.revision().await?;
+    if now > copy.revision() {
+        let reason = format!("the etcd is still written to: the copy lacks {} later revisions", now - copy.revision());
+        if args.follow {
+            return Err(Failure::new(exit::CONFLICT, reason).hint("nothing was written. Stop its clients first"));
+        }
+        err!("warning: {reason}. Use it only for a trial");
+    }
     bootstrap_from_etcd(copy, &args, source_sum)
 }
 
@@ -706,8 +714,10 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
         writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(import_failure)?;
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
-        err!("warning: the ZooKeeper is still written to; the directory lacks a later change of");
-        err!("{path}");
+        let reason = format!("the ZooKeeper is still written to; the directory lacks a later change of {path}");
+        return Err(
+            Failure::new(exit::CONFLICT, reason).hint(format!("stop its clients, empty {directory}, and copy again"))
+        );
     }
     for (scheme, entries) in &unknown_schemes {
         err!("warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client");
@@ -717,7 +727,7 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
         "source": args.source, "data_dir": directory.to_string(), "name": name, "revision": zxid.to_string(),
         "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
         "ephemeral_znodes_skipped": ephemeral.to_string(), "skipped": skipped,
-        "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(), "changed_after_the_copy": changed,
+        "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(),
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
     });
     show_document(name, document, || {
@@ -734,6 +744,7 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
         out!("any containers and TTL nodes are now persistent: ZooKeeper hides their type");
         args.member.print_next_steps();
         out!("add --zookeeper HOST:PORT to `tenure serve`; later changes are not copied");
+        out!("or copy on each machine, and start all with `tenure zookeeper zoo.cfg`");
     })
 }
 

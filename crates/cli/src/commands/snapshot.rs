@@ -288,6 +288,8 @@ fn document(file: &Path, backup: &Backup) -> Value {
         "behaviour_version": machine.behaviour(), "keys": counts.keys.to_string(),
         "revisions_kept": counts.revisions_kept.to_string(), "sessions": counts.sessions.to_string(),
         "locks": counts.locks_held.to_string(), "waiters": counts.waiters.to_string(),
+        "consul_keys": machine.consul_counts().0.to_string(), "consul_services": machine.consul_counts().1.to_string(),
+        "znodes": machine.znode_count().to_string(),
         "members": members.collect::<Vec<_>>(),
     })
 }
@@ -305,6 +307,8 @@ fn show(file: &Path, backup: &Backup) -> CommandResult {
         ("cluster", format!("{:016x}", machine.cluster())),
         ("issuer", hex(&machine.issuer())),
         ("keys", format!("{} in {} versions", counts.keys, counts.revisions_kept)),
+        ("Consul", format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1)),
+        ("znodes", machine.znode_count().to_string()),
         ("sessions", counts.sessions.to_string()),
         ("locks", format!("{} held, {} waiting", counts.locks_held, counts.waiters)),
         ("members", members.join(", ")),

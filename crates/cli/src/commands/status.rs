@@ -189,7 +189,10 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     out!("{}", summary_line(view));
     let StatusGetReply { revision, keys, sessions, locks, waiters, .. } = view;
     let counted = |(count, noun): (&u64, &str)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
-    let counts = [(keys, "key"), (sessions, "session"), (locks, "lock")].map(counted).join(", ");
+    let (consul, znodes) = (view.consul.clone().unwrap_or_default(), view.zookeeper.as_ref().map_or(0, |it| it.nodes));
+    let data = [(keys, "key"), (&consul.keys, "Consul key"), (&consul.services, "Consul service"), (&znodes, "znode")];
+    let data = data.into_iter().filter(|(count, noun)| **count > 0 || (*noun == "key" && consul.keys + znodes == 0));
+    let counts = data.chain([(sessions, "session"), (locks, "lock")]).map(counted).collect::<Vec<_>>().join(", ");
     out!("revision {revision}, {counts} held (+{waiters} waiting)");
     let mut members: Vec<&v1::Member> = view.members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));

@@ -1,7 +1,6 @@
 //! Members that are started with ZooKeeper's configuration file.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
@@ -105,14 +104,34 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     assert_eq!(client.create("/moved", b""), 0);
     let data = path.join("tenure");
     ok(&own, &["migrate", "from-zookeeper", &source, "--data-dir", data.to_str().unwrap(), "--name", "n7"]);
-    let other = TcpListener::bind(other).unwrap();
-    let mut server = Server::begin_by(&mut command(path), directory, &own);
-    server.await_ready();
-    assert!(ZooKeeperClient::connect(&clients).exists("/moved"));
-    // The copy is a separate cluster, and must not contact the other servers in the file.
-    server.stop();
-    other.set_nonblocking(true).unwrap();
-    assert!(other.accept().is_err());
+    // A copy that has run alone may have siblings that did so too.
+    let mut alone = Server::start_in(tempfile::tempdir().unwrap(), data, &["--name", "n7"]);
+    alone.stop();
+    let (code, reason) = run_to_exit(&mut command(path));
+    assert!(code == 64 && reason.contains("has run alone"), "{reason}");
+}
+
+#[test]
+fn copies_on_several_machines_form_one_ensemble_with_the_newest() {
+    let (_source, mut client, source) = crate::znodes::start();
+    let clients = [(); 3].map(|()| free_address());
+    let members: String = (1..=3).map(|id| format!("server.{id}={}:3888\n", free_address())).collect();
+    let begin = |(clients, id): (&String, u32)| {
+        let directory = directory_with(&format!("clientPort={}\n{members}", port(clients)));
+        fs::write(directory.path().join("myid"), id.to_string()).unwrap();
+        // The third member starts empty.
+        if id < 3 {
+            assert_eq!(client.create(&format!("/before-{id}"), b""), 0);
+            let data = format!("--data-dir={}/tenure", directory.path().display());
+            ok(clients, &["migrate", "from-zookeeper", &source, &data, &format!("--name=n{id}")]);
+        }
+        Server::begin_by(command(directory.path()).arg(STABLE_LEADER), directory, "")
+    };
+    let servers: Vec<Server> = clients.iter().zip(1..).map(begin).collect();
+    servers[0].await_log("All members begin with the newest copy");
+    let mut clients = clients.map(|address| ZooKeeperClient::connect(&address));
+    assert!(clients.iter_mut().all(|client| client.exists("/before-2")));
+    assert_eq!(clients.map(|mut client| client.create("/master", b"")), [0, -110, -110]);
 }
 
 #[test]

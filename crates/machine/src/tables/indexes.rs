@@ -2,7 +2,7 @@
 //! They are derived from the object table, which reports every change and every rollback.
 
 use crate::entry::codec;
-use crate::entry::consul::{CatalogCheck, CatalogNode, ConsulSession};
+use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession};
 use crate::entry::tree::Znode;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::jobs::JobIndex;
@@ -25,6 +25,9 @@ pub(crate) struct Indexes {
     pub(crate) schedules: ScheduleIndex,
     /// The number of znodes.
     pub(crate) znodes: u64,
+    /// The numbers of Consul's keys and service instances.
+    pub(crate) consul_keys: u64,
+    pub(crate) consul_services: u64,
     /// The number of idempotency records that wait for a reconciliation.
     pub(crate) undecided_records: u64,
 }
@@ -58,9 +61,14 @@ impl Indexes {
                 (None, None) => {}
             },
             LockEvents::KIND => self.lock_events.update(key, both(old, new)),
-            Znode::KIND => {
-                self.znodes += u64::from(new.is_some());
-                subtract(&mut self.znodes, u64::from(old.is_some()));
+            kind @ (Znode::KIND | ConsulKey::KIND | CatalogService::KIND) => {
+                let count = match kind {
+                    Znode::KIND => &mut self.znodes,
+                    ConsulKey::KIND => &mut self.consul_keys,
+                    _ => &mut self.consul_services,
+                };
+                *count += u64::from(new.is_some());
+                subtract(count, u64::from(old.is_some()));
             }
             IdempotencyRecord::KIND => {
                 let is_undecided = |record: &IdempotencyRecord| matches!(&record.state, RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile);

@@ -14,6 +14,7 @@
 
 use super::record_store::RecordStore;
 use super::snapshots::Snapshots;
+use crate::backup::write_snapshot;
 use crate::config::Config;
 use crate::disk::{Disk, read_if_exists, remove_if_exists, rename_synced};
 use crate::effects::Alarm;
@@ -51,7 +52,35 @@ impl DataDirectory {
         let sizes = SegmentSizes { first_segment: config.first_segment_bytes, segment: config.segment_bytes };
         let names = disk.list().during("list", ".")?;
         let is_new = !names.iter().any(|n| n == identity::FILE);
-        if is_new { make_directory(disk, config, sizes, &names) } else { read_directory(disk, config, sizes, &names) }
+        if is_new {
+            return make_directory(disk, config, sizes, &names);
+        }
+        let mut directory = read_directory(disk, config, sizes, &names)?;
+        directory.share_copy(disk, config)?;
+        Ok(directory)
+    }
+
+    /// Makes all initial members the voters of a directory that `tenure migrate` has created, unless
+    /// it has run already. Otherwise each copy would be a cluster of its own.
+    fn share_copy<D: Disk>(&mut self, disk: &mut D, config: &Config) -> Result<(), OpenError> {
+        let Self { machine, recovered, newest: Some(newest), .. } = self else { return Ok(()) };
+        // Only imported data has never had an entry with a time.
+        let is_shared = config.voters().len() > 1 && (config.shares_restored_state || machine.wall().0.0 == 0);
+        let has_run = machine.members().next().is_some()
+            || recovered.hard_state.term > newest.meta.term
+            || !recovered.entries.is_empty();
+        if !is_shared || has_run || recovered.conf.1.voters != [config.member.0] {
+            return Ok(());
+        }
+        let (index, conf) = (newest.meta.index, ConfState::from((config.voters(), Vec::new())));
+        newest.meta.conf = (index, conf.clone());
+        // The others get their configuration from the snapshot. After a crash, so does this member.
+        write_snapshot(disk, machine, newest.meta.clone())?;
+        newest.bytes = disk.len(&snapshot::file(index)).during("measure", &snapshot::file(index))?;
+        self.snapshots = Snapshots::new(vec![(index, newest.bytes)], 0);
+        self.log.conf_state(index, &conf);
+        recovered.conf = (index, conf);
+        Ok(())
     }
 
     /// Applies the entries known to be committed, and returns the index of the last one applied.
@@ -156,7 +185,7 @@ fn read_directory<D: Disk>(
         opened.map_err(|error| if no_snapshot { blame_snapshot(&damaged, error) } else { error })?;
     // A follower records a change of the members only with its next write to the log.
     if let Some((index, conf)) = newest.as_ref().map(|it| &it.meta.conf)
-        && *index > recovered.conf.0
+        && *index >= recovered.conf.0
         && !raft_proto::conf_state_eq(conf, &recovered.conf.1)
     {
         log.conf_state(*index, conf);

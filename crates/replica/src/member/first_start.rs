@@ -7,11 +7,18 @@
 //!
 //! To follow the leader of an existing cluster, it needs fewer: enough members with data that one
 //! of them would know of an earlier directory. `docs/design/0010-rejoining.md` has the argument.
+//!
+//! # Copies
+//!
+//! After a migration, some initial members start with a copy of the old system's data, and the
+//! copies may differ. A member that meets a newer copy gives up its own, and starts again empty.
+//! The last copy waits for all others, is the only log that they elect, and becomes their snapshot.
 
 use super::Member;
 use super::links::Link;
 use crate::disk::Disk;
 use crate::effects::Alarm;
+use crate::peer::{Hello, PeerRefusal};
 use raft::eraftpb::{Message, MessageType};
 use tenure_machine::MemberId;
 
@@ -31,7 +38,38 @@ impl<D: Disk> Member<D> {
     }
 
     fn is_first_start(&self) -> bool {
-        self.is_empty() && self.raft.conf().voters.len() > 1 && !self.config.bootstrap_with_majority
+        let is_founder = self.is_empty() && self.raft.conf().voters.len() > 1;
+        (is_founder && !self.config.bootstrap_with_majority) || self.copy_revision().is_some()
+    }
+
+    /// The revision of this member's state, if it is a copy for which no election has begun.
+    pub fn copy_revision(&self) -> Option<u64> {
+        let (store, at) = (self.raft.store(), self.machine.position());
+        // Each leader's first entry has a new term, and only a copy has a state but no entry.
+        let is_untouched = store.first_index() > store.last_index() && self.raft.term() == at.term.0;
+        let is_copy = is_untouched && self.machine.cluster() != 0 && self.machine.members().next().is_none();
+        (is_copy && self.raft.conf().voters.len() > 1).then(|| self.machine.revision().0)
+    }
+
+    /// If this member has a copy, refuses a peer that has data too. Their logs are unrelated.
+    pub(super) fn compare_copies(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
+        let is_founder = hello.cluster_token == self.config.cluster_token && self.raft.is_configured(hello.member);
+        let Some(own) = self.copy_revision().filter(|_| is_founder && hello.last_index > 0) else { return Ok(()) };
+        let (name, own_name) = (&hello.name, &self.config.name);
+        let reason = match hello.copy_revision {
+            None => format!(
+                "`{own_name}` has a new copy of the data, but `{name}` has run with its own: keep only one of the two data directories"
+            ),
+            Some(theirs) => {
+                if (theirs, hello.member) > (own, self.config.member) {
+                    self.registration.superseded = Some(format!(
+                        "member `{name}` has a copy up to revision {theirs}, and this member up to {own}"
+                    ));
+                }
+                format!("`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside")
+            }
+        };
+        Err(PeerRefusal { fatal: false, reason })
     }
 
     /// The initial members that have not accepted this one.

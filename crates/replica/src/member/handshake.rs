@@ -71,6 +71,7 @@ impl<D: Disk> Member<D> {
             port: self.config.peer_port,
             found_at: String::new(),
             dialled: ANY_MEMBER,
+            copy_revision: self.copy_revision(),
             skipped_entries: self.skipped_entries.0.iter().map(|(index, term)| (*index, *term)).collect(),
             applied: (self.machine.position().term.0, self.machine.position().index.0),
             torn_term: self.torn_log.as_ref().map(|torn| torn.term),
@@ -85,7 +86,8 @@ impl<D: Disk> Member<D> {
             // The dialling side detects this from the `Hello` that it receives.
             return Ok(());
         }
-        if let Err(refusal) = self.check_hello(hello).and_then(|()| self.compare_skipped_entries(hello)) {
+        let checked = self.compare_copies(hello).and_then(|()| self.check_hello(hello));
+        if let Err(refusal) = checked.and_then(|()| self.compare_skipped_entries(hello)) {
             // Refusing a copy of a peer's data directory raises no alarm while the real peer is
             // connected.
             if !self.links.connected.contains_key(&hello.member) {

@@ -711,6 +711,9 @@ impl<D: Disk> Member<D> {
         if self.reads.is_paused {
             self.leader_tracker.leader_refused_at = Some(self.clock.elapsed);
         }
+        if let Some(reason) = self.registration.superseded.take() {
+            return Err(Fault::Superseded { reason });
+        }
         self.stop_if_refused();
         if let Some(reason) = self.registration.must_stop(&mut self.disk) {
             return Err(Fault::Expelled { reason });

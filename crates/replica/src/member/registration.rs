@@ -42,6 +42,8 @@ pub(super) struct Registration {
     was_refused: bool,
     /// Why this directory can no longer be a member.
     pub(super) expelled: Option<String>,
+    /// Set if this directory is a copy, and a peer has a newer one. Describes both.
+    pub(super) superseded: Option<String>,
     /// The peers that recently refused this directory, with the time and reason.
     pub(super) refusals: BTreeMap<MemberId, (u64, String)>,
     /// The ticket number of the pending request that registers this process start with the cluster.
@@ -58,6 +60,7 @@ impl Registration {
             boots: refused_start.unwrap_or(life << BOOT_BITS | boot & ((1 << BOOT_BITS) - 1)),
             was_refused: refused_start.is_some(),
             expelled: None,
+            superseded: None,
             refusals: BTreeMap::new(),
             registering: None,
             listed: ("".into(), 0),

@@ -209,6 +209,8 @@ pub enum DriverExit {
     Fault(String),
     /// The cluster refuses the data directory, or it is damaged. The member may be able to rejoin.
     Lost { loss: DataLoss, reason: String },
+    /// Another member has a newer copy of the migrated data.
+    Superseded(String),
 }
 
 /// The running driver.
@@ -470,8 +472,11 @@ impl DriverLoop {
     /// Shuts the member down after the last iteration.
     fn end(mut self, queue: &EventQueue<Self>) -> DriverExit {
         if let Some(fault) = self.fault.take() {
-            tracing::error!(%fault, "the member stops");
             self.fail_all_pending();
+            if let Fault::Superseded { reason } = fault {
+                return DriverExit::Superseded(reason);
+            }
+            tracing::error!(%fault, "the member stops");
             let (loss, reason) =
                 (if self.member.is_empty() { DataLoss::Empty } else { DataLoss::Damaged }, fault.to_string());
             let own = self.member.machine().member(MemberId(self.handle.identity.member()));
@@ -1085,7 +1090,7 @@ impl std::fmt::Display for DriverExit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Stopped => f.write_str("stopped"),
-            Self::Fault(reason) | Self::Lost { reason, .. } => f.write_str(reason),
+            Self::Fault(reason) | Self::Superseded(reason) | Self::Lost { reason, .. } => f.write_str(reason),
         }
     }
 }

@@ -5730,6 +5730,12 @@ pub struct ConsulStatus {
     pub endless_node: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub endless_sessions: u64,
+    /// The entries of Consul's key-value store, and the service instances in its catalog. They are 0
+    /// for callers who may not manage members.
+    #[prost(uint64, tag = "5")]
+    pub keys: u64,
+    #[prost(uint64, tag = "6")]
+    pub services: u64,
 }
 /// The counts are 0 for callers who may not manage members.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -482,6 +482,7 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
             starting = match exit {
                 None => break server,
                 Some(DriverExit::Lost { loss, reason }) => server.rejoin(config.clone(), loss, reason),
+                Some(DriverExit::Superseded(reason)) => server.restart_empty(config.clone(), reason),
                 Some(fault) => {
                     tracing::error!("stopped: {fault}");
                     return Ok(ExitCode::from(exit::FAILURE));

@@ -1,8 +1,9 @@
 //! `tenure migrate from-consul`: copies keys and external nodes from a running Consul into a
 //! running Tenure, and compares both afterwards.
 //!
-//! The migration never deletes, and its writes are idempotent. So it can be run many times: first
-//! while the clients still use Consul, and again after they have stopped.
+//! It can run many times: first while the clients still use Consul, and again after they have
+//! stopped. A *manifest* in Tenure lists what earlier runs have written. With it, a run deletes what
+//! the source no longer has, and nothing else, and notices writes of Tenure's own clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -13,9 +14,13 @@ use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use tenure_client::grpc;
+use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::net::TcpStream;
 
 use super::members::{MemberPool, percent_encode};
+use crate::commands::snapshot::{connect_to_etcd, with_timeout};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
 use crate::output::{show_document, single_line};
@@ -39,19 +44,168 @@ CONSUL_HTTP_TOKEN is sent to the Consul. It must be allowed to read everything."
 pub(crate) struct FromConsulArgs {
     /// An agent of the Consul, as HOST:PORT of its plain HTTP port
     source: String,
+    /// Discard what clients of Tenure have written to the copied keys and nodes, such as in a trial
+    #[arg(long)]
+    overwrite: bool,
 }
 
-/// The keys and nodes that are copied, keyed by name.
+/// Something that is copied. Services and checks have the name of their node, and their id. Later
+/// kinds depend on earlier ones.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Item {
+    Key(String),
+    Node(String),
+    Service(String, String),
+    Check(String, String),
+}
+
+type Items = BTreeMap<Item, Value>;
+
+impl Item {
+    fn name(&self) -> String {
+        match self {
+            Self::Key(name) => format!("key {name}"),
+            Self::Node(name) => format!("node {name}"),
+            Self::Service(node, id) => format!("service {id} of node {node}"),
+            Self::Check(node, id) => format!("check {id} of node {node}"),
+        }
+    }
+
+    /// Digests of this item's name and of its content in `all`. The second is 0 if it is absent.
+    fn fingerprint(&self, all: &Items) -> (u64, u64) {
+        let fields: &[&str] = match self {
+            Self::Key(_) => &["Value", "Flags", "Session"],
+            Self::Node(_) => &NODE_FIELDS,
+            Self::Service(..) => &SERVICE_FIELDS,
+            Self::Check(..) => &CHECK_FIELDS,
+        };
+        let digest = |text: String| Sha256::digest(text)[..8].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let content = all.get(self).map(|value| {
+            let is_set = |value: &&Value| ![json!(""), json!([]), json!({})].contains(value);
+            let mut content: Value = fields.iter().map(|field| Some(&value[field]).filter(is_set).cloned()).collect();
+            content.sort_all_objects();
+            content.to_string()
+        });
+        (digest(self.name()), content.map_or(0, digest))
+    }
+}
+
+/// What is in a Consul.
 #[derive(Default)]
 struct ConsulData {
-    keys: BTreeMap<String, Value>,
-    /// The external nodes, each with its services and checks.
-    nodes: BTreeMap<String, (Value, Vec<Value>, Vec<Value>)>,
+    items: Items,
     /// The services on nodes that run an agent, as `NODE/ID`. They are not copied.
     agent_services: Vec<String>,
 }
 
-pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromConsulArgs) -> CommandResult {
+impl ConsulData {
+    /// Frees the keys that are held, as they are in a copy, and returns their names.
+    fn release_locks(&mut self) -> Vec<String> {
+        let held = self.items.values_mut().filter_map(|key| key.get_mut("Session")?.take().is_string().then_some(key));
+        held.filter_map(|key| key["Key"].as_str().map(str::to_owned)).collect()
+    }
+}
+
+/// The fingerprints that a migration may have left. During a run, an item has its old and its new
+/// one, so that an interrupted run can be repeated.
+type Manifest = BTreeSet<(u64, u64)>;
+
+/// What a run has to do.
+#[derive(Debug, Default)]
+struct Plan<'a> {
+    /// The items to write or delete.
+    changes: Vec<&'a Item>,
+    /// The names of the changes that would undo a client's write.
+    conflicts: Vec<String>,
+    /// The names of items that no run has copied. They stay.
+    extra: Vec<String>,
+}
+
+fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a> {
+    let mut plan = Plan::default();
+    let was_copied = |item: &Item| {
+        let (name, _) = item.fingerprint(&Items::new());
+        manifest.range((name, 0)..=(name, u64::MAX)).next().is_some()
+    };
+    let is_deleted = |item: Item| !source.contains_key(&item) && was_copied(&item);
+    for item in source.keys().chain(copy.keys()).collect::<BTreeSet<_>>() {
+        let current = item.fingerprint(copy);
+        if current == item.fingerprint(source) {
+            continue;
+        }
+        let loses_parent = match item {
+            Item::Service(node, _) | Item::Check(node, _) => {
+                let service = copy.get(item).and_then(|check| check["ServiceID"].as_str()).unwrap_or_default();
+                is_deleted(Item::Node(node.clone())) || is_deleted(Item::Service(node.clone(), service.to_owned()))
+            }
+            Item::Key(_) | Item::Node(_) => false,
+        };
+        if !was_copied(item) && !source.contains_key(item) && !loses_parent {
+            plan.extra.push(item.name());
+            continue;
+        }
+        let is_untouched = if was_copied(item) { manifest.contains(&current) } else { !copy.contains_key(item) };
+        plan.conflicts.extend((!is_untouched).then(|| item.name()));
+        plan.changes.push(item);
+    }
+    plan
+}
+
+/// The keys that hold the manifest. They are not among Consul's keys, which must equal the source.
+struct ManifestStore<'a> {
+    common: &'a CommonArgs,
+    prefix: String,
+    /// The number of the next key. The manifest is the union of all keys.
+    next: u64,
+}
+
+impl ManifestStore<'_> {
+    fn key(&self, number: u64) -> Bytes {
+        format!("{}/{number:016x}", self.prefix).into()
+    }
+
+    async fn call<Q: tenure_wire::Method + 'static>(&self, request: Q) -> Result<Q::Reply, Failure> {
+        let (channel, proof) = connect_to_etcd(self.common).await?;
+        let hint = format!(
+            "the migration keeps a list in the keys below {}, so --endpoints must be a client port",
+            self.prefix
+        );
+        with_timeout(grpc::call(channel, &proof, request)).await.map_err(|failure| failure.hint(hint))
+    }
+
+    async fn read(&mut self) -> Result<Manifest, Failure> {
+        let mut manifest = Manifest::new();
+        loop {
+            let (key, range_end) = (self.key(self.next), self.key(u64::MAX));
+            let page = self.call(pb::RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?;
+            let Some(found) = page.kvs.first() else { return Ok(manifest) };
+            let name = String::from_utf8_lossy(&found.key);
+            let number = name.rsplit('/').next().and_then(|digits| u64::from_str_radix(digits, 16).ok());
+            let number = number.filter(|number| self.key(*number) == found.key);
+            self.next =
+                1 + number.ok_or_else(|| Failure::new(exit::CONFLICT, format!("no migration wrote the key {name}")))?;
+            let pairs = found.value.as_chunks().0.iter().map(|pair| u128::from_be_bytes(*pair));
+            manifest.extend(pairs.map(|pair| ((pair >> 64) as u64, pair as u64)));
+        }
+    }
+
+    async fn add(&mut self, manifest: Manifest) -> Result<(), Failure> {
+        let bytes: Vec<u8> = manifest.into_iter().flat_map(<[u64; 2]>::from).flat_map(u64::to_be_bytes).collect();
+        for value in bytes.chunks(BATCH_BYTES).map(Bytes::copy_from_slice) {
+            self.call(pb::PutRequest { key: self.key(self.next), value, ..Default::default() }).await?;
+            self.next += 1;
+        }
+        Ok(())
+    }
+
+    async fn replace(&mut self, manifest: Manifest) -> Result<(), Failure> {
+        let (key, range_end) = (self.key(0), self.key(self.next));
+        self.add(manifest).await?;
+        self.call(pb::DeleteRangeRequest { key, range_end, ..Default::default() }).await.map(drop)
+    }
+}
+
+pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite }: FromConsulArgs) -> CommandResult {
     let source = source.trim_start_matches("http://").trim_end_matches('/');
     if source.contains("://") {
         return Err(Failure::usage("the Consul must be reached over plain HTTP")
@@ -65,34 +219,50 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromCons
         response => response.map_err(at_tenure),
     };
     let from_consul = async |path: &str| get(source, path).await;
-    let contents = read(&from_consul).await?;
-    write(&tenure, &contents).await.map_err(at_tenure)?;
-    let (now, copy) = (read(&from_consul).await?, read(&from_tenure).await?);
-    let mut differing = differences(&now, &copy);
-    let is_deleted = |key: &&String| !now.keys.contains_key(*key);
-    differing.extend(contents.keys.keys().filter(is_deleted).map(|key| format!("key {key}")));
+    let (mut wanted, before) = (read(&from_consul).await?, read(&from_tenure).await?.items);
+    wanted.release_locks();
+    let wanted = wanted.items;
+    let datacenter = from_consul("/v1/catalog/nodes").await?[0]["Datacenter"].as_str().unwrap_or_default().to_owned();
+    let mut store = ManifestStore { common, prefix: format!("tenure/migrated-from-consul/{datacenter}"), next: 0 };
+    let Plan { changes, conflicts, .. } = plan(&wanted, &before, &store.read().await?);
+    if !conflicts.is_empty() && !overwrite {
+        return Err(Failure::new(
+            exit::CONFLICT,
+            format!("clients of Tenure have written to the copy: {}", names(&conflicts)),
+        )
+        .hint("nothing was changed. If these writes were only a trial, --overwrite discards them"));
+    }
+    store.add(changes.iter().flat_map(|item| [&before, &wanted].map(|all| item.fingerprint(all))).collect()).await?;
+    write(&tenure, &changes, &wanted, &before).await.map_err(at_tenure)?;
+    let manifest: Manifest = wanted.keys().map(|item| item.fingerprint(&wanted)).collect();
+    store.replace(manifest.clone()).await?;
+
+    let (mut now, copy) = (read(&from_consul).await?, read(&from_tenure).await?);
+    let held = now.release_locks();
+    let Plan { changes: differing, extra, .. } = plan(&now.items, &copy.items, &manifest);
     if !differing.is_empty() {
+        let differing: Vec<_> = differing.into_iter().map(Item::name).collect();
         return Err(Failure::new(exit::CONFLICT, format!("the copy differs from the Consul: {}", names(&differing)))
-            .hint("if its clients are still writing, stop them and run this again; deletions are not copied"));
+            .hint("if its clients are still writing, stop them and run this again"));
     }
     let sessions = items(from_consul("/v1/session/list").await?).len();
-    let held: Vec<_> =
-        now.keys.iter().filter(|(_, key)| key["Session"].is_string()).map(|(name, _)| name.clone()).collect();
-    let extra: Vec<_> = copy.keys.keys().filter(|key| !now.keys.contains_key(*key)).cloned().collect();
-    let (keys, nodes) = (now.keys.len(), now.nodes.len());
-    let (services, checks) = now.nodes.values().fold((0, 0), |sum, node| (sum.0 + node.1.len(), sum.1 + node.2.len()));
+    let deleted: Vec<_> = changes.into_iter().filter(|item| !wanted.contains_key(item)).map(Item::name).collect();
+    let count = |is_counted: fn(&&Item) -> bool| now.items.keys().filter(is_counted).count();
+    let (keys, nodes) = (count(|it| matches!(it, Item::Key(_))), count(|it| matches!(it, Item::Node(_))));
+    let (services, checks) = (count(|it| matches!(it, Item::Service(..))), count(|it| matches!(it, Item::Check(..))));
     let skipped = json!({"sessions": sessions, "lock_holders": held, "services_of_agents": now.agent_services});
-    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": skipped, "only_in_tenure": extra});
+    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": skipped, "only_in_tenure": extra, "deleted": deleted});
     show_document(source, report, || {
         out!(
             "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: {services}, checks: {checks}"
         );
+        out!("deleted, as in the Consul since the last run: {}", names(&deleted));
         out!("left out:\n  sessions: {sessions}; their clients create new ones");
         out!("  lock holders: {}; these keys are free in the copy", names(&held));
         out!("  services of agents: {}; register them again", names(&now.agent_services));
         out!("  tokens, policies, prepared queries and the service mesh");
         if !extra.is_empty() {
-            out!("keys that only Tenure has, which were kept: {}", names(&extra));
+            out!("only Tenure has these, and they were kept: {}", names(&extra));
         }
     })?;
     Ok(ExitCode::SUCCESS)
@@ -100,8 +270,9 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromCons
 
 async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<ConsulData, Failure> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let keys = items(get("/v1/kv/?recurse&consistent").await?).into_iter().map(|key| (text(&key["Key"]), key));
-    let mut contents = ConsulData { keys: keys.collect(), ..ConsulData::default() };
+    let keys =
+        items(get("/v1/kv/?recurse&consistent").await?).into_iter().map(|key| (Item::Key(text(&key["Key"])), key));
+    let mut contents = ConsulData { items: keys.collect(), ..ConsulData::default() };
     let mut checks = BTreeMap::<String, Vec<Value>>::new();
     for check in items(get("/v1/health/state/any").await?) {
         checks.entry(text(&check["Node"])).or_default().push(check);
@@ -115,63 +286,57 @@ async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<Cons
             let own = services.iter().filter(|service| service["ID"] != "consul");
             contents.agent_services.extend(own.map(|service| format!("{name}/{}", text(&service["ID"]))));
         } else {
-            contents.nodes.insert(name, (node, services, checks));
+            contents.items.extend(services.into_iter().map(|it| (Item::Service(name.clone(), text(&it["ID"])), it)));
+            contents.items.extend(checks.into_iter().map(|it| (Item::Check(name.clone(), text(&it["CheckID"])), it)));
+            contents.items.insert(Item::Node(name), node);
         }
     }
     Ok(contents)
 }
 
-async fn write(tenure: &MemberPool, contents: &ConsulData) -> Result<(), String> {
-    let mut keys = contents.keys.values().peekable();
-    while keys.peek().is_some() {
-        let (mut ops, mut bytes) = (Vec::new(), 0);
-        while let Some(key) = keys.next_if(|_| ops.len() < BATCH_KEYS && bytes < BATCH_BYTES) {
-            bytes += [&key["Key"], &key["Value"]].map(|text| text.as_str().map_or(0, str::len)).iter().sum::<usize>();
-            ops.push(json!({"KV": {"Verb": "set", "Key": key["Key"], "Value": key["Value"], "Flags": key["Flags"]}}));
+/// Makes the `changes` equal to `wanted`. A key is written only if it is still as in `before`.
+async fn write(tenure: &MemberPool, changes: &[&Item], wanted: &Items, before: &Items) -> Result<(), String> {
+    let ops = changes.iter().flat_map(|item| {
+        let Item::Key(key) = item else { return Vec::new() };
+        let index = before.get(item).map_or(json!(0), |old| old["ModifyIndex"].clone());
+        let delete = json!({"KV": {"Verb": "delete-cas", "Key": key, "Index": index}});
+        let Some(new) = wanted.get(item) else { return vec![delete] };
+        let set = |index| json!({"KV": {"Verb": "cas", "Key": key, "Index": index, "Value": new["Value"], "Flags": new["Flags"]}});
+        // Only a deletion frees a key that a client holds.
+        if before.get(item).is_some_and(|old| old["Session"].is_string()) { vec![delete, set(json!(0))] } else { vec![set(index)] }
+    });
+    let mut ops = ops.peekable();
+    while ops.peek().is_some() {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(op) = ops.next_if(|_| batch.len() < BATCH_KEYS && bytes < BATCH_BYTES) {
+            bytes += ["Key", "Value"].map(|field| op["KV"][field].as_str().map_or(0, str::len)).iter().sum::<usize>();
+            batch.push(op);
         }
-        tenure.json(Method::PUT, "/v1/txn", &ops.into()).await?;
+        tenure.json(Method::PUT, "/v1/txn", &batch.into()).await?;
     }
-    for (name, (node, services, checks)) in &contents.nodes {
-        let services = services.iter().map(|service| ("Service", service.clone()));
-        let checks = checks.iter().map(|check| ("Check", check.clone()));
-        for (field, part) in [("Service", Value::Null)].into_iter().chain(services).chain(checks) {
-            let registration = json!({
-                "Node": name, "ID": node["ID"], "Address": node["Address"], "TaggedAddresses": node["TaggedAddresses"],
-                "NodeMeta": node["Meta"], "SkipNodeUpdate": !part.is_null() || node["Address"] == "", field: part,
-            });
-            tenure
-                .json(Method::PUT, "/v1/catalog/register", &registration)
-                .await
-                .map_err(|reason| format!("node {name}: {reason}"))?;
-        }
+    // Deletions come first, because a renamed node keeps its id.
+    let (written, deleted): (Vec<&Item>, Vec<&Item>) = changes.iter().partition(|item| wanted.contains_key(item));
+    for item in deleted.into_iter().rev().chain(written) {
+        let (name, field, id) = match item {
+            Item::Key(_) => continue,
+            Item::Node(name) => (name, "Service", ""),
+            Item::Service(name, id) => (name, "Service", &**id),
+            Item::Check(name, id) => (name, "Check", &**id),
+        };
+        let (path, request) = match (wanted.get(&Item::Node(name.clone())), wanted.get(item)) {
+            (Some(node), Some(part)) => {
+                let part = Some(part).filter(|_| !id.is_empty());
+                let registration = json!({
+                    "Node": name, "ID": node["ID"], "Address": node["Address"], "TaggedAddresses": node["TaggedAddresses"],
+                    "NodeMeta": node["Meta"], "SkipNodeUpdate": part.is_some() || node["Address"] == "", field: part,
+                });
+                ("/v1/catalog/register", registration)
+            }
+            _ => ("/v1/catalog/deregister", json!({"Node": name, format!("{field}ID"): id})),
+        };
+        tenure.json(Method::PUT, path, &request).await.map_err(|reason| format!("{}: {reason}", item.name()))?;
     }
     Ok(())
-}
-
-/// Returns the names of the keys and nodes that are missing or different in the copy.
-fn differences(source: &ConsulData, copy: &ConsulData) -> Vec<String> {
-    let is_empty = |value: &Value| [Value::Null, json!(""), json!([]), json!({})].contains(value);
-    let agree = |one: &Value, other: &Value, fields: &[&str]| {
-        fields.iter().all(|field| one[field] == other[field] || (is_empty(&one[field]) && is_empty(&other[field])))
-    };
-    let has_all = |all: &[Value], copies: &[Value], id: &str, fields: &[&str]| {
-        let copies: BTreeMap<_, _> = copies.iter().map(|copy| (copy[id].as_str(), copy)).collect();
-        all.iter().all(|one| copies.get(&one[id].as_str()).is_some_and(|copy| agree(one, copy, fields)))
-    };
-    let mut differing = BTreeSet::new();
-    for (name, key) in &source.keys {
-        if !copy.keys.get(name).is_some_and(|copy| agree(key, copy, &["Value", "Flags"])) {
-            differing.insert(format!("key {name}"));
-        }
-    }
-    for (name, (node, services, checks)) in &source.nodes {
-        let is_equal = copy.nodes.get(name).is_some_and(|copy| {
-            let has_services = has_all(services, &copy.1, "ID", &SERVICE_FIELDS);
-            agree(node, &copy.0, &NODE_FIELDS) && has_services && has_all(checks, &copy.2, "CheckID", &CHECK_FIELDS)
-        });
-        differing.extend((!is_equal).then(|| format!("node {name}")));
-    }
-    differing.into_iter().collect()
 }
 
 fn items(list: Value) -> Vec<Value> {
@@ -217,5 +382,34 @@ async fn get(address: &str, path: &str) -> Result<Value, Failure> {
         StatusCode::NOT_FOUND if head.headers.contains_key("x-consul-index") => Ok(Value::Null),
         StatusCode::OK => serde_json::from_slice(&body).map_err(|_| wrong()),
         _ => Err(wrong()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Keys from words such as `a1`: the name, and then the value.
+    fn keys(words: &str) -> Items {
+        words.split_whitespace().map(|word| (Item::Key(word[..1].to_owned()), json!({"Value": word[1..]}))).collect()
+    }
+
+    #[test]
+    fn only_untouched_copies_are_changed() {
+        let copied = keys("a1 b1");
+        let manifest = copied.keys().map(|item| item.fingerprint(&copied)).collect();
+        // The numbers of changes, conflicts and extra keys.
+        for (source, copy, expected) in [
+            ("a1 b1", "a1 b1 c1", [0, 0, 1]),
+            ("a2 c1", "a1 b1", [3, 0, 0]),
+            ("a2", "a2", [0, 0, 0]),
+            ("a1", "a1 b2", [1, 1, 0]),
+            ("a1 b1", "a1", [1, 1, 0]),
+            ("a1 b1 c1", "a1 b1 c2", [1, 1, 0]),
+        ] {
+            let (source, copy) = (keys(source), keys(copy));
+            let plan = plan(&source, &copy, &manifest);
+            assert_eq!([plan.changes.len(), plan.conflicts.len(), plan.extra.len()], expected, "{plan:?}");
+        }
     }
 }

@@ -70,17 +70,17 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
     let mut config = serve::config(args.clone())?;
     config.as_zookeeper =
         Some(AsZooKeeper { plain_clients: settings.plain_clients, allowed_words: settings.allowed_words.clone() });
-    // A member's data directory always contains the file `identity`. A joining member needs no
-    // data, because it gets the znodes from the cluster.
-    let is_empty = config.join.is_none() && !config.data_dir.join("identity").exists();
+    // A member's data directory always contains the file `identity`. A member that joins or rejoins
+    // needs no data, because it gets the znodes from the cluster.
+    let is_empty = config.join.is_none() && !["identity", "peers"].iter().any(|it| config.data_dir.join(it).exists());
     if let Some(directory) = settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory)) {
         let reason =
             format!("{} contains ZooKeeper's data, and this member would start without it", directory.display());
         return Err(Failure::usage(reason).hint(format!(
             "copy the nodes while the ZooKeeper runs:\n  \
              tenure migrate from-zookeeper HOST:PORT --data-dir {} --name {}\n  \
-             In an ensemble, do this for one member. Add the others with `tenure member add`, and start each with \
-             --join TOKEN after the file.\n  To start without the nodes, move the directory `version-2` away",
+             In an ensemble, do this on each machine, and then start all members: they begin with the newest \
+             copy.\n  To start without the nodes, move the directory `version-2` away",
             quoted(&config.data_dir.display().to_string()),
             quoted(&config.name)
         )));
