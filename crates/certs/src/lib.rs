@@ -24,8 +24,11 @@ use std::sync::Arc;
 
 use der::asn1::AnyRef;
 use der::{Decode as _, Reader as _, SliceReader, Tag, Tagged as _};
+use tokio_rustls::rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme, client,
@@ -39,7 +42,7 @@ const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
 
 /// Parses the certificates in a PEM file, in file order.
-pub(crate) fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let wrong = |reason: &dyn fmt::Display| format!("{} holds no certificate in PEM: {reason}", file.display());
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
     if found.is_empty() { Err(wrong(&"the file has none")) } else { Ok(found) }
@@ -53,7 +56,32 @@ pub fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>
             "{} has an X.509 version {version} certificate, and TLS needs version 3: sign it again with extensions, such as `openssl x509 -req -extfile FILE` with `subjectAltName=DNS:HOST` in that file",
             file.display()
         )),
-        None => Ok(chain),
+        None => check_key(file, &chain[0]).map(|()| chain),
+    }
+}
+
+/// Refuses a certificate whose key TLS cannot use here.
+fn check_key(file: &Path, certificate: &[u8]) -> Result<(), String> {
+    let Some(kind) = unsupported_key(certificate) else { return Ok(()) };
+    Err(format!(
+        "the certificate in {} has {kind}, which is not supported: use RSA with 2048 bits or more, P-256, P-384 or Ed25519",
+        file.display()
+    ))
+}
+
+fn unsupported_key(certificate: &[u8]) -> Option<&'static str> {
+    // The DER object identifiers of RFC 3279, 5480 and 8410.
+    const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
+    const ED25519: &[u8] = &[0x2b, 0x65, 0x70];
+    const P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
+    const P384: &[u8] = &[0x2b, 0x81, 4, 0, 0x22];
+    const P521: &[u8] = &[0x2b, 0x81, 4, 0, 0x23];
+    let [algorithm, key] = elements(CertFields::of(certificate)?.public_key)?[..] else { return None };
+    match elements(algorithm.value())?.iter().map(|it| it.value()).collect::<Vec<_>>()[..] {
+        [RSA, ..] => (key.value().len() < 2048 / 8).then_some("a short RSA key"),
+        [ED25519] | [_, P256 | P384] => None,
+        [_, P521] => Some("a key on the curve P-521"),
+        _ => Some("an unusual kind of key"),
     }
 }
 
@@ -98,9 +126,12 @@ pub fn key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("{file} holds no private key in PEM: {error}"))
 }
 
+/// Parses trusted authorities. A bundle may have some with unsupported keys, but not only those.
 pub fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
-    for root in chain(file, pem)? {
+    let all = chain(file, pem)?;
+    all.iter().map(|root| check_key(file, root)).reduce(Result::or).unwrap_or(Ok(()))?;
+    for root in all {
         roots.add(root).map_err(|error| format!("{} holds no usable authority: {error}", file.display()))?;
     }
     Ok(roots)
@@ -168,7 +199,67 @@ impl RevocationList {
 #[derive(Debug)]
 pub struct ClientVerifier {
     pub inner: Arc<dyn ClientCertVerifier>,
+    /// The certificates of the trusted file. As in Go, each is also accepted as a client's own.
+    pub pinned: Vec<CertificateDer<'static>>,
     pub revoked: RevocationList,
+}
+
+/// Whether an error only means that no other certificate has signed this one. webpki reports these
+/// after it has checked the validity period.
+fn lacks_only_issuer(error: &Error) -> bool {
+    match error {
+        Error::InvalidCertificate(CertificateError::Other(reason)) => reason.to_string().contains("CaUsedAsEndEntity"),
+        error => *error == CertificateError::UnknownIssuer.into(),
+    }
+}
+
+/// Verifies servers. Like [`ClientVerifier`], it also accepts the trusted certificates themselves.
+#[derive(Debug)]
+pub struct ServerVerifier {
+    pub inner: Arc<client::WebPkiServerVerifier>,
+    pub pinned: Vec<CertificateDer<'static>>,
+}
+
+type SignatureResult = Result<client::danger::HandshakeSignatureValid, Error>;
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match self.inner.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
+            Err(error) if lacks_only_issuer(&error) && self.pinned.contains(end_entity) => {
+                client::verify_server_name(&end_entity.try_into()?, name).map(|()| ServerCertVerified::assertion())
+            }
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        by: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> SignatureResult {
+        self.inner.verify_tls12_signature(message, by, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        by: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> SignatureResult {
+        self.inner.verify_tls13_signature(message, by, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -186,7 +277,12 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
+        let verified = match self.inner.verify_client_cert(end_entity, intermediates, now) {
+            Err(error) if lacks_only_issuer(&error) && self.pinned.contains(end_entity) => {
+                ClientCertVerified::assertion()
+            }
+            result => result?,
+        };
         match std::iter::once(end_entity).chain(intermediates).any(|certificate| self.revoked.has(certificate)) {
             true => Err(CertificateError::Revoked.into()),
             false => Ok(verified),
@@ -198,7 +294,7 @@ impl ClientCertVerifier for ClientVerifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
-    ) -> Result<client::danger::HandshakeSignatureValid, Error> {
+    ) -> SignatureResult {
         self.inner.verify_tls12_signature(message, certificate, signed)
     }
 
@@ -207,7 +303,7 @@ impl ClientCertVerifier for ClientVerifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
-    ) -> Result<client::danger::HandshakeSignatureValid, Error> {
+    ) -> SignatureResult {
         self.inner.verify_tls13_signature(message, certificate, signed)
     }
 
@@ -234,6 +330,7 @@ struct CertFields<'a> {
     issuer: &'a [u8],
     validity: &'a [u8],
     subject: &'a [u8],
+    public_key: &'a [u8],
     extensions: Option<&'a [u8]>,
 }
 
@@ -246,7 +343,7 @@ impl<'a> CertFields<'a> {
         let [serial, _algorithm, issuer, validity, subject, rest @ ..] = &fields[start..] else { return None };
         let [serial, issuer, validity, subject] = [serial, issuer, validity, subject].map(|field| field.value());
         let extensions = rest.iter().find(|field| field.tag().octet() == EXTENSIONS).map(|field| field.value());
-        Some(Self { serial, issuer, validity, subject, extensions })
+        Some(Self { serial, issuer, validity, subject, public_key: rest.first()?.value(), extensions })
     }
 
     /// The certificate's subject alternative names.
@@ -302,6 +399,19 @@ pub fn owner(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
 pub fn is_unsupported_version(error: &CertificateError) -> bool {
     // `rustls` has no name for this error of `webpki`.
     matches!(error, CertificateError::Other(reason) if reason.to_string().contains("UnsupportedCertVersion"))
+}
+
+/// Completes a sentence about a certificate for which [`is_unsupported_algorithm`] holds.
+pub const UNSUPPORTED_ALGORITHM: &str =
+    "or its authority uses an unsupported algorithm, such as P-521, SHA-1 or ECDSA with SHA-512";
+
+/// Whether TLS failed because a signature in the peer's chain cannot be checked.
+pub fn is_unsupported_algorithm(error: &CertificateError) -> bool {
+    matches!(
+        error,
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+    )
 }
 
 /// The contents of a certificate, for display.
@@ -396,6 +506,29 @@ mod tests {
             assert_eq!(info.names.join(" "), if file == "v1.crt" { "" } else { "a.example 10.0.0.1" });
             assert!(revoked.add(Path::new(file), &certificate).is_err(), "a certificate is not a list");
         }
+    }
+
+    #[test]
+    fn an_authority_with_an_unsupported_key_is_refused_by_name() {
+        let (file, [p521, other]) = (Path::new("ca"), ["p521.crt", "bmp.crt"].map(|it| read(&fixture(it)).unwrap()));
+        assert!(roots(file, &p521).unwrap_err().contains("P-521") && own_chain(file, &p521).is_err());
+        assert!(roots(file, &[p521, other].concat()).is_ok());
+    }
+
+    #[test]
+    fn a_trusted_certificate_is_accepted_itself_until_it_expires() {
+        let self_signed = |until| {
+            let mut params = rcgen::CertificateParams::default();
+            (params.is_ca, params.not_after) =
+                (rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained), rcgen::date_time_ymd(until, 1, 1));
+            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
+        };
+        let all = [3000, 2000, 3000].map(self_signed);
+        let (pinned, mut roots) = (all[..2].to_vec(), RootCertStore::empty());
+        roots.add_parsable_certificates(pinned.clone());
+        let inner = tokio_rustls::rustls::server::WebPkiClientVerifier::builder(roots.into()).build().unwrap();
+        let verifier = ClientVerifier { inner, pinned, revoked: RevocationList::default() };
+        assert_eq!(all.map(|it| verifier.verify_client_cert(&it, &[], UnixTime::now()).is_ok()), [true, false, false]);
     }
 
     #[test]

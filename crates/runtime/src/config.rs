@@ -343,8 +343,10 @@ pub struct TlsFiles {
 pub struct AsEtcd {
     /// More addresses for clients, besides [`Config::listen`].
     pub listen_more: Vec<String>,
-    /// Addresses that serve health and metrics only, in plain text.
-    pub listen_metrics: Vec<String>,
+    /// Addresses that serve health and metrics only, and whether each uses TLS.
+    pub listen_metrics: Vec<(String, bool)>,
+    /// More addresses for peers, besides [`Config::peer_listen`].
+    pub peer_listen_more: Vec<String>,
     /// More URLs for clients, besides [`Config::advertise`].
     pub advertise_more: Vec<String>,
     /// Clients on other machines may use plain text. Separate from `Config::insecure`, which may

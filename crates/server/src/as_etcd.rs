@@ -22,7 +22,8 @@ pub(crate) fn listeners(config: &Config) -> Result<(Vec<TcpListener>, Vec<TcpLis
         check_clients(config, address)?;
         advertise::listen(address, "--listen-client-urls")
     };
-    let for_metrics = |address: &String| advertise::listen(advertise::resolve(address)?, "--listen-metrics-urls");
+    let for_metrics =
+        |(address, _): &(String, bool)| advertise::listen(advertise::resolve(address)?, "--listen-metrics-urls");
     let clients = etcd.listen_more.iter().map(for_clients).collect::<Result<_, _>>()?;
     Ok((clients, etcd.listen_metrics.iter().map(for_metrics).collect::<Result<_, _>>()?))
 }

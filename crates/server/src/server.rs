@@ -10,6 +10,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, try_joi
 use tenure_api_consul::dns::DnsListener;
 use tenure_api_consul::{ConsulAddresses, ConsulApi};
 use tenure_api_zookeeper::ZooKeeperApi;
+use tenure_certs::authority::Secrets;
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
 use tenure_machine::{MemberId, Memory};
@@ -231,10 +232,17 @@ impl Server {
         tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
         tasks.push(tokio::spawn(watch_files(internal.clone(), config.clone())));
         let http = http_server(&config, &own_peer, tls, &context, audit.as_ref());
-        let (services, pages) = (http.clone(), http.pages());
+        let (services, pages) = (http.clone(), http.pages(None));
         let clients = std::iter::once(listener).chain(more).map(|listener| (http.clone(), listener));
-        let mut all: Vec<_> =
-            clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
+        let mut all: Vec<_> = clients.collect();
+        for (listener, (_, is_tls)) in
+            for_metrics.into_iter().zip(config.as_etcd.iter().flat_map(|it| &it.listen_metrics))
+        {
+            let port = [(listener.local_addr().unwrap_or(address), false)];
+            let tls =
+                if *is_tls { listener_tls(&config, &port, &own_peer, &context.settings, is_joining)? } else { None };
+            all.push((http.pages(tls), listener));
+        }
         let addresses = ConsulAddresses {
             http: consul_port.as_ref().map(|(address, _)| *address),
             dns: dns_port.as_ref().map(|port| port.address),
@@ -377,7 +385,12 @@ fn listener_tls(
 ) -> Result<Option<Arc<ListenerTls>>, StartError> {
     let Some(tls) = client_tls(config, listeners) else { return Ok(None) };
     let (hosts, settings) = (advertise::certificate_hosts(config, listeners[0].0, own_peer), settings.clone());
-    let secrets = Box::new(move || settings.peer_tls.get()?.secrets());
+    // Like etcd, a member without a cluster secret signs its own certificate. No client can have
+    // one from that authority.
+    let signs_itself =
+        config.as_etcd.is_some() && tls.pair.is_none() && (!tls.client_cert_auth || tls.trusted_ca.is_some());
+    let own = signs_itself.then(Secrets::generate).transpose().map_err(StartError::Random)?;
+    let secrets = Box::new(move || settings.peer_tls.get().and_then(|tls| tls.secrets()).or(own.clone()));
     ListenerTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
 }
 
@@ -425,8 +438,10 @@ fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>,
     Ok(Some((listener.local_addr().unwrap_or(address), listener)))
 }
 
-fn listen_for_peers(config: &Config, is_secure: bool) -> Result<TcpListener, StartError> {
-    advertise::listen(peer_listen_address(config, is_secure)?, "--peer-listen")
+fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>, StartError> {
+    let more = config.as_etcd.iter().flat_map(|etcd| &etcd.peer_listen_more).map(|it| advertise::resolve(it));
+    let all = [peer_listen_address(config, is_secure)].into_iter().chain(more);
+    all.map(|address| advertise::listen(address?, "--peer-listen")).collect()
 }
 
 /// Maintains the connections to peers. The peer port is opened only once there are peers, because a
@@ -434,7 +449,7 @@ fn listen_for_peers(config: &Config, is_secure: bool) -> Result<TcpListener, Sta
 async fn maintain_peers(
     config: Config,
     own_id: MemberId,
-    listener: Option<TcpListener>,
+    listener: Option<Vec<TcpListener>>,
     trust: PeerSecurity,
     wanted: tokio::sync::watch::Sender<Vec<(MemberId, String, Vec<String>)>>,
     context: Context,

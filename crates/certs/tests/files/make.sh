@@ -24,6 +24,8 @@ issue long-serial.crt /CN=first/CN=last utf8only 0x7f7f7f7f7f7f7f7f7f7f7f7f7f7f7
 issue negative-serial.crt /CN=teletex_name MASK:0x4 -5 -extfile names
 issue bmp.crt /CN=jörg MASK:0x800 2 -extfile names
 issue uuid-extension.crt /CN=ann utf8only 3 -extfile uuid
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-521 -nodes -keyout p521 -multivalue-rdn -out "$out/p521.crt" \
+    -subj '/C=DE/O=Acme, Inc./OU=a+UID=7/CN=#kafka /emailAddress=a@b'
 
 # Without `crlnumber`, openssl writes a version 1 list.
 printf '[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\n' > ca.cnf

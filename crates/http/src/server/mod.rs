@@ -114,8 +114,8 @@ impl HttpServer {
     }
 
     /// Serves only the plain pages, such as health and metrics, for a separate monitoring port.
-    pub fn pages(&self) -> Self {
-        Self { state: Arc::new(self.sibling(None)) }
+    pub fn pages(&self, tls: Option<Arc<ListenerTls>>) -> Self {
+        Self { state: Arc::new(self.sibling(tls)) }
     }
 
     /// Passes the requests that `api` claims to it. A server has at most one such API.

@@ -61,10 +61,20 @@ impl TlsSettings {
         let name = |suite: &SupportedCipherSuite| format!("{:?}", suite.suite());
         let is_1_3 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
         let known: Vec<String> = provider.cipher_suites.iter().filter(|one| !is_1_3(one)).map(name).collect();
-        if let Some(other) = self.cipher_suites.iter().find(|wanted| !known.contains(wanted)) {
+        // Go has two names for each suite with ChaCha20.
+        let complete = |it: &String| format!("{}{}", it.trim(), if it.ends_with("_POLY1305") { "_SHA256" } else { "" });
+        let wanted: Vec<String> = self.cipher_suites.iter().map(complete).collect();
+        let is_usable =
+            |it: &String| provider.cipher_suites.iter().any(|suite| name(suite).replace("TLS13", "TLS") == *it);
+        // Published lists also have weak suites. Leaving those out admits no more clients.
+        let is_weak = |it: &String| {
+            it.starts_with("TLS_RSA_WITH_") || ["_CBC_SHA", "_RC4_128_SHA"].iter().any(|part| it.contains(part))
+        };
+        let has_usable = wanted.iter().any(is_usable);
+        if let Some(other) = wanted.iter().find(|it| !(is_usable(it) || (has_usable && is_weak(it)))) {
             return Err(format!("--cipher-suites: `{other}` is not one of {}", known.join(", ")));
         }
-        provider.cipher_suites.retain(|suite| is_1_3(suite) || self.cipher_suites.contains(&name(suite)));
+        provider.cipher_suites.retain(|suite| is_1_3(suite) || wanted.contains(&name(suite)));
         Ok(provider)
     }
 
@@ -355,7 +365,9 @@ impl ListenerTls {
         for file in settings.crl.iter().chain(own) {
             revoked.add(file, inputs.file(file)?)?;
         }
-        let (config, verifier) = self.config(chain, key, roots, revoked)?;
+        let pinned =
+            settings.trusted_ca.as_ref().map(|file| tenure_certs::chain(file, inputs.file(file)?)).transpose()?;
+        let (config, verifier) = self.config(chain, key, roots, pinned.unwrap_or_default(), revoked)?;
         Ok(ActiveTls { config: Arc::new(config), verifier, issued_at: now })
     }
 
@@ -364,6 +376,7 @@ impl ListenerTls {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         roots: RootCertStore,
+        pinned: Vec<CertificateDer<'static>>,
         revoked: RevocationList,
     ) -> Result<(ServerConfig, Option<Arc<ClientVerifier>>), String> {
         let unusable = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
@@ -380,7 +393,7 @@ impl ListenerTls {
                     .allow_unauthenticated()
                     .build()
                     .map_err(|error| unusable(&error))?;
-                Some(Arc::new(ClientVerifier { inner, revoked }))
+                Some(Arc::new(ClientVerifier { inner, pinned, revoked }))
             }
         };
         let builder = ServerConfig::builder_with_provider(provider)
@@ -515,6 +528,9 @@ fn describe_error(error: &io::Error) -> Option<String> {
         }
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "its certificate is of an authority that is not trusted here (--trusted-ca-file)".to_owned()
+        }
+        Error::InvalidCertificate(reason) if tenure_certs::is_unsupported_algorithm(reason) => {
+            format!("its certificate {}", tenure_certs::UNSUPPORTED_ALGORITHM)
         }
         Error::InvalidCertificate(CertificateError::Revoked) => "its certificate was revoked".to_owned(),
         Error::InvalidCertificate(reason) if tenure_certs::is_unsupported_version(reason) => {

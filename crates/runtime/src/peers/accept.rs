@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use futures_util::future::select_all;
 use tenure_machine::MemberId;
 use tenure_replica::{Hello, Lane, PeerRefusal};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -37,7 +38,7 @@ const HANDSHAKE_GRACE: Duration = Duration::from_millis(300);
 /// The bytes charged for each event in the driver's queue, besides its frames.
 const EVENT_WEIGHT: usize = 1 << 10;
 
-pub(super) async fn run(shared: Arc<PeersShared>, listener: TcpListener) {
+pub(super) async fn run(shared: Arc<PeersShared>, listeners: Vec<TcpListener>) {
     let mut stopping = shared.is_stopping.subscribe();
     let mut connections = JoinSet::new();
     let mut pending = Vec::new();
@@ -46,7 +47,7 @@ pub(super) async fn run(shared: Arc<PeersShared>, listener: TcpListener) {
         tokio::select! {
             () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept() => match accepted {
+            (accepted, ..) = select_all(listeners.iter().map(|it| Box::pin(it.accept()))) => match accepted {
                 Ok((stream, from)) => {
                     evict_unidentified(&shared, &mut pending).await;
                     let progress = Arc::new(AtomicU8::new(NOTHING_SENT));
@@ -60,7 +61,7 @@ pub(super) async fn run(shared: Arc<PeersShared>, listener: TcpListener) {
             },
         }
     }
-    drop(listener);
+    drop(listeners);
     connections.shutdown().await;
 }
 

@@ -141,7 +141,7 @@ impl Peers {
     /// Starts to listen, and dials no member yet. `send_event` is called from runtime tasks and
     /// while a lock is held, so it must neither block nor call back into this module.
     pub fn start(
-        listener: TcpListener,
+        listeners: Vec<TcpListener>,
         tls: Option<Arc<PeerTls>>,
         limits: PeerLimits,
         send_event: impl Fn(PeerEvent) + Send + Sync + 'static,
@@ -161,7 +161,7 @@ impl Peers {
             inbound_excess: AtomicU64::new(0),
             dropped_unknown: AtomicU64::new(0),
         });
-        let accepting = tokio::spawn(accept::run(shared.clone(), listener));
+        let accepting = tokio::spawn(accept::run(shared.clone(), listeners));
         *lock(&shared.accepting) = Some(accepting);
         Self { shared }
     }

@@ -122,7 +122,7 @@ impl TestMember {
         let driver = Arc::new(FakeDriver::default());
         *lock(&driver.hello) = hello(id, 100 + id);
         let events_to = driver.clone();
-        let peers = Peers::start(listener, tls, limits, move |event| events_to.on_event(event));
+        let peers = Peers::start(vec![listener], tls, limits, move |event| events_to.on_event(event));
         Self { id, address, driver, peers }
     }
 

@@ -23,9 +23,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use tenure_certs::authority::{self, Authority, AuthorityKey, Secrets};
-use tenure_certs::{ClientVerifier, RevocationList};
+use tenure_certs::{ClientVerifier, RevocationList, ServerVerifier};
 use tenure_machine::MemberId;
-use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -271,20 +271,29 @@ impl CertSource {
             (Self::Files(files), _) => {
                 let chain = tenure_certs::own_chain(&files.cert, &tenure_certs::read(&files.cert)?)?;
                 let key = tenure_certs::key(&files.key, &tenure_certs::read(&files.key)?)?;
-                let roots = tenure_certs::roots(&files.ca, &tenure_certs::read(&files.ca)?)?;
+                let trusted = tenure_certs::read(&files.ca)?;
+                let (roots, pinned) =
+                    (tenure_certs::roots(&files.ca, &trusted)?, tenure_certs::chain(&files.ca, &trusted)?);
                 let mut revoked = RevocationList::default();
                 if let Some(file) = &files.revoked {
                     revoked.add(file, &tenure_certs::read(file)?)?;
                 }
-                configs(roots.into(), revoked, chain, key, false)
+                configs(roots.into(), pinned, revoked, chain, key, false)
                     .map_err(|error| format!("{} cannot be used: {error}", files.cert.display()))
             }
             (Self::Secret { member, lifetime, .. }, Some(secrets)) => {
                 let unusable = |error: &dyn std::fmt::Display| format!("no certificate can be made: {error}");
                 let authority = Authority::of(secrets.first())?;
                 let (chain, key) = authority.certificate(*member, now, *lifetime).map_err(|error| unusable(&error))?;
-                configs(authority::roots(&secrets.keys()?), RevocationList::default(), vec![chain], key, true)
-                    .map_err(|error| unusable(&error))
+                configs(
+                    authority::roots(&secrets.keys()?),
+                    Vec::new(),
+                    RevocationList::default(),
+                    vec![chain],
+                    key,
+                    true,
+                )
+                .map_err(|error| unusable(&error))
             }
             (Self::Secret { file, .. }, None) => Err(format!("{} was not read", file.display())),
         }
@@ -310,6 +319,7 @@ pub(super) fn server_name_of(address: &str) -> &str {
 /// accepted too, but can only request to join.
 fn configs(
     roots: Arc<RootCertStore>,
+    pinned: Vec<CertificateDer<'static>>,
     revoked: RevocationList,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -318,7 +328,15 @@ fn configs(
     let provider = Arc::new(default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
     let verifier = if allows_anonymous { verifier.allow_unauthenticated() } else { verifier };
-    let verifier = ClientVerifier { inner: verifier.build()?, revoked };
+    let verifier = ClientVerifier { inner: verifier.build()?, pinned: pinned.clone(), revoked };
+    let of_servers =
+        ServerVerifier { inner: WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?, pinned };
+    if let Some((own, others)) = chain.split_first()
+        && let Err(Error::InvalidCertificate(reason)) = verifier.verify_client_cert(own, others, UnixTime::now())
+        && tenure_certs::is_unsupported_algorithm(&reason)
+    {
+        return Err(format!("it {}", tenure_certs::UNSUPPORTED_ALGORITHM).into());
+    }
     if let Some((own, others)) = chain.split_first()
         && let Err(Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
@@ -334,7 +352,8 @@ fn configs(
     accept.send_tls13_tickets = 0;
     let mut dial = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(of_servers))
         .with_client_auth_cert(chain, key)?;
     dial.resumption = Resumption::disabled();
     Ok(TlsConfigs { accept: Arc::new(accept), dial: Arc::new(dial) })

@@ -62,7 +62,7 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
             given.add_variables(variables.map(|(name, value)| (name, value.to_string_lossy().into_owned())))?;
         }
     }
-    let (config, notes) = to_config(&given)?;
+    let (config, notes) = to_config(&given).map_err(translate_flag_names)?;
     logging::init(&given)?;
     serve::prepare_system()?;
     notes.iter().for_each(|note| tracing::info!("{note}"));
@@ -75,16 +75,34 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
 
 /// Replaces the names of `tenure serve` flags in an error with their etcd equivalents.
 fn translate_flag_names(mut failure: Failure) -> Failure {
-    const WORDS: [(&str, &str); 7] = [
-        ("--peer-listen HOST:PORT", "--listen-peer-urls URL"),
+    const FLAGS: [(&str, &str); 17] = [
+        ("--listen", "--listen-client-urls"),
+        ("--advertise", "--advertise-client-urls"),
         ("--peer-listen", "--listen-peer-urls"),
-        ("--listen HOST:PORT", "--listen-client-urls URL"),
-        ("--listen must", "--listen-client-urls must"),
-        ("127.0.0.1:0 any free port", "port 0 any free one"),
-        ("--cluster:", "--initial-cluster:"),
-        ("--join:", "--initial-cluster-state=existing:"),
+        ("--peer-advertise", "--initial-advertise-peer-urls"),
+        ("--cluster", "--initial-cluster"),
+        ("--cluster-token", "--initial-cluster-token"),
+        ("--join", "--initial-cluster-state=existing"),
+        ("--peer-cert", "--peer-cert-file"),
+        ("--peer-key", "--peer-key-file"),
+        ("--peer-ca", "--peer-trusted-ca-file"),
+        ("--heartbeat", "--heartbeat-interval"),
+        ("--allowed-hosts", "--host-whitelist"),
+        ("--watch-progress-interval", "--watch-progress-notify-interval"),
+        ("--memory-hard-limit", "--quota-backend-bytes"),
+        ("--memory-soft-limit", "--quota-backend-bytes"),
+        ("--memory-buffer-limit", "TENURE_MEMORY_BUFFER_LIMIT"),
+        ("--cluster-secret-file", "TENURE_CLUSTER_SECRET_FILE"),
     ];
-    let translate = |text: &str| WORDS.iter().fold(text.to_owned(), |text, (ours, etcds)| text.replace(ours, etcds));
+    let is_boundary = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
+    let rename = |word: &str| match FLAGS.iter().find(|(ours, _)| *ours == word.trim_end_matches(is_boundary)) {
+        Some((ours, etcds)) => word.replace(ours, etcds),
+        None => word.to_owned(),
+    };
+    let translate = |text: &str| {
+        let text: String = text.split_inclusive(is_boundary).map(rename).collect();
+        text.replace("-urls HOST:PORT", "-urls URL").replace("127.0.0.1:0 any free port", "port 0 any free one")
+    };
     failure.hint = failure.hint.map(|hint| translate(&hint));
     failure.message = translate(&failure.message);
     failure
@@ -121,6 +139,17 @@ fn help() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_name_the_flags_of_etcd() {
+        let words = ["--listen-peer-urls=https://127.0.0.1:1", "--peer-cert-file=/c"].map(OsString::from);
+        let failure = to_config(&EtcdFlags::from_args(&words).unwrap()).map_err(translate_flag_names).unwrap_err();
+        assert!(
+            failure.message.ends_with("--peer-key-file <FILE> --peer-trusted-ca-file <FILE>"),
+            "{}",
+            failure.message
+        );
+    }
 
     #[test]
     fn etcd_mode_is_selected_by_program_name_or_subcommand() {

@@ -150,6 +150,8 @@ impl EtcdFlags {
 
     fn urls(&self, flag: &str, default: &str) -> Result<Vec<Url>, Failure> {
         let all = self.get(flag).unwrap_or(default).split(',').map(str::trim).filter(|url| !url.is_empty());
+        // OpenShift lists such a socket beside its real URL, and no client uses it.
+        let all = all.filter(|url| !(url.starts_with("unix") && url.ends_with(":0")));
         all.map(|url| Url::read(flag, url)).collect()
     }
 }
@@ -203,7 +205,8 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     let mut notes = given.warnings.clone();
     let name = given.get("name").unwrap_or("default");
     let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
-    let peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
+    let mut peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
+    peers.sort_by_key(|url| is_loopback(&url.address));
     let advertised = given.urls("advertise-client-urls", "http://localhost:2379")?;
     let own_peer = given.urls("initial-advertise-peer-urls", "http://localhost:2380")?;
     let metrics = given.urls("listen-metrics-urls", "")?;
@@ -214,20 +217,13 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     let (Some(client), Some(peer), Some(own_peer_url)) = (clients.first(), peers.first(), own_peer.first()) else {
         return Err(Failure::usage("a member needs one URL for clients and one for other members"));
     };
-    if peers.len() > 1 || own_peer.len() > 1 {
-        notes.push(format!(
-            "a member has only one URL for other members. It uses {} and {}",
-            peer.text(),
-            own_peer_url.text()
-        ));
+    if own_peer.len() > 1 {
+        notes.push(format!("a member advertises only one URL to other members: {}", own_peer_url.text()));
     }
     let cluster = members(given, name, own_peer_url, &mut notes)?;
     let http = given.urls("listen-client-http-urls", "")?;
-    let (clients_tls, peers_tls) =
-        (clients.iter().chain(&http).any(|url| url.is_tls), own_peer_url.is_tls || peer.is_tls);
-    if metrics.iter().any(|url| url.is_tls) {
-        return Err(Failure::usage("--listen-metrics-urls: metrics are only served in plain text: write http://"));
-    }
+    let clients_tls = clients.iter().chain(&http).chain(&metrics).any(|url| url.is_tls);
+    let peers_tls = own_peer_url.is_tls || peers.iter().any(|url| url.is_tls);
 
     // Plaintext from other machines is allowed on all of a member's ports or on none. So a single
     // http:// URL would let any client bypass certificate checks.
@@ -295,6 +291,9 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
             FlagSupport::Forwarded if is_unused_tls => {
                 notes.push(format!("--{name} has no effect, because the URLs have http://"));
             }
+            FlagSupport::Forwarded if name == "auto-tls" && has_any(["cert-file", "key-file"]) => {
+                notes.push("--auto-tls has no effect, because there is a certificate".to_owned());
+            }
             FlagSupport::Forwarded if !*is_switch => words.push(format!("--{name}={value}")),
             FlagSupport::Forwarded => words.extend(parse_bool(name, value)?.then(|| format!("--{name}"))),
             FlagSupport::Only(only, reason) => {
@@ -305,11 +304,16 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
             }
         }
     }
-    if clients_tls && given.get("cert-file").is_none() && !given.is_on("auto-tls", false)? {
-        return Err(Failure::usage("--listen-client-urls has https://, but a certificate is missing")
+    if clients_tls && !has_any(["cert-file", "key-file"]) && !given.is_on("auto-tls", false)? {
+        let flag = if clients.iter().chain(&http).any(|url| url.is_tls) { "client" } else { "metrics" };
+        return Err(Failure::usage(format!("--listen-{flag}-urls has https://, but a certificate is missing"))
             .hint("add --cert-file and --key-file, or --auto-tls"));
     }
-    let args = serve::parse_args(words.into_iter().map(OsString::from).collect())?;
+    let args = serve::parse_args(words.into_iter().map(OsString::from).collect()).map_err(|failure| {
+        // Leave out the usage text of `tenure serve`.
+        let reason = failure.message.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+        Failure::usage(reason.split_whitespace().collect::<Vec<_>>().join(" "))
+    })?;
     let mut config = serve::config(args)?;
     check_peer_tls(given, &config, peers_tls)?;
     // In etcd, an http:// URL is enough to allow plain text, so do not require `--insecure`.
@@ -327,7 +331,8 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     listen_more.extend(addresses(&http));
     config.as_etcd = Some(AsEtcd {
         listen_more,
-        listen_metrics: addresses(&metrics),
+        listen_metrics: metrics.into_iter().map(|url| (url.address, url.is_tls)).collect(),
+        peer_listen_more: addresses(&peers[1..]),
         advertise_more: advertised.iter().skip(1).map(Url::text).collect(),
         plain_clients: open_client.is_some(),
         plain_peers: !peers_tls && config.cluster_secret.is_none(),
