@@ -337,7 +337,7 @@ def the_copy_follows_writers_and_a_lost_connection(address):
         late = Wire().text("/empty").acl(ONLY_ANN).int(-1)
         seen = proxy.once(MULTI_READ, "/secret", lambda: client.call(SET_ACL, late))
         move.interrupt()
-        move.ends(0, "the copy equals the ZooKeeper", "ephemeral nodes (3)", "the quota of /live", "no `sasl` logins")
+        move.ends(0, "the copy equals the ZooKeeper", "ephemeral nodes (3)", "the quota of /live")
         assert seen.is_set() and "still written to" not in move.text, move.text
         wide = [line for line in move.text.splitlines() if len(line) > 80 and "127.0.0.1" not in line]
         assert all(move.directory in line for line in wide), wide

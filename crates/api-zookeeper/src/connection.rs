@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use tenure_machine::{
-    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, TreeChange, TreeWrite, Txn, ZnodeLifetime, acl_allows,
-    perms,
+    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, SUPER_SCHEME, TreeChange, TreeWrite, Txn, ZnodeLifetime,
+    acl_allows, perms,
 };
 use tenure_replica::AdmissionError;
 use tenure_runtime::audit::AuditEntry;
@@ -27,10 +27,11 @@ use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::tasks::quorum_loss::Interruption;
 use tenure_runtime::{Consistency, Context, lock};
 
-use crate::jute::Reader;
+use crate::jute::{Reader, Write as _};
 use crate::metrics::ZooKeeperMetrics;
 use crate::reads::ReadBatch;
 use crate::requests::{self, DecodedRequest, WriteKind};
+use crate::sasl::{SaslLogin, is_kerberos};
 use crate::session::{Session, renewal_of};
 use crate::socket::{CloseReason, Socket};
 use crate::{JUTE_MAX, ZooKeeperApi, balance};
@@ -73,6 +74,7 @@ pub(crate) struct ClientConnection<'a> {
     /// The current batch of reads. `None` while the driver is running it.
     reads: Option<Box<ReadBatch>>,
     identities: Arc<[Identity]>,
+    sasl: SaslLogin,
     /// The sequence number of the next write.
     writes: u64,
     /// The zxid for response headers: the client has received all events up to it.
@@ -119,7 +121,7 @@ impl<'a> ClientConnection<'a> {
         metrics.connections.add(1);
         lock(&server.balance).record_connection();
         let identities: Arc<[_]> = Arc::new([("ip".into(), peer.address.ip().to_canonical().to_string().into())]);
-        Self {
+        let mut connection = Self {
             server,
             metrics,
             socket,
@@ -139,6 +141,7 @@ impl<'a> ClientConnection<'a> {
             open_bytes: 0,
             first: 0,
             identities,
+            sasl: SaslLogin::default(),
             writes: 0,
             renewed: Instant::now(),
             must_renew: false,
@@ -147,7 +150,11 @@ impl<'a> ClientConnection<'a> {
             watch_bytes: 0,
             budget: peer.budget,
             permit: None,
+        };
+        if let Some(subject) = peer.subject {
+            connection.add_identity("x509", &subject);
         }
+        connection
     }
 
     pub(crate) async fn serve(mut self) -> Result<(), CloseReason> {
@@ -247,6 +254,7 @@ impl<'a> ClientConnection<'a> {
     /// Starts the waiting requests that the ordering rules allow.
     async fn start_requests(&mut self) -> Result<(), CloseReason> {
         while self.reads.is_some() && !self.is_closing && self.socket.unsent() < UNSENT_MAX {
+            self.require_login();
             match self.open.front().map(|open| &open.state) {
                 Some(RequestState::Reading | RequestState::Waiting(DecodedRequest::Read(_))) => {
                     return self.start_reads().await;
@@ -296,7 +304,13 @@ impl<'a> ClientConnection<'a> {
                 DecodedRequest::Read(_) => panic!("reads begin in batches"),
                 DecodedRequest::Respond(code) => RequestState::Responded(requests::code_only(code), false),
                 DecodedRequest::Refuse(code) => self.refuse(code),
-                DecodedRequest::Digest(credentials) => self.add_identity(&credentials),
+                DecodedRequest::Digest(credentials) => {
+                    let is_added =
+                        credentials.len() <= CREDENTIALS_MAX && self.add_identity("digest", &digest(&credentials));
+                    self.respond_to_login(is_added)
+                }
+                DecodedRequest::X509 => self.respond_to_login(self.has_scheme("x509")),
+                DecodedRequest::Sasl(token) => self.continue_sasl(&token),
                 DecodedRequest::Write(changes, kind) => {
                     let entry = self.audit_entry(kind.call(), "path", changes.iter().map(TreeChange::path))?;
                     requests.push((tag, Request::Write(Txn::of(self.write(changes))), entry));
@@ -327,6 +341,7 @@ impl<'a> ClientConnection<'a> {
                 }
             };
             self.sent += 1;
+            self.require_login();
         }
         self.submit(requests).await
     }
@@ -351,15 +366,68 @@ impl<'a> ClientConnection<'a> {
         RequestState::Responded(requests::code_only(code), true)
     }
 
-    fn add_identity(&mut self, credentials: &[u8]) -> RequestState {
-        let identity = ("digest".into(), digest(credentials));
+    /// Adds an identity that the client has proved. Returns false if it has too many.
+    fn add_identity(&mut self, scheme: &str, id: &str) -> bool {
+        let identity: Identity = (scheme.into(), id.into());
         if !self.identities.contains(&identity) {
-            if self.identities.len() > IDENTITIES_MAX || credentials.len() > CREDENTIALS_MAX {
-                return self.refuse(requests::AUTH_FAILED);
+            if self.identities.len() > IDENTITIES_MAX {
+                return false;
             }
-            self.identities = self.identities.iter().cloned().chain([identity]).collect();
+            let as_super = self.server.logins.super_users.contains(&identity).then(|| (SUPER_SCHEME.into(), "".into()));
+            self.identities = self.identities.iter().cloned().chain([identity]).chain(as_super).collect();
         }
-        RequestState::Responded(requests::code_only(0), false)
+        true
+    }
+
+    fn has_scheme(&self, wanted: &str) -> bool {
+        self.identities.iter().any(|(scheme, _)| **scheme == *wanted)
+    }
+
+    fn respond_to_login(&mut self, is_valid: bool) -> RequestState {
+        if is_valid {
+            RequestState::Responded(requests::code_only(0), false)
+        } else {
+            self.refuse(requests::AUTH_FAILED)
+        }
+    }
+
+    fn continue_sasl(&mut self, token: &[u8]) -> RequestState {
+        let step = match &self.server.logins.passwords {
+            _ if is_kerberos(token) => Err("Kerberos is not supported: use DIGEST-MD5 or a client certificate"),
+            Some(passwords) => self.sasl.step(token, passwords),
+            None => Err("this member has no JAAS file: see `tenure zookeeper`"),
+        };
+        match step {
+            Ok((token, user)) => {
+                if user.is_some_and(|user| !self.add_identity("sasl", &user)) {
+                    return self.refuse(requests::AUTH_FAILED);
+                }
+                let mut response = requests::code_only(0);
+                response.text(&token);
+                RequestState::Responded(response, false)
+            }
+            Err(reason) => {
+                if self.server.may_log("sasl") {
+                    tracing::warn!(client = %self.address, "a SASL login has failed: {reason}");
+                }
+                match self.server.logins.passwords {
+                    Some(_) => self.refuse(requests::AUTH_FAILED),
+                    None => RequestState::Responded(requests::code_only(requests::UNIMPLEMENTED), false),
+                }
+            }
+        }
+    }
+
+    /// Refuses the next request, unless it is a login or the client has a required identity.
+    fn require_login(&mut self) {
+        let required = &self.server.logins.required_schemes;
+        if !required.is_empty()
+            && !required.iter().any(|scheme| self.has_scheme(scheme))
+            && let Some(OpenRequest { state: RequestState::Waiting(next), .. }) = self.open.get_mut(self.sent)
+            && !matches!(next, DecodedRequest::Digest(_) | DecodedRequest::Sasl(_) | DecodedRequest::Respond(_))
+        {
+            *next = DecodedRequest::Refuse(requests::LOGIN_REQUIRED);
+        }
     }
 
     fn write(&mut self, changes: Vec<TreeChange>) -> Op {

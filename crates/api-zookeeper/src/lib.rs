@@ -24,6 +24,7 @@ pub mod jute;
 mod metrics;
 mod reads;
 pub mod requests;
+mod sasl;
 mod session;
 mod socket;
 
@@ -38,6 +39,7 @@ use futures_util::future::BoxFuture;
 use tenure_runtime::audit::{AuditEntry, OpenRecord};
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, RequestMetadata};
+use tenure_runtime::config::ZooKeeperLogins;
 use tenure_runtime::listener::{AcceptedConnection, ClientInfo, Port, Protocol};
 use tenure_runtime::{Config, Context, lock};
 use tokio::net::TcpListener;
@@ -67,6 +69,7 @@ pub struct ZooKeeperApi {
     write_max: usize,
     /// The four-letter words that the configuration allows; `None` for all.
     allowed_words: Option<Vec<String>>,
+    logins: ZooKeeperLogins,
     per_address_max: Option<NonZeroU32>,
     /// Open connections by address, if there is a limit.
     per_address: Mutex<HashMap<IpAddr, u32>>,
@@ -92,6 +95,7 @@ impl ZooKeeperApi {
             timeouts: ms(config.zookeeper_min_session_timeout)..=ms(config.zookeeper_max_session_timeout),
             write_max: if is_default { JUTE_MAX } else { config.max_request_bytes as usize },
             allowed_words: config.as_zookeeper.as_ref().and_then(|file| file.allowed_words.clone()),
+            logins: config.as_zookeeper.as_ref().map(|file| file.logins.clone()).unwrap_or_default(),
             per_address_max: config.zookeeper_max_client_connections,
             per_address: Mutex::default(),
             balance: Mutex::default(),

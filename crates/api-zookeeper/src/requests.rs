@@ -61,6 +61,7 @@ pub const NO_NODE: i32 = -101;
 pub const NO_AUTH: i32 = -102;
 pub const AUTH_FAILED: i32 = -115;
 pub(crate) const NO_WATCHER: i32 = -121;
+pub(crate) const LOGIN_REQUIRED: i32 = -124;
 
 /// The reserved xid that marks a frame as a watch event.
 const EVENT: i32 = -1;
@@ -76,6 +77,10 @@ pub(crate) enum DecodedRequest {
     Sync(Vec<u8>),
     /// An `addauth digest` request with its `user:password`.
     Digest(Vec<u8>),
+    /// An `addauth x509` request, which only checks that the client has a certificate.
+    X509,
+    /// A token of a SASL login.
+    Sasl(Vec<u8>),
     Ping,
     Close,
 }
@@ -215,6 +220,7 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
         }
         op::AUTH => match (r.int()?, r.text()?, r.bytes()?) {
             (_, "digest", credentials) => DecodedRequest::Digest(credentials.unwrap_or_default().to_vec()),
+            (_, "x509", _) => DecodedRequest::X509,
             // These schemes need no credentials: the client's address is already known.
             (_, "ip" | "world", _) => DecodedRequest::Respond(0),
             _ => DecodedRequest::Refuse(AUTH_FAILED),
@@ -249,7 +255,8 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             };
             DecodedRequest::Read(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
         }
-        // `reconfig` and `sasl`.
+        op::SASL => DecodedRequest::Sasl(r.bytes()?.unwrap_or_default().to_vec()),
+        // `reconfig`.
         _ => DecodedRequest::Respond(UNIMPLEMENTED),
     })
 }

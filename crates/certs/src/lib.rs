@@ -380,12 +380,52 @@ fn common_name(subject: &[u8]) -> Option<String> {
             }
         }
     }
-    let text = last?.value();
-    if last?.tag() == Tag::BmpString {
+    decode_text(last?)
+}
+
+fn decode_text(value: AnyRef<'_>) -> Option<String> {
+    let text = value.value();
+    if value.tag() == Tag::BmpString {
         let units: Vec<u16> = text.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
         return String::from_utf16(&units).ok();
     }
     std::str::from_utf8(text).ok().map(str::to_owned)
+}
+
+/// The subject of a certificate as Java writes it (RFC 2253), such as `CN=kafka,O=Acme`.
+pub fn distinguished_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let part = |set: &AnyRef<'_>| {
+        let attributes = elements(set.value())?.into_iter().map(|it| name_attribute(it.value()));
+        Some(attributes.collect::<Option<Vec<_>>>()?.join("+"))
+    };
+    let parts = elements(CertFields::of(certificate)?.subject)?.iter().rev().map(part).collect::<Option<Vec<_>>>()?;
+    Some(parts.join(",")).filter(|name| !name.is_empty())
+}
+
+fn name_attribute(encoded: &[u8]) -> Option<String> {
+    const KEYWORDS: [(&str, &str); 9] = [
+        ("2.5.4.3", "CN"),
+        ("2.5.4.6", "C"),
+        ("2.5.4.7", "L"),
+        ("2.5.4.8", "ST"),
+        ("2.5.4.9", "STREET"),
+        ("2.5.4.10", "O"),
+        ("2.5.4.11", "OU"),
+        ("0.9.2342.19200300.100.1.1", "UID"),
+        ("0.9.2342.19200300.100.1.25", "DC"),
+    ];
+    let mut reader = SliceReader::new(encoded).ok()?;
+    let id = reader.decode::<der::asn1::ObjectIdentifier>().ok()?.to_string();
+    let value = reader.read_slice(reader.remaining_len()).ok()?;
+    let keyword = KEYWORDS.iter().find(|(known, _)| *known == id).map(|(_, keyword)| *keyword);
+    let (Some(keyword), Some(text)) = (keyword, AnyRef::from_der(value).ok().and_then(decode_text)) else {
+        return Some(format!("{}=#{}", keyword.unwrap_or(&id), hex(value)));
+    };
+    let inner = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
+    let escape = |(at, letter): (usize, char)| {
+        (",=+<>#;\"\\".contains(letter) || !inner.contains(&at)).then_some('\\').into_iter().chain([letter])
+    };
+    Some(format!("{keyword}={}", text.char_indices().flat_map(escape).collect::<String>()))
 }
 
 /// The user that a certificate's common name identifies, as in etcd. The name reserved for members
@@ -529,6 +569,13 @@ mod tests {
         let inner = tokio_rustls::rustls::server::WebPkiClientVerifier::builder(roots.into()).build().unwrap();
         let verifier = ClientVerifier { inner, pinned, revoked: RevocationList::default() };
         assert_eq!(all.map(|it| verifier.verify_client_cert(&it, &[], UnixTime::now()).is_ok()), [true, false, false]);
+    }
+
+    #[test]
+    fn a_subject_is_written_as_in_java() {
+        let certificate = chain(Path::new("it"), &read(&fixture("p521.crt")).unwrap()).unwrap().remove(0);
+        let expected = r"1.2.840.113549.1.9.1=#1603614062,CN=\#kafka\ ,OU=a+UID=7,O=Acme\, Inc.,C=DE";
+        assert_eq!(distinguished_name(&certificate).unwrap(), expected);
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub use rules::reads::QueryContext;
 pub use rules::registry::NOT_CHECKED;
 pub use rules::registry::reads::{ProbedInstance, check_get};
 pub use rules::schedules::DueSchedule;
-pub use rules::tree::acl_allows;
+pub use rules::tree::{SUPER_SCHEME, acl_allows};
 pub use snapshot::SnapshotLoader;
 pub use snapshot_items::SnapshotItem;
 pub use state::{BEHAVIOUR, LockCounts, Machine, Memory, MemoryLevel, MemoryLimits, Position};

@@ -292,7 +292,9 @@ impl Mirror {
                 self.nodes.insert(path, entry);
                 continue;
             }
-            for unknown in entry.node.acl.iter().filter(|it| !matches!(&*it.scheme, "world" | "digest" | "ip")) {
+            for unknown in
+                entry.node.acl.iter().filter(|it| !matches!(&*it.scheme, "world" | "digest" | "ip" | "x509" | "sasl"))
+            {
                 *tree.unknown_schemes.entry(unknown.scheme.clone()).or_default() += 1;
             }
             nodes.push((path, entry.node));

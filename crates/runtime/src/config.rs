@@ -288,6 +288,8 @@ pub struct TlsSettings {
     pub own_crl: PathBuf,
     /// Callers need a certificate.
     pub client_cert_auth: bool,
+    /// `trusted_ca` only identifies callers that have a certificate, and keeps no others out.
+    pub is_certificate_optional: bool,
     /// The lowest and the highest TLS version. `None` allows all safe versions.
     pub min_version: Option<TlsVersion>,
     pub max_version: Option<TlsVersion>,
@@ -324,7 +326,7 @@ impl TlsSettings {
     /// True if callers must present a client certificate.
     pub(crate) fn needs_certificate(&self) -> bool {
         // As in etcd, configuring a trusted CA makes client certificates mandatory.
-        self.client_cert_auth || self.trusted_ca.is_some()
+        self.client_cert_auth || (self.trusted_ca.is_some() && !self.is_certificate_optional)
     }
 }
 
@@ -372,6 +374,18 @@ pub struct AsZooKeeper {
     pub plain_clients: bool,
     /// The four-letter words that clients may send. `None` allows all that are served.
     pub allowed_words: Option<Vec<String>>,
+    pub logins: ZooKeeperLogins,
+}
+
+/// How ZooKeeper clients prove the identities that ACLs name.
+#[derive(Clone, Debug, Default)]
+pub struct ZooKeeperLogins {
+    /// The passwords for SASL, by user. `None` if SASL is off.
+    pub passwords: Option<BTreeMap<String, String>>,
+    /// The identities to which no ACL applies.
+    pub super_users: Vec<tenure_machine::Identity>,
+    /// A client needs an identity of one of these schemes. If there are none, it needs none.
+    pub required_schemes: Vec<String>,
 }
 
 /// The retention policy that `--auto-compaction-mode` selects.

@@ -78,7 +78,6 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
     assert_eq!(ZooKeeperClient::connect(&clients[0]).create("/shared", b""), 0);
     assert!(clients[1..].iter().all(|address| ZooKeeperClient::connect(address).exists("/shared")));
     servers[2].await_log("member n3,");
-    servers[2].await_log("ACLs apply to the super user too");
 }
 
 #[test]

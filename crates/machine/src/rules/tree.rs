@@ -349,11 +349,16 @@ fn acl_of(requested: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntr
     let (mut acl, mut known, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
     for AclEntry { perms, scheme, id } in requested {
         let own = [(&**scheme, &**id)];
-        let proved = identities.iter().map(|(scheme, id)| (&**scheme, &**id)).filter(|(scheme, _)| *scheme != "ip");
+        let proved = identities
+            .iter()
+            .map(|(scheme, id)| (&**scheme, &**id))
+            .filter(|(scheme, _)| !["ip", SUPER_SCHEME].contains(scheme));
         let named: Vec<_> = match own[0] {
             ("auth", _) => proved.collect(),
             ("world", "anyone") => own.into(),
             ("digest", id) if id.split(':').count() == 2 => own.into(),
+            ("x509", id) if id.contains('=') => own.into(),
+            ("sasl", id) if !id.is_empty() => own.into(),
             ("ip", id) if network(id).is_some() => own.into(),
             _ => Vec::new(),
         };
@@ -394,14 +399,21 @@ fn is_in_network(address: &str, of: &str) -> bool {
     size == other && (len == 0 || (address ^ network) >> (128 - len) == 0)
 }
 
+/// No ACL applies to a client with an identity of this scheme, as in ZooKeeper.
+pub const SUPER_SCHEME: &str = "super";
+
 /// Whether a client with these identities has one of these permissions.
 pub fn acl_allows(acl: &[AclEntry], identities: &[Identity], permissions: u32) -> bool {
     let is_of = |entry: &AclEntry| match &*entry.scheme {
         "world" => true,
         "ip" => identities.iter().any(|(scheme, id)| **scheme == *"ip" && is_in_network(id, &entry.id)),
+        // ZooKeeper gives the SASL user `super` the rights of all other SASL users.
+        "sasl" if identities.iter().any(|(scheme, id)| **scheme == *"sasl" && **id == *"super") => true,
         _ => identities.iter().any(|(scheme, id)| *scheme == entry.scheme && *id == entry.id),
     };
-    acl.is_empty() || acl.iter().any(|it| it.perms & permissions != 0 && is_of(it))
+    acl.is_empty()
+        || acl.iter().any(|it| it.perms & permissions != 0 && is_of(it))
+        || identities.iter().any(|(scheme, _)| **scheme == *SUPER_SCHEME)
 }
 
 /// Refuses clients whose identities have none of these permissions.

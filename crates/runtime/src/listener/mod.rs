@@ -49,6 +49,8 @@ pub struct ClientInfo {
     pub address: SocketAddr,
     /// The common name of the client's certificate, if it presented one.
     pub(crate) certified: Option<Arc<str>>,
+    /// The whole subject of that certificate, as in RFC 2253.
+    pub subject: Option<Arc<str>>,
     /// If set, all calls on this connection are refused for this reason.
     pub rejection: Option<TlsRejection>,
     /// The connection's part of the memory budget.
@@ -213,8 +215,13 @@ async fn connection<P: Protocol>(
     usage: Arc<ConnectionUsage>,
 ) {
     let port = protocol.port();
-    let mut peer =
-        ClientInfo { address, certified: None, rejection: None, budget: port.memory_budget.connection_budget() };
+    let mut peer = ClientInfo {
+        address,
+        certified: None,
+        subject: None,
+        rejection: None,
+        budget: port.memory_budget.connection_budget(),
+    };
     configure_socket(&stream, port.config.unread_timeout);
     port.connections.add(1);
     let _open = OpenConnection(&port.connections);
@@ -225,6 +232,7 @@ async fn connection<P: Protocol>(
             // Boxed, so that the task of a connection stays small.
             match tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await {
                 Ok(Ok((opened, identity))) => {
+                    peer.subject = identity.subject();
                     (peer.certified, peer.rejection) = (identity.owner(), tls.check_client(&identity));
                     // This is the only place that sets the connection's identity, so `set` cannot
                     // fail.

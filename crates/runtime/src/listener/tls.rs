@@ -498,6 +498,11 @@ impl ListenerTls {
 }
 
 impl ClientIdentity {
+    pub(super) fn subject(&self) -> Option<Arc<str>> {
+        let Self::Certificate { chain, .. } = self else { return None };
+        tenure_certs::distinguished_name(chain.first()?).map(Into::into)
+    }
+
     /// The common name of the client's certificate.
     pub(super) fn owner(&self) -> Option<Arc<str>> {
         match self {

@@ -10,6 +10,7 @@
 //!
 //! ZooKeeper's data files cannot be used: `tenure migrate` copies the znodes.
 
+mod jaas;
 mod properties;
 mod settings;
 
@@ -68,8 +69,14 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
     let args = serve::with_defaults(&settings.flags, &flags)?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
-    config.as_zookeeper =
-        Some(AsZooKeeper { plain_clients: settings.plain_clients, allowed_words: settings.allowed_words.clone() });
+    config.as_zookeeper = Some(AsZooKeeper {
+        plain_clients: settings.plain_clients,
+        allowed_words: settings.allowed_words.clone(),
+        logins: settings.logins.clone(),
+    });
+    if let Some(tls) = config.client_tls.as_mut().filter(|tls| tls.trusted_ca.is_none()) {
+        (tls.trusted_ca, tls.is_certificate_optional) = (settings.optional_ca.clone(), true);
+    }
     // A member's data directory always contains the file `identity`. A member that joins or rejoins
     // needs no data, because it gets the znodes from the cluster.
     let is_empty = config.join.is_none() && !["identity", "peers"].iter().any(|it| config.data_dir.join(it).exists());

@@ -7,8 +7,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use tenure_replica::is_loopback;
+use tenure_runtime::config::ZooKeeperLogins;
 use tenure_server::Config;
 
+use super::jaas;
 use super::properties::{self, Properties};
 use crate::compat::may_restrict_access;
 
@@ -19,29 +21,27 @@ const REQUEST_BYTES_MAX: u64 = 32 << 20;
 const MAX_BUFFER: &str = "jute.maxbuffer";
 const WORDS_KEY: &str = "4lw.commands.whitelist";
 
-const NO_SASL: &str = "SASL and Kerberos are not supported; use client certificates or digest ACLs";
+const JAAS_KEY: &str = "java.security.auth.login.config";
 /// Security settings that are refused: the key prefixes, the values that are harmless, and the
 /// reason. Ignoring these settings would admit clients that ZooKeeper rejects, or the other way
 /// round.
-const REFUSED: [(&str, &[&str], &str); 13] = [
+const REFUSED: [(&str, &[&str], &str); 12] = [
     (
-        "requireClientAuthScheme sessionRequireClientSASLAuth quorum.auth.enableSasl quorum.auth.serverRequireSasl \
-         quorum.auth.learnerRequireSasl java.security.auth.login.config",
+        "quorum.auth.enableSasl quorum.auth.serverRequireSasl quorum.auth.learnerRequireSasl",
         &["false"],
-        NO_SASL,
+        "members do not use SASL with each other; remove this key, and pass --cluster-secret-file FILE",
     ),
     (
-        "authProvider. ssl.authProvider",
-        &["x509", "X509AuthenticationProvider", "DigestAuthenticationProvider", "IPAuthenticationProvider"],
-        "SASL and custom providers are not supported; use client certificates or digest ACLs",
+        "authProvider.",
+        &[
+            "X509AuthenticationProvider",
+            "DigestAuthenticationProvider",
+            "IPAuthenticationProvider",
+            "SASLAuthenticationProvider",
+        ],
+        "custom providers are not supported; use client certificates, SASL or digest ACLs",
     ),
-    ("enforce.auth.enabled", &["false"], "clients cannot be forced to use a scheme; require client certificates"),
-    (
-        "DigestAuthenticationProvider.superDigest SASLAuthenticationProvider.superPassword \
-         X509AuthenticationProvider.superUser superUser",
-        &[],
-        "the super user is not supported; `tenure znode delete --ignore-acl` can override an ACL",
-    ),
+    ("ssl.authProvider", &["x509"], "custom providers are not supported"),
     ("DigestAuthenticationProvider.enabled", &["true"], "digest logins cannot be turned off"),
     ("DigestAuthenticationProvider.digestAlg", &["SHA1", "SHA-1"], "digests always use SHA1"),
     ("audit.enable", &["false"], "remove this key, and pass --audit-log FILE after the name of this file"),
@@ -73,7 +73,7 @@ const HARMLESS: &str = "skipACL enableEagerACLCheck allowSaslFailedClients letAn
     ssl.ciphersuites ssl.clientAuth ssl.hostnameVerification ssl.handshakeDetectionTimeoutMillis ssl.sslProvider \
     ssl.allowReverseDnsLookup ssl.client.enable";
 /// The properties of Java itself that matter.
-const JAVA_PROPERTIES: [&str; 3] = [MAX_BUFFER, "java.security.auth.login.config", "com.sun.net.ssl.checkRevocation"];
+const JAVA_PROPERTIES: [&str; 3] = [MAX_BUFFER, JAAS_KEY, "com.sun.net.ssl.checkRevocation"];
 const NO_OBSERVERS: &str = "observers are not supported, and this member would vote";
 
 #[derive(Debug, Default)]
@@ -83,6 +83,9 @@ pub(super) struct ZooCfg {
     pub(super) plain_clients: bool,
     /// The four-letter words that clients may send; `None` for all.
     pub(super) allowed_words: Option<Vec<String>>,
+    pub(super) logins: ZooKeeperLogins,
+    /// The authorities of client certificates, if clients may also connect without one.
+    pub(super) optional_ca: Option<PathBuf>,
     /// Where ZooKeeper keeps its snapshots and its log.
     pub(super) directories: Vec<PathBuf>,
     /// The `zoo.cfg` keys that have not been translated into flags.
@@ -123,6 +126,7 @@ impl ZooCfg {
         settings.add_system_properties(jvm_flags);
         settings.keys.retain(|key, value| !value.is_empty() || key == WORDS_KEY);
         settings.check_refused()?;
+        settings.logins()?;
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
         // Use a subdirectory, because a member owns every file in its data directory.
         settings.set("data-dir", data_dir.join("tenure").display());
@@ -184,11 +188,6 @@ impl ZooCfg {
         let words = jvm_flags.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
         for (name, value) in words.filter_map(|word| word.strip_prefix("-D")?.split_once('=')) {
             match name.strip_prefix("zookeeper.") {
-                // Test harnesses set this property for every server, so only warn. Ignoring it
-                // gives no client more access.
-                Some("DigestAuthenticationProvider.superDigest") => {
-                    self.notes.push(format!("-D{name} has no effect: ACLs apply to the super user too"));
-                }
                 Some(key) => drop(properties.insert(key.to_owned(), value.to_owned())),
                 None if JAVA_PROPERTIES.contains(&name) => {
                     self.keys.insert(name.to_owned(), value.to_owned());
@@ -223,6 +222,50 @@ impl ZooCfg {
         let unsafe_key = self.keys.keys().find(|key| may_restrict_access(key) && !is_known(key));
         unsafe_key
             .map_or(Ok(()), |key| Err(format!("{key} is refused: it may restrict access, and would not be enforced")))
+    }
+
+    fn logins(&mut self) -> Result<(), String> {
+        // `check_refused` has left only the providers that are always on.
+        self.keys.retain(|key, _| !key.starts_with("authProvider."));
+        if let Some(file) = self.keys.remove(JAAS_KEY) {
+            let section = self.keys.remove("sasl.serverconfig").unwrap_or("Server".to_owned());
+            let text = std::fs::read_to_string(file.trim_start_matches('=').trim_start_matches("file:"));
+            let passwords = text.map_err(|error| error.to_string()).and_then(|text| jaas::passwords(&text, &section));
+            let mut passwords = passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
+            passwords
+                .extend(self.keys.remove("SASLAuthenticationProvider.superPassword").map(|it| ("super".into(), it)));
+            self.logins.passwords = Some(passwords);
+        }
+        for (prefix, scheme) in [
+            ("DigestAuthenticationProvider.superDigest", "digest"),
+            ("X509AuthenticationProvider.superUser", "x509"),
+            ("superUser", "sasl"),
+        ] {
+            let named = self.keys.extract_if(.., |key, _| key.starts_with(prefix));
+            self.logins.super_users.extend(named.map(|(_, id)| (scheme.into(), id.into())));
+        }
+        let without_sasl = |key: &str| Err(format!("{key} is refused: SASL needs a JAAS file in -D{JAAS_KEY}"));
+        if self.keys.remove("requireClientAuthScheme").is_some() {
+            if self.logins.passwords.is_none() {
+                return without_sasl("requireClientAuthScheme");
+            }
+            self.notes.push(
+                "requireClientAuthScheme keeps no client out, as in ZooKeeper: sessionRequireClientSASLAuth=true does"
+                    .to_owned(),
+            );
+        }
+        if self.switch("enforce.auth.enabled")? == Some(true) {
+            let schemes =
+                self.keys.remove("enforce.auth.schemes").ok_or("enforce.auth.enabled needs enforce.auth.schemes")?;
+            self.logins.required_schemes = schemes.split(',').map(|scheme| scheme.trim().to_owned()).collect();
+        }
+        if self.switch("sessionRequireClientSASLAuth")? == Some(true) {
+            if self.logins.passwords.is_none() {
+                return without_sasl("sessionRequireClientSASLAuth");
+            }
+            self.logins.required_schemes = vec!["sasl".to_owned()];
+        }
+        Ok(())
     }
 
     fn four_letter_words(&mut self) {
@@ -303,14 +346,18 @@ impl ZooCfg {
         let keys = self.pem_file("ssl.keyStore")?;
         self.flags.extend([("cert-file", keys.clone()), ("key-file", keys)]);
         self.versions_and_cipher_suites()?;
-        // A client that may use plain text needs no certificate.
-        if self.plain_clients {
-            return Ok(());
-        }
-        let client_auth = self.keys.remove("ssl.clientAuth").unwrap_or_default().to_lowercase();
-        if !matches!(&*client_auth, "none" | "want") {
-            let trusted = self.pem_file("ssl.trustStore")?;
-            self.set("trusted-ca-file", trusted);
+        match &*self.keys.remove("ssl.clientAuth").unwrap_or_default().to_lowercase() {
+            "none" => {}
+            // A client that may use plain text needs no certificate.
+            mode if mode == "want" || self.plain_clients => {
+                if self.keys.contains_key("ssl.trustStore.location") {
+                    self.optional_ca = Some(self.pem_file("ssl.trustStore")?.into());
+                }
+            }
+            _ => {
+                let trusted = self.pem_file("ssl.trustStore")?;
+                self.set("trusted-ca-file", trusted);
+            }
         }
         Ok(())
     }
@@ -532,11 +579,9 @@ mod tests {
     #[test]
     fn unsupported_and_invalid_keys_are_refused_with_the_reason() {
         for (line, expected) in [
-            ("requireClientAuthScheme=sasl", "SASL and Kerberos are not supported"),
-            ("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider", "authProvider.1 is refused"),
-            ("quorum.auth.enableSasl=true", "SASL and Kerberos are not supported"),
-            ("DigestAuthenticationProvider.superDigest=super:x", "the super user is not supported"),
-            ("zookeeper.sessionRequireClientSASLAuth=true", "SASL and Kerberos are not supported"),
+            ("requireClientAuthScheme=sasl", "SASL needs a JAAS file"),
+            ("quorum.auth.enableSasl=true", "members do not use SASL"),
+            ("zookeeper.sessionRequireClientSASLAuth=true", "sessionRequireClientSASLAuth is refused"),
             ("authProvider.1=com.example.X509AuthenticationProvider", "authProvider.1 is refused"),
             ("ssl.clientHostnameVerification=true", "ssl.clientHostnameVerification is refused"),
             ("ssl.quorum.context.supplier.class=a.B", "ssl.quorum.context.supplier.class is refused"),
@@ -566,7 +611,7 @@ mod tests {
     fn flags_are_found_in_shell_syntax() {
         let script = r#"A="${A:--Da=1}"; CLIENT_AUTH='-Db=*'; B=(-Dc=$SIZE -Dsasl=$ON) # -Dd=1"#;
         assert_eq!(flags_in_script(script), ["-Da=1", "-Db=*", "-Dsasl=$ON"]);
-        assert!(settings("clientPort=1 #comment\rrequireClientAuthScheme=sasl", "").unwrap_err().contains(NO_SASL));
+        assert!(settings("clientPort=1 #comment\rrequireClientAuthScheme=sasl", "").unwrap_err().contains("SASL"));
     }
 
     #[test]
@@ -578,10 +623,10 @@ mod tests {
             assert!(found.flags.contains(&(flag, value.to_owned())), "{flag}: {found:?}");
         }
         let notes = found.notes(&Config::default()).join("\n");
-        for note in ["ACLs apply to the super user too", "is lowered to", "no effect: initLimit, snapCount"] {
+        for note in ["is lowered to", "no effect: initLimit, snapCount"] {
             assert!(notes.contains(note), "{notes}");
         }
         let reason = settings("clientPort=1", "-Djava.security.auth.login.config=jaas.conf").unwrap_err();
-        assert!(reason.contains(NO_SASL), "{reason}");
+        assert!(reason.contains("jaas.conf: No such file"), "{reason}");
     }
 }

@@ -1,0 +1,64 @@
+//! Reads the passwords of ZooKeeper's SASL users from a JAAS file:
+//!
+//! ```text
+//! Server {
+//!   org.apache.zookeeper.server.auth.DigestLoginModule required
+//!   user_kafka="secret";
+//! };
+//! ```
+
+use std::collections::BTreeMap;
+
+use regex_lite::Regex;
+
+/// The passwords in one section, by user. An error never contains a password.
+pub(super) fn passwords(text: &str, section: &str) -> Result<BTreeMap<String, String>, String> {
+    let token = Regex::new(r#"(?s)//[^\n]*|/\*.*?\*/|("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[^\s{};="'/]+|\S)"#);
+    let token = token.expect("the pattern is valid");
+    let tokens: Vec<&str> = token.captures_iter(text).filter_map(|it| Some(it.get(1)?.as_str())).collect();
+    let start = tokens.windows(2).position(|pair| pair[0].trim_matches('"') == section && pair[1] == "{");
+    let rest = &tokens[start.ok_or_else(|| format!("it has no section `{section}`"))? + 2..];
+    let malformed =
+        || format!("the section `{section}` must have the form {{ MODULE required user_NAME=\"PASSWORD\"; }};");
+    let body = &rest[..rest.iter().position(|token| *token == "}").ok_or_else(malformed)?];
+    let mut passwords = BTreeMap::new();
+    for entry in body.split(|token| *token == ";").filter(|entry| !entry.is_empty()) {
+        let [module, _requirement, options @ ..] = entry else { return Err(malformed()) };
+        if module.contains("Krb5") {
+            return Err("Kerberos is not supported: use DigestLoginModule, or client certificates".to_owned());
+        }
+        for option in options.chunks(3) {
+            let [name, "=", value] = option else { return Err(malformed()) };
+            let Some(user) = name.trim_matches('"').strip_prefix("user_") else { continue };
+            // Java would insert a system property. The literal text must not become the password.
+            if value.contains("${") {
+                return Err(format!("the password of `{user}` names a system property: write it out"));
+            }
+            passwords.insert(user.to_owned(), unquote(value));
+        }
+    }
+    Ok(passwords)
+}
+
+fn unquote(value: &str) -> String {
+    let inner = value.strip_prefix(['"', '\'']).and_then(|it| it.strip_suffix(['"', '\''])).unwrap_or(value);
+    let mut letters = inner.chars();
+    std::iter::from_fn(|| letters.next().and_then(|it| if it == '\\' { letters.next() } else { Some(it) })).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_users_of_the_section_are_read() {
+        let text = r#"QuorumServer { M required user_peer="p"; }; Other { Krb5LoginModule required; };
+            Server { a.b.M required username="x" // user_old="o"
+              user_a-b="};\"//" /* user_gone="g" */ user_c = word; }; Open { M required user_d="${d}"; };"#;
+        let expected = [("a-b", "};\"//"), ("c", "word")].map(|(user, password)| (user.into(), password.into()));
+        assert_eq!(passwords(text, "Server"), Ok(expected.into()));
+        for (section, reason) in [("Other", "Kerberos"), ("None", "no section"), ("Open", "system property")] {
+            assert!(passwords(text, section).unwrap_err().contains(reason));
+        }
+    }
+}
