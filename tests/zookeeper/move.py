@@ -401,7 +401,7 @@ def a_write_after_the_comparison_is_reported(address):
         # The command reads the list of quotas last.
         proxy.once(GET_CHILDREN, "/zookeeper", lambda: client.set("/late", b"1"))
         with Migration(f"{proxy.address}/late") as move:
-            move.ends(CONFLICT, "lacks a later change of /late")
+            move.ends(10, "lacks a later change of /late")
 
 
 def a_second_ctrl_c_cancels(address):

@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use tenure_certs::authority::{ClusterSecret, unused_root};
 use tenure_machine::consul::{
     Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckRunner, CheckSpec, ConsulOp,
-    MEMBERS_SERVICE, SERF_CHECK,
+    MEMBERS_SERVICE, SERF_CHECK, ServiceSpec,
 };
 use tenure_machine::{Health, Kind, MemberRole, Revision, ServiceEntry};
+use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::probe_targets::{cluster_ports, is_loopback_host};
 use tenure_runtime::limits::request_budget::{Computed, RequestBudget};
 use tenure_runtime::tasks::checks::is_multi_host;
 use tenure_runtime::tasks::probes::{Probe, ProbeProtocol};
-use tenure_runtime::{Consistency, Context};
 
 use crate::api::{self, CONSUL_VERSION, ConsulError, agent_node, new_uuid};
 use crate::blocking::{QueryResult, topic};
@@ -34,8 +34,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DEREGISTER_MIN: Duration = Duration::from_secs(60);
 /// Health check fields that are accepted but ignored.
-const IGNORED: [&str; 7] =
-    ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "DisableRedirects", "H2PingUseTLS"];
+const IGNORED: [&str; 6] = ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "H2PingUseTLS"];
 
 // ---- The cluster ----
 
@@ -295,7 +294,7 @@ async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, 
 
 // ---- Changing services and checks ----
 
-async fn change(call: &Call, request: AgentOp) -> HandlerResult {
+pub(crate) async fn change(call: &Call, request: AgentOp) -> HandlerResult {
     call.write(ConsulOp::Agent { node: call.node(), request }).await?;
     Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
@@ -310,7 +309,12 @@ fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
 }
 
 pub(crate) async fn register_service(call: &Call) -> HandlerResult {
-    let mut fields = call.fields().await?;
+    let (spec, checks) = read_service(call.fields().await?)?;
+    add_service(call, spec, checks, call.params.flag("replace-existing-checks")?).await
+}
+
+/// Parses the definition of a service with its checks.
+pub(crate) fn read_service(mut fields: Fields) -> Result<(ServiceSpec, Vec<NewCheck>), ConsulError> {
     let (one, more) = (fields.object("Check")?, fields.objects("Checks")?);
     let spec = catalog_json::read_service(&mut fields, catalog_json::ServiceFormat::Agent)?;
     fields.finish(&["Token", "Namespace", "Partition"])?;
@@ -323,7 +327,7 @@ pub(crate) async fn register_service(call: &Call) -> HandlerResult {
     let given: Vec<_> = [one].into_iter().chain(more).filter(|check| !check.is_blank()).collect();
     let (count, mut checks) = (given.len(), Vec::new());
     for (number, check) in (1..).zip(given) {
-        let (mut check, result) = read_check(call, check).await?;
+        let NewCheck { spec: mut check, result, probe } = read_check(check)?;
         if check.id.is_empty() {
             let suffix = if count > 1 { format!(":{number}") } else { String::new() };
             check.id = format!("service:{}{suffix}", spec.id).into();
@@ -331,9 +335,17 @@ pub(crate) async fn register_service(call: &Call) -> HandlerResult {
         if check.name.is_empty() {
             check.name = format!("Service '{}' check", spec.name).into();
         }
-        checks.push((CheckSpec { service: spec.id.clone(), ..check }, result));
+        checks.push(NewCheck { spec: CheckSpec { service: spec.id.clone(), ..check }, result, probe });
     }
-    change(call, AgentOp::AddService { spec, checks, replaces: call.params.flag("replace-existing-checks")? }).await
+    Ok((spec, checks))
+}
+
+pub(crate) async fn add_service(call: &Call, spec: ServiceSpec, new: Vec<NewCheck>, replaces: bool) -> HandlerResult {
+    let mut checks = Vec::new();
+    for check in new {
+        checks.push(check.admit(call).await?);
+    }
+    change(call, AgentOp::AddService { spec, checks, replaces }).await
 }
 
 pub(crate) async fn deregister_service(call: &Call) -> HandlerResult {
@@ -341,7 +353,12 @@ pub(crate) async fn deregister_service(call: &Call) -> HandlerResult {
 }
 
 pub(crate) async fn register_check(call: &Call) -> HandlerResult {
-    let (mut spec, result) = read_check(call, call.fields().await?).await?;
+    change(call, AgentOp::AddCheck(read_named_check(call.fields().await?)?.admit(call).await?)).await
+}
+
+/// Parses the definition of a check that is not part of a service's definition.
+pub(crate) fn read_named_check(fields: Fields) -> Result<NewCheck, ConsulError> {
+    let NewCheck { mut spec, result, probe } = read_check(fields)?;
     if spec.name.is_empty() {
         return Err(ConsulError::bad_request("Missing check name"));
     }
@@ -349,7 +366,7 @@ pub(crate) async fn register_check(call: &Call) -> HandlerResult {
         check_name("Name", &spec.name).and_then(|()| catalog_json::check_own_id(&spec.name))?;
         spec.id = spec.name.clone();
     }
-    change(call, AgentOp::AddCheck((spec, result))).await
+    Ok(NewCheck { spec, result, probe })
 }
 
 pub(crate) async fn deregister_check(call: &Call) -> HandlerResult {
@@ -399,8 +416,29 @@ async fn maintenance(call: &Call, service: Box<str>, label: &str) -> HandlerResu
     change(call, AgentOp::Maintenance { service, reason: call.params.flag("enable")?.then_some(reason) }).await
 }
 
+/// A check that is parsed, but whose probe has no owner and no runner yet.
+pub(crate) struct NewCheck {
+    pub(crate) spec: CheckSpec,
+    result: CheckResult,
+    probe: Option<Probe>,
+}
+
+impl NewCheck {
+    /// Makes it a check of this caller. Fails if the caller may not have its target probed.
+    pub(crate) async fn admit(mut self, call: &Call) -> Result<(CheckSpec, CheckResult), ConsulError> {
+        if let Some(probe) = self.probe {
+            let caller = call.context.peer.map(|caller| caller.ip().to_canonical());
+            let user = if call.is_own() { tenure_machine::SYSTEM } else { call.context.principal.name() }.into();
+            let probe = Probe { caller, user, ..probe };
+            self.spec.runner = runner_of(call, &probe).await?;
+            catalog_json::add_detail(&mut self.spec.details, "Probe", probe.to_json());
+        }
+        Ok((self.spec, self.result))
+    }
+}
+
 /// Parses the definition of a check that an agent runs. The id and the name may be empty.
-async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
+fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
     let mut is_set = |name: &&str| !is_blank(&fields.take(name));
     if let Some(name) = ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set) {
         return Err(ConsulError::bad_request(format!(
@@ -419,9 +457,9 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
     let (ttl, after) = (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
     let deregister_after_ms = if after.is_zero() { 0 } else { millis(after.max(DEREGISTER_MIN)) };
     let result = CheckResult { output: Box::default(), ..catalog_json::read_result(&fields.text("Status")?, "")? };
-    let probe = read_probe(&mut fields, &call.context)?;
+    let probe = read_probe(&mut fields)?;
     fields.finish(&IGNORED)?;
-    let (runner, details) = match probe {
+    let (runner, details) = match &probe {
         None if !ttl.is_zero() => (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))])),
         Some(probe) if ttl.is_zero() => {
             let text = |duration| json!(duration_text(duration));
@@ -430,10 +468,7 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
                 ("Interval", text(probe.interval)),
                 ("Timeout", text(probe.timeout)),
             ];
-            (
-                runner_of(call, &probe).await?,
-                catalog_json::details(rendered.into_iter().chain([("Probe", probe.to_json())])),
-            )
+            (CheckRunner::Agent, catalog_json::details(rendered))
         }
         _ => {
             return Err(ConsulError::bad_request(
@@ -441,7 +476,7 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
             ));
         }
     };
-    Ok((CheckSpec { id, name, service, notes, runner, deregister_after_ms, details }, result))
+    Ok(NewCheck { spec: CheckSpec { id, name, service, notes, runner, deregister_after_ms, details }, result, probe })
 }
 
 /// Decides whether the leader or an agent runs a health check probe. The leader runs the probes
@@ -451,7 +486,7 @@ async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulErro
     if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.api.node.name)) {
         return Ok(CheckRunner::Agent);
     }
-    if probe.host.parse::<IpAddr>().is_ok() || is_loopback_host(&probe.host) {
+    if !call.is_own() && (probe.host.parse::<IpAddr>().is_ok() || is_loopback_host(&probe.host)) {
         let admitted = call.context.settings.probe_targets.admit(&probe.host, probe.caller);
         admitted.map_err(|reason| ConsulError::bad_request(format!("Invalid check: {reason}")))?;
     }
@@ -460,13 +495,14 @@ async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulErro
     Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
 }
 
-fn read_probe(fields: &mut Fields, caller: &Context) -> Result<Option<Probe>, ConsulError> {
+fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     let invalid = |reason: &str| ConsulError::bad_request(format!("Invalid check: {reason}"));
     let (http, tcp, grpc) = (fields.text("HTTP")?, fields.text("TCP")?, fields.text("GRPC")?);
     let (method, headers, body) = (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
     let wants_tls = fields.flag("TCPUseTLS")? | fields.flag("GRPCUseTLS")?;
     let (server_name, skips_verify) = (fields.text("TLSServerName")?.into(), fields.flag("TLSSkipVerify")?);
     let (interval, timeout) = (fields.duration("Interval")?, fields.duration("Timeout")?);
+    let follows_redirects = !fields.flag("DisableRedirects")?;
     let successes = fields.number_u16("SuccessBeforePassing")?;
     let (warns, failures) = (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
     let (url, is_http) = match (&*http, &*tcp, &*grpc) {
@@ -510,8 +546,10 @@ fn read_probe(fields: &mut Fields, caller: &Context) -> Result<Option<Probe>, Co
         timeout: if timeout.is_zero() { TIMEOUT } else { timeout.min(Duration::from_secs(60)) },
         successes,
         failures: (if warns == 0 { failures } else { warns }, failures),
-        caller: caller.peer.map(|caller| caller.ip().to_canonical()),
-        user: caller.principal.name().into(),
+        is_of_consul: true,
+        follows_redirects,
+        caller: None,
+        user: Box::default(),
     }))
 }
 
@@ -544,7 +582,7 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<S
 // ---- Internal endpoints for `tenure agent` ----
 
 /// Handles an agent's heartbeat, which keeps its catalog node alive. Returns the URLs of all
-/// members, and the ports that the agent must not probe.
+/// members, the ports that the agent must not probe, and the definitions on its node.
 pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
     let (name, address) = (fields.name("Node")?, fields.name("Address")?);
@@ -570,7 +608,9 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
         let urls: Vec<_> = machine.members().filter(|it| it.is_live()).flat_map(|it| it.clients.first()).collect();
         json!({"Members": urls, "Ports": cluster_ports(machine, Some(&source))})
     };
-    call.reply(&call.query(Consistency::Stale, read).await?)
+    let mut reply = call.query(Consistency::Stale, read).await?;
+    reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;
+    call.reply(&reply)
 }
 
 /// The checks that the agent has to run.

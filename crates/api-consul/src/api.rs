@@ -16,6 +16,7 @@ use tenure_machine::consul::{
 use tenure_machine::{Health, OpReply, Rejection, RuleErrorCode, SessionApi, Txn};
 use tenure_replica::{AdmissionError, is_loopback};
 use tenure_runtime::audit::AuditEntry;
+use tenure_runtime::config::ConsulFiles;
 use tenure_runtime::context::{ApiMetrics, ApiStatus};
 use tenure_runtime::driver::handle::{MemberStats, Renewals, RequestError, View};
 use tenure_runtime::limits::request_budget::LimitExceeded;
@@ -97,6 +98,8 @@ pub struct ConsulApi {
     pub(crate) node: NodeSpec,
     pub(crate) metrics: Arc<ConsulMetrics>,
     pub(crate) addresses: ConsulAddresses,
+    /// Set if this member runs as `consul agent`.
+    pub(crate) files: Option<ConsulFiles>,
     /// Whether this member has tried to register its node since it started, and has learned the
     /// result. Until then its state may be very stale.
     is_attached: AtomicBool,
@@ -119,7 +122,10 @@ impl ConsulApi {
         let host = reached_at.rsplit_once(':').map_or(reached_at, |(host, _)| host).trim_matches(['[', ']']);
         let id = Uuid { bytes: (u128::from(context.identity.member()) * ((1 << 64) + 1)).to_be_bytes() };
         let id = config.consul_node_id.clone().unwrap_or(id.to_string());
+        let advertised = config.as_consul.as_ref().and_then(|it| it.advertise).map(|ip| ip.to_string());
+        let host = advertised.as_deref().unwrap_or(host);
         Self {
+            files: config.as_consul.as_ref().map(|it| it.files.clone()),
             datacenter: config.consul_datacenter.to_ascii_lowercase().into(),
             max_wait: config.consul_max_wait,
             request_timeout: config.http.request_timeout,

@@ -37,6 +37,17 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// A call of the member itself, with all permissions.
+    pub(crate) fn own(api: Arc<ConsulApi>) -> Self {
+        let (context, params, name, body) =
+            (api.context.clone().into_member(), Params::of(""), String::new(), Bytes::new());
+        Self { api, context, path: "", name, params, body, agent: None, decoded: OnceLock::new(), _permit: None }
+    }
+
+    pub(crate) fn is_own(&self) -> bool {
+        self.path.is_empty()
+    }
+
     /// The node name of the agent that the caller is connected to.
     pub(crate) fn node(&self) -> Box<str> {
         self.agent.as_ref().unwrap_or(&self.api.node.name).clone()

@@ -252,6 +252,15 @@ pub(crate) fn details<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) ->
     if set.is_empty() { Box::default() } else { Value::Object(set).to_string().into() }
 }
 
+/// The detail that marks a service or a check from a configuration file. Clients never see it.
+pub(crate) const FROM_FILE: &str = "FromFile";
+
+pub(crate) fn add_detail(details: &mut Box<str>, name: &str, value: Value) {
+    let mut all: Value = details.parse().unwrap_or_default();
+    all[name] = value;
+    *details = all.to_string().into();
+}
+
 pub(crate) fn millis(duration: Duration) -> u64 {
     duration.as_nanos().div_ceil(1_000_000) as u64
 }
@@ -261,7 +270,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 /// Merges the fields that [`details`] has stored into a JSON object.
 pub(crate) fn with_details(mut rendered: Value, details: &str) -> Value {
     if let (Value::Object(rendered), Ok(Value::Object(details))) = (&mut rendered, details.parse()) {
-        rendered.extend(details);
+        rendered.extend(details.into_iter().filter(|(name, _)| name != FROM_FILE));
     }
     rendered
 }

@@ -21,6 +21,7 @@ mod blocking;
 mod call;
 mod catalog;
 mod catalog_json;
+mod definitions;
 pub mod dns;
 mod fields;
 mod filter;
@@ -41,6 +42,7 @@ use self::api::ConsulError;
 pub use self::api::{CONSUL_VERSION, NO_LEADER};
 pub use self::api::{ConsulAddresses, ConsulApi};
 use self::call::{Call, HandlerResult, Params};
+pub use self::definitions::validate_definitions;
 use std::time::Duration;
 use tenure_http::body::{Body, percent_decode, plain, read_whole};
 use tenure_http::server::{HttpApi, HttpServer};
@@ -118,6 +120,8 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "agent/self" => agent::agent_self;
     GET "agent/members" => agent::members;
     PUT "agent/force-leave/" => agent::force_leave;
+    PUT "agent/leave" => definitions::leave;
+    PUT "agent/reload" => definitions::reload;
     PUT "agent/maintenance" => agent::node_maintenance;
     GET "agent/services" => agent::services;
     PUT "agent/service/register" => agent::register_service;
@@ -138,6 +142,8 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     PUT "tenure/attach" => agent::attach;
     GET "tenure/probes" => agent::probes;
     PUT "tenure/probed/" => agent::report_probe;
+    PUT "tenure/files", BODY_MAX => definitions::put_files;
+    PUT "tenure/restore", BODY_MAX => definitions::restore;
     PUT "tenure/dns" => dns::forwarded;
 };
 

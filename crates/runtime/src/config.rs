@@ -130,6 +130,7 @@ pub struct Config {
     /// The settings of `tenure etcd`; `None` for `tenure serve`.
     pub as_etcd: Option<AsEtcd>,
     pub as_zookeeper: Option<AsZooKeeper>,
+    pub as_consul: Option<AsConsul>,
 }
 
 impl Default for Config {
@@ -191,6 +192,7 @@ impl Default for Config {
             http: HttpConfig::default(),
             as_etcd: None,
             as_zookeeper: None,
+            as_consul: None,
         }
     }
 }
@@ -362,6 +364,37 @@ pub struct AsEtcd {
     pub strict_reconfig: bool,
     /// The automatic compaction policy; `None` if only clients compact history.
     pub compaction: Option<Compaction>,
+}
+
+/// Settings that only Consul's configuration has.
+#[derive(Clone, Debug)]
+pub struct AsConsul {
+    /// The address of this member's node in the catalog.
+    pub advertise: Option<std::net::IpAddr>,
+    /// More addresses, besides [`Config::consul`] and [`Config::dns`].
+    pub http_more: Vec<String>,
+    pub dns_more: Vec<String>,
+    pub files: ConsulFiles,
+}
+
+/// The services and checks in Consul's configuration files. Clones share them.
+#[derive(Clone, Debug)]
+pub struct ConsulFiles {
+    /// An object with the lists `Services` and `Checks`, in the form of the agent API.
+    pub definitions: tokio::sync::watch::Sender<serde_json::Value>,
+    /// The flags of `consul agent`, and the function that reads the definitions with them.
+    pub flags: Vec<String>,
+    pub read: fn(&[String]) -> Result<serde_json::Value, String>,
+}
+
+impl ConsulFiles {
+    /// Reads the files again. After an error, the earlier definitions stay in force.
+    pub fn reload(&self) -> Result<(), String> {
+        let read =
+            (self.read)(&self.flags).map_err(|reason| format!("the configuration was not reloaded: {reason}"))?;
+        self.definitions.send_replace(read);
+        Ok(())
+    }
 }
 
 /// Settings from ZooKeeper's configuration file that replace [`Config::insecure`]. They control

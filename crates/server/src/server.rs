@@ -127,16 +127,16 @@ impl Server {
         let audit = open_audit(&config)?;
         let listener = advertise::listen(address, "--listen")?;
         let address = listener.local_addr().map_err(|error| StartError::Listen { address, flag: "--listen", error })?;
-        let consul_port = consul_listener(&config)?;
-        let dns_port = match &config.dns {
-            Some(address) => Some(DnsListener::bind(address).await?),
-            None => None,
-        };
+        let consul_ports = consul_listeners(&config)?;
+        let mut dns_ports = Vec::new();
+        for address in config.dns.iter().chain(config.as_consul.as_ref().map_or(&[][..], |it| &it.dns_more)) {
+            dns_ports.push(DnsListener::bind(address).await?);
+        }
         let (more, for_metrics) = as_etcd::listeners(&config)?;
         let zookeeper = zookeeper_listener(&config)?;
         let others = more.iter().chain(&for_metrics).filter_map(|listener| listener.local_addr().ok());
-        let others = others.chain(consul_port.iter().chain(&zookeeper).map(|(address, _)| *address));
-        let others = others.chain(dns_port.as_ref().map(|port| port.address));
+        let others = others.chain(consul_ports.iter().chain(&zookeeper).map(|(address, _)| *address));
+        let others = others.chain(dns_ports.first().map(|port| port.address));
         let ports = others.chain([address, advertise::resolve(&config.peer_listen)?]);
         let ports: Vec<u16> = ports.map(|address| address.port()).collect();
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
@@ -244,12 +244,12 @@ impl Server {
             all.push((http.pages(tls), listener));
         }
         let addresses = ConsulAddresses {
-            http: consul_port.as_ref().map(|(address, _)| *address),
-            dns: dns_port.as_ref().map(|port| port.address),
+            http: consul_ports.first().map(|(address, _)| *address),
+            dns: dns_ports.first().map(|port| port.address),
         };
         let consul = Arc::new(ConsulApi::new(context.clone(), &config, addresses));
         http.mount(consul.clone());
-        if let Some((address, listener)) = consul_port {
+        for (address, listener) in consul_ports {
             tracing::info!("clients of Consul connect to {address}");
             let tls = listener_tls(
                 &config,
@@ -260,11 +260,12 @@ impl Server {
             )?;
             all.push((tenure_api_consul::dedicated_server(&http, tls), listener));
         }
-        if let Some(port) = dns_port {
+        for port in dns_ports {
             tracing::info!("DNS for the domain `consul` is served on {}", port.address);
             tasks.push(tokio::spawn(port.serve(consul.clone().resolver(http.connection_budget()))));
         }
         if addresses.is_used() {
+            tasks.push(tokio::spawn(consul.clone().keep_files_registered()));
             tasks.push(tokio::spawn(consul.keep_node_registered()));
         }
         let (stop_listeners, stopped) = oneshot::channel::<()>();
@@ -429,13 +430,15 @@ fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener
     Ok(Some((listener.local_addr().unwrap_or(address), listener)))
 }
 
-/// The listener for Consul clients, if enabled.
-fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
-    let Some(address) = &config.consul else { return Ok(None) };
-    let address = advertise::resolve(address)?;
-    check_clients(config, address)?;
-    let listener = advertise::listen(address, "--consul")?;
-    Ok(Some((listener.local_addr().unwrap_or(address), listener)))
+/// The listeners for Consul clients.
+fn consul_listeners(config: &Config) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
+    let listen = |address: &String| {
+        let address = advertise::resolve(address)?;
+        check_clients(config, address)?;
+        let listener = advertise::listen(address, "--consul")?;
+        Ok((listener.local_addr().unwrap_or(address), listener))
+    };
+    config.consul.iter().chain(config.as_consul.iter().flat_map(|it| &it.http_more)).map(listen).collect()
 }
 
 fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>, StartError> {

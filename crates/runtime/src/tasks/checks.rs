@@ -29,7 +29,7 @@ use tenure_replica::is_loopback;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::probes::{Probe, ProbeOutcome};
+use super::probes::{Probe, ProbeOutcome, ProbeStep};
 use crate::Context;
 use crate::driver::handle::{Consistency, View};
 use crate::limits::probe_slots::{ProbeSlot, ProbeSlots};
@@ -43,6 +43,8 @@ const SLOT_WAIT_MIN: Duration = Duration::from_secs(5);
 /// A check that is not passing is first probed within this time, so that a new instance is listed
 /// quickly.
 const FIRST_PROBE_WITHIN: Duration = Duration::from_millis(500);
+/// The limit of Go's HTTP client, and so of Consul.
+const REDIRECTS_MAX: usize = 10;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of instances that one query reads.
 const PAGE: usize = 1_000;
@@ -110,12 +112,14 @@ struct Prober<C> {
     /// `None` if probes are turned off.
     slots: Option<Arc<ProbeSlots>>,
     report: Reporter<C>,
+    /// An agent trusts no result from before its start, because its machine may have rebooted.
+    is_of_agent: bool,
 }
 
 impl<C: Check> Scheduler<C> {
     fn new(policy: ProbePolicy, ports: Arc<ClusterPorts>, is_active: bool, report: Reporter<C>) -> Self {
         let slots = is_active.then(|| ProbeSlots::new(PROBES_MAX));
-        Self { prober: Arc::new(Prober { policy, ports, slots, report }), tasks: HashMap::new() }
+        Self { prober: Arc::new(Prober { policy, ports, slots, report, is_of_agent: false }), tasks: HashMap::new() }
     }
 
     /// Replaces the set of running health checks with the given one.
@@ -147,17 +151,23 @@ impl<C: Check> Prober<C> {
     async fn probe_regularly(&self, check: C, stored: watch::Receiver<CheckResult>) {
         let Some(probe) = check.probe() else { return };
         let user: Arc<str> = if probe.user.is_empty() { check.service() } else { &probe.user }.into();
-        let is_passing = stored.borrow().status == Health::Passing;
-        sleep(random_part(if is_passing { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) })).await;
+        let can_wait = stored.borrow().status == Health::Passing && !self.is_of_agent;
+        sleep(random_part(if can_wait { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) })).await;
         let mut streak = Streak::default();
         loop {
             let slot = self.wait_for_slot(&check, &probe, &user, &stored).await;
             let mut has_target = false;
             let probing = async {
-                let targets = check.resolve(&probe, &self.policy, &user).await?;
-                let targets = self.ports.check(&targets, probe.port, &user).await?;
-                has_target = true;
-                probe.run(&targets).await
+                let (ips, mut next) = (check.resolve(&probe, &self.policy, &user).await?, probe.clone());
+                for _ in 0..=REDIRECTS_MAX {
+                    let targets = self.ports.check(&ips, next.port, &user).await?;
+                    has_target = true;
+                    match next.run(&targets).await? {
+                        ProbeStep::Done(health) => return Ok(health),
+                        ProbeStep::Redirect(probe) => next = probe.into(),
+                    }
+                }
+                Err("HTTP: too many redirects".to_owned())
             };
             let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
             let outcome = timeout(probe.timeout, probing).await.unwrap_or_else(late);
@@ -167,7 +177,10 @@ impl<C: Check> Prober<C> {
             let result = C::evaluate(&probe, outcome, length, &stored.borrow());
             let result = result.or_else(|| not_run_result(&not_run?, &stored.borrow()));
             self.report(&check, result).await;
-            sleep(probe.interval - random_part(probe.interval.mul_f64(C::JITTER))).await;
+            tokio::select! {
+                () = sleep(probe.interval - random_part(probe.interval.mul_f64(C::JITTER))) => {}
+                Some(()) = discarded(stored.clone()), if self.is_of_agent => {}
+            }
         }
     }
 
@@ -201,6 +214,12 @@ impl<C: Check> Prober<C> {
             let _ = timeout(REPORT_TIMEOUT, (self.report)(check, result)).await;
         }
     }
+}
+
+/// Waits until the cluster discards the result of an agent's check, because the agent was away.
+async fn discarded(mut stored: watch::Receiver<CheckResult>) -> Option<()> {
+    stored.wait_for(|result| !result.output.is_empty()).await.map(drop).ok()?;
+    stored.wait_for(|result| result.output.is_empty()).await.map(drop).ok()
 }
 
 /// The result to report, if any, for a check whose probe could not run.
@@ -385,6 +404,9 @@ impl Check for ConsulCheck {
     }
 
     async fn resolve(&self, probe: &Probe, policy: &ProbePolicy, user: &Arc<str>) -> Result<Vec<IpAddr>, String> {
+        // The checks in a member's own files come from its operator.
+        let policy =
+            if *probe.user == *tenure_machine::SYSTEM && probe.caller.is_none() { &everywhere() } else { policy };
         policy.find_for(&probe.host, probe.caller, user).await
     }
 
@@ -405,9 +427,14 @@ impl Scheduler<ConsulCheck> {
     /// Creates the scheduler for an agent. Only local programs can register checks there, so they
     /// may name any target except `ports`.
     pub fn of_agent(ports: Arc<ClusterPorts>, report: Reporter<ConsulCheck>) -> Self {
-        let everywhere = ["0.0.0.0/0".to_owned(), "::/0".to_owned()];
-        Self::new(ProbePolicy::new(&everywhere).expect("these are networks"), ports, true, report)
+        let prober =
+            Prober { policy: everywhere(), ports, slots: Some(ProbeSlots::new(PROBES_MAX)), report, is_of_agent: true };
+        Self { prober: Arc::new(prober), tasks: HashMap::new() }
     }
+}
+
+fn everywhere() -> ProbePolicy {
+    ProbePolicy::new(&["0.0.0.0/0".to_owned(), "::/0".to_owned()]).expect("these are networks")
 }
 
 /// Runs the checks of this member's own node and, while it is the leader, the checks that are

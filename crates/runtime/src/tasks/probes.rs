@@ -3,10 +3,12 @@
 //!
 //! Only a number or a fixed string is reported from a response: a status, `refused`, `NOT_SERVING`.
 //! Callers that may register checks must not be able to read the responses of an internal service.
-//! Redirects are not followed, and the size of a response is limited.
+//! Only Consul's checks follow redirects, and only on the same host. The size of a response is
+//! limited.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, LazyLock};
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -21,14 +23,16 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use tonic_health::pb;
 
 use crate::call::{FRAME_HEAD, frame_message};
 use crate::limits::probe_targets::PROBE_HEADER;
+use crate::lock;
 
-/// The maximum number of bytes read from an HTTP response to find its status.
-const HEAD_BYTES_MAX: usize = 4 << 10;
+/// The maximum number of bytes read from an HTTP response to find its status or its redirect.
+const HEAD_BYTES_MAX: usize = 16 << 10;
 /// The size limit for a gRPC response's headers or trailers.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
@@ -41,6 +45,48 @@ trait ProbeStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> ProbeStream for T {}
 
+/// How one request of a probe has ended, unless it has failed.
+pub(super) enum ProbeStep {
+    Done(Health),
+    Redirect(Box<Probe>),
+}
+
+/// The certificate and the authorities of this process for Consul's checks.
+#[derive(Clone, Default)]
+pub struct CheckTls {
+    identity: Option<Arc<SingleCertAndKey>>,
+    roots: Option<Arc<RootCertStore>>,
+}
+
+static CHECK_TLS: Mutex<CheckTls> = Mutex::new(CheckTls { identity: None, roots: None });
+
+impl CheckTls {
+    /// Reads a certificate with its key, and authorities that replace those of the system. All are
+    /// PEM files. The error is a message for the operator.
+    pub fn load(pair: Option<(PathBuf, PathBuf)>, authorities: &[PathBuf]) -> Result<Self, String> {
+        let identity = pair.map(|(cert, key)| {
+            let chain = tenure_certs::own_chain(&cert, &tenure_certs::read(&cert)?)?;
+            let pair = CertifiedKey::from_der(
+                chain,
+                tenure_certs::key(&key, &tenure_certs::read(&key)?)?,
+                &default_provider(),
+            );
+            pair.map(|it| Arc::new(it.into())).map_err(|error| format!("{} cannot be used: {error}", key.display()))
+        });
+        let mut roots = RootCertStore::empty();
+        for file in authorities {
+            roots.extend(tenure_certs::roots(file, &tenure_certs::read(file)?)?.roots);
+        }
+        Ok(Self { identity: identity.transpose()?, roots: (!roots.is_empty()).then(|| roots.into()) })
+    }
+
+    /// Makes all later probes of Consul's checks use these.
+    pub fn install(self) {
+        *lock(&CHECK_TLS) = self;
+    }
+}
+
+#[derive(Clone)]
 pub enum ProbeProtocol {
     /// An HTTP probe, with the full text of the request.
     Http(String),
@@ -60,6 +106,7 @@ impl ProbeProtocol {
 }
 
 /// How a check is run. A Consul check stores this as the field `Probe` of its details.
+#[derive(Clone)]
 pub struct Probe {
     pub protocol: ProbeProtocol,
     pub host: String,
@@ -68,6 +115,9 @@ pub struct Probe {
     /// The TLS server name; if empty, `host` is used.
     pub server_name: String,
     pub skips_verify: bool,
+    /// Whether the probe uses [`CheckTls`].
+    pub is_of_consul: bool,
+    pub follows_redirects: bool,
     pub interval: Duration,
     pub timeout: Duration,
     /// How many consecutive successes make the check pass.
@@ -104,6 +154,8 @@ impl Probe {
             timeout: Duration::from_millis(check.timeout_ms()),
             successes: u16::try_from(check.success_before_passing()).ok()?,
             failures: (failures, failures),
+            is_of_consul: false,
+            follows_redirects: false,
             caller: None,
             user: user.into(),
         })
@@ -119,11 +171,12 @@ impl Probe {
             "tls": self.uses_tls, "server_name": self.server_name, "skip_verify": self.skips_verify,
             "interval_ms": self.interval.as_millis() as u64, "timeout_ms": self.timeout.as_millis() as u64,
             "successes": self.successes, "warning": self.failures.0, "critical": self.failures.1, "caller": self.caller,
-            "user": self.user,
+            "user": self.user, "redirects": self.follows_redirects,
         })
     }
 
-    pub(super) fn of_details(details: &str) -> Option<Self> {
+    /// Reads the probe from the details of a Consul check. `None` if the check has none.
+    pub fn of_details(details: &str) -> Option<Self> {
         let it = &details.parse::<Value>().ok()?["Probe"];
         let text = |name: &str| it[name].as_str().map(str::to_owned);
         let number = |name: &str| u16::try_from(it[name].as_u64()?).ok();
@@ -144,6 +197,8 @@ impl Probe {
             successes: number("successes")?,
             failures: (number("warning")?, number("critical")?),
             caller: text("caller").and_then(|caller| caller.parse().ok()),
+            is_of_consul: true,
+            follows_redirects: it["redirects"] == true,
             user: text("user")?.into(),
         })
     }
@@ -151,14 +206,72 @@ impl Probe {
     /// Probes the first of these addresses that accepts a connection. The caller has checked that
     /// they may be probed, so the host name is not resolved again. The caller also sets the
     /// timeout.
-    pub(super) async fn run(&self, addresses: &[SocketAddr]) -> ProbeOutcome {
+    pub(super) async fn run(&self, addresses: &[SocketAddr]) -> Result<ProbeStep, String> {
         let stream = TcpStream::connect(addresses).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
         let stream = if self.uses_tls { self.start_tls(stream).await? } else { Box::new(stream) };
         match &self.protocol {
-            ProbeProtocol::Http(request) => http(stream, request).await,
-            ProbeProtocol::Tcp => Ok(Health::Passing),
-            ProbeProtocol::Grpc(service) => grpc(stream, if self.uses_tls { "https" } else { "http" }, service).await,
+            ProbeProtocol::Http(request) => {
+                let head = http(stream, request, self.follows_redirects).await?;
+                match self.redirected(request, &String::from_utf8_lossy(&head)) {
+                    Some(next) => Ok(ProbeStep::Redirect(Box::new(next))),
+                    None => status_health(&head).ok_or("HTTP: the response has no status line")?.map(ProbeStep::Done),
+                }
+            }
+            ProbeProtocol::Tcp => Ok(ProbeStep::Done(Health::Passing)),
+            ProbeProtocol::Grpc(service) => {
+                let has_name = self.uses_tls && !self.server_name.is_empty();
+                let authority = if has_name { self.server_name.clone() } else { self.authority() };
+                grpc(stream, &format!("{}://{authority}", self.scheme()), service).await.map(ProbeStep::Done)
+            }
         }
+    }
+
+    pub fn scheme(&self) -> &'static str {
+        if self.uses_tls { "https" } else { "http" }
+    }
+
+    /// The target as `host:port`.
+    pub fn authority(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+
+    /// The probe that follows a redirect, if the head of a response has one to the same host.
+    fn redirected(&self, request: &str, head: &str) -> Option<Self> {
+        let keeps_method = match head.split_whitespace().nth(1).filter(|_| self.follows_redirects)? {
+            "301" | "302" | "303" => false,
+            "307" | "308" => true,
+            _ => return None,
+        };
+        let (mut request, mut next) = (HttpText::parse(request)?, self.clone());
+        let (scheme, host, path) = (self.scheme(), request.header("host")?, request.target.split('?').next()?);
+        let location = HttpText::parse(head)?.header("location")?.split('#').next()?.replace(' ', "%20");
+        let to = match location.as_bytes() {
+            [b'/', b'/', ..] => format!("{scheme}:{location}"),
+            [b'/', ..] => format!("{scheme}://{host}{location}"),
+            [b'?', ..] => format!("{scheme}://{host}{path}{location}"),
+            _ if location.split(['/', '?']).next()?.contains(':') => location,
+            _ => format!("{scheme}://{host}{}/{}", path.rsplit_once('/')?.0, location.trim_start_matches("./")),
+        };
+        let (from, to) = (host.parse::<http::uri::Authority>().ok()?, to.parse::<http::Uri>().ok()?);
+        let (new_scheme, host) = (to.scheme_str().filter(|it| ["http", "https"].contains(it))?, to.authority()?);
+        // With a `Host` header of its own, the check knows the same server under two names.
+        if (new_scheme, host) != (scheme, &from) {
+            let is_same =
+                host.host().eq_ignore_ascii_case(from.host()) || host.host().trim_matches(['[', ']']) == self.host;
+            next.uses_tls = new_scheme == "https";
+            next.port = is_same.then_some(host.port_u16().unwrap_or(if next.uses_tls { 443 } else { 80 }))?;
+        }
+        if !keeps_method && request.method != "HEAD" {
+            (request.method, request.body) = ("GET", "");
+        }
+        let HttpText { method, headers, body, .. } = request;
+        let kept = headers.iter().filter(|(name, _)| !["host", "content-length"].contains(name));
+        let kept: String = kept.flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
+        let target = to.path_and_query()?;
+        let text =
+            format!("{method} {target} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {}\r\n{kept}\r\n{body}", body.len());
+        Some(Self { protocol: ProbeProtocol::Http(text), ..next })
     }
 
     async fn start_tls(&self, stream: TcpStream) -> Result<Box<dyn ProbeStream>, &'static str> {
@@ -167,15 +280,43 @@ impl Probe {
         let builder =
             ClientConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
         let builder = builder.expect("ring has these versions");
+        let own = if self.is_of_consul { lock(&CHECK_TLS).clone() } else { CheckTls::default() };
         let builder = if self.skips_verify {
             builder.dangerous().with_custom_certificate_verifier(Arc::new(NoServerVerification))
+        } else if let Some(roots) = own.roots {
+            builder.with_root_certificates(roots)
         } else {
             builder.with_root_certificates(system_roots().await.ok_or("TLS: cannot read the trusted authorities")?)
         };
-        let mut config = builder.with_no_client_auth();
+        let mut config = match own.identity {
+            Some(identity) => builder.with_client_cert_resolver(identity),
+            None => builder.with_no_client_auth(),
+        };
         config.alpn_protocols.extend(matches!(self.protocol, ProbeProtocol::Grpc(_)).then(|| b"h2".to_vec()));
         let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
         Ok(Box::new(secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?))
+    }
+}
+
+/// The parts of an HTTP/1.1 message.
+pub struct HttpText<'a> {
+    pub method: &'a str,
+    /// The path and the query.
+    pub target: &'a str,
+    pub headers: Vec<(&'a str, &'a str)>,
+    pub body: &'a str,
+}
+
+impl<'a> HttpText<'a> {
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (head, body) = text.split_once("\r\n\r\n")?;
+        let mut words = head.split_whitespace();
+        let headers = head.lines().skip(1).filter_map(|line| line.split_once(':')).map(|it| (it.0, it.1.trim()));
+        Some(Self { method: words.next()?, target: words.next()?, headers: headers.collect(), body })
+    }
+
+    fn header(&self, wanted: &str) -> Option<&'a str> {
+        self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
     }
 }
 
@@ -198,19 +339,20 @@ fn get_request(address: &str, port: u16, path: &str) -> String {
     )
 }
 
-async fn http(mut stream: Box<dyn ProbeStream>, request: &str) -> ProbeOutcome {
+/// Returns the start of the response: its status line, and the headers of a redirect to follow.
+async fn http(mut stream: Box<dyn ProbeStream>, request: &str, follows_redirects: bool) -> Result<BytesMut, String> {
     let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
     // The mark is the first header, so that no other part of the request can hide it.
     let request = request.replacen("\r\n", &format!("\r\n{PROBE_HEADER}: 1\r\n"), 1);
     stream.write_all(request.as_bytes()).await.map_err(failed)?;
     stream.flush().await.map_err(failed)?;
     let mut head = BytesMut::with_capacity(512);
-    while !head.contains(&b'\n') {
-        if head.len() >= HEAD_BYTES_MAX || stream.read_buf(&mut head).await.map_err(failed)? == 0 {
-            return Err("HTTP: the response has no status line".to_owned());
-        }
-    }
-    status_health(&head).ok_or("HTTP: the response has no status line")?
+    let is_complete = |head: &[u8]| match head.get("HTTP/1.1 ".len()) {
+        Some(b'3') if follows_redirects => head.windows(4).any(|it| it == b"\r\n\r\n"),
+        _ => head.contains(&b'\n'),
+    };
+    while !is_complete(&head) && head.len() < HEAD_BYTES_MAX && stream.read_buf(&mut head).await.map_err(failed)? > 0 {}
+    if head.contains(&b'\n') { Ok(head) } else { Err("HTTP: the response has no status line".to_owned()) }
 }
 
 /// The health for a status line. `None` if it is not a status line.
@@ -234,13 +376,13 @@ fn failed(_: h2::Error) -> String {
     "gRPC: no response over HTTP/2".to_owned()
 }
 
-async fn grpc(stream: Box<dyn ProbeStream>, scheme: &str, service: &str) -> ProbeOutcome {
+async fn grpc(stream: Box<dyn ProbeStream>, origin: &str, service: &str) -> ProbeOutcome {
     let mut settings = h2::client::Builder::new();
     settings.enable_push(false).max_header_list_size(HEADER_BYTES_MAX);
     let (client, connection) = settings.handshake(stream).await.map_err(failed)?;
     let call = async {
         let mut client = client.ready().await.map_err(failed)?;
-        let request = http::Request::post(format!("{scheme}://health/grpc.health.v1.Health/Check"))
+        let request = http::Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())
@@ -364,12 +506,36 @@ mod tests {
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                outcome = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "https", "").await } => outcome.unwrap_err(),
+                outcome = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "https://app", "").await } => outcome.unwrap_err(),
                 () = serve => unreachable!(),
             }
         };
         assert_eq!(asked(1_000).await, "gRPC: unknown service");
         assert_eq!(asked(100_000).await, "gRPC: no response over HTTP/2");
+    }
+
+    #[test]
+    fn redirects_stay_on_the_host() {
+        let check = v1::ServiceCheck { kind: Some(Kind::Tcp(v1::TcpProbe {})), ..Default::default() };
+        let spec =
+            v1::ServiceInstance { address: "10.0.0.1".into(), port: 81, check: Some(check), ..Default::default() };
+        let probe = Probe { follows_redirects: true, ..Probe::of_instance(&spec, "").unwrap() };
+        for (status, location, expected) in [
+            (301, "c?d#e", Some("GET http://10.0.0.1:81/a/c?d ")),
+            (307, "http://app/x y", Some("POST http://10.0.0.1:81/x%20y hi")),
+            (302, "https://10.0.0.1", Some("GET https://10.0.0.1:443/ ")),
+            (302, "//10.0.0.2:81/", None),
+            (302, "ftp://app/", None),
+            (200, "/", None),
+        ] {
+            let head = format!("HTTP/1.1 {status} x\r\nLocation: {location}\r\n\r\n");
+            let next = probe.redirected("POST /a/b HTTP/1.1\r\nhost: app\r\n\r\nhi", &head).map(|next| {
+                let ProbeProtocol::Http(text) = &next.protocol else { unreachable!() };
+                let HttpText { method, target, body, .. } = HttpText::parse(text).unwrap();
+                format!("{method} {}://{}{target} {body}", next.scheme(), next.authority())
+            });
+            assert_eq!(next.as_deref(), expected);
+        }
     }
 
     #[test]

@@ -390,9 +390,14 @@ pub(crate) fn prepare_process(args: &ServeArgs) -> Result<(), Failure> {
 /// Like [`prepare_process`], but does not initialise logging.
 pub(crate) fn prepare_system() -> Result<(), Failure> {
     PLATFORM.tune_for_server();
-    let signals = [Signal::TERM, Signal::INT];
+    let signals = [Signal::TERM, Signal::INT, Signal::HUP];
     mark_handled(&signals);
-    on_signals(&signals, stop_on_signal)
+    // Tools send SIGHUP to all machines at once, to reload. The parts with files have handlers.
+    on_signals(&signals, |signal| {
+        if signal != Signal::HUP {
+            stop_on_signal(signal)
+        }
+    })
 }
 
 /// Runs the server until a signal or a fatal error stops it.
@@ -410,7 +415,7 @@ pub(crate) fn run(command: ServeCommand) -> CommandResult {
 }
 
 fn run_dev(args: &ServeArgs) -> CommandResult {
-    let data = temp_data()?;
+    let data = temp_data(&[Signal::HUP, Signal::QUIT])?;
     let mut config =
         Config { data_dir: data.path(), cluster: Vec::new(), join: None, fsync: false, ..config(args.clone())? };
     // Shut down quickly, so that a worker left running by one test does not delay the next test.
@@ -424,10 +429,10 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
     })
 }
 
-/// Creates a temporary data directory that is deleted however the member stops.
-pub(crate) fn temp_data() -> Result<TempData, Failure> {
-    let signals: Vec<Signal> =
-        crate::supervise::signals_to_catch().filter(|it| [Signal::HUP, Signal::QUIT].contains(it)).collect();
+/// Creates a temporary data directory that is deleted however the member stops. The `stopping`
+/// signals then stop it too.
+pub(crate) fn temp_data(stopping: &[Signal]) -> Result<TempData, Failure> {
+    let signals: Vec<Signal> = crate::supervise::signals_to_catch().filter(|it| stopping.contains(it)).collect();
     mark_handled(&signals);
     on_signals(&signals, stop_on_signal)?;
     TempData::create().map_err(|error| {
@@ -501,7 +506,7 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
 }
 
 /// Reports the state of this process to systemd, if `NOTIFY_SOCKET` is set (sd_notify(3)).
-fn notify_systemd(state: &str) {
+pub(crate) fn notify_systemd(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let address = PLATFORM.unix_address(&socket);
     let sent = address.and_then(|to| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &to));

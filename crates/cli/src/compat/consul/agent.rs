@@ -1,7 +1,8 @@
 //! `tenure agent`: serves Consul's API and DNS to the programs of one machine.
 //!
-//! The agent is stateless: it forwards every request to a member, together with the name of this
-//! node. It also renews the node's session, and runs the probes for the node's checks.
+//! The agent forwards every request to a member, together with the name of this node. It also
+//! renews the node's session, and runs the probes for the node's checks. Its only state is a copy
+//! of the node's services and checks, which it registers again if the cluster has removed the node.
 //!
 //! Connections, requests and responses are charged to a memory budget, as at a member. A response
 //! is read completely before it is passed on, because all clients share one connection to the
@@ -10,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +30,7 @@ use tenure_http::body::{Body, full, plain, read_whole};
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
 use tenure_runtime::advertise::{listen, resolve, source_for};
+use tenure_runtime::config::ConsulFiles;
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryBudget, MemoryUse};
 use tenure_runtime::limits::probe_targets::{ClusterPorts, NEVER_PROBED, PROBE_HEADER};
 use tenure_runtime::listener::configure_socket;
@@ -36,10 +39,11 @@ use tenure_runtime::tasks::checks::{ConsulCheck, Scheduler};
 use tenure_wire::tenure::v1::Health;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::members::{MemberPool, percent_encode};
+use super::templates::{default_address, is_private};
 use crate::commands::serve;
 use crate::common::{hostname, parse_pair};
 use crate::connection::CommonArgs;
@@ -48,6 +52,10 @@ use crate::error::{CommandResult, Failure};
 /// How often the agent renews the node's session, which lasts 20 s.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
+/// How long an agent that is asked to end tries to remove its node.
+const LEAVE_TIME: Duration = Duration::from_secs(5);
+/// The file in `--data-dir` with the copy of the node. It contains the secrets of checks.
+const COPY_FILE: &str = "tenure-node.json";
 /// The read buffer of a connection, which must hold the headers of a request.
 const CONNECTION_BYTES: usize = 32 << 10;
 /// Limits on the pause between requests, and on the duration of a request.
@@ -72,12 +80,37 @@ pub(crate) struct AgentArgs {
     /// Address at which other machines reach this one [default: its address towards the members]
     #[arg(long, env = "TENURE_AGENT_ADVERTISE", value_name = "IP")]
     pub(super) advertise: Option<IpAddr>,
-    /// Loopback address for clients of Consul
-    #[arg(long, env = "TENURE_CONSUL", default_value = "127.0.0.1:8500", value_name = "HOST:PORT")]
-    pub(super) consul: String,
-    /// Address for DNS, over UDP and TCP
-    #[arg(long, env = "TENURE_DNS", default_value = "127.0.0.1:8600", value_name = "HOST:PORT")]
-    pub(super) dns: Option<String>,
+    /// Addresses for clients of Consul, comma separated: on loopback, or on a bridge for containers
+    #[arg(
+        long,
+        env = "TENURE_CONSUL",
+        default_value = "127.0.0.1:8500",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,..."
+    )]
+    pub(super) consul: Vec<String>,
+    /// Addresses for DNS, over UDP and TCP, comma separated
+    #[arg(
+        long,
+        env = "TENURE_DNS",
+        default_value = "127.0.0.1:8600",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,..."
+    )]
+    pub(super) dns: Vec<String>,
+    /// Allow --consul on an address that other machines reach. They get the agent's permissions
+    #[arg(long, env = "TENURE_INSECURE")]
+    pub(super) insecure: bool,
+    /// Keep a copy of the services and checks here, to register them again after a restart
+    #[arg(long, env = "TENURE_AGENT_DATA_DIR", value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Remove this node and its services on SIGTERM
+    #[arg(long)]
+    pub(super) leave_on_terminate: bool,
+    #[arg(skip)]
+    pub(super) leave_on_interrupt: bool,
+    #[arg(skip)]
+    pub(super) files: Option<ConsulFiles>,
     /// Metadata of this node; repeatable
     #[arg(long, value_parser = parse_pair, value_name = "KEY=VALUE")]
     pub(super) node_meta: Vec<(String, String)>,
@@ -96,6 +129,25 @@ struct Agent {
     cluster_ports: Arc<ClusterPorts>,
     /// `Ok` once the node is registered. Until then, the reason why registration has not succeeded.
     attached: watch::Sender<Result<(), String>>,
+    args: AgentArgs,
+    name: String,
+    /// Locked during each exchange that registers or removes the node.
+    node: Mutex<NodeState>,
+    /// Signals that a client may have changed the node's services or checks.
+    changed: Notify,
+    left: Notify,
+}
+
+#[derive(Default)]
+struct NodeState {
+    address: Option<IpAddr>,
+    /// The node as a member has last described it: `Created`, `Version` and `Definitions`.
+    copy: Value,
+    /// The node's `Created`, and the definitions of the files that it has received.
+    applied_files: (Value, Value),
+    /// Why the last attempt to register services has failed, and when.
+    problem: Option<(String, Instant)>,
+    has_left: bool,
 }
 
 pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
@@ -103,63 +155,186 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
     let mut terminate = signal(SignalKind::terminate())?;
     let name = args.name.clone().unwrap_or_else(hostname);
     let members = MemberPool::new(common, &args.join, &name)?;
-    let listener =
-        resolve(&args.consul).and_then(|address| listen(address, "--consul")).map_err(serve::start_failure)?;
-    let address = listener.local_addr()?;
-    if !address.ip().is_loopback() {
-        return Err(Failure::usage(format!("--consul {address} is not a loopback address"))
-            .hint("an agent serves its own machine only; other machines run their own, or use a member"));
+    let (mut listeners, mut dns) = (Vec::new(), Vec::new());
+    for address in &args.consul {
+        let address = resolve(address).map_err(serve::start_failure)?;
+        check_exposure(address, &args)?;
+        listeners.push(listen(address, "--consul").map_err(serve::start_failure)?);
     }
-    let dns = match &args.dns {
-        Some(address) => Some(DnsListener::bind(address).await.map_err(serve::start_failure)?),
-        None => None,
-    };
-    let and_dns = dns.as_ref().map(|dns| format!(", and DNS is served on {}", dns.address)).unwrap_or_default();
-    err!("node {name}: clients of Consul connect to {address}{and_dns}");
-    let own_ports = [address.port(), dns.as_ref().map_or(0, |dns| dns.address.port())];
-    let attached = watch::Sender::new(Err("it has just started".to_owned()));
-    let agent = Arc::new(Agent { members, own_ports, cluster_ports: ClusterPorts::new(own_ports.into()), attached });
-    let resolver = agent.clone();
-    let dns = dns.map(|dns| {
-        dns.serve(Arc::new(move |question, transport| {
+    for address in &args.dns {
+        dns.push(DnsListener::bind(address).await.map_err(serve::start_failure)?);
+    }
+    let http = listeners.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
+    let dns_addresses: Vec<_> = dns.iter().map(|dns| dns.address).collect();
+    let list = |all: &[SocketAddr]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+    let and_dns =
+        if dns.is_empty() { String::new() } else { format!(", and DNS is served on {}", list(&dns_addresses)) };
+    err!("node {name}: clients of Consul connect to {}{and_dns}", list(&http));
+    let copy = args.data_dir.as_deref().map(read_copy).unwrap_or_default();
+    let memory = MemoryBudget::new(args.memory_buffer_limit as usize);
+    let agent = Arc::new(Agent {
+        members,
+        own_ports: [&http, &dns_addresses].map(|all| all.first().map_or(0, SocketAddr::port)),
+        cluster_ports: ClusterPorts::new(http.iter().chain(&dns_addresses).map(SocketAddr::port).collect()),
+        attached: watch::Sender::new(Err("it has just started".to_owned())),
+        node: Mutex::new(NodeState { address: args.advertise, copy, ..NodeState::default() }),
+        args,
+        name,
+        changed: Notify::new(),
+        left: Notify::new(),
+    });
+    for listener in listeners {
+        tokio::spawn(agent.clone().accept(listener, memory.clone()));
+    }
+    for dns in dns {
+        let resolver = agent.clone();
+        tokio::spawn(dns.serve(Arc::new(move |question, transport| {
             let (agent, number) =
                 (resolver.clone(), Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0));
             Box::pin(async move {
                 agent.members.call(Method::PUT, &format!("/v1/tenure/dns?transport={number}"), question).await.ok()
             })
-        }))
-    });
-    tokio::select! {
-        () = agent.keep_node_registered(&name, &args) => {}
-        () = agent.run_probes(&name) => {}
-        () = agent.accept(listener, MemoryBudget::new(args.memory_buffer_limit as usize)) => {}
-        Some(()) = async { dns?.await; Some(()) } => {}
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
+        })));
     }
-    // Do not deregister. The node remains until its session expires, so restarting the agent has no
-    // effect.
+    // Unless it leaves, the node remains until its session expires, so a restart has no effect.
+    let leaves = tokio::select! {
+        () = agent.keep_node_registered() => false,
+        () = agent.run_probes(&agent.name) => false,
+        // Give the client that has asked for it time to get its response.
+        () = async { agent.left.notified().await; sleep(RETRY).await } => false,
+        _ = terminate.recv() => agent.args.leave_on_terminate,
+        _ = tokio::signal::ctrl_c() => agent.args.leave_on_interrupt,
+    };
+    serve::notify_systemd("STOPPING=1");
+    if leaves && let Err(reason) = timeout(LEAVE_TIME, agent.leave()).await.unwrap_or(Err("no response".to_owned())) {
+        err!("warning: node {} has not left: {reason}", agent.name);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
+/// Refuses an address that is probably not limited to this machine and its containers.
+fn check_exposure(address: SocketAddr, args: &AgentArgs) -> Result<(), Failure> {
+    let ip = address.ip();
+    if ip.is_loopback() {
+        return Ok(());
+    }
+    let towards_members = args.join.iter().filter_map(|member| source_for(resolve(member).ok()?.ip()).ok());
+    let is_external = towards_members.chain(default_address()).chain(args.advertise).any(|own| own == ip);
+    if (is_external || !is_private(ip)) && !args.insecure {
+        return Err(Failure::usage(format!(
+            "other machines could reach {address}, and would get the agent's permissions"
+        ))
+        .hint("use a loopback address, or that of a bridge for containers. TENURE_INSECURE=true allows any"));
+    }
+    err!("warning: every program that reaches {address} has the agent's permissions");
+    Ok(())
+}
+
+fn read_copy(directory: &Path) -> Value {
+    let Ok(bytes) = std::fs::read(directory.join(COPY_FILE)) else { return Value::Null };
+    serde_json::from_slice(&bytes)
+        .inspect_err(|error| err!("warning: {COPY_FILE} is ignored: {error}"))
+        .unwrap_or_default()
+}
+
+fn write_copy(directory: &Path, copy: &Value) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    let file = tempfile::NamedTempFile::new_in(directory)?;
+    std::fs::write(&file, copy.to_string())?;
+    file.as_file().sync_all()?;
+    Ok(file.persist(directory.join(COPY_FILE)).map(drop)?)
+}
+
 impl Agent {
-    async fn keep_node_registered(&self, name: &str, args: &AgentArgs) {
-        let (mut address, mut last) = (args.advertise, None);
+    async fn keep_node_registered(&self) {
+        let (name, mut last) = (&self.name, None);
         loop {
-            let result = self.attach(name, &mut address, args).await;
+            let result = self.synchronize(&mut *self.node.lock().await).await;
+            let pause = if result.is_ok() { RENEW_EVERY } else { RETRY };
             if last.replace(result.is_ok()) != Some(result.is_ok()) {
                 match &result {
-                    Ok(()) => err!("node {name} is registered"),
+                    Ok(()) => {
+                        err!("node {name} is registered");
+                        serve::notify_systemd("READY=1");
+                    }
                     Err(reason) => err!("warning: node {name} cannot be registered, still trying: {reason}"),
                 }
             }
-            let pause = if result.is_ok() { RENEW_EVERY } else { RETRY };
             self.attached.send_if_modified(|known| known.is_err() && std::mem::replace(known, result) != *known);
-            sleep(pause).await;
+            sleep(RETRY).await;
+            let _ = timeout(pause - RETRY, self.changed.notified()).await;
         }
     }
 
-    async fn attach(&self, name: &str, address: &mut Option<IpAddr>, args: &AgentArgs) -> Result<(), String> {
+    /// Renews or registers the node, and then its services. Fails only if the node has failed.
+    async fn synchronize(&self, node: &mut NodeState) -> Result<(), String> {
+        if node.has_left {
+            return Ok(());
+        }
+        let current = self.attach(&mut node.address, &node.copy["Version"]).await?;
+        let (created, mut result) = (&current["Created"], Ok(()));
+        // Each attempt writes to the log, so do not repeat a hopeless one at every renewal.
+        let may_try = node.problem.as_ref().is_none_or(|(_, at)| at.elapsed() >= 5 * RENEW_EVERY);
+        let files = self.args.files.as_ref().map(|files| (created.clone(), files.definitions.borrow().clone()));
+        if let Some(files) = files.filter(|files| may_try && *files != node.applied_files) {
+            result =
+                self.members.json(Method::PUT, "/v1/tenure/files", &files.1).await.map(|_| node.applied_files = files);
+        }
+        if node.copy["Created"].is_null() || node.copy["Created"] == *created {
+            self.keep_copy(node, current);
+        } else if may_try {
+            match self.restore(&node.copy["Definitions"]).await {
+                Ok(()) => node.copy["Created"] = created.clone(),
+                Err(reason) => result = Err(reason),
+            }
+        }
+        if may_try {
+            if let Some(reason) =
+                result.as_ref().err().filter(|new| node.problem.as_ref().is_none_or(|old| old.0 != **new))
+            {
+                err!("warning: not all services and checks are registered, still trying: {reason}");
+            }
+            node.problem = result.err().map(|reason| (reason, Instant::now()));
+        }
+        Ok(())
+    }
+
+    /// Registers the definitions of the copy. Fails if another attempt may do better.
+    async fn restore(&self, definitions: &Value) -> Result<(), String> {
+        let request = (&Method::PUT, "/v1/tenure/restore");
+        let (head, body) =
+            self.members.send(request, Default::default(), definitions.to_string().into()).await?.into_parts();
+        let reason = String::from_utf8_lossy(&body.collect().await.unwrap_or_default().to_bytes()).into_owned();
+        match head.status.as_u16() {
+            200 => err!("node {} had been removed; its services and checks are registered again", self.name),
+            400 | 403 | 404 | 413 => err!("warning: a client must register this again: {reason}"),
+            _ => return Err(reason),
+        }
+        Ok(())
+    }
+
+    fn keep_copy(&self, node: &mut NodeState, current: Value) {
+        if current["Definitions"].is_null() {
+            return;
+        }
+        let old = std::mem::replace(&mut node.copy, current);
+        if let Some(directory) = &self.args.data_dir
+            && (old["Definitions"] != node.copy["Definitions"] || old["Version"][0] != node.copy["Created"])
+            && let Err(error) = write_copy(directory, &node.copy)
+        {
+            err!("warning: cannot write {}: {error}", directory.join(COPY_FILE).display());
+        }
+    }
+
+    async fn leave(&self) -> Result<(), String> {
+        let mut node = self.node.lock().await;
+        self.synchronize(&mut node).await?;
+        self.members.call(Method::PUT, "/v1/agent/leave", "").await.map(drop)
+    }
+
+    /// Returns a member's description of the node, which has no definitions if it is at `version`.
+    async fn attach(&self, address: &mut Option<IpAddr>, version: &Value) -> Result<Value, String> {
+        let Self { name, args, .. } = self;
         for member in args.join.iter().map(|member| strip_scheme(member)) {
             if address.is_none() {
                 let found: Option<SocketAddr> =
@@ -171,7 +346,7 @@ impl Agent {
         let meta: BTreeMap<_, _> = args.node_meta.iter().cloned().collect();
         let node = json!({
             "Node": name, "Address": address, "Meta": meta, "LeaveAfterMs": args.deregister_after.as_millis() as u64,
-            "ConsulPort": self.own_ports[0], "DnsPort": self.own_ports[1],
+            "ConsulPort": self.own_ports[0], "DnsPort": self.own_ports[1], "Version": version,
         });
         let mut cluster = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
         self.cluster_ports.update(serde_json::from_value(cluster["Ports"].take()).map_err(|error| error.to_string())?);
@@ -180,7 +355,7 @@ impl Agent {
         let is_reachable = |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
         let urls = cluster["Members"].as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);
         urls.for_each(|url| drop(self.members.add(url)));
-        Ok(())
+        Ok(cluster["Node"].take())
     }
 
     /// Watches this node's checks and runs their probes. The probes keep running while no member
@@ -231,7 +406,7 @@ impl Agent {
         checks.iter().map(read).collect()
     }
 
-    async fn accept(self: &Arc<Self>, listener: TcpListener, memory: Arc<MemoryBudget>) {
+    async fn accept(self: Arc<Self>, listener: TcpListener, memory: Arc<MemoryBudget>) {
         loop {
             let budget = memory.connection_budget();
             // Without memory, new connections wait in the kernel's queue.
@@ -266,7 +441,9 @@ impl Agent {
         budget: &Arc<ConnectionBudget>,
     ) -> Result<Response<Body>, (StatusCode, String)> {
         let failed = |reason| (StatusCode::INTERNAL_SERVER_ERROR, reason);
-        OriginCheck::default().check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
+        // Containers reach their host under these names.
+        let hosts = ["host.docker.internal", "host.containers.internal"].map(str::to_owned);
+        OriginCheck::new(&hosts).check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
         if request.headers().contains_key(PROBE_HEADER) {
             return Err((StatusCode::FORBIDDEN, NEVER_PROBED.to_owned()));
         }
@@ -284,8 +461,27 @@ impl Agent {
         let names = [HeaderName::from_static("x-consul-token"), AUTHORIZATION];
         let headers =
             names.into_iter().filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone()))).collect();
+        let action = head.uri.path().strip_prefix("/v1/agent/").filter(|_| head.method == Method::PUT);
+        let mut leaving = if action == Some("leave") { Some(self.node.lock().await) } else { None };
+        if let Some(node) = &mut leaving {
+            self.synchronize(node).await.map_err(failed)?;
+        }
         let (response, body) =
             self.members.send((&head.method, path), headers, body).await.map_err(failed)?.into_parts();
+        match (action.filter(|_| response.status == StatusCode::OK), leaving) {
+            (Some(_), Some(mut node)) => {
+                node.has_left = true;
+                self.left.notify_one();
+            }
+            (Some("reload"), _) => {
+                self.args.files.iter().try_for_each(ConsulFiles::reload).map_err(failed)?;
+                self.changed.notify_one();
+            }
+            (Some(action), _) if action.contains("register") || action.contains("maintenance") => {
+                self.changed.notify_one()
+            }
+            _ => {}
+        }
         let body = buffer(body.map_err(Into::into).boxed_unsync(), usize::MAX, budget).await;
         let outcome = if head.method.is_safe() { "" } else { "the request may have taken effect, but " };
         let body =

@@ -352,21 +352,33 @@ fn names(all: &[String]) -> String {
     }
 }
 
-/// Sends a GET request to the source Consul. Returns `null` if the resource does not exist.
-async fn get(address: &str, path: &str) -> Result<Value, Failure> {
+/// Sends a request without a body to a Consul agent, with the token of the environment.
+pub(super) async fn request(
+    method: Method,
+    address: &str,
+    path: &str,
+) -> Result<(http::response::Parts, Bytes), Failure> {
     let exchange = async {
         let stream = TokioIo::new(TcpStream::connect(address).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         tokio::spawn(connection);
         let token = std::env::var("CONSUL_HTTP_TOKEN").unwrap_or_default();
-        let request =
-            Request::get(path).header("host", address).header("x-consul-token", token).body(Empty::<Bytes>::new())?;
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", address)
+            .header("x-consul-token", token)
+            .body(Empty::<Bytes>::new())?;
         let (head, body) = sender.send_request(request).await?.into_parts();
         anyhow::Ok((head, body.collect().await?.to_bytes()))
     };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(anyhow::Error::from).flatten();
-    let (head, body) = response
-        .map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul responds at {address}: {error}")))?;
+    response.map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul responds at {address}: {error}")))
+}
+
+/// Sends a GET request to the source Consul. Returns `null` if the resource does not exist.
+async fn get(address: &str, path: &str) -> Result<Value, Failure> {
+    let (head, body) = request(Method::GET, address, path).await?;
     let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
     let is_hidden = head.headers.get("x-consul-default-acl-policy").is_some_and(|it| it == "deny")
         && std::env::var_os("CONSUL_HTTP_TOKEN").is_none_or(|token| token.is_empty());

@@ -3,6 +3,8 @@
 
 pub(crate) mod agent;
 pub(crate) mod drop_in;
+mod hcl;
 mod members;
 pub(crate) mod migrate;
+mod templates;
 mod unsupported;

@@ -39,11 +39,18 @@ impl Commit<'_> {
         if known.is_none() {
             self.create_session_for(session, &[texts::AGENT_SESSION, name].concat(), name, AGENT_TTL_MS)?;
         }
+        let returns = known.is_none() && !agent.is_member;
         let attached = node.get_or_insert(CatalogNode { created: self.at, ..CatalogNode::default() });
         (attached.agent, attached.is_attached, attached.remove_at) =
             (Some(Agent { session, ..agent.clone() }), true, None);
         self.set_node(spec, node);
         self.observe_term();
+        if returns {
+            // The machine may have rebooted. DNS would list an instance that is only a warning.
+            let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == CheckRunner::Agent);
+            let not_probed = CheckResult { status: Health::Critical, output: Box::default() };
+            own.cloned().collect::<Vec<_>>().iter().try_for_each(|check| self.report(check, &not_probed))?;
+        }
         self.set_serf_health(name, Health::Passing, texts::AGENT_ALIVE)?;
         if agent.is_member {
             let (id, name) = (MEMBERS_SERVICE.into(), MEMBERS_SERVICE.into());

@@ -1,0 +1,288 @@
+//! All services and checks of one node, as definitions: an object with the lists `Services` and
+//! `Checks`, in the form of the agent API.
+//!
+//! They come from configuration files, or from the copy that an agent keeps, so that it can
+//! register everything again after the cluster has removed its node. Both take the same path as a
+//! client's registration, with the same checks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use serde_json::{Value, json};
+use tenure_machine::consul::{AgentOp, CatalogCheck, CatalogService, CheckRunner, ServiceSpec};
+use tenure_runtime::Consistency;
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::request_budget::RequestBudget;
+use tenure_runtime::tasks::probes::{HttpText, Probe, ProbeProtocol};
+
+use crate::agent::{NewCheck, add_service, change, read_named_check, read_service};
+use crate::api::{ConsulApi, ConsulError};
+use crate::call::{Call, HandlerResult, Payload};
+use crate::catalog::removal;
+use crate::catalog_json::{self, FROM_FILE, add_detail};
+use crate::fields::Fields;
+use crate::render::{Footprint as _, collect};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+struct Definitions {
+    services: Vec<(ServiceSpec, Vec<NewCheck>)>,
+    checks: Vec<NewCheck>,
+    /// The reasons for maintenance, by service id. The empty id is the node.
+    maintenance: std::collections::BTreeMap<Box<str>, Box<str>>,
+}
+
+impl Definitions {
+    fn read(value: Value) -> Result<Self, ConsulError> {
+        let mut fields = Fields::of(value)?;
+        Ok(Self {
+            services: fields.objects("Services")?.into_iter().map(read_service).collect::<Result<_, _>>()?,
+            checks: fields.objects("Checks")?.into_iter().map(read_named_check).collect::<Result<_, _>>()?,
+            maintenance: fields.map("Maintenance")?,
+        })
+    }
+}
+
+/// Checks definitions as far as that is possible without a cluster. The error is for the operator.
+pub fn validate_definitions(definitions: Value) -> Result<(), String> {
+    Definitions::read(definitions).map(drop).map_err(|error| error.1.replace("Request decode failed: ", ""))
+}
+
+/// What is registered on a node.
+struct Registered {
+    /// The revision that created the node. It changes if the node is removed and returns.
+    created: u64,
+    services: Vec<Arc<CatalogService>>,
+    checks: Vec<Arc<CatalogCheck>>,
+}
+
+async fn registered(call: &Call, name: Box<str>) -> Result<Registered, ConsulError> {
+    let is_own = call.is_own();
+    let read = move |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
+        // Checks contain secrets.
+        machine.may_write_node(*principal, &name)?;
+        let node = machine.catalog_node(&name).filter(|node| is_own || !node.is_member());
+        Ok(Registered {
+            created: node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered"))?.created.0,
+            services: collect(machine.on_node::<CatalogService>(&name), budget, |_| true)?,
+            checks: collect(machine.on_node::<CatalogCheck>(&name), budget, |_| true)?,
+        })
+    };
+    Ok(call.expensive_query(Consistency::Linearizable, read).await?.0)
+}
+
+/// The first error among independent changes. One bad definition must not hold up the others.
+#[derive(Default)]
+struct Outcome(Option<ConsulError>);
+
+impl Outcome {
+    fn add(&mut self, id: &str, result: HandlerResult) {
+        if let Err(ConsulError(status, reason)) = result {
+            self.0.get_or_insert(ConsulError(status, format!("{id}: {reason}")));
+        }
+    }
+
+    async fn add_check(&mut self, call: &Call, check: NewCheck) {
+        let id = check.spec.id.clone();
+        self.add(&id, async { change(call, AgentOp::AddCheck(check.admit(call).await?)).await }.await);
+    }
+
+    fn finish(self, call: &Call) -> HandlerResult {
+        self.0.map_or_else(|| Ok(call.respond(Payload::empty(StatusCode::OK))), Err)
+    }
+}
+
+// ---- Configuration files ----
+
+pub(crate) async fn put_files(call: &Call) -> HandlerResult {
+    apply_files(call, call.decode(Definitions::read).await?).await
+}
+
+/// Registers what the files define, and removes what only earlier files defined.
+async fn apply_files(call: &Call, Definitions { mut services, checks, .. }: Definitions) -> HandlerResult {
+    let (before, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
+    // A service must not be listed before its checks exist.
+    let mut others = Vec::new();
+    for check in checks {
+        services.iter_mut().find(|it| it.0.id == check.spec.service).map_or(&mut others, |it| &mut it.1).push(check);
+    }
+    let (mut service_ids, mut check_ids) = (BTreeSet::new(), BTreeSet::new());
+    for check in services.iter_mut().flat_map(|(_, checks)| checks).chain(&mut others) {
+        add_detail(&mut check.spec.details, FROM_FILE, json!(true));
+        check_ids.insert(check.spec.id.clone());
+    }
+    for check in others {
+        outcome.add_check(call, check).await;
+    }
+    for (mut spec, checks) in services {
+        add_detail(&mut spec.details, FROM_FILE, json!(true));
+        service_ids.insert(spec.id.clone());
+        outcome.add(&spec.id.clone(), add_service(call, spec, checks, false).await);
+    }
+    let mut removed = BTreeSet::new();
+    for ServiceSpec { id, details, .. } in before.services.iter().map(|service| &service.spec) {
+        if is_from_file(details) && !service_ids.contains(id) {
+            outcome.add(id, change(call, AgentOp::RemoveService(id.clone())).await);
+            removed.insert(id);
+        }
+    }
+    for spec in before.checks.iter().map(|check| &check.spec) {
+        if is_from_file(&spec.details) && !check_ids.contains(&spec.id) && !removed.contains(&spec.service) {
+            outcome.add(&spec.id, change(call, AgentOp::RemoveCheck(spec.id.clone())).await);
+        }
+    }
+    outcome.finish(call)
+}
+
+fn is_from_file(details: &str) -> bool {
+    details.parse::<Value>().is_ok_and(|details| details[FROM_FILE] == true)
+}
+
+impl ConsulApi {
+    /// Keeps the services and checks of this member's files registered, until the server ends.
+    pub async fn keep_files_registered(self: Arc<Self>) {
+        let Some(mut definitions) = self.files.as_ref().map(|files| files.definitions.subscribe()) else { return };
+        let (call, mut logged) = (Call::own(self), String::new());
+        loop {
+            let current = definitions.borrow_and_update().clone();
+            match async { apply_files(&call, Definitions::read(current)?).await }.await.map(drop) {
+                // `call` keeps the sender alive.
+                Ok(()) => drop(definitions.changed().await),
+                Err(ConsulError(_, reason)) => {
+                    if std::mem::replace(&mut logged, reason) != logged {
+                        tracing::warn!("the services and checks of the files are not all registered yet: {logged}");
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+}
+
+/// Fails unless the caller may control this member, which must run as `consul agent`.
+async fn files_of_member(call: &Call) -> Result<&tenure_runtime::config::ConsulFiles, ConsulError> {
+    if !call.query(Consistency::Linearizable, |view| view.machine.can_read_all_metrics(view.principal)).await? {
+        return Err(ConsulError::denied("this needs the permission to manage members"));
+    }
+    let refusal = || ConsulError::bad_request("this member was not started as `consul agent`; SIGTERM stops it");
+    call.api.files.as_ref().ok_or_else(refusal)
+}
+
+pub(crate) async fn reload(call: &Call) -> HandlerResult {
+    // An agent reads its own files, and only asks for the caller's permission.
+    match call.agent {
+        Some(_) => drop(registered(call, call.node()).await?),
+        None => files_of_member(call).await?.reload().map_err(ConsulError::internal)?,
+    }
+    Outcome::default().finish(call)
+}
+
+/// Removes the node of an agent, which then ends. A member only withdraws the services of its
+/// files and stops: it keeps its vote, and the services that clients have registered through it.
+pub(crate) async fn leave(call: &Call) -> HandlerResult {
+    if call.agent.is_some() {
+        call.write(removal(call.node(), Box::default(), Box::default())).await?;
+        return Outcome::default().finish(call);
+    }
+    files_of_member(call).await?;
+    let response = apply_files(&Call::own(call.api.clone()), Definitions::read(Value::Null)?).await?;
+    tracing::info!("a client has asked this member to leave");
+    rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
+        .map_err(ConsulError::internal)?;
+    Ok(response)
+}
+
+// ---- The copy that an agent keeps ----
+
+/// Describes a node for its agent. `Definitions` is left out if the agent has this `Version`.
+pub(crate) async fn export(call: &Call, name: Box<str>, known: Value) -> Result<Value, ConsulError> {
+    let Registered { created, services, checks } = registered(call, name).await?;
+    let newest =
+        services.iter().map(|it| it.modified.0).chain(checks.iter().map(|it| it.modified.0.max(it.token.0))).max();
+    let version = json!([created, newest, services.len(), checks.len()]);
+    if version == known {
+        return Ok(json!({"Created": created}));
+    }
+    let render = move |budget: &mut RequestBudget| {
+        services.iter().try_for_each(|it| it.charge(budget))?;
+        checks.iter().try_for_each(|it| it.charge(budget))?;
+        let maintenance = checks.iter().filter(|it| it.is_maintenance()).map(|it| (&*it.spec.service, &*it.spec.notes));
+        let services = services.iter().filter(|it| !is_from_file(&it.spec.details)).map(|service| {
+            let mut definition = catalog_json::agent_service(service);
+            definition["Name"] = definition["Service"].take();
+            definition
+        });
+        let checks = checks.iter().filter(|it| !is_from_file(&it.spec.details)).filter_map(|it| check_definition(it));
+        let definitions = json!({"Services": Value::from_iter(services), "Checks": Value::from_iter(checks), "Maintenance": Value::from_iter(maintenance)});
+        Ok::<_, ConsulError>(json!({"Created": created, "Version": version, "Definitions": definitions}))
+    };
+    Ok(call.context.compute(render).await?.0)
+}
+
+/// The definition that registers a check again. `None` if no agent runs the check.
+fn check_definition(CatalogCheck { spec, .. }: &CatalogCheck) -> Option<Value> {
+    let mut it = match spec.runner {
+        CheckRunner::Ttl(ms) => json!({"TTL": format!("{ms}ms")}),
+        CheckRunner::Agent => probe_definition(&Probe::of_details(&spec.details)?)?,
+        CheckRunner::Leader | CheckRunner::External => return None,
+    };
+    let after = format!("{}ms", spec.deregister_after_ms);
+    for (field, text) in [
+        ("ID", &*spec.id),
+        ("Name", &spec.name),
+        ("ServiceID", &spec.service),
+        ("Notes", &spec.notes),
+        ("DeregisterCriticalServiceAfter", &after),
+    ] {
+        it[field] = json!(text);
+    }
+    Some(it)
+}
+
+fn probe_definition(probe: &Probe) -> Option<Value> {
+    let mut it = json!({
+        "Interval": format!("{}ms", probe.interval.as_millis()), "Timeout": format!("{}ms", probe.timeout.as_millis()),
+        "TCPUseTLS": probe.uses_tls, "TLSServerName": probe.server_name, "TLSSkipVerify": probe.skips_verify,
+        "SuccessBeforePassing": probe.successes, "FailuresBeforeWarning": probe.failures.0,
+        "FailuresBeforeCritical": probe.failures.1, "DisableRedirects": !probe.follows_redirects,
+    });
+    match &probe.protocol {
+        ProbeProtocol::Tcp => it["TCP"] = json!(probe.authority()),
+        ProbeProtocol::Grpc(service) => it["GRPC"] = json!(format!("{}/{service}", probe.authority())),
+        ProbeProtocol::Http(request) => {
+            let HttpText { method, target, headers, body } = HttpText::parse(request)?;
+            it["HTTP"] = json!(format!("{}://{}{target}", probe.scheme(), probe.authority()));
+            (it["Method"], it["Body"]) = (json!(method), json!(body));
+            for same in headers.chunk_by(|one, next| one.0 == next.0) {
+                it["Header"][same[0].0] = same.iter().map(|(_, value)| *value).collect();
+            }
+        }
+    }
+    Some(it)
+}
+
+/// Registers what an agent has kept, unless a client has registered it again meanwhile.
+pub(crate) async fn restore(call: &Call) -> HandlerResult {
+    let Definitions { services, mut checks, mut maintenance } = call.decode(Definitions::read).await?;
+    let (now, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
+    let exists = |id: &str| id.is_empty() || now.services.iter().any(|it| *it.spec.id == *id);
+    let maintain = |(service, reason)| change(call, AgentOp::Maintenance { service, reason: Some(reason) });
+    checks.retain(|check| now.checks.iter().all(|it| it.spec.id != check.spec.id));
+    // Begin with what keeps services out of the lists.
+    for entry in maintenance.clone().into_iter().filter(|(id, _)| exists(id)) {
+        outcome.add("maintenance", maintain(entry).await);
+    }
+    for check in checks.extract_if(.., |check| exists(&check.spec.service)).collect::<Vec<_>>() {
+        outcome.add_check(call, check).await;
+    }
+    for (spec, _) in services.into_iter().filter(|(spec, _)| !exists(&spec.id)) {
+        let (id, own) = (spec.id.clone(), checks.extract_if(.., |check| check.spec.service == spec.id).collect());
+        outcome.add(&id, add_service(call, spec, own, false).await);
+        if let Some(entry) = maintenance.remove_entry(&id) {
+            outcome.add(&id, maintain(entry).await);
+        }
+    }
+    outcome.finish(call)
+}
