@@ -157,6 +157,8 @@ pub enum RejoinResponse {
     Granted(Join),
     /// The cluster knows the name. Repeat the request; the text explains the delay.
     Wait(String),
+    /// Like `Wait`, with the name and the peer address of the leader, which the flags may lack.
+    Redirect(String, String),
     /// The member with that name is connected, or its connections have not timed out yet.
     Connected,
     /// A person is needed.
@@ -210,6 +212,10 @@ impl RejoinResponse {
             Self::Refused(reason) => put_text(4, reason),
             Self::NeverStarted => out.push(5),
             Self::Unknown => out.push(6),
+            Self::Redirect(name, address) => {
+                put_text(7, name);
+                address.put(&mut out);
+            }
         }
         out
     }
@@ -223,6 +229,7 @@ impl RejoinResponse {
             4 => Field::take(from).map(Self::Refused),
             5 => Some(Self::NeverStarted),
             6 => Some(Self::Unknown),
+            7 => Some(Self::Redirect(Field::take(from)?, Field::take(from)?)),
             _ => None,
         }
     }
@@ -614,6 +621,7 @@ mod tests {
         for (response, mut bytes) in [
             (RejoinResponse::Granted(join), &b"\x01\x03ssssssssssssssss\x01\x04\x01n\x03h:1"[..]),
             (RejoinResponse::Wait("w".to_owned()), b"\x02\x01w"),
+            (RejoinResponse::Redirect("n".to_owned(), "h".to_owned()), b"\x07\x01n\x01h"),
             (RejoinResponse::Connected, b"\x03"),
             (RejoinResponse::Refused("r".to_owned()), b"\x04\x01r"),
             (RejoinResponse::NeverStarted, b"\x05"),

@@ -5,11 +5,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use tenure_machine::{Kind, NameSet, NamespaceId};
 use tokio::time::Instant;
 
 use crate::Context;
-use crate::call::Status;
-use crate::driver::handle::{Consistency, RequestError};
+use crate::call::{Code, Status};
+use crate::driver::handle::{Consistency, RequestError, View};
 
 /// How often to check whether the snapshot file has been written.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -20,7 +21,15 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// `failed` converts an error of the driver to the status of the caller's API.
 pub async fn take_snapshot(context: &Context, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
     let wanted = context.request_snapshot().await.map_err(failed)?;
-    open(context, wanted, failed).await
+    let opened = open(context, wanted, failed).await?;
+    // The caller may have been admitted by a state from before access control was turned on.
+    let authorize = |view: &View<'_>| {
+        view.machine.may_read(view.principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b"")).is_ok()
+    };
+    match context.query(Consistency::Stale, authorize).await.map_err(failed)? {
+        true => Ok(opened),
+        false => Err(Status::new(Code::PermissionDenied, "this needs the permission to read backups")),
+    }
 }
 
 /// Waits for a snapshot at or above the index `wanted`, and opens it. The open file stays readable

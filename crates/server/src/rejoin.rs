@@ -1,6 +1,6 @@
 //! Gets a member that has lost its data back into its cluster.
 //!
-//! It asks all members that it knows for a new id, and `replica/member/rejoin.rs` decides. Until a
+//! It asks all members that it knows for a new id, and `Member::handle_rejoin` decides. Until a
 //! majority has agreed, nothing in the data directory changes and no port is open, so clients use
 //! other members. Then the old files move into a subdirectory, and the member starts as if it had
 //! been given a join token.
@@ -120,7 +120,7 @@ impl Rejoin {
 
     /// If the data directory is empty although the cluster knows an earlier one, rejoins: puts a
     /// join token into `config`.
-    pub(crate) async fn run_if_wiped(self, config: &mut Config) -> Result<(), StartError> {
+    pub(crate) async fn run_if_wiped(mut self, config: &mut Config) -> Result<(), StartError> {
         if config.data_dir.exists() && !is_unused(&mut FsDisk::open(&config.data_dir, config.fsync)?) {
             return Ok(());
         }
@@ -140,8 +140,8 @@ impl Rejoin {
         self.accept(config, grant)
     }
 
-    /// Rejoins, because the data directory is unusable for the reason `cause`: clears the directory,
-    /// and puts a join token into `config`. Without a majority, it waits as long as any member does.
+    /// Rejoins, because the data directory is unusable for the reason `cause`: clears it, and puts
+    /// a join token into `config`. Without a majority, it waits as long as any member does.
     pub(crate) async fn run(mut self, config: &mut Config, loss: DataLoss, cause: &str) -> Result<(), StartError> {
         tracing::warn!("{cause}. Asking the other members to let this one rejoin");
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
@@ -190,7 +190,7 @@ impl Rejoin {
     /// Repeats the request until it is decided. Returns `None` if the member has never started, or
     /// if it `may_be_new` and no other member knows it.
     async fn await_grant(
-        &self,
+        &mut self,
         cause: &str,
         may_be_new: bool,
     ) -> Result<Option<(Join, ClientRestrictions)>, StartError> {
@@ -226,15 +226,15 @@ impl Rejoin {
         }
     }
 
-    async fn request_all(&self) -> Verdict {
+    async fn request_all(&mut self) -> Verdict {
         let mut responses = FuturesUnordered::new();
-        for (address, name) in &self.peers {
-            responses
-                .push(async move { (name, address, self.credentials.request_rejoin(address, &self.request).await) });
+        let (credentials, request) = (&self.credentials, &self.request);
+        for (address, name) in self.peers.clone() {
+            responses.push(async move { (credentials.request_rejoin(&address, request).await, name, address) });
         }
         let (mut verdict, mut is_known, mut untrusted, mut reasons) = (None, false, 0, Vec::new());
         // A refusal does not end the round, because each member raises its own alarm.
-        while let Some((name, address, response)) = responses.next().await {
+        while let Some((response, name, address)) = responses.next().await {
             let mut explain = |reason: &str| reasons.push(format!("{name} at {address}: {reason}"));
             match response {
                 Ok((RejoinResponse::Granted(join), restrictions)) => return Verdict::Granted(join, restrictions),
@@ -247,6 +247,11 @@ impl Rejoin {
                 Ok((RejoinResponse::Wait(reason), _)) => {
                     is_known = true;
                     explain(&reason);
+                }
+                Ok((RejoinResponse::Redirect(leader, address), _)) => {
+                    is_known = true;
+                    explain(&format!("it follows {leader}"));
+                    self.peers.insert(address, leader);
                 }
                 Err(error) => {
                     untrusted += usize::from(error.is_untrusted);

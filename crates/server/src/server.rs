@@ -178,8 +178,8 @@ impl Server {
                 config.data_dir.display()
             )));
         }
-        // A copy has data but no secret, although it has never used plain text.
-        let is_migrating = is_migrating && member.copy_revision().is_none();
+        // These directories lack a secret, although they have never been part of a cluster.
+        let is_migrating = is_migrating && !member.is_empty() && member.copy_revision().is_none();
         let trust = trust.resolve(&config, own_id, is_alone, is_migrating)?;
         let is_secure = !matches!(trust, PeerSecurity::Plain);
         let (ready, is_ready) = oneshot::channel();

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::common::{free_address, json, ok, tenure, wait_for};
+use crate::common::{free_address, http, json, ok, tenure, wait_for};
 use crate::members::{Member, secret_in, stable_three, wait_for_roles};
 
 const VALUE: &str = "a-value-that-must-survive";
@@ -156,7 +156,7 @@ fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directo
     let mut first = Member::begin("n0", &free_address(), &[]);
     first.server.await_ready();
     ok(first.address(), &["put", "k", VALUE]);
-    let _others = [("n1", "n0 voter, n1 voter"), ("n2", VOTERS)].map(|(name, roles)| {
+    let [mut second, _third] = [("n1", "n0 voter, n1 voter"), ("n2", VOTERS)].map(|(name, roles)| {
         let added = Member::of_line(&ok(first.address(), &["member", "add", name, "--peer", &free_address()]));
         wait_for_roles(first.address(), roles);
         added
@@ -165,4 +165,34 @@ fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directo
     fs::remove_file(first.server.data.join("identity")).unwrap();
     first.begin_again(&[]);
     await_voter(&mut first);
+
+    // A wiped member finds a leader that its flags do not name.
+    ok(first.address(), &["member", "move-leader", "n2"]);
+    second.server.kill();
+    fs::remove_dir_all(&second.server.data).unwrap();
+    let secret = format!("--cluster-secret-file={}/cluster-secret", first.server.data.display());
+    second.begin_again(&[&format!("--cluster=n0={},n1={}", first.peer, second.peer), &secret]);
+    await_voter(&mut second);
+}
+
+#[test]
+fn a_member_without_data_lets_no_stranger_in() {
+    let mut cluster = Cluster::start();
+    let first = &cluster.members[0].server;
+    first.post("/v3/auth/user/add", r#"{"name": "root", "password": "secret"}"#);
+    first.post("/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#);
+    assert_eq!(first.post("/v3/auth/enable", "{}").status, 200);
+    cluster.wipe(2);
+    cluster.members[2].begin_again(&["--cluster", &cluster.list]);
+    cluster.members[2].server.await_log("members speak TLS here");
+    cluster.members[2].server.kill();
+    cluster.begin(2);
+    let server = &cluster.members[2].server;
+    wait_for("the rejoin", || {
+        let headers = "content-type: application/json\r\n";
+        let snapshot = http(&server.address, "POST", "/v3/maintenance/snapshot", headers, b"{}");
+        assert!(!snapshot.is_ok_and(|response| response.body.contains("blob")));
+        http(&server.address, "GET", "/readyz", "", b"").is_ok_and(|response| response.status == 200)
+    });
+    assert!(!server.data.join("members-without-tls").exists());
 }

@@ -175,7 +175,7 @@ impl<D: Disk> Member<D> {
         let own = self.machine.cluster();
         if own != 0 && hello.cluster != 0 && own != hello.cluster {
             return refusal(format!(
-                "member `{name}` holds the data of cluster {:016x}, this one of {own:016x}: they were started separately; empty the directory of the member that should join, and add it with `tenure member add`",
+                "member `{name}` holds the data of cluster {:016x}, this one of {own:016x}: they were started separately; check which of them has your data, move the directory of the other away, and add that member with `tenure member add`",
                 hello.cluster
             ));
         }
@@ -213,7 +213,13 @@ impl<D: Disk> Member<D> {
         // A removed member is accepted until it leaves the Raft configuration, because that change
         // may need its vote.
         if !record.is_live() && !self.raft.is_configured(record.id) {
-            return fatal(removed(name));
+            let has_rejoined =
+                self.machine.members().any(|next| next.is_live() && next.name == *name && next.join == [0; 32]);
+            return fatal(if has_rejoined {
+                format!("member `{name}` has a newer id than this directory")
+            } else {
+                removed(name)
+            });
         }
         if *hello.name != **name {
             return refusal(format!("member {} is called `{name}`, not `{}`: check --name", record.id, hello.name));

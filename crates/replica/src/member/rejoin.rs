@@ -30,7 +30,15 @@ impl<D: Disk> Member<D> {
     pub fn handle_rejoin(&mut self, request: &RejoinRequest) -> RejoinResponse {
         let changes = match self.plan_rejoin(request) {
             Ok(changes) => changes,
-            Err(response) => return response,
+            Err(response) => {
+                let leader = self.connected_leader().filter(|_| self.has_quorum_contact());
+                return match (response, leader.and_then(|(id, _)| self.machine.member(id))) {
+                    (RejoinResponse::Wait(_), Some(leader)) => {
+                        RejoinResponse::Redirect(leader.name.to_string(), leader.peer.to_string())
+                    }
+                    (response, _) => response,
+                };
+            }
         };
         if let Err(fault) = self.propose_member_changes(changes) {
             return RejoinResponse::Wait(fault.to_string());
@@ -59,7 +67,7 @@ impl<D: Disk> Member<D> {
         }
         if let Some(reason) = self.obstacle(request, &old) {
             self.links.refused_rejoins.insert(old.id, reason.clone());
-            // A follower may be behind. With two voters, there is no leader to ask.
+            // A follower may be behind. But one of two voters never has a leader.
             let decides = self.is_leader() || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
             return if decides { Err(RejoinResponse::Refused(reason)) } else { wait(&reason) };
         }

@@ -181,6 +181,12 @@ impl Context {
         if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
         }
+        // A member without a state does not know yet whether access control is on.
+        if self.identity.cluster() == 0
+            && matches!(required_access(path), Some(RequiredAccess::Read(_) | RequiredAccess::Manage(_)))
+        {
+            self.query(Consistency::Linearizable, |_| ()).await.map_err(AuthError::Failed)?;
+        }
         let mode = self.access.borrow().mode;
         let is_local = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
         if self.settings.needs_users && mode != AccessMode::On && !is_local() {
