@@ -73,14 +73,16 @@ async fn registered(call: &Call, name: Box<str>) -> Result<Registered, ConsulErr
     Ok(call.expensive_query(Consistency::Linearizable, read).await?.0)
 }
 
-/// The first error among independent changes. One bad definition must not hold up the others.
+/// The worst error among independent changes. One bad definition must not hold up the others.
 #[derive(Default)]
 struct Outcome(Option<ConsulError>);
 
 impl Outcome {
     fn add(&mut self, id: &str, result: HandlerResult) {
-        if let Err(ConsulError(status, reason)) = result {
-            self.0.get_or_insert(ConsulError(status, format!("{id}: {reason}")));
+        if let Err(ConsulError(status, reason)) = result
+            && self.0.as_ref().is_none_or(|worst| worst.0 < status)
+        {
+            self.0 = Some(ConsulError(status, format!("{id}: {reason}")));
         }
     }
 

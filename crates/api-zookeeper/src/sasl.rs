@@ -21,8 +21,8 @@ pub(crate) struct SaslLogin {
 }
 
 impl SaslLogin {
-    /// Handles a client's token. Returns the token to send, and the user once the login is complete.
-    /// The error is for the log.
+    /// Handles a client's token. Returns the token to send, and the user once the login is
+    /// complete. The error is for the log.
     pub(crate) fn step(
         &mut self,
         token: &[u8],

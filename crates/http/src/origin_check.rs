@@ -34,7 +34,7 @@ pub struct OriginCheck {
 }
 
 impl OriginCheck {
-    pub(crate) fn new(names: &[String]) -> Self {
+    pub fn new(names: &[String]) -> Self {
         Self { names: names.to_vec(), any: names.iter().any(|name| name == "*") }
     }
 

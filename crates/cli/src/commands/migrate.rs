@@ -19,6 +19,7 @@ use serde_json::json;
 use tenure_client::{AuthToken, grpc};
 use tenure_migrate::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
 use tenure_migrate::zookeeper::{Mirror, SourceError, Tree};
+use tenure_runtime::driver::disk_fs::RESERVE_FILE;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -714,9 +715,15 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
         writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(import_failure)?;
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
+        // The directory was empty before. It may be a mount point, which cannot be removed.
+        let is_own = |name: &str| tenure_replica::is_member_file(name) || name == RESERVE_FILE;
+        for entry in fs::read_dir(data_dir)?.flatten().filter(|it| is_own(&it.file_name().to_string_lossy())) {
+            fs::remove_file(entry.path())?;
+        }
+        let _ = fs::remove_dir(data_dir);
         let reason = format!("the ZooKeeper is still written to; the directory lacks a later change of {path}");
         return Err(
-            Failure::new(exit::CONFLICT, reason).hint(format!("stop its clients, empty {directory}, and copy again"))
+            Failure::new(exit::CONFLICT, reason).hint("the directory was removed. Stop its clients, and copy again")
         );
     }
     for (scheme, entries) in &unknown_schemes {

@@ -60,8 +60,8 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Makes all initial members the voters of a directory that `tenure migrate` has created, unless
-    /// it has run already. Otherwise each copy would be a cluster of its own.
+    /// Makes all initial members the voters of a directory that `tenure migrate` has created,
+    /// unless it has run already. Otherwise each copy would be a cluster of its own.
     fn share_copy<D: Disk>(&mut self, disk: &mut D, config: &Config) -> Result<(), OpenError> {
         let Self { machine, recovered, newest: Some(newest), .. } = self else { return Ok(()) };
         // Only imported data has never had an entry with a time.
@@ -69,10 +69,10 @@ impl DataDirectory {
         let has_run = machine.members().next().is_some()
             || recovered.hard_state.term > newest.meta.term
             || !recovered.entries.is_empty();
-        if !is_shared || has_run || recovered.conf.1.voters != [config.member.0] {
+        let (index, conf) = (newest.meta.index, ConfState::from((config.voters(), Vec::new())));
+        if !is_shared || has_run || machine.cluster() == 0 || raft_proto::conf_state_eq(&conf, &recovered.conf.1) {
             return Ok(());
         }
-        let (index, conf) = (newest.meta.index, ConfState::from((config.voters(), Vec::new())));
         newest.meta.conf = (index, conf.clone());
         // The others get their configuration from the snapshot. After a crash, so does this member.
         write_snapshot(disk, machine, newest.meta.clone())?;

@@ -53,6 +53,10 @@ impl<D: Disk> Member<D> {
 
     /// If this member has a copy, refuses a peer that has data too. Their logs are unrelated.
     pub(super) fn compare_copies(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
+        // Even under etcd's rule, empty members must not begin without data that they know of.
+        if hello.copy_revision.is_some() && self.config.peers.iter().any(|(_, name, _)| *name == hello.name) {
+            self.config.bootstrap_with_majority = false;
+        }
         let is_founder = hello.cluster_token == self.config.cluster_token && self.raft.is_configured(hello.member);
         let Some(own) = self.copy_revision().filter(|_| is_founder && hello.last_index > 0) else { return Ok(()) };
         let (name, own_name) = (&hello.name, &self.config.name);

@@ -284,6 +284,8 @@ impl Agent {
             self.keep_copy(node, current);
         } else if may_try {
             match self.restore(&node.copy["Definitions"]).await {
+                // The copy may have checks and maintenance for the services of the files.
+                Ok(()) if result.is_err() => {}
                 Ok(()) => node.copy["Created"] = created.clone(),
                 Err(reason) => result = Err(reason),
             }

@@ -119,7 +119,7 @@ impl ConsulConfig {
                 continue;
             }
             let key = FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| *key);
-            if key.is_none() && !["config-file", "config-dir", "hcl"].contains(&flag) {
+            if key.is_none() && !["config-file", "config-dir", "config-format", "hcl"].contains(&flag) {
                 return Err(
                     Failure::usage(format!("`{word}` is not supported")).hint("COMPAT.md lists the flags that work")
                 );
@@ -134,6 +134,8 @@ impl ConsulConfig {
                     .into_iter()
                     .for_each(|all| all.push(json!(value))),
                 Some(key) => drop(given.insert(key.to_owned(), json!(value))),
+                // The content of a file shows its format.
+                None if flag == "config-format" => {}
                 None if flag == "hcl" => settings.add_text("-hcl", value)?,
                 None if flag == "config-file" => settings.add_file(Path::new(value))?,
                 None => files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?,
@@ -237,8 +239,8 @@ impl ConsulConfig {
         self.take(key).map(|text| expand(key, &text)).transpose()
     }
 
-    /// Removes the settings of the `http` or `dns` listeners, and returns their addresses. There are
-    /// none if the port is disabled.
+    /// Removes the settings of the `http` or `dns` listeners, and returns their addresses. There
+    /// are none if the port is disabled.
     fn addresses(&mut self, setting: &str, hosts: &str, port: &str) -> Result<Vec<String>, Failure> {
         let hosts = self.take_hosts(&format!("addresses.{setting}"))?.unwrap_or(hosts.to_owned());
         let port = self.take(&format!("ports.{setting}")).unwrap_or(port.to_owned());

@@ -2,8 +2,8 @@
 //! running Tenure, and compares both afterwards.
 //!
 //! It can run many times: first while the clients still use Consul, and again after they have
-//! stopped. A *manifest* in Tenure lists what earlier runs have written. With it, a run deletes what
-//! the source no longer has, and nothing else, and notices writes of Tenure's own clients.
+//! stopped. A *manifest* in Tenure lists what earlier runs have written. With it, a run deletes
+//! only what the source no longer has, and notices writes of Tenure's own clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -225,6 +225,12 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
     let datacenter = from_consul("/v1/catalog/nodes").await?[0]["Datacenter"].as_str().unwrap_or_default().to_owned();
     let mut store = ManifestStore { common, prefix: format!("tenure/migrated-from-consul/{datacenter}"), next: 0 };
     let Plan { changes, conflicts, .. } = plan(&wanted, &before, &store.read().await?);
+    let deletions = changes.iter().filter(|item| !wanted.contains_key(item)).count();
+    if deletions > NAMES_LISTED && !overwrite && !wanted.keys().any(|item| before.contains_key(item)) {
+        let reason = format!("the Consul at {source} has none of the {deletions} items that were copied earlier");
+        return Err(Failure::new(exit::CONFLICT, reason)
+            .hint("nothing was changed. Is it the right one? --overwrite deletes them"));
+    }
     if !conflicts.is_empty() && !overwrite {
         return Err(Failure::new(
             exit::CONFLICT,

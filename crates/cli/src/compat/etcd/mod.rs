@@ -145,7 +145,7 @@ mod tests {
         let words = ["--listen-peer-urls=https://127.0.0.1:1", "--peer-cert-file=/c"].map(OsString::from);
         let failure = to_config(&EtcdFlags::from_args(&words).unwrap()).map_err(translate_flag_names).unwrap_err();
         assert!(
-            failure.message.ends_with("--peer-key-file <FILE> --peer-trusted-ca-file <FILE>"),
+            failure.message.ends_with("--peer-trusted-ca-file <FILE> --peer-key-file <FILE>"),
             "{}",
             failure.message
         );

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 
 use regex_lite::Regex;
 
-/// The passwords in one section, by user. An error never contains a password.
-pub(super) fn passwords(text: &str, section: &str) -> Result<BTreeMap<String, String>, String> {
+/// The passwords in one section, by user, if that section exists. No error contains a password.
+pub(super) fn passwords(text: &str, section: &str) -> Result<Option<BTreeMap<String, String>>, String> {
     let token = Regex::new(r#"(?s)//[^\n]*|/\*.*?\*/|("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[^\s{};="'/]+|\S)"#);
     let token = token.expect("the pattern is valid");
     let tokens: Vec<&str> = token.captures_iter(text).filter_map(|it| Some(it.get(1)?.as_str())).collect();
     let start = tokens.windows(2).position(|pair| pair[0].trim_matches('"') == section && pair[1] == "{");
-    let rest = &tokens[start.ok_or_else(|| format!("it has no section `{section}`"))? + 2..];
+    let Some(rest) = start.map(|start| &tokens[start + 2..]) else { return Ok(None) };
     let malformed =
         || format!("the section `{section}` must have the form {{ MODULE required user_NAME=\"PASSWORD\"; }};");
     let body = &rest[..rest.iter().position(|token| *token == "}").ok_or_else(malformed)?];
@@ -37,7 +37,7 @@ pub(super) fn passwords(text: &str, section: &str) -> Result<BTreeMap<String, St
             passwords.insert(user.to_owned(), unquote(value));
         }
     }
-    Ok(passwords)
+    Ok(Some(passwords))
 }
 
 fn unquote(value: &str) -> String {
@@ -56,8 +56,9 @@ mod tests {
             Server { a.b.M required username="x" // user_old="o"
               user_a-b="};\"//" /* user_gone="g" */ user_c = word; }; Open { M required user_d="${d}"; };"#;
         let expected = [("a-b", "};\"//"), ("c", "word")].map(|(user, password)| (user.into(), password.into()));
-        assert_eq!(passwords(text, "Server"), Ok(expected.into()));
-        for (section, reason) in [("Other", "Kerberos"), ("None", "no section"), ("Open", "system property")] {
+        assert_eq!(passwords(text, "Server"), Ok(Some(expected.into())));
+        assert_eq!(passwords(text, "None"), Ok(None));
+        for (section, reason) in [("Other", "Kerberos"), ("Open", "system property")] {
             assert!(passwords(text, section).unwrap_err().contains(reason));
         }
     }

@@ -231,10 +231,13 @@ impl ZooCfg {
             let section = self.keys.remove("sasl.serverconfig").unwrap_or("Server".to_owned());
             let text = std::fs::read_to_string(file.trim_start_matches('=').trim_start_matches("file:"));
             let passwords = text.map_err(|error| error.to_string()).and_then(|text| jaas::passwords(&text, &section));
-            let mut passwords = passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
-            passwords
-                .extend(self.keys.remove("SASLAuthenticationProvider.superPassword").map(|it| ("super".into(), it)));
-            self.logins.passwords = Some(passwords);
+            self.logins.passwords = passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
+            match &mut self.logins.passwords {
+                Some(all) => all.extend(
+                    self.keys.remove("SASLAuthenticationProvider.superPassword").map(|it| ("super".into(), it)),
+                ),
+                None => self.notes.push(format!("SASL is off, because {file} has no section `{section}`")),
+            }
         }
         for (prefix, scheme) in [
             ("DigestAuthenticationProvider.superDigest", "digest"),
