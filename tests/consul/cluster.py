@@ -100,6 +100,26 @@ class Agent(Member):
         return [TENURE, "agent", "--name", self.name, "--consul=127.0.0.1:0", "--dns=127.0.0.1:0", *self.flags]
 
 
+class DropIn(Member):
+    """`tenure consul agent` with a configuration directory. A client needs a member on port 8500."""
+
+    def __init__(self, role, settings, variables):
+        super().__init__(name=role, stable=True)
+        self.variables, self.files = variables, pathlib.Path(self.directory, "consul.d")
+        self.files.mkdir()
+        ports = {"http": self.port_of("--consul"), "dns": -1, "grpc": self.port_of("--listen")}
+        base = {"node_name": role, "data_dir": self.data, "ports": ports | {"server": reserve_port()}}
+        base |= {"server": True} if role == "server" else {"retry_join": ["127.0.0.1"]}
+        self.write("base.json", base | settings)
+
+    def write(self, name, content):
+        (self.files / name).write_text(content if isinstance(content, str) else json.dumps(content))
+        return self
+
+    def command(self):
+        return ["env", *self.variables, TENURE, "consul", "agent", "-config-dir", self.files]
+
+
 class Cluster(launch.Cluster):
     MEMBER = Member
     agents = ()

@@ -2,7 +2,9 @@
 Consul."""
 
 import contextlib
+import ctypes
 import os
+import shutil
 import signal
 import subprocess
 
@@ -10,6 +12,8 @@ import pytest
 
 from cluster import Cluster, Consul
 from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
+
+CLONE_NEWNET = 0x40000000
 
 
 def pytest_addoption(parser):
@@ -38,6 +42,30 @@ def three(servers):
     """A new cluster of three members."""
     with servers(3) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def network():
+    """Moves the test into its own network, where all ports are free.
+
+    It has the interfaces eth1 (10.9.0.1) and docker0 (172.17.0.1).
+    """
+    libc = ctypes.CDLL(None)
+    if not shutil.which("ip"):
+        pytest.skip("needs ip")
+    with open("/proc/thread-self/ns/net") as original:
+        if libc.unshare(CLONE_NEWNET) != 0:
+            pytest.skip("needs root, for a network namespace")
+        try:
+            commands = [
+                "link add eth1 type veth peer name docker0",
+                "address add 10.9.0.1/24 dev eth1", "address add 172.17.0.1/16 dev docker0",
+                *(f"link set {name} up" for name in ("lo", "eth1", "docker0")),
+            ]
+            subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+            yield
+        finally:
+            assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
 
 
 @pytest.fixture

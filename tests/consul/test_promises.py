@@ -16,8 +16,10 @@ import json
 import os
 import random
 import select
+import shutil
 import signal
 import socket
+import ssl
 import struct
 import subprocess
 import tarfile
@@ -28,7 +30,7 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster import Agent, Response, Cluster, Consul, request, send
+from cluster import Agent, Response, Cluster, Consul, DropIn, Member, request, send
 import launch
 from launch import TENURE, WAIT, reserve_port, until
 
@@ -58,20 +60,29 @@ def member(cluster):
 
 @pytest.fixture
 def web():
-    """A web server that responds with its `status`, and with a different body each time."""
+    """A web server that responds with its `status`, and with a different body each time.
+
+    It redirects the paths in `redirects`, and uses TLS if `tls` is a context.
+    """
+
+    class Server(http.server.ThreadingHTTPServer):
+        def get_request(self):
+            connection, peer = super().get_request()
+            return self.tls.wrap_socket(connection, server_side=True) if self.tls else connection, peer
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             server.probes.append(self.headers)
-            self.send_response(server.status)
+            self.send_response(301 if self.path in server.redirects else server.status)
+            self.send_header("Location", server.redirects.get(self.path, "/"))
             self.end_headers()
             self.wfile.write(f"probe {len(server.probes)}".encode())
 
         def log_message(self, *_):
             pass
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.status, server.probes = 200, []
+    with Server(("127.0.0.1", 0), Handler) as server:
+        server.status, server.probes, server.redirects, server.tls = 200, [], {}, None
         server.check = {"HTTP": f"http://localhost:{server.server_port}/", "Interval": "1s"}
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
@@ -1336,3 +1347,375 @@ def test_the_binary_starts_as_consul_agent_with_a_config_file(tmp_path):
         assert os.listdir(member.data)
         member.start()
         assert member.get("/v1/kv/a?raw").body == b"kept"
+
+
+# ---- The agent as it is installed
+
+both_roles = pytest.mark.parametrize("role", ["server", "client"])
+
+
+@pytest.fixture
+def install(request):
+    """Prepares a `consul agent` without starting it. Its `member` has the catalog."""
+    with contextlib.ExitStack() as running:
+
+        def prepare(role, *variables, **settings):
+            if role == "client":
+                request.getfixturevalue("network")
+            node = DropIn(role, settings, variables)
+            running.callback(node.close)
+            node.member = node
+            if role == "client":
+                node.member = Member("--bcrypt-cost=4")
+                node.member.reserved["--consul"] = 8500
+                running.enter_context(node.member)
+            return node
+
+        yield prepare
+
+
+@pytest.fixture
+def tls(tmp_path):
+    """The context of a server `app.test`. Its `files` are Consul's settings for the same identity."""
+    if not shutil.which("openssl"):
+        pytest.skip("needs openssl")
+    for name, flags in [
+        ("ca", "-addext basicConstraints=critical,CA:TRUE"),
+        ("app", "-addext subjectAltName=DNS:app.test -CA ca.crt -CAkey ca.key"),
+    ]:
+        command = "openssl req -config /dev/null -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
+        command += f" -subj /CN={name} -keyout {name}.key -out {name}.crt {flags}"
+        subprocess.run(command.split(), cwd=tmp_path, check=True)
+    ca, cert, key = (str(tmp_path / name) for name in ("ca.crt", "app.crt", "app.key"))
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
+    context.load_cert_chain(cert, key)
+    context.files = {"ca_file": ca, "cert_file": cert, "key_file": key}
+    return context
+
+
+def services(server):
+    return server.get("/v1/agent/services").json
+
+
+def checks(server):
+    return server.get("/v1/agent/checks").json
+
+
+def probed(server, service):
+    """Waits for the first probe of a service, and returns the status."""
+    until(lambda: checks(server)[f"service:{service}"]["Output"], "a probe")
+    return status(server, f"service:{service}")
+
+
+def consul_command(server, verb):
+    command = [TENURE, "consul", verb, "-http-addr", server.http]
+    return subprocess.run(command, capture_output=True, text=True, env=launch.environment(), timeout=WAIT)
+
+
+def refusal(server):
+    """The log of a start that must fail."""
+    assert server.start(wait=False).process.wait(WAIT) != 0
+    return server.log(server.log_start)
+
+
+@both_roles
+def test_files_in_hcl_and_json_define_the_node_its_services_and_checks(install, role, request):
+    node = install(role)
+    # The web server must be in the node's network.
+    port = request.getfixturevalue("web").server_port
+    node.write("db.json", {"service": {"name": "db", "check": {"tcp": f"127.0.0.1:{port}", "interval": "1s"}}})
+    node.write("site.hcl", """
+        # This rack
+        node_meta { rack = "a" }
+        service {
+          name = "web"
+          port = 80
+          tags = ["blue"]
+          meta = { Build_Id = "7" }
+          enable_tag_override = true
+          check {
+            id = "page"
+            http = "http://127.0.0.1:%d/"
+            header { X-Key = ["a"] }
+            interval = "1s"
+          }
+        }
+        checks = [{ name = "cache", service_id = "web", ttl = "1h", status = "passing" }]
+    """ % port).start()
+    until(lambda: instances(node, "db", "passing") == instances(node, "web", "passing") == [role])
+    (web,) = node.member.get("/v1/health/service/web").json
+    assert web["Node"]["Meta"]["rack"] == "a"
+    expected = {"Port": 80, "Tags": ["blue"], "Meta": {"Build_Id": "7"}, "EnableTagOverride": True}
+    assert expected.items() <= web["Service"].items()
+    assert set(checks(node)) == {"service:db", "page", "cache"}
+
+
+@both_roles
+def test_a_reload_removes_only_what_the_files_no_longer_define(install, role):
+    node = install(role).write("kept.json", {"service": {"name": "kept", "check": {"ttl": "1h"}}})
+    node.write("old.json", {"service": {"name": "old"}, "check": {"name": "disk", "ttl": "1h"}}).start()
+    until(lambda: set(services(node)) == {"kept", "old"})
+    register(node, "own")
+    put(node, "/v1/agent/check/pass/service:kept")
+    (node.files / "old.json").unlink()
+    node.write("new.hcl", 'service { name = "new" }').process.send_signal(signal.SIGHUP)
+    until(lambda: set(services(node)) == {"kept", "new", "own"} and "disk" not in checks(node))
+    assert status(node, "service:kept") == "passing"
+    (node.files / "new.hcl").unlink()
+    assert consul_command(node, "reload").returncode == 0
+    until(lambda: set(services(node)) == {"kept", "own"})
+
+
+@both_roles
+def test_a_reload_returns_when_the_files_are_applied(install, role):
+    node = install(role).start()
+    put(node.write("db.hcl", 'service { name = "db" }'), "/v1/agent/reload")
+    assert list(services(node)) == ["db"]
+    node.write("disk.json", {"check": {"name": "disk", "service_id": "unknown", "ttl": "1h"}})
+    assert node.put("/v1/agent/reload").status != 200
+
+
+@both_roles
+def test_a_bad_file_stops_a_start_but_a_reload_keeps_the_old_services(install, role):
+    node = install(role).write("db.hcl", 'service { name = "db" }').start()
+    until(lambda: services(node))
+    node.write("db.hcl", "service {").process.send_signal(signal.SIGHUP)
+    until(lambda: "db.hcl" in node.log())
+    done = consul_command(node.write("db.hcl", "service { port = 1 }"), "reload")
+    assert done.returncode != 0 and "db.hcl" in done.stderr
+    assert list(services(node)) == ["db"]
+    node.kill()
+    assert "db.hcl" in refusal(node)
+
+
+def test_sighup_ends_neither_a_member_nor_an_agent(cluster, member):
+    for server in member, cluster.agent("web-1"):
+        server.process.send_signal(signal.SIGHUP)
+        let_pass(server, 0.2)
+        assert put(server, "/v1/kv/a")
+
+
+@both_roles
+def test_systemd_is_notified_when_the_node_serves_and_when_it_stops(install, role, tmp_path_factory):
+    path = str(tmp_path_factory.mktemp("sd") / "notify")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(path)
+        systemd.settimeout(WAIT)
+        node = install(role, f"NOTIFY_SOCKET={path}").start(wait=False)
+        until(lambda: b"READY=1" in systemd.recv(4096))
+        register(node, "web")
+        node.process.terminate()
+        until(lambda: b"STOPPING=1" in systemd.recv(4096))
+
+
+@both_roles
+def test_a_template_chooses_the_address_or_stops_the_start(network, install, role):
+    node = install(role, bind_addr='{{ GetInterfaceIP "eth7" }}')
+    assert "bind_addr" in refusal(node)
+    node.write("site.hcl", r'bind_addr = "{{ GetInterfaceIP \"eth1\" }}"').start()
+    assert node.get(f"/v1/catalog/node/{role}").json["Node"]["Address"] == "10.9.0.1"
+
+
+def test_an_agent_listens_on_a_bridge_but_not_for_other_machines(install):
+    node = install("client", bind_addr="10.9.0.1")
+    for address in "0.0.0.0", "10.9.0.1":
+        assert "other machines" in refusal(node.write("site.json", {"client_addr": address}))
+    node.write("site.json", {"client_addr": '127.0.0.1 {{ GetInterfaceIP "docker0" }}'}).start()
+    bridge = f"172.17.0.1:{node.port_of('--consul')}"
+    for host, expected in (bridge, 200), ("host.docker.internal:8500", 200), ("evil.example", 403):
+        assert request(bridge, "GET", "/v1/agent/self", headers={"Host": host}).status == expected, host
+
+
+@pytest.mark.parametrize("way", ["command", "signal"])
+def test_an_agent_that_leaves_is_gone_at_once_and_returns_with_its_services(install, way):
+    node = install("client").write("db.hcl", 'service { name = "db" }').start()
+    register(node, "web")
+    if way == "command":
+        assert consul_command(node, "leave").returncode == 0
+    else:
+        node.process.terminate()
+    assert node.process.wait(WAIT) == 0
+    assert node.member.get("/v1/catalog/node/client").json is None
+    node.write("site.hcl", "leave_on_terminate = false").start()
+    until(lambda: set(services(node)) == {"db", "web"})
+    node.process.terminate()
+    assert node.process.wait(WAIT) == 0
+    assert instances(node.member, "web") == ["client"]
+
+
+def test_a_running_agent_restores_its_removed_node_exactly(cluster, member, web, tmp_path):
+    def definitions():
+        fields = "Name", "ServiceID", "Notes", "Type", "Interval", "Timeout"
+        return services(agent), {id: [it.get(name) for name in fields] for id, it in checks(agent).items()}
+
+    agent, copy = cluster.agent("web-1", f"--data-dir={tmp_path}"), tmp_path / "tenure-node.json"
+    header = {"Authorization": ["Bearer secret"], "Host": ["app.test"], "X-Two": ["a", "b"]}
+    register(agent, "web", Tags=["blue"], Meta={"a": "b"}, Check={**web.check, "Header": header})
+    register(agent, "db", ID="db-1", Address="10.0.0.7", Weights={"Passing": 5, "Warning": 2}, Check={"TTL": "1h"})
+    put(agent, "/v1/agent/service/maintenance/db-1?enable=true&reason=repairs")
+    put(agent, "/v1/agent/maintenance?enable=true&reason=moving")
+    until(lambda: web.probes and "moving" in copy.read_text())
+    assert copy.stat().st_mode & 0o077 == 0, "other users can read the secrets of checks"
+    before = definitions()
+    put(member, "/v1/catalog/deregister", {"Node": "web-1"})
+    until(lambda: "registered again" in agent.log())
+    assert definitions() == before
+    assert probed(agent, "web") == "passing"
+    assert sorted(web.probes[-1].items()) == sorted(web.probes[0].items())
+
+
+def test_a_restore_does_not_make_a_critical_instance_healthy(cluster, member, tmp_path):
+    agent = cluster.agent("web-1", f"--data-dir={tmp_path}")
+    external(member, "web-1", "extra", address="127.0.0.1", status="critical")
+    register(agent, "own", Check={"TTL": "1h"})
+    put(agent, "/v1/agent/leave")
+    agent.process.wait(WAIT)
+    agent.start().until(lambda: "registered again" in agent.log(), "the restore")
+    assert instances(member, "own", "passing") == instances(member, "extra", "passing") == []
+
+
+def test_after_a_reboot_an_instance_passes_only_after_a_new_probe(cluster, member, web):
+    agent = cluster.agent("web-1")
+    register(agent, "web", Check=web.check)
+    # This listener never responds, so no probe corrects a stale result.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
+        register(agent, "db", Check={"HTTP": url, "Interval": "1h", "Timeout": "1m", "Status": "passing"})
+        assert instances(member, "db", "passing") == ["web-1"]
+        agent.kill()
+        (row,) = [it for it in cluster.tenure("session", "list").stdout.splitlines() if "web-1" in it]
+        cluster.tenure("session", "delete", row.split()[0])
+        assert status(member, "serfHealth", "web-1") == "critical"
+        agent.start()
+        assert instances(member, "db", "passing") == []
+        assert dig(member, "db.service.consul").code == NXDOMAIN
+    until(lambda: instances(member, "web", "passing"))
+
+
+@both_roles
+def test_leave_reload_and_the_endpoints_for_agents_need_permissions(install, role):
+    def token(user):
+        return {"X-Consul-Token": f"{user}:long-password"} if user else {}
+
+    node = install(role, "TENURE_BCRYPT_COST=4").write("db.hcl", 'service { name = "db" }').start()
+    until(lambda: services(node))
+    for words in [
+        "role add app", "role grant app read,write services --name web", "user add ann --role app --password-file -",
+        "role add node", "role grant node read,write services --name client",
+        "user add machine --role node --password-file -", "user add root --password-file -", "access enable",
+    ]:
+        command = [TENURE, *words.split(), "--endpoints", node.member.endpoint]
+        subprocess.run(command, input=b"long-password", env=launch.environment(), check=True)
+    if role == "client":
+        node.kill()
+        node.write("password", "long-password")
+        node.variables = ["TENURE_USER=root", f"TENURE_PASSWORD_FILE={node.files}/password"]
+        node.start()
+    for user in "ann", "nobody":
+        for verb in "reload", "leave":
+            assert node.put(f"/v1/agent/{verb}", headers=token(user)).status == 403, (user, verb)
+    # The permission for a node does not extend to its services.
+    for user in None, "ann", "machine":
+        for headers in token(user), token(user) | {"X-Tenure-Agent": role}:
+            for path in "tenure/files", "tenure/restore", "agent/leave":
+                response = node.member.put(f"/v1/{path}", {"Services": [{"Name": "vault"}]}, headers=headers)
+                assert response.status == 403, (path, headers)
+    assert list(node.get("/v1/agent/services", headers=token("root")).json) == ["db"]
+    for verb in "reload", "leave":
+        put(node, f"/v1/agent/{verb}", headers=token("root"))
+    assert node.process.wait(WAIT) == 0
+
+
+def test_a_check_follows_redirects_only_on_its_host(cluster, member, web):
+    agent, port = cluster.agent("web-1"), web.server_port
+    web.redirects = {
+        "/near": "/near/", "/off": "/", "/loop": "/loop", "/far": f"http://localhost:{port}/",
+        "/member": f"http://{member.endpoint}/health",
+    }
+    for path in web.redirects:
+        check = {"HTTP": f"http://127.0.0.1:{port}{path}", "Interval": "1s", "DisableRedirects": path == "/off"}
+        register(agent, path[1:], Check=check)
+    assert [path for path in web.redirects if probed(agent, path[1:]) != "critical"] == ["/near"]
+    assert instances(member, "near", "passing") == ["web-1"]
+
+
+def test_a_check_presents_the_agents_certificate_only_if_that_is_enabled(install, web, tls):
+    web.tls, tls.verify_mode = tls, ssl.CERT_REQUIRED
+    node = install("server", tls={"defaults": tls.files}).start()
+    check = {"HTTP": f"https://127.0.0.1:{web.server_port}/", "Interval": "1s"}
+    register(node, "before", Check={**check, "TLSSkipVerify": True})
+    assert probed(node, "before") == "critical"
+    put(node.write("site.hcl", "enable_agent_tls_for_checks = true"), "/v1/agent/reload")
+    for name in "app", "other":
+        register(node, name, Check={**check, "TLSServerName": f"{name}.test"})
+    assert (probed(node, "app"), probed(node, "other")) == ("passing", "critical")
+
+
+# The hosts are in HPACK's Huffman code: `app.test`, and the start of `127.0.0.1:PORT`.
+@pytest.mark.parametrize("name, host", [("app.test", "1d75ae92a13f"), ("", "089d5c0b8170dc")])
+def test_a_grpc_check_asks_for_its_server_name_or_else_its_address(member, tls, name, host):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(WAIT)
+        check = {"GRPC": f"127.0.0.1:{listener.getsockname()[1]}", "GRPCUseTLS": True, "Interval": "1s"}
+        register(member, "web", Check={**check, "TLSServerName": name, "TLSSkipVerify": True})
+        with tls.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            received = b""
+            while bytes.fromhex(host) not in received:
+                received += (more := connection.recv(4096))
+                assert more, f"the probe asked for another host: {received.hex()}"
+
+
+# ---- Repeated migrations, from another Tenure; move.py has the real Consul
+
+
+def test_a_second_migration_deletes_what_the_source_has_deleted(start, cluster, member):
+    source = start()[0]
+    for key in "keyring", "token":
+        put(source, f"/v1/kv/{key}", b"1")
+    for node, name in ("db-1", "db"), ("db-1", "cache"), ("db-2", "db"):
+        external(source, node, name, status="passing")
+    cluster.tenure("migrate", "from-consul", source.http)
+    assert entry(member, "token") and instances(member, "db") == ["db-1", "db-2"]
+    put(member, "/v1/kv/own")
+    external(member, "own-1", "db")
+    assert source.delete("/v1/kv/token").json
+    for gone in {"Node": "db-2"}, {"Node": "db-1", "ServiceID": "cache"}, {"Node": "db-1", "CheckID": "db"}:
+        put(source, "/v1/catalog/deregister", gone)
+    assert "key token" in cluster.tenure("migrate", "from-consul", source.http).stdout
+    assert member.get("/v1/kv/?keys").json == ["keyring", "own"]
+    assert (instances(member, "db"), instances(member, "cache")) == (["db-1", "own-1"], [])
+    assert member.get("/v1/catalog/node/db-2").json is None
+    assert member.get("/v1/health/node/db-1").json == []
+
+
+def test_a_migration_undoes_a_clients_write_only_with_overwrite(start, cluster, member):
+    def data(server):
+        keys = [(it["Key"], it["Value"], it.get("Session")) for it in server.get("/v1/kv/?recurse").json]
+        return keys, [it["ServicePort"] for it in server.get("/v1/catalog/service/db").json]
+
+    source = start()[0]
+    migrate = "migrate", "from-consul", source.http
+    for key in "a", "b":
+        put(source, f"/v1/kv/{key}", b"1")
+    external(source, "db-1", "db")
+    cluster.tenure(*migrate)
+    for at, (name, write) in enumerate([
+        ("key a", lambda: put(member, "/v1/kv/a", b"2")),
+        ("key a", lambda: member.delete("/v1/kv/a")),
+        ("key a", lambda: acquire(member, "a", session(member), b"1")),
+        ("key a", lambda: put(member, "/v1/kv/a", b"2") and source.delete("/v1/kv/a")),
+        ("service db", lambda: external(member, "db-1", "db", Port=81)),
+    ]):
+        write()
+        put(source, f"/v1/kv/new-{at}")
+        before, done = data(member), cluster.tenure(*migrate, check=False)
+        assert done.returncode != 0 and name in done.stderr and "--overwrite" in done.stderr, at
+        assert data(member) == before
+        cluster.tenure(*migrate, "--overwrite")
+        assert data(member) == data(source)
+
+
+def test_the_status_and_a_backup_count_consuls_keys(cluster, member, tmp_path):
+    put(member, "/v1/txn", [operation("set", f"vault/{n}") for n in range(37)])
+    assert "37 Consul keys" in cluster.tenure("status").stdout
+    assert "37 keys" in cluster.tenure("snapshot", "save", tmp_path / "backup").stdout

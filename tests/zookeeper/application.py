@@ -34,7 +34,9 @@ class Setup:
         with contextlib.ExitStack() as self.stack:
             self.directory = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-application-"))
             self.write("log4j.properties", LOG4J)
-            self.servers = self.stack.enter_context(ZooKeeper() if servers == "zookeeper" else Cluster(int(servers)))
+            self.servers = self.stack.enter_context(
+                ZooKeeper() if servers == "zookeeper" else self.cluster(int(servers))
+            )
             self.members = [self.servers] if servers == "zookeeper" else self.servers.members
             self.addresses = ",".join(member.address for member in self.members)
             self.stack = self.stack.pop_all()
@@ -44,6 +46,9 @@ class Setup:
         for name in sorted(self.logs) if failure else []:
             print(f"The end of {name}:", *self.read(name).splitlines()[-30:], sep="\n")
         self.stack.__exit__(failure, *details)
+
+    def cluster(self, size):
+        return Cluster(size)
 
     def write(self, name, text):
         """Writes a file into the directory of the test, and returns its path."""

@@ -8,15 +8,18 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 import launch
 
 
-def ask(port, word, timeout=launch.WAIT):
+def ask(port, word, timeout=launch.WAIT, tls=None):
     """Sends a four-letter command, and returns the response."""
-    with socket.create_connection(("127.0.0.1", port), timeout) as it:
+    plain = socket.create_connection(("127.0.0.1", port), timeout)
+    with tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as it:
         it.sendall(word)
         return it.makefile("rb").read()
 
 
 class Member(launch.Member):
     LISTENERS = ["--listen", "--zookeeper"]
+    # The context for four-letter commands, if the port requires TLS.
+    tls = None
 
     @property
     def port(self):
@@ -28,10 +31,10 @@ class Member(launch.Member):
 
     def is_ready(self):
         # While the real ZooKeeper starts, it may accept a connection and never respond.
-        return b"Mode: " in ask(self.port, b"srvr", timeout=5)
+        return b"Mode: " in ask(self.port, b"srvr", timeout=5, tls=self.tls)
 
     def leads(self):
-        return b"Mode: leader" in ask(self.port, b"srvr")
+        return b"Mode: leader" in ask(self.port, b"srvr", tls=self.tls)
 
 
 class Cluster(launch.Cluster):

@@ -13,7 +13,7 @@ from cluster import Cluster, Member
 from launch import TIME_LIMITS
 from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
-# Skipped tests, with the reasons. The SASL tests skip themselves.
+# Skipped tests, with the reasons. The SASL tests skip themselves without pure-sasl.
 LEFT_OUT = {
     "::test_create_large_value": "a write over the limit is refused, and the connection stays open",
     "TestReadOnlyMode::": "there are no read-only members",

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 
 from load import frame, memory
 from launch import until
-from test_promises import PING, Client, Wire, create, exists, mntr_value, multi, put, start  # noqa: F401
+from protocol import Client, create, exists, multi, put
+from test_promises import PING, Wire, mntr_value, start  # noqa: F401
 
 resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
 

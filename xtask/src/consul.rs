@@ -1,7 +1,7 @@
 //! Runs unmodified Consul clients and applications against Tenure.
 
 use crate::clients::with_member;
-use crate::needs::{DIG, GO, HAPROXY, JAVA, NODE, POSTGRESQL, PYTHON};
+use crate::needs::{DIG, GO, HAPROXY, JAVA, NODE, OPENSSL, POSTGRESQL, PYTHON};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go};
@@ -9,7 +9,7 @@ use crate::tools::{self, build_go};
 const GO_CLIENT: Suite =
     suite("consul/go", &[PYTHON, GO], "", |t, args| with_tenure(t)?.run("python3", "go_client.py", args));
 const PROMISES: Suite =
-    suite("consul/promises", &[PYTHON], "-n 8 test_promises.py test_python_consul.py", |t, args| {
+    suite("consul/promises", &[PYTHON, OPENSSL], "-n 8 test_promises.py test_python_consul.py", |t, args| {
         pytest(&with_tenure(t)?, args)
     });
 

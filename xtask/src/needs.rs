@@ -41,6 +41,7 @@ pub(crate) const JAVA: Need =
 pub(crate) const NGINX: Need = need("nginx", "command -v nginx", "nginx-light");
 pub(crate) const NODE: Need =
     need("Node", "command -v npm && node --version | grep -E '^v[2-9][0-9]'", "npm").at_least("20");
+pub(crate) const OPENSSL: Need = need("openssl", "command -v openssl", "openssl");
 pub(crate) const POSTGRESQL: Need =
     need("PostgreSQL", "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", "postgresql");
 /// Older releases of Debian have promtool in the package of Prometheus.
@@ -73,7 +74,7 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     need("flock", "command -v flock", "util-linux"),
     need("jq", "command -v jq", "jq"),
     need("MariaDB", "command -v mariadbd && command -v mariadb", "mariadb-server"),
-    need("openssl", "command -v openssl", "openssl"),
+    OPENSSL,
     need("PgBouncer", "command -v pgbouncer", "pgbouncer"),
     need("ps", "ls /bin/ps", "procps"),
     need("script", "command -v script", "bsdutils"),

@@ -1,13 +1,13 @@
 //! Runs unmodified ZooKeeper clients and applications against Tenure.
 
 use crate::clients::with_member;
-use crate::needs::{CLICKHOUSE, FAKETIME, GO, JAVA, NODE, POSTGRESQL, PYTHON};
+use crate::needs::{CLICKHOUSE, FAKETIME, GO, JAVA, NODE, OPENSSL, POSTGRESQL, PYTHON};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
 
 pub(crate) const PROMISES: Suite =
-    suite("zookeeper/promises", &[PYTHON, FAKETIME], "-n 6 test_promises.py", |t, args| {
+    suite("zookeeper/promises", &[PYTHON, FAKETIME, OPENSSL], "-n 6 test_promises.py test_security.py", |t, args| {
         pytest(&with_tenure(t)?, "--timeout 600", args)
     });
 const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, args| {
@@ -42,6 +42,9 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("zookeeper/go", &[GO, PYTHON], "", |t, args| with_tenure(t)?.run("./go/suite.sh", "", args)),
     // The arguments of the application suites are cluster sizes.
     suite("zookeeper/kafka", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kafka.py", args)),
+    suite("zookeeper/kafka-acl", &[PYTHON, JAVA, OPENSSL], "3", |t, args| {
+        each(&with_jars(t, "kafka")?, "kafka/acl.py", args)
+    }),
     suite("zookeeper/kraft", &[PYTHON, JAVA], "3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kraft.py", args)),
     suite("zookeeper/hbase", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "hbase")?, "hbase/hbase.py", args)),
     suite("zookeeper/solr", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "solr")?, "solr/solr.py", args)),

@@ -100,6 +100,8 @@ pub struct ConsulApi {
     pub(crate) addresses: ConsulAddresses,
     /// Set if this member runs as `consul agent`.
     pub(crate) files: Option<ConsulFiles>,
+    /// Locked while the definitions of those files are registered.
+    pub(crate) applying_files: tokio::sync::Mutex<()>,
     /// Whether this member has tried to register its node since it started, and has learned the
     /// result. Until then its state may be very stale.
     is_attached: AtomicBool,
@@ -130,6 +132,7 @@ impl ConsulApi {
             max_wait: config.consul_max_wait,
             request_timeout: config.http.request_timeout,
             node: agent_node(&config.name, &id, host, json!(config.consul_node_meta)),
+            applying_files: Default::default(),
             metrics,
             addresses,
             is_attached: AtomicBool::new(false),

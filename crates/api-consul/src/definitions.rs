@@ -104,6 +104,7 @@ pub(crate) async fn put_files(call: &Call) -> HandlerResult {
 
 /// Registers what the files define, and removes what only earlier files defined.
 async fn apply_files(call: &Call, Definitions { mut services, checks, .. }: Definitions) -> HandlerResult {
+    let _lock = if call.is_own() { Some(call.api.applying_files.lock().await) } else { None };
     let (before, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
     // A service must not be listed before its checks exist.
     let mut others = Vec::new();
@@ -174,11 +175,13 @@ async fn files_of_member(call: &Call) -> Result<&tenure_runtime::config::ConsulF
 
 pub(crate) async fn reload(call: &Call) -> HandlerResult {
     // An agent reads its own files, and only asks for the caller's permission.
-    match call.agent {
-        Some(_) => drop(registered(call, call.node()).await?),
-        None => files_of_member(call).await?.reload().map_err(ConsulError::internal)?,
+    if call.agent.is_some() {
+        return registered(call, call.node()).await.and_then(|_| Outcome::default().finish(call));
     }
-    Outcome::default().finish(call)
+    let files = files_of_member(call).await?;
+    files.reload().map_err(ConsulError::internal)?;
+    let current = files.definitions.borrow().clone();
+    apply_files(&Call::own(call.api.clone()), Definitions::read(current)?).await
 }
 
 /// Removes the node of an agent, which then ends. A member only withdraws the services of its
@@ -211,11 +214,17 @@ pub(crate) async fn export(call: &Call, name: Box<str>, known: Value) -> Result<
         services.iter().try_for_each(|it| it.charge(budget))?;
         checks.iter().try_for_each(|it| it.charge(budget))?;
         let maintenance = checks.iter().filter(|it| it.is_maintenance()).map(|it| (&*it.spec.service, &*it.spec.notes));
-        let services = services.iter().filter(|it| !is_from_file(&it.spec.details)).map(|service| {
-            let mut definition = catalog_json::agent_service(service);
-            definition["Name"] = definition["Service"].take();
-            definition
-        });
+        // Without the checks that other programs report, a service could return healthier.
+        let external = checks.iter().filter(|it| it.spec.runner == CheckRunner::External && !it.is_maintenance());
+        let external: BTreeSet<_> = external.map(|it| &it.spec.service).collect();
+        let services = services
+            .iter()
+            .filter(|it| !is_from_file(&it.spec.details) && !external.contains(&it.spec.id))
+            .map(|service| {
+                let mut definition = catalog_json::agent_service(service);
+                definition["Name"] = definition["Service"].take();
+                definition
+            });
         let checks = checks.iter().filter(|it| !is_from_file(&it.spec.details)).filter_map(|it| check_definition(it));
         let definitions = json!({"Services": Value::from_iter(services), "Checks": Value::from_iter(checks), "Maintenance": Value::from_iter(maintenance)});
         Ok::<_, ConsulError>(json!({"Created": created, "Version": version, "Definitions": definitions}))

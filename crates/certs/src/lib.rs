@@ -346,13 +346,32 @@ impl<'a> CertFields<'a> {
         Some(Self { serial, issuer, validity, subject, public_key: rest.first()?.value(), extensions })
     }
 
+    /// The elements of an extension that is a sequence.
+    fn extension(&self, wanted: &[u8]) -> Option<Vec<AnyRef<'a>>> {
+        let sequence = |bytes: &'a [u8]| elements(AnyRef::from_der(bytes).ok()?.value());
+        let mut extensions = sequence(self.extensions?)?.into_iter().filter_map(|one| elements(one.value()));
+        sequence(extensions.find(|parts| parts.first().is_some_and(|id| id.value() == wanted))?.last()?.value())
+    }
+
     /// The certificate's subject alternative names.
     fn names(&self) -> Option<Vec<String>> {
-        let sequence = |bytes| elements(AnyRef::from_der(bytes).ok()?.value());
-        let mut extensions = sequence(self.extensions?)?.into_iter().filter_map(|one| elements(one.value()));
-        let names = extensions.find(|parts| parts.first().is_some_and(|id| id.value() == ALTERNATIVE_NAMES))?;
-        Some(sequence(names.last()?.value())?.into_iter().filter_map(general_name).collect())
+        Some(self.extension(ALTERNATIVE_NAMES)?.into_iter().filter_map(general_name).collect())
     }
+}
+
+/// Like [`own_chain`], but also refuses a certificate that may only be used by clients.
+pub fn server_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x25];
+    const CLIENT_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
+    let chain = own_chain(file, pem)?;
+    let usages = CertFields::of(&chain[0]).and_then(|fields| fields.extension(EXTENDED_KEY_USAGE));
+    if usages.is_some_and(|all| all.iter().all(|usage| usage.value() == CLIENT_AUTH)) {
+        return Err(format!(
+            "the certificate in {} is only for clients: a server's needs the usage serverAuth",
+            file.display()
+        ));
+    }
+    Ok(chain)
 }
 
 fn general_name(name: AnyRef<'_>) -> Option<String> {
@@ -576,6 +595,14 @@ mod tests {
         let certificate = chain(Path::new("it"), &read(&fixture("p521.crt")).unwrap()).unwrap().remove(0);
         let expected = r"1.2.840.113549.1.9.1=#1603614062,CN=\#kafka\ ,OU=a+UID=7,O=Acme\, Inc.,C=DE";
         assert_eq!(distinguished_name(&certificate).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_server_cannot_use_a_certificate_for_clients() {
+        let mut params = rcgen::CertificateParams::default();
+        params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
+        let pem = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        assert!(server_chain(Path::new("it"), pem.as_bytes()).unwrap_err().contains("serverAuth"));
     }
 
     #[test]

@@ -108,6 +108,8 @@ pub struct ImportedState {
     pub skipped: Vec<String>,
     /// The number of keys whose lease does not exist. Such keys never expire, as in etcd.
     pub orphans: u64,
+    /// How many members the source had. Zero if that is unknown.
+    pub source_members: usize,
 }
 
 /// The identity of the new cluster and its first member, and the imported data's checksum.
@@ -158,6 +160,11 @@ pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState
     state.position = Position { index, term: Term(metadata.term.max(1)) };
     state.compact(Revision(compacted));
     imported.take_access(metadata.access);
+    let count = |_: &[u8], _: &[u8]| {
+        imported.source_members += 1;
+        Ok(())
+    };
+    database.for_each(b"members", count).map_err(damaged)?;
     Ok(imported)
 }
 

@@ -23,6 +23,8 @@ pub const TLS_ONLY_FILE: &str = "tls-only";
 /// The file in the data directory with the addresses of the other members, for a rejoin. Only a
 /// member that authenticates its peers has it.
 pub const PEERS_FILE: &str = "peers";
+/// The file in which `tenure migrate` notes how many members the source had, if it had several.
+pub const SOURCE_MEMBERS_FILE: &str = "source-members";
 /// The prefix of the subdirectories that hold a member's files from before a rejoin.
 pub const SET_ASIDE_PREFIX: &str = "set-aside-";
 

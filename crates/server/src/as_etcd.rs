@@ -5,6 +5,7 @@
 //! join token, so it requests its identity from the members in `--initial-cluster`
 //! (`peers/invite.rs`).
 
+use tenure_runtime::config::SOURCE_MEMBERS_FILE;
 use tenure_runtime::driver::disk_fs::FsDisk;
 use tenure_runtime::peers::invite;
 use tenure_runtime::peers::join_token::JoinToken;
@@ -53,6 +54,25 @@ pub(crate) async fn resolve_identity(config: &mut Config, disk: &mut FsDisk) -> 
     Ok(())
 }
 
+/// Refuses the first start of migrated or restored data, if the flags lack members that probably
+/// have a copy too. kubeadm lists only the earlier members on each machine.
+pub(crate) fn check_list_for_copy(config: &Config) -> Result<(), StartError> {
+    let Some(etcd) = &config.as_etcd else { return Ok(()) };
+    let (file, listed) = (config.data_dir.join(SOURCE_MEMBERS_FILE), config.cluster.len().max(1));
+    let reason = match std::fs::read_to_string(&file).unwrap_or_default().parse::<usize>() {
+        Ok(had) if had > listed => {
+            format!("the etcd had {had} members. For a smaller cluster, delete {}", file.display())
+        }
+        _ if etcd.is_added && listed == 1 => {
+            "--initial-cluster-state is `existing`. For a single member, set it to `new`".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(StartError::Setting(format!(
+        "copies of the data could become separate clusters: list all members in --initial-cluster, on every machine. It has {listed}, but {reason}"
+    )))
+}
+
 fn rename(config: &mut Config, name: String) {
     for entry in &mut config.cluster {
         if let Some((old, address)) = entry.split_once('=')
@@ -67,6 +87,20 @@ fn rename(config: &mut Config, name: String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_needs_as_many_members_as_its_source() {
+        let directory = tempfile::tempdir().unwrap();
+        let is_accepted = |listed, is_added| {
+            let (as_etcd, cluster) =
+                (Some(crate::AsEtcd { is_added, ..Default::default() }), vec![String::new(); listed]);
+            check_list_for_copy(&Config { data_dir: directory.path().into(), as_etcd, cluster, ..Config::default() })
+                .is_ok()
+        };
+        assert!(is_accepted(1, false) && !is_accepted(1, true));
+        std::fs::write(directory.path().join(SOURCE_MEMBERS_FILE), "3").unwrap();
+        assert!(!is_accepted(1, false) && !is_accepted(2, true) && is_accepted(3, true));
+    }
 
     #[test]
     fn the_list_of_members_follows_a_new_name() {

@@ -162,6 +162,12 @@ impl Server {
         if member.is_empty() && member.status().voters.is_empty() && !has_token && config.as_etcd.is_none() {
             return Err(StartError::JoinInterrupted);
         }
+        if member.machine().cluster() != 0
+            && member.status().snapshot_index == member.status().last_index
+            && member.machine().members().next().is_none()
+        {
+            as_etcd::check_list_for_copy(&config)?;
+        }
         disk.make_private();
         crash_loop.enable_recording(&disk);
         let status = member.status();

@@ -2,7 +2,7 @@
 // and etcdutl. It compares every key at every readable revision, leases, users and roles.
 //
 // A state is copied completely, or the command fails. The tests include a stream that ends early
-// and a truncated file.
+// and a truncated file. configurations.go checks that etcd's configuration files keep working.
 package main
 
 import (
@@ -55,6 +55,12 @@ var tests = []test{
 	{"a-cut-stream-leaves-no-file", cut},
 	{"a-file-that-is-not-whole-is-refused", unhashed},
 	{"there-and-back", thereAndBack},
+	{"every-peer-url-is-served", severalPeerURLs},
+	{"certificates-win-over-auto-tls", autoTLSBesideCertificates},
+	{"auto-tls-works-for-clients-only", autoTLSForClients},
+	{"cipher-suites-have-their-go-names", goCipherSuites},
+	{"metrics-are-served-over-tls", metricsOverTLS},
+	{"a-self-signed-certificate-can-be-the-trusted-file", selfSigned},
 }
 
 func main() {

@@ -20,6 +20,9 @@ public class TenureFactory extends ServerCnxnFactory {
     @Override
     public void startup(ZooKeeperServer server, boolean starts) throws IOException {
         setZooKeeperServer(server);
+        // ZooKeeper's own build gives its tests this super user, with the password `test`.
+        System.getProperties().putIfAbsent(
+                "zookeeper.DigestAuthenticationProvider.superDigest", "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         member = new Member(server.getTxnLogFactory().getSnapDir(), address.getPort(), List.of());
     }
 

@@ -17,7 +17,7 @@ def configure(setup, name, settings):
     return setup.write(f"{name}.properties", "".join(f"{key}={value}\n" for key, value in settings.items()))
 
 
-def broker(setup, number, port, settings):
+def broker(setup, number, port, settings, *java_options):
     settings = {
         "broker.id": number,
         "listeners": f"PLAINTEXT://127.0.0.1:{port}",
@@ -29,7 +29,7 @@ def broker(setup, number, port, settings):
         **settings,
     }
     name = f"broker-{number}"
-    return setup.start(name, java("kafka.Kafka", configure(setup, name, settings)))
+    return setup.start(name, java(*java_options, "kafka.Kafka", configure(setup, name, settings)))
 
 
 def zookeeper_mode(setup):
@@ -56,9 +56,9 @@ def expect(setup, ports, topic, count):
     expect_numbers(tool(setup, "org.apache.kafka.tools.consumer.ConsoleConsumer", ports, topic, *args), count)
 
 
-def main(setup):
+def main(setup, settings, *java_options):
     ports = reserve_port(), reserve_port()
-    brokers = [broker(setup, number, port, zookeeper_mode(setup)) for number, port in enumerate(ports)]
+    brokers = [broker(setup, number, port, settings, *java_options) for number, port in enumerate(ports)]
     until("both brokers listen", lambda: all(map(listens, ports)))
     create(setup, ports, "orders")
     produce(setup, ports, "orders", 0)
@@ -73,4 +73,4 @@ def main(setup):
 
 if __name__ == "__main__":
     with Setup() as setup:
-        main(setup)
+        main(setup, zookeeper_mode(setup))

@@ -19,6 +19,7 @@ use serde_json::json;
 use tenure_client::{AuthToken, grpc};
 use tenure_migrate::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
 use tenure_migrate::zookeeper::{Mirror, SourceError, Tree};
+use tenure_runtime::config::SOURCE_MEMBERS_FILE;
 use tenure_runtime::driver::disk_fs::RESERVE_FILE;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -156,7 +157,11 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
     let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
     let (orphans, users, skipped) = (copy.orphans, copy.users(), copy.skipped.clone());
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let source_members = copy.source_members;
     let made = copy.create_cluster(data_dir, name, cluster_token).map_err(import_failure)?;
+    if source_members > 1 {
+        fs::write(data_dir.join(SOURCE_MEMBERS_FILE), source_members.to_string())?;
+    }
     let NewCluster { member, cluster, issuer, sum } = made;
     let (directory, sha256) = (data_dir.display(), hex(&sum.sha256));
     let document = json!({
@@ -184,6 +189,7 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
             out!("not copied, because these names are not allowed in Tenure: {}", skipped.join(", "));
         }
         args.member.print_next_steps();
+        out!("or copy on each machine, and start all with `tenure etcd` and one full --initial-cluster");
         out!("leases start to run when the member serves; later changes in the etcd are not copied");
     })
 }

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::{Disk, record_file};
 
-use crate::config::{Config, PEERS_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, TLS_ONLY_FILE};
+use crate::config::{Config, PEERS_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE};
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
 use crate::metrics::DurationHistogram;
@@ -37,8 +37,16 @@ const SYNC_BOUNDS: &[f64] =
 /// The file that reserves disk space for this member.
 pub const RESERVE_FILE: &str = "room";
 /// Files that the server owns and the replica must not see. They stay when the member rejoins.
-const SERVER_FILES: [&str; 7] =
-    [RESERVE_FILE, "applying", "cluster-secret", "members-without-tls", PEERS_FILE, REVOKED_FILE, TLS_ONLY_FILE];
+const SERVER_FILES: [&str; 8] = [
+    RESERVE_FILE,
+    "applying",
+    "cluster-secret",
+    "members-without-tls",
+    PEERS_FILE,
+    REVOKED_FILE,
+    SOURCE_MEMBERS_FILE,
+    TLS_ONLY_FILE,
+];
 /// The size of the reserve: enough for the log files of many starts, and for the work that then
 /// frees space.
 const RESERVE_BYTES: u64 = 16 << 20;

@@ -341,7 +341,7 @@ impl ListenerTls {
         let authorities: Vec<ClientPortAuthority> = authorities.collect::<Result<_, _>>()?;
         let (chain, key) = match (&settings.pair, authorities.first()) {
             (Some((cert, key)), _) => {
-                (tenure_certs::own_chain(cert, inputs.file(cert)?)?, tenure_certs::key(key, inputs.file(key)?)?)
+                (tenure_certs::server_chain(cert, inputs.file(cert)?)?, tenure_certs::key(key, inputs.file(key)?)?)
             }
             (None, Some(authority)) => {
                 let (certificate, key) = authority.server_certificate(&self.hosts, now, CERT_LIFETIME)?;

@@ -477,7 +477,12 @@ impl Agent {
             }
             (Some("reload"), _) => {
                 self.args.files.iter().try_for_each(ConsulFiles::reload).map_err(failed)?;
-                self.changed.notify_one();
+                let mut node = self.node.lock().await;
+                (node.problem, node.applied_files) = Default::default();
+                self.synchronize(&mut node).await.map_err(failed)?;
+                if let Some((reason, _)) = &node.problem {
+                    return Err(failed(reason.clone()));
+                }
             }
             (Some(action), _) if action.contains("register") || action.contains("maintenance") => {
                 self.changed.notify_one()

@@ -169,6 +169,9 @@ impl ConsulConfig {
                 if !checks.is_empty() {
                     definition["checks"] = checks.into();
                 }
+                let meta = definition.get_mut("meta").and_then(Value::as_object_mut).into_iter().flatten();
+                meta.filter(|(_, it)| it.is_number() || it.is_boolean())
+                    .for_each(|(_, it)| *it = json!(it.to_string()));
                 let name = definition["name"].as_str().unwrap_or_default();
                 validate_definitions(json!({list: [definition]}))
                     .map_err(|reason| wrong(format!("{singular} {name}: {reason}")))?;

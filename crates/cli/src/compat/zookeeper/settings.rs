@@ -233,9 +233,10 @@ impl ZooCfg {
             let passwords = text.map_err(|error| error.to_string()).and_then(|text| jaas::passwords(&text, &section));
             self.logins.passwords = passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
             match &mut self.logins.passwords {
-                Some(all) => all.extend(
-                    self.keys.remove("SASLAuthenticationProvider.superPassword").map(|it| ("super".into(), it)),
-                ),
+                Some(all) => {
+                    let replacement = self.keys.remove("SASLAuthenticationProvider.superPassword");
+                    all.get_mut("super").into_iter().zip(replacement).for_each(|(password, new)| *password = new);
+                }
                 None => self.notes.push(format!("SASL is off, because {file} has no section `{section}`")),
             }
         }
