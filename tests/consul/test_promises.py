@@ -1349,7 +1349,7 @@ def test_the_binary_starts_as_consul_agent_with_a_config_file(tmp_path):
         assert member.get("/v1/kv/a?raw").body == b"kept"
 
 
-# ---- The agent as it is installed
+# ---- The installed agent
 
 both_roles = pytest.mark.parametrize("role", ["server", "client"])
 
@@ -1611,7 +1611,7 @@ def test_leave_reload_and_the_endpoints_for_agents_need_permissions(install, rol
         node.write("password", "long-password")
         node.variables = ["TENURE_USER=root", f"TENURE_PASSWORD_FILE={node.files}/password"]
         node.start()
-    for user in "ann", "nobody":
+    for user in "ann", "stranger":
         for verb in "reload", "leave":
             assert node.put(f"/v1/agent/{verb}", headers=token(user)).status == 403, (user, verb)
     # The permission for a node does not extend to its services.
