@@ -397,14 +397,16 @@ def test_values_are_saved_byte_for_byte(cluster, person, shell):
 
 
 def test_a_long_value_is_not_rendered_on_each_key_press(cluster, person):
-    cluster.put("long", "a line\n" * 100_000)
+    # 700 kB in few lines: Chromium needs seconds of processor time for any text box with 100,000.
+    rest = ("a word " * 100 + "\n") * 1_000
+    cluster.put("long", f"a line\n{rest}")
     page, text = edited(person, cluster, "long")
     text.press("End")
     text.press("!")
     expect(page.get_by_role("dialog").locator(".shell")).to_contain_text(re.compile("long - < FILE$"))
     page.get_by_role("dialog").get_by_role("button", name="Save").click()
     closed(page)
-    assert cluster.call("kv:get", key="long")["record"]["value"].startswith("a line!\na line")
+    assert value(cluster, "long").split("\n") == f"a line!\n{rest}".split("\n")
 
 
 def test_a_queue_with_the_end_of_a_line_in_its_name(cluster, person):
