@@ -252,3 +252,9 @@ def pytest_configure(config):
         made = networks(config.getoption("numprocesses", None) or 1)
         made.__enter__()
         config.add_cleanup(lambda: made.__exit__(None, None, None))
+
+
+def pytest_runtest_logreport(report):
+    """Joins the lines of a failure: the summary quotes only the first, and Playwright names the element below it."""
+    if crash := getattr(report.longrepr, "reprcrash", None):
+        crash.message = " ".join(crash.message.split())[:1_000]
