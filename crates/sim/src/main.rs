@@ -19,21 +19,37 @@ struct Args {
     /// Run this seed
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Run this many seeds [default: as many as CI]
+    /// Run this many seeds [default: as many as `cargo xtask test --all`]
     #[arg(long, value_name = "N", conflicts_with = "seed")]
     seeds: Option<u64>,
     /// First seed to run with --seeds
     #[arg(long, value_name = "N", default_value_t = 0)]
     from: u64,
+    /// Run only the seeds of this tier of the tests: a quarter belongs to the first
+    #[arg(long, value_enum, conflicts_with = "seed")]
+    tier: Option<Tier>,
     /// Print every event
     #[arg(long)]
     trace: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Tier {
+    First,
+    Second,
+}
+
+impl Tier {
+    /// Uses Fibonacci hashing, because cases choose their scenario by a remainder of the seed.
+    fn of(seed: u64) -> Self {
+        if seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 62 == 0 { Self::First } else { Self::Second }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
 enum Case {
     /// All other cases, one after the other
-    Ci,
+    All,
     /// One member
     Member,
     /// One member that loses its power at one call to its disk
@@ -65,9 +81,8 @@ enum Case {
     Wipes,
 }
 
-/// For each test case: the number of fixed seeds that CI runs, and the number of seeds that vary
-/// per commit.
-const CI: [(Case, u64, u64); 14] = [
+/// For each test case: the number of fixed seeds, and the number of seeds that vary with the code.
+const SEEDS: [(Case, u64, u64); 14] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -90,7 +105,7 @@ impl Case {
         let alone = Options { alone: true, ..cluster };
         let simulate = |seed, options| world::run(seed, options).map(|report| report.counts);
         match self {
-            Self::Ci => Err("it has no seeds of its own".to_owned()),
+            Self::All => Err("it has no seeds of its own".to_owned()),
             Self::Member => simulate(seed, alone),
             // The seed selects one of four scenarios, and the disk call at which the power fails.
             Self::Crash => simulate(seed % 4, Options { die_at: Some(seed / 4), ..alone }),
@@ -121,7 +136,7 @@ impl Case {
             Ok(counts) => return Some(counts),
             Err(reason) => shortened(&reason.replace('\n', " | ")),
         };
-        let (commit, name) = (git_hash("HEAD"), self.name());
+        let (commit, name) = (git("rev-parse --short=12 HEAD"), self.name());
         println!("FAIL seed {seed} commit {commit}: {reason}\nrepeat: {name} --seed {seed} --trace");
         None
     }
@@ -140,10 +155,17 @@ fn shortened(reason: &str) -> String {
     }
 }
 
-/// The abbreviated hash of a git object.
-fn git_hash(object: &str) -> String {
-    let out = std::process::Command::new("git").args(["rev-parse", "--short=12", object]).output();
+fn git(args: &str) -> String {
+    let out = std::process::Command::new("git").args(args.split(' ')).output();
     out.map_or_else(|_| "unknown".to_owned(), |out| String::from_utf8_lossy(&out.stdout).trim().to_owned())
+}
+
+/// The first of the seeds that vary, from the output of `git ls-tree`. The same Rust code always
+/// gets the same seeds, so a change to a document cannot fail the simulator.
+fn first_varying_seed(files: &str) -> u64 {
+    let code = files.lines().filter(|line| line.ends_with(".rs"));
+    let hashes = code.filter_map(|line| u64::from_str_radix(line.split(' ').nth(2)?.get(..12)?, 16).ok());
+    hashes.fold(1 << 48, |seed, hash| seed ^ hash)
 }
 
 #[derive(Default)]
@@ -156,13 +178,16 @@ struct Summary {
 impl Summary {
     /// Runs the seeds in parallel. They are independent, so each thread takes the next unclaimed
     /// one.
-    fn run(&mut self, case: Case, seeds: Range<u64>, verbose: bool) {
+    fn run(&mut self, case: Case, seeds: Range<u64>, tier: Option<Tier>, verbose: bool) {
         let (next, summary) = (AtomicU64::new(seeds.start), Mutex::new(self));
         let work = || {
             loop {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
                 if seed >= seeds.end {
                     return;
+                }
+                if tier.is_some_and(|tier| tier != Tier::of(seed)) {
+                    continue;
                 }
                 let result = case.run_and_report(seed, verbose);
                 let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
@@ -181,26 +206,38 @@ impl Summary {
 }
 
 fn main() -> ExitCode {
-    let Args { case, seed, seeds, from, trace } = Args::parse();
+    let Args { case, seed, seeds, from, tier, trace } = Args::parse();
     if !trace {
         // Silence the panic hook: panics are caught and reported as failures with their seed.
         std::panic::set_hook(Box::new(|_| {}));
     }
     let (mut summary, began) = (Summary::default(), Instant::now());
-    // Derive the changing seeds from the git tree hash, so that rerunning the same commit gives the
-    // same result.
-    let fresh = u64::from_str_radix(&git_hash("HEAD^{tree}"), 16).unwrap_or(1 << 48);
-    for (one, always, new) in CI.into_iter().filter(|(one, ..)| case == Case::Ci || *one == case) {
+    let fresh = first_varying_seed(&git("ls-tree -r --full-tree HEAD crates"));
+    for (one, always, new) in SEEDS.into_iter().filter(|(one, ..)| case == Case::All || *one == case) {
         match (seed, seeds) {
-            (Some(seed), _) => summary.run(one, seed..seed + 1, trace),
-            (None, Some(seeds)) => summary.run(one, from..from.saturating_add(seeds), trace),
+            (Some(seed), _) => summary.run(one, seed..seed + 1, tier, trace),
+            (None, Some(seeds)) => summary.run(one, from..from.saturating_add(seeds), tier, trace),
             (None, None) => {
-                summary.run(one, 0..always, trace);
-                summary.run(one, fresh..fresh + new, trace);
+                summary.run(one, 0..always, tier, trace);
+                summary.run(one, fresh..fresh + new, tier, trace);
             }
         }
         println!("{}: {} passed, {} failed, {:?}", one.name(), summary.passed, summary.failed, began.elapsed());
     }
     println!("{:?}\n{} passed, {} failed", summary.counts, summary.passed, summary.failed);
     if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_to_the_code_changes_the_seeds() {
+        let seed = |code: u8, text: u8| {
+            first_varying_seed(&format!("100644 blob {code:0<40}\tsim/lib.rs\n100644 blob {text:0<40}\tsim/README.md"))
+        };
+        assert_eq!(seed(1, 2), seed(1, 3));
+        assert_ne!(seed(1, 2), seed(4, 2));
+    }
 }
