@@ -1,7 +1,7 @@
 // Command conformance checks that a client of Tenure keeps the promises of all clients, in any
 // language.
 //
-//	conformance [-build] [-client NAME=COMMAND]... [-only RE] [-list] [-table FILE] [-selfcheck]
+//	conformance [-client NAME=COMMAND]... [-only RE] [-list] [-table FILE] [-selfcheck]
 //
 // Each scenario has its own members, proxies that inject network faults, and one process of the
 // client (its driver). The program checks the responses of the client, and asks the members
@@ -39,13 +39,12 @@ func main() {
 	var o options
 	flag.Func("client", "a driver as `NAME=COMMAND`; repeatable (default: the clients of this repository)", o.add)
 	only := flag.String("only", "", "run only scenarios whose name matches this `regular expression`")
-	build := flag.Bool("build", false, "build the drivers of this repository first")
 	list := flag.Bool("list", false, "list the scenarios without running them")
 	flag.StringVar(&o.table, "table", "", "compare the table in this `file` with the results; with UPDATE=1, write it")
 	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected; with -table, beside the scenarios")
 	flag.IntVar(&o.parallel, "parallel", 32, "the number of scenarios that run at the same time")
 	flag.Parse()
-	ok, err := run(o, *only, *list, *build)
+	ok, err := run(o, *only, *list)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "conformance:", err)
 		os.Exit(2)
@@ -72,7 +71,7 @@ func (o *options) add(text string) error {
 	return errors.New("use NAME=COMMAND, such as `Rust=target/debug/examples/conformance`")
 }
 
-func run(o options, only string, list, build bool) (bool, error) {
+func run(o options, only string, list bool) (bool, error) {
 	pattern, err := regexp.Compile(only)
 	if err != nil {
 		return false, err
@@ -103,7 +102,7 @@ func run(o options, only string, list, build bool) (bool, error) {
 		return false, fmt.Errorf("no scenario matches %q; -list shows all", only)
 	}
 	if o.clients == nil {
-		if o.clients, err = ourClients(build); err != nil {
+		if o.clients, err = ourClients(); err != nil {
 			return false, err
 		}
 	}

@@ -19,7 +19,7 @@ pub(crate) const PROOFS: &[Suite] = &[
 /// Compares our clients with the Redis clients.
 fn clients(t: &Runner, args: &[&str]) -> Result {
     let python = tools::own_python(t)?;
-    t.run(&format!("{python}/bin/pip"), "install --quiet redis==8.2.1", &[])?;
+    tools::pip(t, &python, "install redis==8.2.1", &[])?;
     tools::node_modules(t, "clients/typescript")?;
     t.in_directory("clients/typescript").run("npm", "run --silent build", &[])?;
     let programs = [

@@ -1,7 +1,7 @@
 //! Test suites for this repository's clients and its web page.
 
 use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_12};
-use crate::run::{Result, Runner, search_path};
+use crate::run::{Result, Runner, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
 
@@ -23,23 +23,24 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 pub(crate) const CONFORMANCE: Suite =
     suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/clients.md", conformance);
 
-/// Each client's own tests, and the scenarios that all clients must pass.
-pub(crate) const OWN: &[Suite] = &[
-    suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
-        let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
-        with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
-    }),
+pub(crate) const PYTHON_CLIENT: Suite = suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
+    let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
+    with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
+});
+
+pub(crate) const PYTHON_FRAMEWORKS: Suite =
     suite("own-clients/python-frameworks", &[PYTHON_3_12], "-n 2", |t, args| {
         let pytest = tools::other_frameworks(t)? + "/bin/pytest";
         with_member(t, "clients/python")?.run(&pytest, "-q -o python_files=test_web*.py", args)
-    }),
-    suite("own-clients/typescript", &[NODE, POSTGRESQL], "", |t, args| {
-        tools::node_modules(t, "clients/typescript")?;
-        with_member(t, "clients/typescript")?.run("npm", "test --", args)
-    }),
-    GO_CLIENT,
-    CONFORMANCE,
-];
+    });
+
+pub(crate) const TYPESCRIPT_CLIENT: Suite = suite("own-clients/typescript", &[NODE, POSTGRESQL], "", |t, args| {
+    tools::node_modules(t, "clients/typescript")?;
+    with_member(t, "clients/typescript")?.run("npm", "test --", args)
+});
+
+/// Each client's own tests, and the scenarios that all clients must pass.
+pub(crate) const OWN: &[Suite] = &[PYTHON_CLIENT, PYTHON_FRAMEWORKS, TYPESCRIPT_CLIENT, GO_CLIENT, CONFORMANCE];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
     // pytest cuts the reason of a failure to the width of the terminal.
@@ -48,8 +49,11 @@ fn page(t: &Runner, args: &[&str]) -> Result {
 
 fn conformance(t: &Runner, args: &[&str]) -> Result {
     let program = build_go(t, "tests", "./conformance", "conformance")?;
+    build_go(t, "clients/go", "./cmd/conformance", "go-conformance")?;
+    tools::own_python(t)?;
     tools::node_modules(t, "clients/typescript")?;
-    with_member(t, "tests")?.building().run(&program, "-build", args)
+    once("TypeScript driver", || t.in_directory("clients/typescript").run("npm", "run --silent build", &[]))?;
+    with_member(t, "tests")?.run(&program, "", args)
 }
 
 /// A runner for suites that find the server program in the variable `TENURE`.

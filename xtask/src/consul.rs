@@ -6,9 +6,9 @@ use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go};
 
-const GO_CLIENT: Suite =
+pub(crate) const GO_CLIENT: Suite =
     suite("consul/go", &[PYTHON, GO], "", |t, args| with_tenure(t)?.run("python3", "go_client.py", args));
-const PROMISES: Suite =
+pub(crate) const PROMISES: Suite =
     suite("consul/promises", &[PYTHON, OPENSSL], "-n 8 test_promises.py test_python_consul.py", |t, args| {
         pytest(&with_tenure(t)?, args)
     });

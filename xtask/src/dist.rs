@@ -38,9 +38,9 @@ pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], ""
     with_member(t, "tests/monitoring")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
 });
 
-/// Checks the generated pages, and builds the documentation site in `target/site`.
+/// Builds the documentation site in `target/site`.
 pub(crate) const SITE: Suite =
-    suite("site", &[PYTHON, GIT], "", |t, args| with_member(t, "")?.run(&tools::mkdocs(t)?, "-B site/build.py", args));
+    suite("site", &[PYTHON, GIT], "", |t, args| t.run(&tools::mkdocs(t)?, "-B site/build.py", args));
 
 /// Creates the packages in `target/dist`, from an existing binary or a new one.
 fn make(t: &Runner, args: &[&str]) -> Result {

@@ -17,12 +17,11 @@ pub(crate) const GO_CLIENT: Suite = suite("clients/go", &[GO], "", |t, args| {
     t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run("go", "test -count=1 ./clients/...", args)
 });
 
-pub(crate) const CLIENTS: &[Suite] = &[
+pub(crate) const OTHER_CLIENTS: &[Suite] = &[
     suite("clients/etcd3", &[GO, PYTHON], "grpc_test.py", |t, args| etcd3(t, args)?.run(t, "")),
     suite("clients/etcd3-py", &[GO, PYTHON], "gateway_test.py", |t, args| etcd3_py(t, args)?.run(t, "")),
     suite("clients/node", &[GO, NODE], "", |t, args| node(t, args)?.run(t, "")),
     suite("clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
-    GO_CLIENT,
     suite("clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
     suite("clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
 ];

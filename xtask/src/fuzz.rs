@@ -1,9 +1,8 @@
 //! Runs the targets of `crates/fuzz` under libFuzzer, with a stable compiler.
 
 use crate::needs::CXX;
-use crate::run::{Result, Runner, once, path};
+use crate::run::{Result, Runner, path};
 use crate::suite::{Suite, suite};
-use crate::tools::{self, WORKSPACE};
 
 const TARGETS: [&str; 3] = ["decoders", "apply", "member"];
 /// An input fails if it takes more memory or more seconds than this. The entropic schedule is off,
@@ -41,9 +40,7 @@ fn directory(target: &str) -> String {
 }
 
 fn build(t: &Runner) -> Result<String> {
-    // The build of the tests writes the same file without counters, so it must come first.
-    tools::build(t)?;
-    let t = t.plain().building().with("RUSTC_WORKSPACE_WRAPPER", &path("xtask/instrument"));
-    once("fuzz", || t.run(env!("CARGO"), "build --example libfuzzer", &[WORKSPACE]))?;
+    let t = t.plain().with("RUSTC_WORKSPACE_WRAPPER", &path("xtask/instrument"));
+    t.cargo("build --example libfuzzer --features tenure-fuzz/libfuzzer", &[])?;
     Ok(path("target/debug/examples/libfuzzer"))
 }

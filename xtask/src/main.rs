@@ -19,16 +19,17 @@ mod run;
 mod rust;
 mod suite;
 mod tidy;
+mod tiers;
 mod tools;
 mod zookeeper;
 
 use run::Runner;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
 use suite::{Session, Suite, select};
 
 const USAGE: &str = "\
-Usage: cargo xtask test                 run all suites, as CI does; asks before it installs system packages
+Usage: cargo xtask test                 run the first tier of the tests, as CI does; asks before it installs system packages
+       cargo xtask test --all           run all suites completely
        cargo xtask SUITE [ARGS]         run one suite, or a group; ARGS replace its default arguments
        cargo xtask proof NAME [ARGS]    run a test that takes too long for CI
 
@@ -36,10 +37,10 @@ Suites:
   format, build     formatting; all programs and tests, compiled with clippy
   tidy              dead links, missing headers, long comments, unwanted words, imports of higher layers
   deny              licences, bans and sources of every dependency; `--again` even if nothing has changed
-  generated         checks that crates/wire matches proto/
+  generated         checks that crates/wire, the reference pages and the charts are current; UPDATE=1 rewrites them
   rust              the tests in Rust, including the ignored ones; `lock::` selects some
   docs              the examples and links in the documentation
-  site              builds the documentation site in target/site; UPDATE=1 rewrites the generated pages
+  site              builds the documentation site in target/site
   sim               simulated members: `cluster --seeds 2000`, `cluster --seed 17 --trace`
   page              the web page in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
   diff-etcd         the same random operations against the real etcd and Tenure: `-seed 17`
@@ -54,9 +55,10 @@ Suites:
   cluster           three members as real processes, under network, disk and process faults:
                     `-duration 30m`, `-seed N`, `-members 5`, `-faults disk,leader`, `-list`
   cluster-selfcheck checks that `cluster` notices planted bugs
+  tool-tests        the tests of the benchmark program and of the code generator
 
 Other tasks:
-  quick             formatting, clippy and tests of the pure crates
+  tools             downloads the tools of the suites in advance
   codegen           generates crates/wire from proto/
   dist              builds the packages in target/dist; `--binary FILE` uses that program
   bench             compares everything that etcd can do too with the real etcd
@@ -85,32 +87,25 @@ Proofs:
   zookeeper         more seeds and clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both
   consul            more clients and applications of Consul while members are killed; the same requests and load on the real one";
 
-/// The quick checks. They run first, so that a small mistake is reported within a minute.
-const CHECKS: [Suite; 3] = [rust::FORMAT, rust::TIDY, rust::DENY];
-
-/// How many groups of suites run in parallel. Most tests spend their time waiting, so several
-/// groups fit even on two cores.
-const GROUPS_AT_ONCE: usize = 3;
-
-/// The suites that run the built programs. Long groups come first, so that all end at about the
-/// same time.
+/// The suites that run the built programs.
 fn tests() -> Vec<Suite> {
     let groups = [
         &[rust::TESTS, clients::PAGE][..],
         clients::OWN,
         zookeeper::TESTS,
-        etcd::CLIENTS,
+        &[etcd::GO_CLIENT],
+        etcd::OTHER_CLIENTS,
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
-        &[etcd::DIFF, dist::MONITORING, dist::SITE, etcd::KILL_LOOP, rust::GENERATED],
+        &[etcd::DIFF, dist::MONITORING, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
     ];
     groups.concat()
 }
 
 /// Everything that `cargo xtask NAME` can run.
 fn tasks() -> Vec<Suite> {
-    let others = [rust::QUICK, rust::CODEGEN, dist::DIST, bench::BENCH];
-    [&CHECKS[..], &[rust::BUILD], &tests(), &others].concat()
+    let others = [rust::CODEGEN, dist::DIST, bench::BENCH];
+    [&tiers::CHECKS[..], &[rust::BUILD, rust::GENERATED_PAGES], &tiers::TOOLS, &tests(), &others].concat()
 }
 
 fn proofs() -> Vec<Suite> {
@@ -135,12 +130,13 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let (command, all, name, args) = match &args[..] {
-        ["test"] => return test(),
+        ["test"] => return tiers::test(false),
+        ["test", "--all"] => return tiers::test(true),
         [] | ["help" | "--help" | "-h"] | ["test" | "proof", "--help" | "-h"] => {
             Runner::default().print(USAGE);
             return ExitCode::SUCCESS;
         }
-        ["test", ..] => return usage_error("`test` takes no arguments. `cargo xtask SUITE` runs a single suite."),
+        ["test", ..] => return usage_error("`test` takes only --all. `cargo xtask SUITE` runs a single suite."),
         ["proof"] => return usage_error("`proof` needs the name of a proof."),
         ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),
         [name, args @ ..] => ("cargo xtask", tasks(), name, args),
@@ -161,34 +157,6 @@ fn main() -> ExitCode {
 fn usage_error(message: &str) -> ExitCode {
     eprintln!("error: {message}\nhint: `cargo xtask help` lists all suites and proofs");
     ExitCode::from(64)
-}
-
-fn test() -> ExitCode {
-    let tests = tests();
-    eprintln!("The suites download these tools, without root, into target/, node_modules/ and your package caches:");
-    for downloads in tools::DOWNLOADS.chunk_by(|a, b| a.0 == b.0) {
-        let names: Vec<&str> = downloads.iter().map(|(_, name, _)| *name).collect();
-        eprintln!("  {:<18} {}", downloads[0].0.name, names.join(", "));
-    }
-    let session = Session::new("cargo xtask", &[&CHECKS[..], &[rust::BUILD], &tests].concat());
-    session.run_all(&CHECKS, 1);
-    let is_broken = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        // Downloads mostly wait for the network, so run them during the build. If one fails, the
-        // suite that needs it reports that.
-        scope.spawn(|| {
-            let t = Runner::with_prefix("[tools] ".to_owned());
-            let downloads = tools::DOWNLOADS.iter().take_while(|_| !is_broken.load(Ordering::Relaxed));
-            downloads.filter(|(need, ..)| need.is_met()).for_each(|(.., install)| _ = install(&t));
-        });
-        if session.run(&rust::BUILD, &[]) {
-            session.run_all(&tests, GROUPS_AT_ONCE);
-        } else {
-            is_broken.store(true, Ordering::Relaxed);
-            eprintln!("The other {} suites do not run, because the build has failed.", tests.len());
-        }
-    });
-    session.close()
 }
 
 #[cfg(test)]

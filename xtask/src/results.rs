@@ -4,6 +4,7 @@
 //! the arguments that run only this test. The program ends with `N passed, M failed`.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// How many lines of a failed suite are shown again at the end.
 const LAST_LINES: usize = 40;
@@ -15,6 +16,8 @@ pub(crate) struct Results {
     pub(crate) failed: u64,
     /// Whether a program has printed totals, even if they are zero.
     pub(crate) has_totals: bool,
+    /// User and system time of the programs.
+    pub(crate) cpu_time: Duration,
     pub(crate) failures: Vec<FailedTest>,
     /// Rust tests with `#[ignore = "reason"]`: the name and the reason.
     pub(crate) ignored: Vec<(String, String)>,

@@ -12,9 +12,6 @@ use std::time::Duration;
 /// How long to wait for a program's output pipes to close after it has exited.
 const OUTPUT_LIMIT: Duration = Duration::from_secs(60);
 
-/// The flag that `cargo clippy -- -D warnings` passes to the compiler.
-const DENY_WARNINGS: &str = "-Dwarnings__CLIPPY_HACKERY__";
-
 /// A result whose error is a one-line description of the failure.
 pub(crate) type Result<T = ()> = std::result::Result<T, String>;
 
@@ -83,14 +80,6 @@ impl Runner {
         Self { directory: String::new(), environment: Vec::new(), ..self.clone() }
     }
 
-    /// A runner that compiles with clippy, so that linting needs no second build. In CI it disables
-    /// incremental compilation, whose data would never be reused. All builds must use the same
-    /// settings, or each one starts from scratch.
-    pub(crate) fn building(&self) -> Self {
-        let runner = self.with("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").with("CLIPPY_ARGS", DENY_WARNINGS);
-        if is_ci() { runner.with("CARGO_INCREMENTAL", "0") } else { runner }
-    }
-
     pub(crate) fn results(&self) -> MutexGuard<'_, Results> {
         lock(&self.results)
     }
@@ -112,24 +101,23 @@ impl Runner {
 
     /// Runs cargo with the space-separated arguments in `words`, followed by `more`.
     pub(crate) fn cargo(&self, words: &str, more: &[&str]) -> Result {
-        self.building().run(env!("CARGO"), words, more)
+        self.run(env!("CARGO"), words, more)
+    }
+
+    /// Fails if a finished build had warnings, which cargo repeats when it gets the same command.
+    pub(crate) fn deny_warnings(&self, words: &str) -> Result {
+        let output = self.command(env!("CARGO")).args(words.split(' ')).arg("--message-format=json").output();
+        let output = output.map_err(|error| format!("cannot start cargo: {error}"))?;
+        let has_warnings = String::from_utf8_lossy(&output.stdout).contains(r#""reason":"compiler-message""#);
+        if has_warnings || !output.status.success() { Err("the compiler has warnings".to_owned()) } else { Ok(()) }
     }
 
     /// Runs a program with the space-separated arguments in `words`, followed by `more`. Fails
     /// unless the exit code is 0.
     pub(crate) fn run(&self, program: &str, words: &str, more: &[&str]) -> Result {
         let name = program.rsplit('/').next().unwrap_or(program);
-        let mut command = Command::new(program);
-        command.args(words.split_whitespace()).args(more).current_dir(root().join(&self.directory));
-        // `cargo run` sets these variables to describe xtask. Remove them, because some build
-        // scripts watch them and would run again.
-        let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
-            command.env_remove(name);
-        }
-        // The suites expect our programs in `target`, and colours would hide the results.
-        command.env("CARGO_TARGET_DIR", path("target")).env_remove("FORCE_COLOR").env_remove("PY_COLORS");
-        command.env("PATH", search_path()).env("PYTHONUNBUFFERED", "1").envs(self.environment.iter().cloned());
+        let mut command = self.command(program);
+        command.args(words.split_whitespace()).args(more);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         // A suite that runs alone at a terminal keeps cargo's colours and progress bar.
         if !self.prefix.is_empty() || !std::io::stderr().is_terminal() {
@@ -140,11 +128,28 @@ impl Runner {
         let (open, closed) = mpsc::channel::<()>();
         self.copy(child.stdout.take(), Results::parse, open.clone());
         self.copy(child.stderr.take(), Results::remember, open);
+        let cpu_time = cpu_time_at_exit(child.id());
+        self.results().cpu_time += cpu_time.unwrap_or_default();
         let status = child.wait().map_err(|error| format!("{name}: {error}"))?;
         if closed.recv_timeout(OUTPUT_LIMIT) == Err(RecvTimeoutError::Timeout) {
             return Err(format!("{name} ended with {status} and left processes running"));
         }
         if status.success() { Ok(()) } else { Err(format!("{name} ended with {status}")) }
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(root().join(&self.directory));
+        // `cargo run` sets these variables to describe xtask. Remove them, because some build
+        // scripts watch them and would run again.
+        let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
+            command.env_remove(name);
+        }
+        // The suites expect our programs in `target`, and colours would hide the results.
+        command.env("CARGO_TARGET_DIR", path("target")).env_remove("FORCE_COLOR").env_remove("PY_COLORS");
+        command.env("PATH", search_path()).env("PYTHONUNBUFFERED", "1").envs(self.environment.iter().cloned());
+        command
     }
 
     /// Prints and records each line on a new thread, which drops `open` at the end.
@@ -158,5 +163,19 @@ impl Runner {
             }
             drop(open);
         });
+    }
+}
+
+/// Waits until a child has exited, and returns its CPU time with that of the processes that it has
+/// waited for. The standard library has no `wait4`, so this reads the zombie's `proc_pid_stat(5)`.
+fn cpu_time_at_exit(pid: u32) -> Option<Duration> {
+    const CLOCK_TICK: Duration = Duration::from_millis(10);
+    loop {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        if fields[0] == "Z" {
+            return fields.get(11..15)?.iter().map(|ticks| Some(CLOCK_TICK * ticks.parse().ok()?)).sum();
+        }
+        std::thread::sleep(5 * CLOCK_TICK);
     }
 }

@@ -1,35 +1,49 @@
 //! The checks and tests of the Rust code.
 
-use crate::needs::{self, CXX, GIT, GO, OF_RUST_TESTS, PYTHON};
+use crate::clients::with_member;
+use crate::needs::{self, GIT, GO, OF_RUST_TESTS, PYTHON};
 use crate::run::{Result, Runner, path, root, search_path};
 use crate::suite::{Suite, suite};
 use crate::tidy;
-use crate::tools::{self, Install, WORKSPACE, ours};
+use crate::tools::{self, Install, ours};
 use std::collections::BTreeMap;
 use std::process::Command;
 
 pub(crate) const FORMAT: Suite = suite("format", &[], "", |t, _| t.cargo("fmt --all --check", &[]));
 pub(crate) const TIDY: Suite = suite("tidy", &[GIT], "", |t, _| tidy::check(t, &root()));
-pub(crate) const BUILD: Suite = suite("build", &[CXX], "", |t, _| tools::build(t));
-pub(crate) const GENERATED: Suite =
-    suite("generated", &[], "", |t, _| t.run(&ours(t, "tenure-codegen")?, "--check", &[]));
+pub(crate) const BUILD: Suite = suite("build", &[], "", |t, _| {
+    // Without clippy, `xtask/rustc` would silently leave out the lints.
+    t.run("clippy-driver", "--version", &[]).map_err(|error| format!("{error}: run `rustup component add clippy`"))?;
+    tools::build(t)?;
+    t.deny_warnings(tools::BUILD)
+});
 /// Builds only the generator, because the workspace may need its output to compile.
 pub(crate) const CODEGEN: Suite =
     suite("codegen", &[], "", |t, args| t.cargo("run --quiet --package tenure-codegen --", args));
+pub(crate) const GENERATED_CODE: Suite = suite("generated/code", &[], "", |t, _| {
+    let is_update = std::env::var("UPDATE").is_ok_and(|value| value == "1");
+    t.cargo("run --quiet --package tenure-codegen --", if is_update { &[] } else { &["--check"] })?;
+    t.deny_warnings("build --package tenure-codegen")
+});
+pub(crate) const GENERATED_PAGES: Suite =
+    suite("generated/pages", &[PYTHON], "", |t, _| with_member(t, "")?.run("python3", "-B site/generate.py", &[]));
 pub(crate) const DENY: Suite = suite("deny", &[GIT], "", deny);
 pub(crate) const TESTS: Suite = suite("rust", &[], "", tests).wanting(OF_RUST_TESTS);
-pub(crate) const SIM: Suite = suite("sim", &[], "ci", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));
+pub(crate) const SIM: Suite = suite("sim", &[], "all", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));
 
 /// Runs the examples in the documentation, and checks its links.
 pub(crate) const DOCS: Suite = suite("docs", &[], "", |t, args| {
     tools::build(t)?;
-    t.with("RUSTDOC", &path("xtask/rustdoc")).cargo(&format!("test --no-fail-fast --doc {WORKSPACE} --"), args)
+    t.with("RUSTDOC", &path("xtask/rustdoc")).cargo("test --no-fail-fast --doc --", args)
 });
 
-pub(crate) const QUICK: Suite = suite("quick", &[], "", |t, args| {
-    t.cargo("fmt --all --check", &[])?;
-    t.cargo("clippy --all-targets -p tenure-machine -p tenure-replica -- -D warnings", &[])?;
-    t.cargo("test -p tenure-machine -p tenure-replica --", args)
+/// The two programs that the usual build leaves out. Each choice of packages reuses an earlier build.
+pub(crate) const TOOL_TESTS: Suite = suite("tool-tests", &[], "", |t, args| {
+    for program in ["--workspace --exclude tenure-codegen --bin tenure-bench", "--package tenure-codegen"] {
+        t.cargo(&format!("test {program} --"), args)?;
+        t.deny_warnings(&format!("test {program} --no-run"))?;
+    }
+    Ok(())
 });
 
 pub(crate) const PROOFS: &[Suite] = &[
@@ -41,9 +55,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_OBJECTS", "100000")]),
     suite("properties", &[], "", properties),
     // The test builds its own object store server, which needs Go.
-    suite("objects", &[GO], "", |t, args| {
-        t.cargo(&format!("test --test objects {WORKSPACE} -- --include-ignored"), args)
-    }),
+    suite("objects", &[GO], "", |t, args| t.cargo("test --test objects -- --include-ignored", args)),
     SIM.named("members/alone").with_args("member --seeds 2000"),
     SIM.named("members/cluster").with_args("cluster --seeds 10000"),
     SIM.named("members/records").with_args("records --seeds 2000"),
@@ -87,8 +99,8 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
         return Err(format!("{flag} is not supported, because it hides which tests are ignored"));
     }
     tools::build(t)?;
-    let cargo_test = format!("test --no-fail-fast --bins --tests {WORKSPACE} --");
-    let plain = t.cargo(&cargo_test, args);
+    let cargo_test = "test --no-fail-fast --bins --tests --";
+    let plain = t.cargo(cargo_test, args);
     let ignored = std::mem::take(&mut t.results().ignored);
     let (mut runnable, mut used, mut skipped) = (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());
     for (name, reason) in &ignored {

@@ -44,6 +44,11 @@ impl Suite {
         Self { default_args, ..self }
     }
 
+    /// Adds each of `words` to the default arguments, with `prefix` before it.
+    pub(crate) fn with_more_args(self, prefix: &str, words: &[&str]) -> Self {
+        self.with_args(words.iter().fold(self.default_args.to_owned(), |args, word| args + " " + prefix + word).leak())
+    }
+
     pub(crate) const fn with_environment(self, environment: &'static [(&'static str, &'static str)]) -> Self {
         Self { environment, ..self }
     }
@@ -66,14 +71,24 @@ struct SuiteReport {
     error: Option<String>,
 }
 
+/// A row that adds up the suites since the previous such row.
+struct Subtotal {
+    name: &'static str,
+    /// How many suites had finished.
+    end: usize,
+    /// The time since the run began.
+    elapsed: Duration,
+}
+
 /// One run of xtask.
 pub(crate) struct Session {
     /// The start of the command line that runs a suite, up to the suite's name.
     command: &'static str,
-    /// The suites in the order of the report.
-    names: Vec<&'static str>,
+    /// Whether each line of output starts with the name of its suite.
+    has_prefix: bool,
     began: Instant,
     finished: Mutex<Vec<SuiteReport>>,
+    subtotals: Mutex<Vec<Subtotal>>,
 }
 
 impl Session {
@@ -83,13 +98,12 @@ impl Session {
         // Install nothing for a suite that will be skipped because it needs root.
         let possible = suites.iter().filter(|suite| !suite.needs.contains(&ROOT) || ROOT.is_met());
         needs::install(&possible.flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>());
-        Self { command, names: suites.iter().map(|suite| suite.name).collect(), began, finished: Mutex::default() }
+        Self { command, has_prefix: suites.len() > 1, began, finished: Mutex::default(), subtotals: Mutex::default() }
     }
 
     /// Runs a suite, and returns false if it fails.
     pub(crate) fn run(&self, suite: &Suite, args: &[&str]) -> bool {
-        let has_prefix = self.names.len() > 1;
-        let prefix = if has_prefix { format!("[{}] ", suite.name) } else { String::new() };
+        let prefix = if self.has_prefix { format!("[{}] ", suite.name) } else { String::new() };
         let runner = suite.environment.iter().fold(Runner::with_prefix(prefix), |t, (name, value)| t.with(name, value));
         let began = Instant::now();
         let default_args: Vec<&str> = suite.default_args.split_whitespace().collect();
@@ -109,7 +123,7 @@ impl Session {
         }
         let (results, time) = (std::mem::take(&mut *runner.results()), began.elapsed());
         let has_passed = results.failed == 0;
-        if has_prefix {
+        if self.has_prefix {
             runner.print(&format!("{} after {}", verdict(&results), minutes(time)));
         }
         lock(&self.finished).push(SuiteReport { name: suite.name, time, results, error });
@@ -127,11 +141,18 @@ impl Session {
         });
     }
 
+    /// Adds a row to the report with the sum of the suites since the last such row.
+    pub(crate) fn subtotal(&self, name: &'static str) {
+        let (mut finished, mut subtotals) = (lock(&self.finished), lock(&self.subtotals));
+        finished[subtotals.last().map_or(0, |last| last.end)..].sort_by_key(|suite| suite.name);
+        subtotals.push(Subtotal { name, end: finished.len(), elapsed: self.began.elapsed() });
+    }
+
     /// Prints the report. A run in which everything was skipped has not succeeded.
     pub(crate) fn close(self) -> ExitCode {
-        let mut finished = lock(&self.finished);
-        finished.sort_by_key(|suite| self.names.iter().position(|name| *name == suite.name));
-        let (text, failed) = report(&finished, self.command, self.began.elapsed(), is_ci());
+        let finished = lock(&self.finished);
+        let table = table(&finished, &lock(&self.subtotals), self.began.elapsed());
+        let (text, failed) = report(&finished, &table, self.command, is_ci());
         Runner::default().print(&text);
         if failed == 0 && finished.iter().any(|suite| suite.results.passed > 0) {
             ExitCode::SUCCESS
@@ -143,7 +164,7 @@ impl Session {
 
 /// The text of the report, and the number of failures. What matters most comes last, because a
 /// reader may only see the end of a long log.
-fn report(finished: &[SuiteReport], command: &str, time: Duration, is_ci: bool) -> (String, u64) {
+fn report(finished: &[SuiteReport], table: &str, command: &str, is_ci: bool) -> (String, u64) {
     let mut text = String::new();
     let failures = || finished.iter().filter(|suite| suite.results.failed > 0);
     // If only one suite ran, its output is directly above, so do not repeat it.
@@ -151,15 +172,7 @@ fn report(finished: &[SuiteReport], command: &str, time: Duration, is_ci: bool) 
         let _ = writeln!(text, "\nThe end of {}:", suite.name);
         text.extend(suite.results.last_lines.iter().map(|line| format!("  | {line}\n")));
     }
-    let row = |name: &str, passed: &str, failed: &str, time: &str, verdict: &str| {
-        format!("{name:<28}{passed:>7}{failed:>8}{time:>8}  {verdict}").trim_end().to_owned() + "\n"
-    };
-    text += &format!("\n{}", row("suite", "passed", "failed", "time", ""));
-    for SuiteReport { name, time, results, .. } in finished {
-        text += &row(name, &results.passed.to_string(), &results.failed.to_string(), &minutes(*time), verdict(results));
-    }
-    text += &row("whole run", "", "", &minutes(time), "");
-    text.push('\n');
+    let _ = writeln!(text, "\n{table}");
     let mut failed: u64 = finished.iter().map(|suite| suite.results.failed).sum();
     for suite in finished {
         for skipped in &suite.results.skipped {
@@ -182,6 +195,25 @@ fn report(finished: &[SuiteReport], command: &str, time: Duration, is_ci: bool) 
     (text + &format!("{passed} passed, {failed} failed"), failed)
 }
 
+fn table(finished: &[SuiteReport], subtotals: &[Subtotal], elapsed: Duration) -> String {
+    let row = |name: &str, suites: &[SuiteReport], time: Duration, verdict: &str| {
+        let results = || suites.iter().map(|suite| &suite.results);
+        let (passed, failed): (u64, u64) = (results().map(|it| it.passed).sum(), results().map(|it| it.failed).sum());
+        let (time, cpu) = (minutes(time), minutes(results().map(|it| it.cpu_time).sum()));
+        format!("{name:<30}{passed:>7}{failed:>8}{time:>8}{cpu:>8}  {verdict}").trim_end().to_owned() + "\n"
+    };
+    let mut text = format!("{:<30} passed  failed    time     CPU\n", "suite");
+    let (mut start, mut started) = (0, Duration::ZERO);
+    for (index, suite) in finished.iter().enumerate() {
+        text += &row(suite.name, std::slice::from_ref(suite), suite.time, verdict(&suite.results));
+        if let Some(Subtotal { name, end, elapsed }) = subtotals.iter().find(|it| it.end == index + 1) {
+            text += &(row(&format!("= {name}"), &finished[start..*end], *elapsed - started, "") + "\n");
+            (start, started) = (*end, *elapsed);
+        }
+    }
+    text + &row("whole run", finished, elapsed, "")
+}
+
 fn verdict(results: &Results) -> &'static str {
     match (results.failed, results.passed, results.skipped.is_empty()) {
         (1.., _, _) => "FAILED",
@@ -202,7 +234,7 @@ mod tests {
     fn run(suites: &[Suite], is_ci: bool) -> (String, u64) {
         let session = Session::new("cargo xtask", &[]);
         session.run_all(suites, 1);
-        report(&lock(&session.finished), session.command, Duration::ZERO, is_ci)
+        report(&lock(&session.finished), "", session.command, is_ci)
     }
 
     fn shell(t: &Runner, script: &str) -> Result {
@@ -215,6 +247,15 @@ mod tests {
         let (text, failed) = run(&[fails, suite("c", &[], "", |_, _| Ok(()))], false);
         assert!(text.ends_with("FAILED a/b: seed 7\n    cargo xtask a/b -seed 7\n1 passed, 1 failed"), "{text}");
         assert_eq!(failed, 1);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_cpu_time_of_a_suite_includes_the_children_of_its_programs() {
+        let t = Runner::default();
+        // The kernel ends the loop after one second of CPU time, however busy the machine is.
+        shell(&t, "(ulimit -t 1; while :; do :; done); true").expect("the shell succeeds");
+        assert!(t.results().cpu_time > Duration::ZERO);
     }
 
     #[test]

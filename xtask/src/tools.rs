@@ -4,42 +4,19 @@
 //!
 //! Each function installs its tool if necessary, and returns its path.
 
-use crate::needs::{GO, JAVA, NODE, Need, PYTHON, PYTHON_3_12};
 use crate::run::{Result, Runner, once, path, root};
-
-/// The cargo arguments that select the whole workspace, used for every build. Selecting fewer
-/// packages would change the dependencies' features and recompile them all.
-pub(crate) const WORKSPACE: &str = "--workspace";
 
 const QUIET_PIP: &str = "--quiet --disable-pip-version-check";
 
 pub(crate) type Install = fn(&Runner) -> Result<String>;
 
-/// What `cargo xtask test` downloads, with the package manager that does it.
-pub(crate) const DOWNLOADS: [(&Need, &str, Install); 18] = [
-    (&GO, "etcd", etcd),
-    (&GO, "a reverse proxy", gate_proxy),
-    (&PYTHON, "OpenAPI tools", openapi_validator),
-    (&PYTHON, "Django", gunicorn),
-    (&PYTHON, "Playwright", page_tests),
-    (&PYTHON, "MkDocs", mkdocs),
-    (&PYTHON, "etcd3", etcd3),
-    (&PYTHON, "etcd3-py", etcd3_py),
-    (&PYTHON, "kazoo", kazoo),
-    (&PYTHON, "python-consul", python_consul),
-    (&PYTHON, "what our client's tests need", own_python),
-    (&PYTHON, "the test suite of JSON Schema", json_schema_suite),
-    (&PYTHON_3_12, "other versions of web frameworks", other_frameworks),
-    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/clients/java")),
-    (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
-    (&NODE, "TypeScript", |t| node_modules(t, "clients/typescript")),
-    (&NODE, "etcd3", |t| node_modules(t, "tests/clients/node")),
-    (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
-];
+/// Compiles the same units as `cargo test`. Any other choice of packages would change the features
+/// of their dependencies, and compile them again.
+pub(crate) const BUILD: &str = "build --keep-going --bins --tests --examples";
 
-/// Compiles all programs and tests with the test profile.
+/// Compiles all programs and tests.
 pub(crate) fn build(t: &Runner) -> Result {
-    once("build", || t.plain().cargo("build --keep-going --bins --tests --examples", &[WORKSPACE]))
+    once("build", || t.plain().cargo(BUILD, &[]))
 }
 
 /// Builds our programs with the test profile, and returns the path of `program`.
@@ -47,9 +24,9 @@ pub(crate) fn ours(t: &Runner, program: &str) -> Result<String> {
     build(t).map(|()| path(&format!("target/debug/{program}")))
 }
 
-/// The program of one of our packages, built without clippy, as a user would build it.
+/// The program of one of our packages, built as a user would build it.
 pub(crate) fn release(t: &Runner, package: &str) -> Result<String> {
-    once(package, || t.plain().run(env!("CARGO"), "build --release --package", &[package]))?;
+    once(package, || t.plain().cargo("build --release --package", &[package]))?;
     Ok(path(&format!("target/release/{package}")))
 }
 
@@ -179,7 +156,7 @@ pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {
     // Build cargo-deny without optimisations: it runs for a second, but would take minutes to
     // optimise.
     let tools = path("target/tools/deny");
-    t.run(env!("CARGO"), "install --quiet --debug --locked cargo-deny --root", &[&tools])?;
+    t.cargo("install --quiet --debug --locked cargo-deny --root", &[&tools])?;
     Ok(tools + "/bin/cargo-deny")
 }
 
@@ -217,17 +194,32 @@ fn virtual_environment(t: &Runner, interpreter: &str, name: &str, packages: &str
     let constraints = packages.split_whitespace().find_map(|word| word.strip_prefix("--constraint="));
     let contents = packages.to_owned() + &constraints.map(read).transpose()?.unwrap_or_default();
     installed(&format!("target/tools/{name}"), &contents, |directory| {
-        t.run(interpreter, "-m venv", &[directory])?;
-        let pip = format!("install {QUIET_PIP} {packages}");
-        t.run(&format!("{directory}/bin/pip"), &pip, &[])
+        t.run(interpreter, "-m venv --without-pip", &[directory])?;
+        // Python compiles the few modules that a test imports.
+        pip(t, directory, &format!("install --no-compile {packages}"), &[])
     })
 }
 
-/// The unpacked source of a Python package, downloaded with the pip of `environment`.
+/// Runs pip for a virtual environment. All share one pip, because each copy takes seconds to install.
+pub(crate) fn pip(t: &Runner, environment: &str, words: &str, more: &[&str]) -> Result {
+    const PIP: &str = "pip==25.2";
+    let shared = installed("target/tools/pip", PIP, |directory| {
+        t.plain().run("python3", "-m venv", &[directory])?;
+        t.plain().run(&format!("{directory}/bin/pip"), &format!("install {QUIET_PIP} {PIP}"), &[])
+    })?;
+    let words: Vec<&str> = words.split_whitespace().collect();
+    t.plain().run(&format!("{shared}/bin/pip"), QUIET_PIP, &[&["--python", environment], &words[..], more].concat())
+}
+
+/// The unpacked source of a Python package, downloaded for the interpreter of `environment`.
 fn python_source(t: &Runner, environment: &str, package: &str, version: &str) -> Result<String> {
     installed(&format!("target/tools/{package}-source"), version, |directory| {
-        let pip = format!("download {QUIET_PIP} --no-deps --no-binary {package} {package}=={version} --dest");
-        t.plain().run(&format!("{environment}/bin/pip"), &pip, &[directory])?;
+        pip(
+            t,
+            environment,
+            &format!("download --no-deps --no-binary {package} {package}=={version} --dest"),
+            &[directory],
+        )?;
         t.plain().in_directory(directory).run("sh", "-c", &["tar xzf *.tar.gz --strip-components 1 --no-same-owner"])
     })
 }

@@ -10,10 +10,10 @@ pub(crate) const PROMISES: Suite =
     suite("zookeeper/promises", &[PYTHON, FAKETIME, OPENSSL], "-n 6 test_promises.py test_security.py", |t, args| {
         pytest(&with_tenure(t)?, "--timeout 600", args)
     });
-const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, args| {
+pub(crate) const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, args| {
     with_zookeeper(&with_tenure(t)?, "differential.py", args)
 });
-const MOVE: Suite =
+pub(crate) const MOVE: Suite =
     suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&with_tenure(t)?, "move.py", args));
 /// The kazoo test modules that cover most client functions and recipes. Each test process has three
 /// members.
@@ -23,7 +23,7 @@ pub(crate) const KAZOO: Suite = suite(
     "-n 6 kazoo.tests.test_client kazoo.tests.test_lock kazoo.tests.test_watchers",
     |t, args| pytest(&with_tenure(t)?, "--timeout 120 --rootdir=../.. --pyargs", args),
 );
-const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "", |t, args| {
+pub(crate) const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "", |t, args| {
     tools::node_modules(t, "tests/zookeeper/node")?;
     with_tenure(t)?.run("python3", "node/node.py 3", args)
 });

@@ -1,7 +1,7 @@
 //! Runs the target `FUZZ_TARGET` under libFuzzer, after writing its seeds to `FUZZ_CORPUS`.
 //!
 //! This is an example rather than a binary, because cargo builds examples with the features that
-//! the tests use, so no dependency is compiled twice.
+//! the tests use, so few dependencies are compiled twice.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,0 +1,160 @@
+//! Divides the tests into two tiers.
+//!
+//! `cargo xtask test`, which CI runs, is the first tier: our own tests, and a sample of everything
+//! that involves other projects. `--all` adds the second tier. A suite that is in both tiers has one
+//! list that divides its tests, so each test runs exactly once.
+//!
+//! The table at the end of a run shows the CPU time of each suite. Decide from it what goes where.
+
+use crate::needs::{GO, JAVA, NODE, Need, PYTHON, PYTHON_3_12};
+use crate::run::{Result, Runner};
+use crate::suite::{Session, Suite, suite};
+use crate::tools::{self, Install, build_go, jars, node_modules};
+use crate::{clients, consul, dist, etcd, rust, zookeeper};
+use std::process::ExitCode;
+
+/// The checks that need no build. They run first, so that a small mistake is reported at once.
+pub(crate) const CHECKS: [Suite; 4] = [rust::FORMAT, rust::TIDY, rust::DENY, rust::GENERATED_CODE];
+
+/// How many groups of suites run in parallel. Most tests spend their time waiting, so several
+/// groups fit even on two cores.
+const GROUPS_AT_ONCE: usize = 3;
+
+/// Filters for the Rust tests of the second tier.
+const SLOW_RUST_TESTS: &[&str] = &["gate::chaos"];
+
+/// The page's tests of the first tier.
+const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_actions.py"];
+
+struct Tier {
+    /// Long groups come first, so that all end at about the same time.
+    suites: Vec<Suite>,
+    /// Runs alone, because a browser that lacks CPU time misses its own deadlines.
+    page: Suite,
+}
+
+impl Tier {
+    fn first() -> Self {
+        let suites = vec![
+            rust::TESTS.with_more_args("--skip=", SLOW_RUST_TESTS),
+            clients::PYTHON_CLIENT,
+            clients::TYPESCRIPT_CLIENT,
+            clients::GO_CLIENT,
+            clients::CONFORMANCE.with_args("-table ../docs/clients.md"),
+            rust::SIM.with_args("all --tier first"),
+            etcd::CLUSTER.with_args("-duration 20s"),
+            etcd::GO_CLIENT,
+            zookeeper::KAZOO.with_args("-n 2 kazoo.tests.test_lock"),
+            consul::PROMISES.with_args("-n 2 test_python_consul.py"),
+            dist::SITE,
+        ];
+        Self { suites, page: clients::PAGE.with_more_args("", PAGE_SAMPLE) }
+    }
+
+    fn second() -> Self {
+        let groups = [
+            &[rust::TESTS.with_more_args("", SLOW_RUST_TESTS), rust::SIM.with_args("all --tier second")][..],
+            &[clients::PYTHON_FRAMEWORKS, clients::CONFORMANCE.with_args("-selfcheck")],
+            &[zookeeper::KAZOO.with_args("-n 6 kazoo.tests.test_client kazoo.tests.test_watchers")],
+            &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
+            etcd::OTHER_CLIENTS,
+            &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py")],
+            &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
+            &[etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::TOOL_TESTS],
+        ];
+        Self { suites: groups.concat(), page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE) }
+    }
+
+    fn all(&self) -> Vec<Suite> {
+        [&self.suites[..], &[self.page]].concat()
+    }
+
+    fn run(&self, session: &Session) {
+        session.run_all(&self.suites, GROUPS_AT_ONCE);
+        session.run(&self.page, &[]);
+    }
+}
+
+/// A tool's package manager, its name, and how to install it.
+type Download = (&'static Need, &'static str, Install);
+
+const FIRST_DOWNLOADS: &[Download] = &[
+    (&GO, "etcd's client", |t| build_go(t, "tests", "./cluster", "cluster")),
+    (&GO, "a reverse proxy", tools::gate_proxy),
+    (&PYTHON, "OpenAPI tools", tools::openapi_validator),
+    (&PYTHON, "Django", tools::gunicorn),
+    (&PYTHON, "Playwright", tools::page_tests),
+    (&PYTHON, "MkDocs", tools::mkdocs),
+    (&PYTHON, "kazoo", tools::kazoo),
+    (&PYTHON, "python-consul", tools::python_consul),
+    (&PYTHON, "what our client's tests need", tools::own_python),
+    (&PYTHON, "the test suite of JSON Schema", tools::json_schema_suite),
+    (&NODE, "TypeScript", |t| node_modules(t, "clients/typescript")),
+];
+
+const SECOND_DOWNLOADS: &[Download] = &[
+    (&GO, "etcd", tools::etcd),
+    (&PYTHON, "etcd3", tools::etcd3),
+    (&PYTHON, "etcd3-py", tools::etcd3_py),
+    (&PYTHON_3_12, "other versions of web frameworks", tools::other_frameworks),
+    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/clients/java")),
+    (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
+    (&NODE, "etcd3", |t| node_modules(t, "tests/clients/node")),
+    (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
+];
+
+pub(crate) const TOOLS: [Suite; 2] = [
+    suite("tools/first", &[], "", |t, _| download(t, FIRST_DOWNLOADS)),
+    suite("tools/second", &[], "", |t, _| download(t, SECOND_DOWNLOADS)),
+];
+
+fn download(t: &Runner, downloads: &[Download]) -> Result {
+    downloads.iter().filter(|(need, ..)| need.is_met()).for_each(|(.., install)| _ = t.or_fail(install(t)));
+    Ok(())
+}
+
+/// Runs the first tier, and with `all` the second one too.
+pub(crate) fn test(all: bool) -> ExitCode {
+    let (first, second) = (Tier::first(), all.then(Tier::second));
+    let mut downloads = [FIRST_DOWNLOADS, if all { SECOND_DOWNLOADS } else { &[] }].concat();
+    downloads.sort_by_key(|(need, ..)| need.name);
+    eprintln!("The suites download these tools, without root, into target/, node_modules/ and your package caches:");
+    for downloads in downloads.chunk_by(|a, b| a.0 == b.0) {
+        let names: Vec<&str> = downloads.iter().map(|(_, name, _)| *name).collect();
+        eprintln!("  {:<18} {}", downloads[0].0.name, names.join(", "));
+    }
+    let suites = [CHECKS.to_vec(), first.all(), second.as_ref().map(Tier::all).unwrap_or_default()];
+    let session = Session::new("cargo xtask", &suites.concat());
+    let is_built = std::thread::scope(|scope| {
+        // Downloads mostly wait for the network, so they run during the build.
+        scope.spawn(|| session.run(&TOOLS[0], &[]));
+        session.run_all(&CHECKS, 1);
+        session.run(&rust::BUILD, &[])
+    });
+    session.subtotal("checks and build");
+    if !is_built {
+        eprintln!("The other suites do not run, because the build has failed.");
+        return session.close();
+    }
+    session.run(&rust::GENERATED_PAGES, &[]);
+    first.run(&session);
+    session.subtotal("first tier");
+    if let Some(second) = second {
+        session.run(&TOOLS[1], &[]);
+        second.run(&session);
+        session.subtotal("second tier");
+    }
+    session.close()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn every_suite_belongs_to_a_tier() {
+        let names = |suites: Vec<Suite>| suites.iter().map(|suite| suite.name).collect::<BTreeSet<_>>();
+        assert_eq!(names([Tier::first().all(), Tier::second().all()].concat()), names(crate::tests()));
+    }
+}
