@@ -1,13 +1,14 @@
 //! Test suites for this repository's clients and its web page.
 
-use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_12};
+use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON, PYTHON_3_12};
 use crate::run::{Result, Runner, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
 
 /// The web page's tests. Two pytest processes split the test files, because the tests mostly wait
 /// for browsers and servers.
-pub(crate) const PAGE: Suite = suite("page", &[PYTHON, CHROMIUM, NGINX], "-n 2 --dist loadfile", page).wanting(&[IP]);
+pub(crate) const PAGE: Suite =
+    suite("page", &[PYTHON, CHROMIUM, NGINX, OPENSSL], "-n 2 --dist loadfile", page).wanting(&[IP]);
 
 pub(crate) const PAGE_PROOF: Suite = PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]);
 

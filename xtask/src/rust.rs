@@ -37,7 +37,8 @@ pub(crate) const DOCS: Suite = suite("docs", &[], "", |t, args| {
     t.with("RUSTDOC", &path("xtask/rustdoc")).cargo("test --no-fail-fast --doc --", args)
 });
 
-/// The two programs that the usual build leaves out. Each choice of packages reuses an earlier build.
+/// The two programs that the usual build leaves out. Each choice of packages reuses an earlier
+/// build.
 pub(crate) const TOOL_TESTS: Suite = suite("tool-tests", &[], "", |t, args| {
     for program in ["--workspace --exclude tenure-codegen --bin tenure-bench", "--package tenure-codegen"] {
         t.cargo(&format!("test {program} --"), args)?;
@@ -99,7 +100,7 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
         return Err(format!("{flag} is not supported, because it hides which tests are ignored"));
     }
     tools::build(t)?;
-    let cargo_test = "test --no-fail-fast --bins --tests --";
+    let cargo_test = "test --no-fail-fast --tests --";
     let plain = t.cargo(cargo_test, args);
     let ignored = std::mem::take(&mut t.results().ignored);
     let (mut runnable, mut used, mut skipped) = (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());

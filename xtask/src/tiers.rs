@@ -1,8 +1,8 @@
 //! Divides the tests into two tiers.
 //!
 //! `cargo xtask test`, which CI runs, is the first tier: our own tests, and a sample of everything
-//! that involves other projects. `--all` adds the second tier. A suite that is in both tiers has one
-//! list that divides its tests, so each test runs exactly once.
+//! that involves other projects. `--all` adds the second tier. A suite that is in both tiers has
+//! one list that divides its tests, so each test runs exactly once.
 //!
 //! The table at the end of a run shows the CPU time of each suite. Decide from it what goes where.
 
@@ -21,10 +21,26 @@ pub(crate) const CHECKS: [Suite; 4] = [rust::FORMAT, rust::TIDY, rust::DENY, rus
 const GROUPS_AT_ONCE: usize = 3;
 
 /// Filters for the Rust tests of the second tier.
-const SLOW_RUST_TESTS: &[&str] = &["gate::chaos"];
+const SLOW_RUST_TESTS: &[&str] = &[
+    // The simulator's planted bugs.
+    "bugs::",
+    // These move hundreds of megabytes.
+    "limits::memory::",
+    "limits::watchers::",
+    "unread::",
+    "a_watcher_that_does_not_read_costs_little",
+    "no_request_grows_a_full_state",
+    // These wait for a minute or more.
+    "divergence::",
+    "the_key_outlives_its_response",
+    // These walk the whole API.
+    "formats::every_response_is_printed",
+    "h2_a_public_validator",
+    "no_call_takes_more_steps",
+];
 
 /// The page's tests of the first tier.
-const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_actions.py"];
+const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_lists.py"];
 
 struct Tier {
     /// Long groups come first, so that all end at about the same time.

@@ -12,7 +12,7 @@ pub(crate) type Install = fn(&Runner) -> Result<String>;
 
 /// Compiles the same units as `cargo test`. Any other choice of packages would change the features
 /// of their dependencies, and compile them again.
-pub(crate) const BUILD: &str = "build --keep-going --bins --tests --examples";
+pub(crate) const BUILD: &str = "build --keep-going --lib --bins --tests --examples";
 
 /// Compiles all programs and tests.
 pub(crate) fn build(t: &Runner) -> Result {
@@ -200,7 +200,8 @@ fn virtual_environment(t: &Runner, interpreter: &str, name: &str, packages: &str
     })
 }
 
-/// Runs pip for a virtual environment. All share one pip, because each copy takes seconds to install.
+/// Runs pip for a virtual environment. All share one pip, because each copy takes seconds to
+/// install.
 pub(crate) fn pip(t: &Runner, environment: &str, words: &str, more: &[&str]) -> Result {
     const PIP: &str = "pip==25.2";
     let shared = installed("target/tools/pip", PIP, |directory| {

@@ -98,7 +98,7 @@ struct Program(Child);
 
 impl Program {
     fn start<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Self {
-        let program = env!("CARGO_BIN_EXE_tenure-relay");
+        let program = relay_program();
         let arguments = ["--database", &home.url, "--endpoints", &tenure.endpoint];
         Self(Command::new(program).args(arguments).stderr(Stdio::piped()).spawn().unwrap())
     }
@@ -198,7 +198,7 @@ async fn a_missing_namespace_refuses_no_message<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     post(&home, "one").await;
     let arguments = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
-    let program = Command::new(env!("CARGO_BIN_EXE_tenure-relay")).args(arguments).stderr(Stdio::piped()).spawn();
+    let program = Command::new(relay_program()).args(arguments).stderr(Stdio::piped()).spawn();
     let mut program = Program(program.unwrap());
     let mut stderr = String::new();
     BufReader::new(program.0.stderr.take().unwrap()).read_line(&mut stderr).unwrap();
@@ -253,7 +253,7 @@ async fn a_relay_trusts_the_authority_of_the_cluster<DB: TestDialect>() {
     std::fs::write(file.path(), tenure.authority()).unwrap();
     post(&home, "one").await;
     let endpoint = format!("https://{}", tenure.endpoint);
-    let mut program = Command::new(env!("CARGO_BIN_EXE_tenure-relay"));
+    let mut program = Command::new(relay_program());
     program.args(["--database", &home.url, "--endpoints", &endpoint, "--cacert"]).arg(file.path());
     let _relay = Program(program.spawn().unwrap());
     await_mail(&tenure, 1).await;
@@ -282,4 +282,10 @@ async fn a_relay_is_killed_again_and_again<DB: TestDialect>() {
     wait_for("the outbox to be empty", async || line.query_column(count).await == ["0"]).await;
     let all = mail(&tenure).await;
     assert_eq!(all, (0..600).map(|number| format!("{number:03}")).collect::<Vec<_>>());
+}
+
+/// `CARGO_BIN_EXE_tenure-relay` does not survive `xtask/rustc`, because some shells drop variables
+/// with a hyphen in their name.
+fn relay_program() -> std::path::PathBuf {
+    std::env::current_exe().unwrap().parent().unwrap().with_file_name("tenure-relay")
 }
