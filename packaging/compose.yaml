@@ -1,4 +1,4 @@
-# Three members on one machine. They authenticate each other with a secret, which you create once:
+# Three members on one machine, for development. Create their secret once:
 #
 #   docker load --input tenure-VERSION-image.tar
 #   echo "TENURE_CLUSTER_SECRET=$(docker run --rm tenure:VERSION member secret)" > .env

@@ -2,11 +2,12 @@
 
 import base64
 import re
+import subprocess
 
 import pytest
 from playwright.sync_api import expect
 
-from launch import until
+from launch import TENURE, environment, until
 from members import HOUR, Member, ApiError
 from test_actions import details_url
 from test_views import found_by_axe
@@ -329,3 +330,31 @@ def test_every_member_knows_how_long_a_lease_lives(cluster, person):
         page = person.at(member.url, "locks?prefix=leased&kind=lock&name=leased")
         expect(page.locator("#open")).to_contain_text(" left")
         expect(page.locator("#locks tbody")).to_contain_text(" left")
+
+
+class SecuredMember(Member):
+    def is_ready(self):
+        return "serving on" in self.log()
+
+
+def test_a_browser_with_the_certificate_of_the_manual_needs_no_login(browser, tmp_path, shot):
+    with SecuredMember("--auto-tls", "--client-cert-auth") as member:
+        origin = f"https://{member.endpoint}"
+        script = f"""
+            "$0" certs client admin --data-dir {member.data}
+            export TENURE_ENDPOINTS={origin} TENURE_CACERT=ca.crt TENURE_CERT=admin.crt TENURE_CERT_KEY=admin.key
+            "$0" user add root --no-password
+            "$0" user add admin --no-password --role root
+            "$0" access enable
+            "$0" put greeting hello
+            openssl pkcs12 -export -in admin.crt -inkey admin.key -out admin.p12 -passout pass:secret"""
+        subprocess.run(["sh", "-ec", script, TENURE], cwd=tmp_path, env=environment(), check=True)
+        browser.expects("401")
+        refusal = browser.context(ignore_https_errors=True).new_page().goto(origin)
+        assert "tenure certs client" in refusal.text()
+        certificate = {"origin": origin, "pfxPath": tmp_path / "admin.p12", "passphrase": "secret"}
+        context = browser.context(ignore_https_errors=True, client_certificates=[certificate])
+        page = browser.open(origin, "data", context)
+        expect(page.locator("main")).to_contain_text("greeting")
+        shot(page, "certificate")
+        page.close()

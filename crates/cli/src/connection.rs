@@ -618,6 +618,10 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
         if problem.message.contains("client certificate") {
             return Some(NO_CERTIFICATE.to_owned());
         }
+        if let Some(user) = fact("user").filter(|_| problem.message.ends_with("does not exist")) {
+            let add = format!("tenure user add {} --no-password --role ROLE", quoted(user));
+            return Some(format!("a certificate needs a user with its name, which an administrator can add: `{add}`"));
+        }
         let user = quoted(fact("user").map_or("NAME", String::as_str));
         let login = || format!("`{} login {user}` logs you in; or use --user NAME", login_command_prefix());
         return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));

@@ -96,10 +96,17 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-/// Builds the failure for when no endpoint responds. `reason` has one entry for each endpoint.
+/// Builds the failure for when no endpoint serves a call. `reason` has one entry for each endpoint.
 pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
     let reason = reason.join("; ");
-    Failure::new(exit::UNAVAILABLE, format!("no member responds ({reason})")).hint_if(unreachable_hint(&reason))
+    // These are the caller's mistakes, so a monitor must not take them for an outage.
+    let refusals =
+        ["this client's certificate", "takes only TLS", "certificate is not trusted", "use one of these names"];
+    let failure = match refusals.iter().any(|words| reason.contains(words)) {
+        true => Failure::new(exit::DENIED, format!("a member responds, but not with these TLS settings ({reason})")),
+        false => Failure::new(exit::UNAVAILABLE, format!("no member responds ({reason})")),
+    };
+    failure.hint_if(unreachable_hint(&reason))
 }
 
 /// Replaces the failure of a call if the server rejected this client's certificate. With TLS 1.3,
@@ -161,7 +168,7 @@ fn exit_code_for_code(code: Code) -> u8 {
 
 /// Returns the hint for when no server can be reached, or `None` if the reason explains itself.
 fn unreachable_hint(reason: &str) -> Option<&'static str> {
-    if reason.contains("speaks plain text") {
+    if reason.contains("speaks plain text") || reason.contains("use one of these names") {
         return None;
     }
     // tonic's words for a call that has timed out on an open connection.

@@ -53,11 +53,12 @@ fn scheme(config: &Config) -> &'static str {
     if config.client_tls.is_some() && !is_migrating { "https" } else { "http" }
 }
 
-/// The host names and addresses for the client port's certificate.
-pub fn certificate_hosts(config: &Config, address: SocketAddr, own_peer: &str) -> Vec<String> {
+/// The host names and addresses for the certificates of the ports at `addresses`.
+pub fn certificate_hosts(config: &Config, addresses: impl Iterator<Item = SocketAddr>, own_peer: &str) -> Vec<String> {
     let mut names = own_names(config, own_peer);
     let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    names.extend(here.into_iter().chain([own_ip(false).to_string(), address.ip().to_string()]));
+    names.extend(here.into_iter().chain([own_ip(false).to_string()]));
+    names.extend(addresses.map(|address| address.ip().to_string()));
     let names = names.into_iter().map(|name| match name.strip_prefix('.') {
         // A leading dot, as in `--allowed-hosts .example.com`, allows all subdomains, so it becomes
         // a wildcard.
@@ -77,8 +78,8 @@ pub fn certificate_hosts(config: &Config, address: SocketAddr, own_peer: &str) -
 /// The names that certainly belong to this member: from its flags and from its machine.
 pub fn own_names(config: &Config, own_peer: &str) -> Vec<String> {
     let mut names = config.allowed_hosts.clone();
-    let flags = [Some(&config.listen), config.advertise.as_ref(), config.peer_advertise.as_ref()];
-    let flags = flags.into_iter().flatten().map(String::as_str).chain([own_peer]);
+    let flags = config.ports.iter().map(|port| &port.address).chain(&config.advertise).chain(&config.peer_advertise);
+    let flags = flags.map(String::as_str).chain([own_peer]);
     names.extend(flags.map(|address| host_of(strip_scheme(address).trim_end_matches('/')).to_owned()));
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
     // If `/etc/resolv.conf` is missing, there are no search domains.

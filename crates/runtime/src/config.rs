@@ -35,19 +35,15 @@ pub struct Config {
     /// The display name of the cluster. May be empty.
     pub label: String,
     pub data_dir: PathBuf,
-    /// Where clients connect; port 0 lets the system choose.
-    pub listen: String,
-    /// The listen address for ZooKeeper clients.
-    pub zookeeper: Option<String>,
+    /// All ports except those for peers. The first is the main client port, which the member
+    /// advertises. A rule about ports must hold for each of them.
+    pub ports: Vec<PortConfig>,
     /// The range of session timeouts that ZooKeeper clients can negotiate.
     pub zookeeper_min_session_timeout: Duration,
     pub zookeeper_max_session_timeout: Duration,
     /// The maximum number of ZooKeeper connections from one address. With `None`, only the port's
     /// connection limit applies.
     pub zookeeper_max_client_connections: Option<NonZeroU32>,
-    /// The listen addresses for Consul's HTTP API and for DNS.
-    pub consul: Option<String>,
-    pub dns: Option<String>,
     pub consul_datacenter: String,
     /// The longest time for which a Consul blocking query may wait.
     pub consul_max_wait: Duration,
@@ -79,7 +75,7 @@ pub struct Config {
     pub cluster_token: String,
     /// Additional host names by which browsers may reach this member: `name`, `.domain` or `*`.
     pub allowed_hosts: Vec<String>,
-    /// Allow plain text with other machines, on the client and peer ports. Relaxes no other check.
+    /// Allow plain text with peers on other machines. For clients, see [`PortConfig::plain_text`].
     pub insecure: bool,
     pub memory_soft_limit: u64,
     pub memory_hard_limit: u64,
@@ -141,13 +137,10 @@ impl Default for Config {
             name: "n0".to_owned(),
             label: String::new(),
             data_dir: PathBuf::from("tenure-data"),
-            listen: "127.0.0.1:2379".to_owned(),
-            zookeeper: None,
+            ports: vec![PortConfig::new(PortProtocol::Client, "127.0.0.1:2379")],
             zookeeper_min_session_timeout: Duration::from_secs(4),
             zookeeper_max_session_timeout: Duration::from_secs(40),
             zookeeper_max_client_connections: None,
-            consul: None,
-            dns: None,
             consul_datacenter: "dc1".to_owned(),
             consul_max_wait: Duration::from_secs(600),
             consul_node_id: None,
@@ -195,6 +188,75 @@ impl Default for Config {
             as_etcd: None,
             as_zookeeper: None,
             as_consul: None,
+        }
+    }
+}
+
+impl Config {
+    /// The settings of a single member on a free port of this machine.
+    pub fn local(data_dir: impl Into<PathBuf>) -> Self {
+        let ports = vec![PortConfig::new(PortProtocol::Client, "127.0.0.1:0")];
+        Self { data_dir: data_dir.into(), ports, ..Self::default() }
+    }
+
+    /// All listen addresses for peers.
+    pub fn peer_addresses(&self) -> impl Iterator<Item = &str> {
+        let more = self.as_etcd.iter().flat_map(|etcd| &etcd.peer_listen_more);
+        std::iter::once(&self.peer_listen).chain(more).map(String::as_str)
+    }
+}
+
+/// One address on which a member listens for clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortConfig {
+    /// `host:port`; port 0 lets the system choose.
+    pub address: String,
+    pub protocol: PortProtocol,
+    pub plain_text: PlainText,
+    /// Whether TLS alone admits other machines while access control is off, as in etcd and
+    /// ZooKeeper.
+    pub allows_anonymous: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortProtocol {
+    /// Tenure's and etcd's APIs, the web page, health and metrics.
+    Client,
+    /// Only health and metrics.
+    Metrics,
+    ZooKeeper,
+    Consul,
+    Dns,
+}
+
+/// When a port accepts connections without TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlainText {
+    Never,
+    /// If it is bound to a loopback address.
+    OnLoopback,
+    Always,
+}
+
+impl PortConfig {
+    /// A port with the safe defaults. DNS has no TLS.
+    pub fn new(protocol: PortProtocol, address: impl Into<String>) -> Self {
+        let plain_text = if protocol == PortProtocol::Dns { PlainText::Always } else { PlainText::OnLoopback };
+        Self { address: address.into(), protocol, plain_text, allows_anonymous: false }
+    }
+
+    /// Allows plain text from every machine, if `insecure` is set.
+    #[must_use]
+    pub fn insecure_if(self, insecure: bool) -> Self {
+        if insecure { Self { plain_text: PlainText::Always, ..self } } else { self }
+    }
+
+    /// Whether clients may use plain text. `address` is this port's address, resolved.
+    pub fn accepts_plain_text(&self, address: SocketAddr) -> bool {
+        match self.plain_text {
+            PlainText::Never => false,
+            PlainText::OnLoopback => address.ip().is_loopback(),
+            PlainText::Always => true,
         }
     }
 }
@@ -347,17 +409,10 @@ pub struct TlsFiles {
 /// Settings that only etcd's flags have.
 #[derive(Clone, Debug, Default)]
 pub struct AsEtcd {
-    /// More addresses for clients, besides [`Config::listen`].
-    pub listen_more: Vec<String>,
-    /// Addresses that serve health and metrics only, and whether each uses TLS.
-    pub listen_metrics: Vec<(String, bool)>,
     /// More addresses for peers, besides [`Config::peer_listen`].
     pub peer_listen_more: Vec<String>,
     /// More URLs for clients, besides [`Config::advertise`].
     pub advertise_more: Vec<String>,
-    /// Clients on other machines may use plain text. Separate from `Config::insecure`, which may
-    /// have been set only for peers.
-    pub plain_clients: bool,
     /// Peers use plain text, so a single member generates no cluster secret.
     pub plain_peers: bool,
     /// This member was added through etcd's member API, and has no join token.
@@ -373,9 +428,6 @@ pub struct AsEtcd {
 pub struct AsConsul {
     /// The address of this member's node in the catalog.
     pub advertise: Option<std::net::IpAddr>,
-    /// More addresses, besides [`Config::consul`] and [`Config::dns`].
-    pub http_more: Vec<String>,
-    pub dns_more: Vec<String>,
     pub files: ConsulFiles,
 }
 
@@ -399,14 +451,10 @@ impl ConsulFiles {
     }
 }
 
-/// Settings from ZooKeeper's configuration file that replace [`Config::insecure`]. They control
-/// access to the ZooKeeper client port, and let peers without certificates or a secret use plain
-/// text.
+/// Settings that only ZooKeeper's configuration file has. As in ZooKeeper, peers without
+/// certificates or a secret may use plain text.
 #[derive(Clone, Debug)]
 pub struct AsZooKeeper {
-    /// If true, the ZooKeeper client port accepts plain text from every machine; otherwise from
-    /// none.
-    pub plain_clients: bool,
     /// The four-letter words that clients may send. `None` allows all that are served.
     pub allowed_words: Option<Vec<String>>,
     pub logins: ZooKeeperLogins,
@@ -432,28 +480,10 @@ pub enum Compaction {
     Revisions(u64),
 }
 
-/// True if clients may speak plain text: always on this machine, elsewhere if the operator allows
-/// it.
-pub fn accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
-    let is_requested = config.as_etcd.as_ref().is_none_or(|etcd| etcd.plain_clients);
-    address.ip().is_loopback() || (config.insecure && is_requested)
-}
-
-/// True if ZooKeeper clients may use plain text on the port at `address`.
-pub fn zookeeper_accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
-    config.as_zookeeper.as_ref().map_or_else(|| accepts_plain_text(config, address), |file| file.plain_clients)
-}
-
+/// True if the main client port, which is bound to `address`, refuses plain text.
 pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
     let has_tls_only_file = config.data_dir.join(TLS_ONLY_FILE).exists();
-    config.client_tls.is_some() && (has_tls_only_file || !accepts_plain_text(config, address))
-}
-
-/// True if callers from other machines are served only while access control is on, because nothing
-/// else identifies them. In etcd mode, any TLS client is accepted, as etcd does.
-pub(crate) fn needs_users(config: &Config, address: SocketAddr) -> bool {
-    let needs_certificate = config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate);
-    !(accepts_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
+    config.client_tls.is_some() && (has_tls_only_file || !config.ports[0].accepts_plain_text(address))
 }
 
 /// The TLS settings of client ports, with the derived fields filled in. `listeners` has the address

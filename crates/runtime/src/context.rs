@@ -9,7 +9,7 @@ use tenure_machine::{Limit, Op, Txn};
 
 use crate::audit::Audit;
 use crate::auth::Logins;
-use crate::config::{Config, MESSAGE_OVERHEAD_BYTES, needs_users};
+use crate::config::{Config, MESSAGE_OVERHEAD_BYTES, PortConfig, TlsSettings};
 use crate::driver::crash_loop::CrashLoopGuard;
 use crate::driver::handle::{Consistency, Handle, MemberStats, RequestError};
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
@@ -101,7 +101,9 @@ impl Context {
     ) -> Result<StreamPermit, StreamPermitError> {
         let memory = budget.map(|budget| budget.reserve(MemoryUse::Watch, STREAM_BYTES)).transpose();
         let memory = memory.map_err(StreamPermitError::Memory)?;
-        let user = self.principal.identity().and_then(|(user, _)| user);
+        // Without access control, all clients may share one certificate.
+        let has_users = self.access.borrow().mode != tenure_machine::AccessMode::Off;
+        let user = self.principal.identity().and_then(|(user, _)| user).filter(|_| has_users);
         let holder = user.map_or(SlotOwner::Connection(self.peer), |user| SlotOwner::User(user.into()));
         let slot = self.settings.watch_streams.acquire(holder);
         Ok(StreamPermit { _slot: slot.map_err(StreamPermitError::Streams)?, _memory: memory })
@@ -146,7 +148,7 @@ pub struct Settings {
     pub started: std::time::Instant,
     pub crash_loop: Arc<CrashLoopGuard>,
     pub logins: Logins,
-    /// If true, remote clients are served only while access control is enabled.
+    /// If true, remote clients are served only as users.
     pub(crate) needs_users: bool,
     /// If true, membership changes are refused until all members have been connected for a while,
     /// as in etcd.
@@ -160,6 +162,16 @@ pub struct Settings {
     pub shared_values: Arc<SharedValues>,
 }
 
+/// True if callers from other machines are served only as users, because some port lets them
+/// connect, and nothing else identifies them.
+fn needs_users(config: &Config) -> bool {
+    let is_exposed = |port: &PortConfig| {
+        !port.allows_anonymous
+            && !advertise::resolve(&port.address).is_ok_and(|address| port.accepts_plain_text(address))
+    };
+    !config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate) && config.ports.iter().any(is_exposed)
+}
+
 pub fn settings(
     config: &Config,
     address: SocketAddr,
@@ -171,10 +183,6 @@ pub fn settings(
 ) -> Settings {
     let peer_listen = advertise::resolve(&config.peer_listen).ok();
     let election_ms = config.election_timeout.as_millis() as u64;
-    // The ZooKeeper and Consul ports may be reachable from other machines even if the client port
-    // is not.
-    let zookeeper = config.zookeeper.iter().filter(|_| config.as_zookeeper.is_none());
-    let others = zookeeper.chain(&config.consul).filter_map(|address| advertise::resolve(address).ok());
     Settings {
         name: config.name.clone(),
         label: config.label.clone(),
@@ -197,7 +205,7 @@ pub fn settings(
         started: std::time::Instant::now(),
         crash_loop,
         logins,
-        needs_users: others.chain([address]).any(|address| needs_users(config, address)),
+        needs_users: needs_users(config),
         strict_reconfig: config.as_etcd.as_ref().is_some_and(|etcd| etcd.strict_reconfig),
         audit,
         rates: RateLimiter::default(),
@@ -222,4 +230,22 @@ pub async fn propose_limits(context: &Context, config: &Config) -> Result<(), Re
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::PortProtocol::{Client, Consul, Dns, ZooKeeper};
+
+    #[test]
+    fn any_port_for_other_machines_needs_users() {
+        let local = [Client, Client, Consul, Consul, ZooKeeper, Dns].map(|it| PortConfig::new(it, "127.0.0.1:1"));
+        let config = Config { ports: local.into(), client_tls: Some(TlsSettings::default()), ..Config::default() };
+        assert!(!needs_users(&config));
+        for (at, port) in config.ports.iter().enumerate() {
+            let mut exposed = config.clone();
+            exposed.ports[at].address = "172.17.0.1:1".to_owned();
+            assert_eq!(needs_users(&exposed), port.protocol != Dns, "port {at}");
+        }
+    }
 }

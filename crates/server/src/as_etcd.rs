@@ -9,25 +9,7 @@ use tenure_runtime::config::SOURCE_MEMBERS_FILE;
 use tenure_runtime::driver::disk_fs::FsDisk;
 use tenure_runtime::peers::invite;
 use tenure_runtime::peers::join_token::JoinToken;
-use tenure_runtime::{Config, StartError, advertise};
-use tokio::net::TcpListener;
-
-use crate::startup::check_clients;
-
-/// Opens the additional client ports and metrics ports. The metrics ports reveal nothing about the
-/// member's data.
-pub(crate) fn listeners(config: &Config) -> Result<(Vec<TcpListener>, Vec<TcpListener>), StartError> {
-    let Some(etcd) = &config.as_etcd else { return Ok((Vec::new(), Vec::new())) };
-    let for_clients = |address: &String| {
-        let address = advertise::resolve(address)?;
-        check_clients(config, address)?;
-        advertise::listen(address, "--listen-client-urls")
-    };
-    let for_metrics =
-        |(address, _): &(String, bool)| advertise::listen(advertise::resolve(address)?, "--listen-metrics-urls");
-    let clients = etcd.listen_more.iter().map(for_clients).collect::<Result<_, _>>()?;
-    Ok((clients, etcd.listen_metrics.iter().map(for_metrics).collect::<Result<_, _>>()?))
-}
+use tenure_runtime::{Config, StartError};
 
 /// Determines which member this is. In etcd, only the flags of the first start decide that; later
 /// starts may pass a different name or token.

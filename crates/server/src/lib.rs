@@ -14,6 +14,7 @@
 mod as_etcd;
 mod audit;
 mod health;
+mod ports;
 mod rejoin;
 mod server;
 mod startup;
@@ -22,7 +23,8 @@ mod toy;
 
 pub use tenure_runtime::StartError;
 pub use tenure_runtime::config::{
-    AsEtcd, AsZooKeeper, Compaction, Config, HttpConfig, TlsFiles, TlsSettings, TlsVersion, TourBody, TourHook,
+    AsEtcd, AsZooKeeper, Compaction, Config, HttpConfig, PlainText, PortConfig, PortProtocol, TlsFiles, TlsSettings,
+    TlsVersion, TourBody, TourHook,
 };
 pub use tenure_runtime::driver::disk_fs::DirectoryError;
 pub use tenure_runtime::driver::event_loop::DriverExit;

@@ -126,10 +126,9 @@ impl Rejoin {
         }
         let may_be_new = !self.had_peers || config.join.is_some();
         // Otherwise each failed start would use up a member id.
-        let peer_listen = (!config.cluster.is_empty() || config.join.is_some()).then_some(&config.peer_listen);
-        for (address, flag) in [(&config.listen, "--listen")].into_iter().chain(peer_listen.zip(Some("--peer-listen")))
-        {
-            advertise::listen(advertise::resolve(address)?, flag)?;
+        crate::ports::Ports::bind(config).await?;
+        if !config.cluster.is_empty() || config.join.is_some() {
+            advertise::listen(advertise::resolve(&config.peer_listen)?, "--peer-listen")?;
         }
         let cause = "the data directory is empty";
         let Some(grant) = self.await_grant(cause, may_be_new).await? else {

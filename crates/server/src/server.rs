@@ -6,11 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, try_join_all};
-use tenure_api_consul::dns::DnsListener;
-use tenure_api_consul::{ConsulAddresses, ConsulApi};
-use tenure_api_zookeeper::ZooKeeperApi;
-use tenure_certs::authority::Secrets;
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
 use tenure_machine::{MemberId, Memory};
@@ -18,16 +14,15 @@ use tenure_replica::{DataLoss, Member, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
-use tenure_runtime::config::{
-    Config, HttpConfig, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, client_tls, zookeeper_accepts_plain_text,
-};
-use tenure_runtime::context::{Context, Settings, propose_limits, settings};
+use tenure_runtime::config::{Config, HttpConfig, MESSAGE_OVERHEAD_BYTES};
+use tenure_runtime::context::{Context, propose_limits, settings};
 use tenure_runtime::driver::crash_loop::CrashLoopGuard;
 use tenure_runtime::driver::disk_fs::FsDisk;
 use tenure_runtime::driver::event_loop::{Driver, DriverExit, PeerTransport};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::memory_budget::ConnectionBudget;
 use tenure_runtime::listener::ListenerTls;
+use tenure_runtime::peers::invite::inherit_restrictions;
 use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
 use tenure_runtime::peers::{PeerLimits, Peers};
 use tenure_runtime::tasks::{checks, missing_peers, quorum_loss, schedules};
@@ -39,8 +34,9 @@ use tokio::task::JoinHandle;
 
 use crate::as_etcd;
 use crate::health::{MemberHealth, watch_files};
+use crate::ports::{self, Ports};
 use crate::rejoin::{Rejoin, had_copy, set_copy_aside, store_peers};
-use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
+use crate::startup::{check, max_client_connections, member_config, peer_listen_address};
 
 /// The delay before retrying a failed proposal of the transaction limits.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,7 +101,7 @@ impl Server {
 
     async fn launch_or_rejoin(mut config: Config) -> Result<Self, StartError> {
         check(&config, TrustSource::of(&config)?.is_secure())?;
-        check_clients(&config, advertise::resolve(&config.listen)?)?;
+        ports::check(&config)?;
         if let Some(rejoin) = Rejoin::of(&config)? {
             rejoin.run_if_wiped(&mut config).await?;
         }
@@ -122,175 +118,40 @@ impl Server {
 
     async fn launch(mut config: Config) -> Result<Self, StartError> {
         let trust = TrustSource::of(&config)?;
-        let is_secure = trust.is_secure();
-        let address = advertise::resolve(&config.listen)?;
         let audit = open_audit(&config)?;
-        let listener = advertise::listen(address, "--listen")?;
-        let address = listener.local_addr().map_err(|error| StartError::Listen { address, flag: "--listen", error })?;
-        let consul_ports = consul_listeners(&config)?;
-        let mut dns_ports = Vec::new();
-        for address in config.dns.iter().chain(config.as_consul.as_ref().map_or(&[][..], |it| &it.dns_more)) {
-            dns_ports.push(DnsListener::bind(address).await?);
-        }
-        let (more, for_metrics) = as_etcd::listeners(&config)?;
-        let zookeeper = zookeeper_listener(&config)?;
-        let others = more.iter().chain(&for_metrics).filter_map(|listener| listener.local_addr().ok());
-        let others = others.chain(consul_ports.iter().chain(&zookeeper).map(|(address, _)| *address));
-        let others = others.chain(dns_ports.first().map(|port| port.address));
-        let ports = others.chain([address, advertise::resolve(&config.peer_listen)?]);
-        let ports: Vec<u16> = ports.map(|address| address.port()).collect();
-        let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
-        as_etcd::resolve_identity(&mut config, &mut disk).await?;
-        let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
-        let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
-        let mut member_config = member_config(&config, &mut disk, address, ports.clone())?;
-        member_config.bootstrap_with_majority &= !had_copy(&config.data_dir);
-        member_config.apply_observer = crash_loop.clone();
-        let is_migrating = trust.is_migrating(&config, is_new);
-        member_config.peers_authenticated = is_secure && !is_migrating;
-        let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
-        let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
-        let (own_id, has_token) = (member_config.member, member_config.join.is_some());
-        let peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
-            true => Some(listen_for_peers(&config, is_secure)?),
-            false => None,
-        };
-        let opened = disk.clone();
-        // Reading a directory may take seconds, and must not block the runtime.
-        let opening = tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
-        let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
-        if member.is_empty() && member.status().voters.is_empty() && !has_token && config.as_etcd.is_none() {
-            return Err(StartError::JoinInterrupted);
-        }
-        if member.machine().cluster() != 0
-            && member.status().snapshot_index == member.status().last_index
-            && member.machine().members().next().is_none()
-        {
-            as_etcd::check_list_for_copy(&config)?;
-        }
-        disk.make_private();
-        crash_loop.enable_recording(&disk);
-        let status = member.status();
-        log_start(&config, &status, is_new);
-        let is_alone = status.voters.len() == 1 && status.members.len() <= 1;
-        // Records of removed members show that an operator has shrunk the ensemble on purpose.
-        if config.as_zookeeper.is_some()
-            && config.cluster.len() > 1
-            && is_alone
-            && member.machine().members().count() <= 1
-        {
-            return Err(StartError::Setting(format!(
-                "the file names an ensemble, but {} has run alone, and the others may have too. Migrate again into an empty directory. Or remove the other servers from the file, and add them with `tenure member add`",
-                config.data_dir.display()
-            )));
-        }
-        // These directories lack a secret, although they have never been part of a cluster.
-        let is_migrating = is_migrating && !member.is_empty() && member.copy_revision().is_none();
-        let trust = trust.resolve(&config, own_id, is_alone, is_migrating)?;
-        let is_secure = !matches!(trust, PeerSecurity::Plain);
-        let (ready, is_ready) = oneshot::channel();
-        let peers = Arc::new(OnceLock::new());
-        let wanted = tokio::sync::watch::Sender::new(Vec::new());
-        let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: wanted.clone() };
+        let mut ports = Ports::bind(&config).await?;
+        let (address, port_numbers) = (ports.address(), ports.numbers(&config)?);
+        let OpenMember { member, disk, crash_loop, own_peer, peer_listener, trust, is_alone } =
+            OpenMember::open(&mut config, trust, &ports).await?;
+
+        let (own_id, is_secure) = (member.status().member, !matches!(trust, PeerSecurity::Plain));
         let logins = Logins::new(&config, address).map_err(StartError::Logins)?;
         let settings = Arc::new(settings(&config, address, &own_peer, is_secure, crash_loop, logins, audit.clone()));
         if let PeerSecurity::Tls(tls) = &trust {
             settings.peer_tls.get_or_init(|| tls.clone());
         }
-        let is_joining = matches!(trust, PeerSecurity::Join(_));
-        let client_ports = std::iter::once(address).chain(more.iter().filter_map(|it| it.local_addr().ok()));
-        let client_ports: Vec<_> = client_ports.map(|it| (it, accepts_plain_text(&config, it))).collect();
-        let tls = listener_tls(&config, &client_ports, &own_peer, &settings, is_joining)?;
-        let driver = Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?;
-        let driver = Arc::new(driver);
+        if member.is_empty() {
+            inherit_restrictions(&config).await;
+        }
+        ports.load_tls(&config, &own_peer, &settings, matches!(trust, PeerSecurity::Join(_)))?;
+
+        let (ready, is_ready) = oneshot::channel();
+        let (peers, wanted) = (Arc::new(OnceLock::new()), tokio::sync::watch::Sender::new(Vec::new()));
+        let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: wanted.clone() };
+        let driver = Arc::new(Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?);
         let (handle, budget) = (driver.handle.clone(), ConnectionBudget::unlimited());
         let context = Context { peers: peers.clone(), handle, settings, peer: None, budget };
         // `internal` is the context for the member's own requests. The APIs authenticate each
         // caller separately.
-        let (context, internal) = (context.clone(), context.into_member());
-        let connecting = maintain_peers(config.clone(), own_id, peer_listener, trust, wanted, internal.clone());
-        let mut tasks = vec![tokio::spawn(connecting)];
-        if is_alone {
-            tokio::select! {
-                Ok(()) = is_ready => {}
-                ending = driver.ended() => return Err(StartError::Fault(ending.to_string())),
-            }
-            if let Err(failure) = propose_limits(&internal, &config).await {
-                tracing::warn!(?failure, "could not set the transaction limits");
-            }
-        } else {
-            // A member of a multi-member cluster starts at once, and becomes ready later.
-            let (context, config) = (internal.clone(), config.clone());
-            tasks.push(tokio::spawn(async move {
-                if is_ready.await.is_err() {
-                    return;
-                }
-                // Retry until the proposal succeeds, because the cluster may have no leader yet.
-                while let Err(failure) = propose_limits(&context, &config).await {
-                    tracing::debug!(?failure, "could not set the transaction limits; trying again");
-                    tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
-                }
-            }));
-        }
-        tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), peers.clone())));
-        tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
-        tasks.push(tokio::spawn(schedules::run(internal.clone())));
-        tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
-        tasks.push(tokio::spawn(watch_files(internal.clone(), config.clone())));
-        let http = http_server(&config, &own_peer, tls, &context, audit.as_ref());
-        let (services, pages) = (http.clone(), http.pages(None));
-        let clients = std::iter::once(listener).chain(more).map(|listener| (http.clone(), listener));
-        let mut all: Vec<_> = clients.collect();
-        for (listener, (_, is_tls)) in
-            for_metrics.into_iter().zip(config.as_etcd.iter().flat_map(|it| &it.listen_metrics))
-        {
-            let port = [(listener.local_addr().unwrap_or(address), false)];
-            let tls =
-                if *is_tls { listener_tls(&config, &port, &own_peer, &context.settings, is_joining)? } else { None };
-            all.push((http.pages(tls), listener));
-        }
-        let addresses = ConsulAddresses {
-            http: consul_ports.first().map(|(address, _)| *address),
-            dns: dns_ports.first().map(|port| port.address),
-        };
-        let consul = Arc::new(ConsulApi::new(context.clone(), &config, addresses));
-        http.mount(consul.clone());
-        for (address, listener) in consul_ports {
-            tracing::info!("clients of Consul connect to {address}");
-            let tls = listener_tls(
-                &config,
-                &[(address, accepts_plain_text(&config, address))],
-                &own_peer,
-                &context.settings,
-                is_joining,
-            )?;
-            all.push((tenure_api_consul::dedicated_server(&http, tls), listener));
-        }
-        for port in dns_ports {
-            tracing::info!("DNS for the domain `consul` is served on {}", port.address);
-            tasks.push(tokio::spawn(port.serve(consul.clone().resolver(http.connection_budget()))));
-        }
-        if addresses.is_used() {
-            tasks.push(tokio::spawn(consul.clone().keep_files_registered()));
-            tasks.push(tokio::spawn(consul.keep_node_registered()));
-        }
+        let internal = context.clone().into_member();
+        let connecting =
+            tokio::spawn(maintain_peers(config.clone(), own_id, peer_listener, trust, wanted, internal.clone()));
+        let mut tasks = start_tasks(&config, &internal, &driver, is_ready, is_alone, port_numbers).await?;
+        tasks.push(connecting);
+
+        let services = http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
-        let stopped = async { drop(stopped.await) }.boxed().shared();
-        let mut serving: Vec<BoxFuture<'static, io::Result<()>>> = Vec::new();
-        for (http, listener) in all {
-            serving.push(http.serve(listener, stopped.clone().boxed()));
-        }
-        if let Some((address, listener)) = zookeeper {
-            tracing::info!("clients of ZooKeeper connect to {address}");
-            // The ZooKeeper port's own address decides whether it accepts plain text.
-            let plain_text = zookeeper_accepts_plain_text(&config, address);
-            let zookeeper_tls =
-                listener_tls(&config, &[(address, plain_text)], &own_peer, &context.settings, is_joining)?;
-            let protocol = Arc::new(ZooKeeperApi::new(pages.port(zookeeper_tls), address, context.clone(), &config));
-            tasks.push(tokio::spawn(protocol.clone().run_rebalancer()));
-            serving.push(protocol.listen(listener, stopped.boxed()));
-        }
-        let listeners = tokio::spawn(async move { try_join_all(serving).await.map(drop) });
+        let listeners = ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed());
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
         Ok(Self { address, driver, peers, tasks, stop_listeners, listeners, audit, services })
     }
@@ -365,6 +226,114 @@ impl Server {
     }
 }
 
+/// A member that has read its data directory, and does not run yet.
+struct OpenMember {
+    member: Member<FsDisk>,
+    disk: FsDisk,
+    crash_loop: Arc<CrashLoopGuard>,
+    /// The address that is advertised to peers.
+    own_peer: String,
+    /// `None` while the member has no peers.
+    peer_listener: Option<Vec<TcpListener>>,
+    trust: PeerSecurity,
+    is_alone: bool,
+}
+
+impl OpenMember {
+    async fn open(config: &mut Config, trust: TrustSource, ports: &Ports) -> Result<Self, StartError> {
+        let is_secure = trust.is_secure();
+        let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
+        as_etcd::resolve_identity(config, &mut disk).await?;
+        let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
+        let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
+        let mut member_config = member_config(config, &mut disk, ports.address(), ports.numbers(config)?)?;
+        member_config.bootstrap_with_majority &= !had_copy(&config.data_dir);
+        member_config.apply_observer = crash_loop.clone();
+        let is_migrating = trust.is_migrating(config, is_new);
+        member_config.peers_authenticated = is_secure && !is_migrating;
+        let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
+        let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
+        let (own_id, has_token) = (member_config.member, member_config.join.is_some());
+        let peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
+            true => Some(listen_for_peers(config, is_secure)?),
+            false => None,
+        };
+        let opened = disk.clone();
+        // Reading a directory may take seconds, and must not block the runtime.
+        let opening = tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
+        let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
+        if member.is_empty() && member.status().voters.is_empty() && !has_token && config.as_etcd.is_none() {
+            return Err(StartError::JoinInterrupted);
+        }
+        if member.machine().cluster() != 0
+            && member.status().snapshot_index == member.status().last_index
+            && member.machine().members().next().is_none()
+        {
+            as_etcd::check_list_for_copy(config)?;
+        }
+        disk.make_private();
+        crash_loop.enable_recording(&disk);
+        let status = member.status();
+        log_start(config, &status, is_new);
+        let is_alone = status.voters.len() == 1 && status.members.len() <= 1;
+        // Records of removed members show that an operator has shrunk the ensemble on purpose.
+        if config.as_zookeeper.is_some()
+            && config.cluster.len() > 1
+            && is_alone
+            && member.machine().members().count() <= 1
+        {
+            return Err(StartError::Setting(format!(
+                "the file names an ensemble, but {} has run alone, and the others may have too. Migrate again into an empty directory. Or remove the other servers from the file, and add them with `tenure member add`",
+                config.data_dir.display()
+            )));
+        }
+        // These directories lack a secret, although they have never been part of a cluster.
+        let is_migrating = is_migrating && !member.is_empty() && member.copy_revision().is_none();
+        let trust = trust.resolve(config, own_id, is_alone, is_migrating)?;
+        Ok(Self { member, disk, crash_loop, own_peer, peer_listener, trust, is_alone })
+    }
+}
+
+/// Starts the member's background tasks. A single member first waits until it is ready.
+async fn start_tasks(
+    config: &Config,
+    internal: &Context,
+    driver: &Driver,
+    is_ready: oneshot::Receiver<()>,
+    is_alone: bool,
+    ports: Vec<u16>,
+) -> Result<Vec<JoinHandle<()>>, StartError> {
+    let mut tasks = Vec::new();
+    if is_alone {
+        tokio::select! {
+            Ok(()) = is_ready => {}
+            ending = driver.ended() => return Err(StartError::Fault(ending.to_string())),
+        }
+        if let Err(failure) = propose_limits(internal, config).await {
+            tracing::warn!(?failure, "could not set the transaction limits");
+        }
+    } else {
+        // A member of a multi-member cluster starts at once, and becomes ready later.
+        let (context, config) = (internal.clone(), config.clone());
+        tasks.push(tokio::spawn(async move {
+            if is_ready.await.is_err() {
+                return;
+            }
+            // Retry until the proposal succeeds, because the cluster may have no leader yet.
+            while let Err(failure) = propose_limits(&context, &config).await {
+                tracing::debug!(?failure, "could not set the transaction limits; trying again");
+                tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
+            }
+        }));
+    }
+    tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), internal.peers.clone())));
+    tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
+    tasks.push(tokio::spawn(schedules::run(internal.clone())));
+    tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
+    tasks.push(tokio::spawn(watch_files(internal.clone(), config.clone())));
+    Ok(tasks)
+}
+
 /// Opens the audit log, if there is one, and starts its thread.
 fn open_audit(config: &Config) -> Result<Option<Arc<Audit>>, StartError> {
     let Some((audit, write_lines)) = Audit::open(config).map_err(StartError::Setting)? else { return Ok(None) };
@@ -380,25 +349,6 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
     let state = if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());
-}
-
-/// The TLS configuration for a client port, if there is one.
-fn listener_tls(
-    config: &Config,
-    listeners: &[(SocketAddr, bool)],
-    own_peer: &str,
-    settings: &Arc<Settings>,
-    is_joining: bool,
-) -> Result<Option<Arc<ListenerTls>>, StartError> {
-    let Some(tls) = client_tls(config, listeners) else { return Ok(None) };
-    let (hosts, settings) = (advertise::certificate_hosts(config, listeners[0].0, own_peer), settings.clone());
-    // Like etcd, a member without a cluster secret signs its own certificate. No client can have
-    // one from that authority.
-    let signs_itself =
-        config.as_etcd.is_some() && tls.pair.is_none() && (!tls.client_cert_auth || tls.trusted_ca.is_some());
-    let own = signs_itself.then(Secrets::generate).transpose().map_err(StartError::Random)?;
-    let secrets = Box::new(move || settings.peer_tls.get().and_then(|tls| tls.secrets()).or(own.clone()));
-    ListenerTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
 }
 
 /// Builds the HTTP server with the etcd and native services.
@@ -425,32 +375,9 @@ fn http_server(
     HttpServer::with_tls(router, Arc::new(MemberHealth(health)), http_config, tls)
 }
 
-/// The listener for ZooKeeper clients, if enabled.
-fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
-    let Some(address) = &config.zookeeper else { return Ok(None) };
-    let address = advertise::resolve(address)?;
-    if !zookeeper_accepts_plain_text(config, address) {
-        check_clients(config, address)?;
-    }
-    let listener = advertise::listen(address, "--zookeeper")?;
-    Ok(Some((listener.local_addr().unwrap_or(address), listener)))
-}
-
-/// The listeners for Consul clients.
-fn consul_listeners(config: &Config) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
-    let listen = |address: &String| {
-        let address = advertise::resolve(address)?;
-        check_clients(config, address)?;
-        let listener = advertise::listen(address, "--consul")?;
-        Ok((listener.local_addr().unwrap_or(address), listener))
-    };
-    config.consul.iter().chain(config.as_consul.iter().flat_map(|it| &it.http_more)).map(listen).collect()
-}
-
 fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>, StartError> {
-    let more = config.as_etcd.iter().flat_map(|etcd| &etcd.peer_listen_more).map(|it| advertise::resolve(it));
-    let all = [peer_listen_address(config, is_secure)].into_iter().chain(more);
-    all.map(|address| advertise::listen(address?, "--peer-listen")).collect()
+    let listen = |address| advertise::listen(peer_listen_address(config, address, is_secure)?, "--peer-listen");
+    config.peer_addresses().map(listen).collect()
 }
 
 /// Maintains the connections to peers. The peer port is opened only once there are peers, because a
@@ -464,7 +391,11 @@ async fn maintain_peers(
     context: Context,
 ) {
     let send_event = context.peer_event_sender();
+    let lacked_secret = matches!(trust, PeerSecurity::Join(_));
     let Ok(tls) = trust.wait(&config, own_id, &send_event).await else { return };
+    if lacked_secret {
+        inherit_restrictions(&config).await;
+    }
     if let Some(tls) = &tls {
         context.settings.peer_tls.get_or_init(|| tls.clone());
     }

@@ -8,7 +8,7 @@ use tenure_machine::{MemberId, MemoryLimits};
 use tenure_replica::{AutoCompact, RejoinRequest, is_unspecified};
 use tenure_runtime::auth::Jwt;
 use tenure_runtime::config::{
-    Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, member_id, strip_scheme,
+    Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, member_id, strip_scheme,
 };
 use tenure_runtime::driver::disk_fs::FsDisk;
 use tenure_runtime::limits::probe_targets::ProbePolicy;
@@ -79,7 +79,7 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
         }
     };
     if config.cluster.len() > 1 || config.join.is_some() {
-        peer_listen_address(config, is_secure)?;
+        config.peer_addresses().try_for_each(|address| peer_listen_address(config, address, is_secure).map(drop))?;
     }
     if advertise::resolve(&config.peer_listen)?.port() == 0 {
         return wrong("--peer-listen needs a fixed port, because other members must know it");
@@ -87,14 +87,6 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     advertise::check_reachable(config, &own, &others)?;
     advertise::check_advertised("--advertise", config.advertise.as_ref())?;
     advertise::check_advertised("--peer-advertise", config.peer_advertise.as_ref())
-}
-
-/// Refuses to serve other machines in plain text.
-pub(crate) fn check_clients(config: &Config, address: SocketAddr) -> Result<(), StartError> {
-    match accepts_plain_text(config, address) || config.client_tls.is_some() {
-        true => Ok(()),
-        false => Err(StartError::NotLoopback { address }),
-    }
 }
 
 /// The members of a statically configured cluster: id, name and address.
@@ -137,9 +129,9 @@ pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, S
     Ok(members)
 }
 
-/// The peer listen address, if it is allowed. `is_secure` means that peers use TLS.
-pub(crate) fn peer_listen_address(config: &Config, is_secure: bool) -> Result<SocketAddr, StartError> {
-    let address = advertise::resolve(&config.peer_listen)?;
+/// Resolves a peer listen address, if it is allowed. `is_secure` means that peers use TLS.
+pub(crate) fn peer_listen_address(config: &Config, address: &str, is_secure: bool) -> Result<SocketAddr, StartError> {
+    let address = advertise::resolve(address)?;
     if !address.ip().is_loopback() && !is_secure && !config.insecure && config.as_zookeeper.is_none() {
         return Err(StartError::PeerNotLoopback { address });
     }

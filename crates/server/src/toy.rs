@@ -111,11 +111,7 @@ fn text(item: StreamItem) -> String {
 #[tokio::test]
 async fn a_protocol_needs_only_this_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let config = tenure_runtime::Config {
-        data_dir: directory.path().into(),
-        listen: "127.0.0.1:0".into(),
-        ..Default::default()
-    };
+    let config = tenure_runtime::Config::local(directory.path());
     let server = crate::Server::start(config).await.unwrap();
     let toy = Arc::new(Toy { port: Port::new(Default::default(), None), handle: server.driver.handle.clone() });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -70,14 +70,12 @@ impl Stage {
         let (peer_address, _peer_port) = reserve_address()?;
         let config = Config {
             name: "tour".to_owned(),
-            data_dir: directory.path().join("data"),
-            listen: "127.0.0.1:0".to_owned(),
             peer_listen: peer_address.to_string(),
             // Short timers, so that a lease can be as short as one second.
             tick: Duration::from_millis(20),
             election_timeout: Duration::from_millis(200),
             heartbeat: Duration::from_millis(20),
-            ..Config::default()
+            ..Config::local(directory.path().join("data"))
         };
         let member = Server::start(config).await.context("the member of the tour does not start")?;
         let client = client(&member)?;

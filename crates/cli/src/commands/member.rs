@@ -148,8 +148,8 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         }
         MemberCommand::Add { name, peer, learner } => {
             let response = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
-            let exit_code = print_added(common, &response, None)?;
             let members = call(common, v1::MemberListRequest {}).await.map(|now| now.members).unwrap_or_default();
+            let exit_code = print_added(common, &response, None, &members)?;
             if members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter).count() == 2 {
                 err!(
                     "warning: with two voters, every write needs both: add a third one as soon as this one has joined"
@@ -158,9 +158,10 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             Ok(exit_code)
         }
         MemberCommand::Replace { member, new_name, peer } => {
-            let old_member = find(common, &member).await?;
+            let members = call(common, v1::MemberListRequest {}).await?.members;
+            let old_member = find_in(&members, &member)?;
             let request = v1::MemberReplaceRequest { id: old_member.id, name: new_name, peer };
-            print_added(common, &call(common, request).await?, Some(&old_member))
+            print_added(common, &call(common, request).await?, Some(&old_member), &members)
         }
         MemberCommand::Remove { member, no_wait } => {
             let Member { id, name, .. } = find(common, &member).await?;
@@ -177,9 +178,12 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         MemberCommand::Keep { member } => keep(common, &member).await,
         MemberCommand::MoveLeader { member } => move_leader(common, member.as_deref()).await,
         MemberCommand::Token { member } => {
-            let member = find(common, &member).await?;
+            let members = call(common, v1::MemberListRequest {}).await?.members;
+            let member = find_in(&members, &member)?;
             let response = call(common, v1::MemberTokenRequest { id: member.id }).await?;
-            show::<v1::MemberTokenReply>(&member.name, || print_serve_command(common, &member, &response.join_token))
+            show::<v1::MemberTokenReply>(&member.name, || {
+                print_serve_command(common, &member, &response.join_token, &members)
+            })
         }
     }
 }
@@ -300,13 +304,17 @@ pub(crate) fn role(member: &Member) -> String {
 }
 
 /// The client port flags for a new member, whose security must match that of the existing members.
-fn client_flags(common: &CommonArgs, peer: &str) -> &'static str {
+fn client_flags(common: &CommonArgs, peer: &str, members: &[Member]) -> &'static str {
     let by_tls = matches!(common.tls(), Ok(Some(_))) || common.endpoints.iter().any(|it| it.starts_with("https://"));
+    let urls = members.iter().flat_map(|member| &member.client_urls);
+    // A secured member accepts plain text on loopback too, so this command's connection proves
+    // nothing.
+    let is_open = urls.filter_map(|url| url.strip_prefix("http://")).any(|it| !tenure_replica::is_loopback(it));
     match by_tls {
         true if common.cert.is_some() => " --auto-tls --client-cert-auth",
-        true => " --auto-tls",
         false if tenure_replica::is_loopback(peer) => "",
-        false => " --insecure",
+        false if is_open => " --insecure",
+        _ => " --auto-tls",
     }
 }
 
@@ -343,7 +351,12 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     (line, is_local)
 }
 
-fn print_added(common: &CommonArgs, response: &v1::MemberAddReply, replaced: Option<&Member>) -> CommandResult {
+fn print_added(
+    common: &CommonArgs,
+    response: &v1::MemberAddReply,
+    replaced: Option<&Member>,
+    members: &[Member],
+) -> CommandResult {
     let member = response.member.clone().unwrap_or_default();
     let then = match replaced {
         Some(old_member) => format!("it replaces `{}` when it has caught up", old_member.name),
@@ -354,13 +367,13 @@ fn print_added(common: &CommonArgs, response: &v1::MemberAddReply, replaced: Opt
     };
     show::<v1::MemberAddReply>(&member.name, || {
         out!("member `{}` ({:016x}) is added; {then}.", member.name, member.id);
-        print_serve_command(common, &member, &response.join_token);
+        print_serve_command(common, &member, &response.join_token, members);
     })
 }
 
-fn print_serve_command(common: &CommonArgs, member: &Member, token: &str) {
+fn print_serve_command(common: &CommonArgs, member: &Member, token: &str, members: &[Member]) {
     let peer_tls = tenure_runtime::peers::join_token::join_needs_tls(token);
-    let (line, is_local) = serve_command(member, token, peer_tls, client_flags(common, &member.peer));
+    let (line, is_local) = serve_command(member, token, peer_tls, client_flags(common, &member.peer, members));
     let machine = if is_local { "this machine" } else { "its machine" };
     out!("Start it on {machine} with the command below, within a day. Until then keep the command secret:");
     out!("anyone who has it can become this member. Use the same command for every later start: without");

@@ -444,7 +444,7 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
             made.sessions_ended
         );
         args.member.print_next_steps();
-        out!("add the other flags that the old members had, such as --zookeeper, --consul and limits");
+        out!("add the other flags that the old members had, such as --listen, TLS, --zookeeper, --consul and limits");
         out!(
             "it has a new certificate authority: all clients need the new `tenure certs ca`, and those with \
              certificates need new ones (tenure certs client NAME)"

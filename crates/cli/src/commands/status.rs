@@ -34,6 +34,8 @@ struct Probe {
     /// The name of the member at the endpoint. Empty if it is unknown.
     name: String,
     response: Result<StatusGetReply, String>,
+    /// Set if the member has responded by refusing the caller.
+    denial: Option<tenure_client::Error>,
 }
 
 pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResult {
@@ -55,6 +57,9 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
     let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
     let exit_code = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
     let Some(view) = view else {
+        if let Some(denial) = all.iter().find_map(|probe| probe.denial.clone()) {
+            return Err(denial.into());
+        }
         let reason =
             all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
         return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
@@ -153,15 +158,17 @@ async fn probe_all(endpoints: Vec<(String, String)>, access: &Credentials, timeo
 }
 
 async fn probe_one(endpoint: String, name: String, (tls, proof): Credentials, timeout: Duration) -> Probe {
+    let mut denial = None;
     let response = match dial(&endpoint, tls.as_ref(), timeout, Duration::ZERO).await {
         Ok((remote, channel)) => {
             let response = grpc::call(channel, &proof, StatusGetRequest {}).await;
+            denial = response.as_ref().err().and_then(grpc::denial);
             response.map_err(|status| remote.explain(status.message().to_owned()))
         }
         Err(reason) => Err(reason),
     };
     let name = response.as_ref().map_or(name, |response| response.name.clone());
-    Probe { endpoint, name, response }
+    Probe { endpoint, name, response, denial }
 }
 
 fn without_scheme(endpoint: &str) -> &str {
@@ -217,7 +224,8 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.consul.as_ref()?)));
     print_consul(&ports.collect::<Vec<_>>());
     for probe in all.iter().filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name)) {
-        out!("{}: no response ({})", probe.endpoint, probe.response.as_ref().err().map_or("", String::as_str));
+        let outcome = if probe.denial.is_some() { "refused" } else { "no response" };
+        out!("{}: {outcome} ({})", probe.endpoint, probe.response.as_ref().err().map_or("", String::as_str));
     }
     for v1::HealthProblem { kind, member, text, .. } in problems(view) {
         // The first line and the hint explain these.

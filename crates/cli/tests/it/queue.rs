@@ -417,7 +417,7 @@ async fn set_up(client: &Client, settings: v1::QueueSettings) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     let directory = tempfile::tempdir().unwrap();
-    let config = Config { data_dir: directory.path().into(), listen: "127.0.0.1:0".into(), ..Config::default() };
+    let config = Config::local(directory.path());
     let server = tenure_server::Server::start(config).await.unwrap();
     let (member, refused) = (server.in_process(), Arc::new(Notify::new()));
     let refusing = refused.clone();

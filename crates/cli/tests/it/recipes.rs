@@ -10,8 +10,10 @@
 //! Examples must wait for a condition, never for a time, because the machine may be busy. For the
 //! same reason, only a process that the example kills or freezes may have a short TTL.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read as _, Write as _};
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -111,6 +113,153 @@ fn a_member_starts_with_the_settings_file_for_operators() {
     terminal.follow(&steps[..1]);
     let _server = computer.serve(&format!("target/release/{}", steps[1].commands), "https://127.0.0.1:2379");
     terminal.follow(&steps[2..]);
+}
+
+/// An operator follows the guides in order, on one cluster with TLS, while an application works.
+#[test]
+#[ignore = "needs curl, openssl, script, user namespaces"]
+fn the_operating_guides_work_one_after_the_other() {
+    let computer = Computer::new();
+    let mut operator = Operator::new(&computer);
+    operator.follow("operating/start.md", "## Three members", 0..2);
+    // The worker keeps its connection, and each round of the loop opens new ones.
+    operator.run("tenure certs client invoices --data-dir /var/lib/tenure && touch done failures");
+    operator.run(
+        "(export TENURE_CERT=invoices.crt TENURE_CERT_KEY=invoices.key TENURE_CONTEXTS=none
+        { tenure queue work invoices -- sh -c 'echo >> done' 2> worker.log; echo ended | cat worker.log - >> failures; } &
+        for n in 1 2; do { tenure lock --ttl 10m billing/idle sleep 1h 2> lock.log; cat lock.log >> failures; } & done
+        while sleep 0.3; do
+          tenure lock --ttl 10m billing/run tenure queue put invoices x > last 2>&1 || cat last >> failures
+        done &) < /dev/null > /dev/null",
+    );
+    let guides = [
+        ("access.md", "## Turn it on while clients run", 0..2),
+        ("access.md", "## Roles", 0..1),
+        ("access.md", "## Turn it on while clients run", 2..4),
+        ("access.md", "## Teams in one cluster", 0..1),
+        ("operating/monitor.md", "## In a terminal", 0..1),
+        ("operating/monitor.md", "## In a browser", 0..1),
+        ("operating/monitor.md", "## With Prometheus", 0..1),
+    ];
+    for (file, heading, range) in guides {
+        operator.await_work();
+        operator.follow(file, heading, range);
+    }
+    let monitor = page("docs/operating/monitor.md");
+    let [ca, cert, key] = ["ca_file: ", "cert_file: ", "key_file: "]
+        .map(|name| monitor.split_once(name).unwrap().1.lines().next().unwrap());
+    operator.run(&format!(
+        "curl -fsS --cacert {ca} --cert {cert} --key {key} https://10.0.0.1:2379/metrics | grep ^tenure_health_level"
+    ));
+    operator.run(
+        "curl -fsS --cacert ca.crt --cert-type P12 --cert admin.p12:secret https://10.0.0.1:2379/{,v1/users} > page",
+    );
+    // A caller without a user, or without a certificate, is refused. That is not an outage.
+    operator.run("tenure certs client eve --data-dir /var/lib/tenure");
+    operator.run("TENURE_CONTEXTS=none tenure status --check --cert eve.crt --key eve.key; [ $? = 77 ]");
+    operator.run("TENURE_CONTEXTS=none TENURE_CERT= TENURE_CERT_KEY= tenure status --check; [ $? = 77 ]");
+
+    // A lock from before access control still belongs to its certificate, and so does the wait.
+    operator.run("tenure lock get billing/idle -o json | grep -o 'session\": *\"[0-9]*' | tr -dc '0-9\\n' > sessions");
+    operator.run("TENURE_CONTEXTS=none tenure --cert prometheus.crt --key prometheus.key session end $(head -1 sessions); [ $? = 77 ]");
+
+    operator.run("for dir in /var/lib/tenure n?-data; do tenure certs revoke eve.crt --data-dir $dir; done");
+    operator.destroy("n2");
+    operator.follow("operating/members.md", "## Replace a dead member", 0..1);
+    operator.run("[ -s n4-data/revoked.crl ]");
+    operator.follow("operating/backup.md", "## Back up", 0..1);
+    operator.await_work();
+    operator.run("cat failures; [ ! -s failures ]");
+
+    ["n0", "n1", "n4"].into_iter().for_each(|name| operator.destroy(name));
+    operator.run("rm -r /var/lib/tenure n?-data");
+    operator.follow("operating/backup.md", "## Restore", 0..2);
+    operator.await_work();
+}
+
+/// With TLS but without client certificates, only users may connect from other machines.
+#[test]
+#[ignore = "needs curl, script, user namespaces"]
+fn no_port_lets_a_stranger_in() {
+    let computer = Computer::new();
+    let mut operator = Operator::new(&computer);
+    operator.run("ln -s $(which tenure) bin/consul");
+    let start = "TENURE_AUTO_TLS=true consul agent -server -bootstrap -data-dir data -client '127.0.0.1 10.0.0.1'";
+    let _server = computer.serve(start, "https://127.0.0.1:2379");
+    operator.run("tenure certs ca --data-dir data > ca.crt && tenure user add root --password-file password");
+    let put = "curl -sS -o reply -w '%{http_code}' --cacert ca.crt -X PUT https://10.0.0.1:8500/v1/kv/a";
+    operator.run(&format!("{put} | grep 403"));
+    operator.run("tenure namespace create hidden && curl -sS --cacert ca.crt --interface 10.0.0.2 https://127.0.0.1:2379/metrics | grep 'only serves'");
+    for mode in ["--observe", ""] {
+        operator.run(&format!("tenure access enable {mode} && {put} | grep 403 && {put} -u root:secret | grep 200"));
+    }
+}
+
+/// A person who runs the commands of the operating guides. All their machines are one [`Computer`].
+struct Operator<'c> {
+    computer: &'c Computer,
+    terminal: Terminal,
+    /// The terminals of the running members, by name.
+    members: BTreeMap<String, Terminal>,
+}
+
+impl<'c> Operator<'c> {
+    fn new(computer: &'c Computer) -> Self {
+        let mut operator = Self { computer, terminal: computer.terminal(), members: BTreeMap::new() };
+        operator.run("mount -t tmpfs none /var/lib && for n in 1 2 3 4 5; do ip address add 10.0.0.$n dev lo; done");
+        operator.run("ln -s $PWD/target/release/tenure bin && mkdir backup && echo secret > password");
+        operator
+    }
+
+    /// Runs a command that must succeed.
+    fn run(&mut self, command: &str) -> Vec<String> {
+        let screen = self.terminal.run(&format!("{command}; echo \"exit code $?\""));
+        assert!(screen.iter().any(|line| line.ends_with("exit code 0")), "{command}\n{screen:#?}");
+        screen
+    }
+
+    /// Runs these `sh` blocks of a section, and the commands that they print for new members.
+    fn follow(&mut self, file: &str, heading: &str, range: Range<usize>) {
+        let page = page(&format!("docs/{file}"));
+        let blocks: Vec<_> = blocks(section(&page, heading)).filter(|it| it.0 == "sh").map(|it| it.1).collect();
+        for line in blocks[range].join("\n").replace("\\\n", "").replace(" /backup", " backup").lines() {
+            let (command, comment) = line.split_once(" # ").unwrap_or((line, ""));
+            if command.starts_with("tenure serve") {
+                self.start(command);
+                continue;
+            }
+            let password = match comment.contains("asks for") {
+                true if command.starts_with("openssl") => " -passout file:password",
+                true => " --password-file password",
+                false => "",
+            };
+            let screen = self.run(&format!("{command}{password}"));
+            if let Some(printed) = screen.iter().find(|line| line.starts_with("tenure serve")) {
+                self.start(printed);
+                let voters = format!("{0} of {0} voters", self.members.len());
+                self.run(&format!("until tenure status | grep -q '{voters}'; do sleep 0.1; done"));
+            }
+        }
+    }
+
+    fn start(&mut self, command: &str) {
+        assert!(command.contains("--client-cert-auth") && !command.contains("--insecure"), "{command}");
+        let flag = |name| command.split(' ').skip_while(|word| *word != name).nth(1).unwrap();
+        // A busy machine must not cause an election in the middle of a command.
+        let start = format!("echo $$ > {}.pid; TENURE_ELECTION_TIMEOUT=10s exec {command}", flag("--name"));
+        self.members
+            .insert(flag("--name").to_owned(), self.computer.serve(&start, &format!("https://{}", flag("--listen"))));
+    }
+
+    fn destroy(&mut self, member: &str) {
+        self.run(&format!("while kill -9 $(cat {member}.pid) 2> /dev/null; do sleep 0.1; done"));
+        self.members.remove(member);
+    }
+
+    /// Waits until the application has finished more jobs.
+    fn await_work(&mut self) {
+        self.run("cat failures; n=$(wc -l < done); until [ $(wc -l < done) -gt $((n + 1)) ]; do sleep 0.1; done");
+    }
 }
 
 /// The program `make-report` does not exist, so this script fails after its first step.

@@ -405,7 +405,9 @@ fn the_clusters_own_certificates_are_revoked_by_a_command() {
     wait_for("the revocation", || put("bob").err.contains("was revoked"));
     assert!(put("alice").err.contains("was revoked"), "the list grows");
     for command in [&["status"][..], &["member", "list"], &["snapshot", "save", &file("backup")]] {
-        let output = run("alice", command).err;
+        let refused = run("alice", command);
+        assert_eq!(refused.code, 77, "a refusal is not an outage: {refused:?}");
+        let output = refused.err;
         assert!(output.contains("was revoked") && output.contains("tenure certs client NAME"), "{command:?}: {output}");
     }
     let all = tenure(NOWHERE, &["certs", "revoke", &file("ca.crt"), "--data-dir", &data]);

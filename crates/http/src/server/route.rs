@@ -149,6 +149,11 @@ async fn dispatch(state: &Arc<ServerState>, request: Request<Body>, peer: Client
         return match (grpc::is_grpc(&request), crate::transcode::is_json_path(path)) {
             (true, _) => trailers_only(&status),
             (false, true) => crate::transcode::refuse(path, &status),
+            (false, false) if rejection == TlsRejection::NoCertificate => {
+                let advice = "A browser or Prometheus needs one too. `tenure certs client NAME` creates it, and \
+                              \"Monitor a cluster\" in the manual shows how to install it.";
+                plain(status.code.http(), format!("{}\n{advice}\n", status.message))
+            }
             (false, false) => plain(status.code.http(), status.message + "\n"),
         };
     }

@@ -86,7 +86,7 @@ impl Logins {
 /// Why authentication or authorization of a caller failed.
 #[derive(Debug)]
 pub enum AuthError {
-    /// The caller is on another machine, and cannot be identified while access control is off.
+    /// The caller is on another machine, and is not identified as a user.
     RemoteCaller,
     /// A token that is not from this cluster, has expired, or whose user has changed.
     Token,
@@ -106,7 +106,7 @@ impl AuthError {
     pub fn message(&self) -> &str {
         match self {
             Self::RemoteCaller => {
-                "this member only serves other machines when access control is on: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
+                "this member only serves other machines when access control is on and they log in: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
             }
             Self::Token => "this token is not valid, or it has expired: log in again",
             Self::Password => "the name or the password is wrong",
@@ -188,24 +188,33 @@ impl Context {
             self.query(Consistency::Linearizable, |_| ()).await.map_err(AuthError::Failed)?;
         }
         let mode = self.access.borrow().mode;
-        let is_local = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
-        if self.settings.needs_users && mode != AccessMode::On && !is_local() {
-            return Err(AuthError::RemoteCaller);
-        }
+        let is_remote = call.peer.is_some_and(|peer| !peer.ip().to_canonical().is_loopback());
+        let needs_user = self.settings.needs_users && is_remote;
         if mode == AccessMode::Off {
+            if needs_user {
+                return Err(AuthError::RemoteCaller);
+            }
             if let Some(entry) = &self.audit_entry {
                 entry.set_identity(call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)), true);
             }
+            // Its streams, waits and sessions must stay its own if access control is enabled later.
+            if let (Some(name), None) = (&call.client_cn, credentials(call)) {
+                self.handle.principal = Principal::certified(name);
+            }
             return Ok(self);
         }
-        // A login request may still carry an old token, and no caller is refused while access
-        // control is in observe mode.
-        let is_lenient = mode == AccessMode::Observe
-            || ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
+        // A login request may still carry an old token. Observe mode refuses only the callers that
+        // would be refused both with and without access control.
+        let is_login = ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
+        let is_lenient = is_login || (mode == AccessMode::Observe && !needs_user);
         self.handle.principal = match self.identify(call).await {
             Err(_) if is_lenient => Principal::Anonymous,
             identified => identified?,
         };
+        if mode == AccessMode::Observe && !is_lenient && !self.access.borrow().users.contains_key(self.principal.name())
+        {
+            return Err(AuthError::RemoteCaller);
+        }
         if let Some(entry) = &self.audit_entry {
             let identity = self.principal.identity();
             entry.set_identity(identity, mode == AccessMode::Observe || identity.is_some());
@@ -248,11 +257,15 @@ impl Context {
     }
 
     /// The namespaces whose metrics a caller may see; `None` if it may see the metrics of the whole
-    /// cluster. Without access control or namespaces, all metrics are public, as in etcd.
+    /// cluster. Without namespaces, all metrics are public, as in etcd.
     pub async fn visible_namespaces(&self, call: &RequestMetadata) -> Result<Option<Vec<Box<str>>>, AuthError> {
         let access = self.access.borrow().clone();
-        if access.mode != AccessMode::On || access.namespaces.is_empty() {
+        if access.namespaces.is_empty() {
             return Ok(None);
+        }
+        if access.mode != AccessMode::On {
+            // The metrics name the namespaces, so they are for callers that could list them.
+            return self.clone().admit(call, "/tenure.v1.Namespaces/List").await.map(|_| None);
         }
         let mut caller = Self { peer: call.peer, ..self.clone() };
         caller.handle.principal = caller.identify(call).await?;

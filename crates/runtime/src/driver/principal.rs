@@ -128,11 +128,11 @@ impl AccessView {
             && self.token_key.len() == machine.token_key().len()
     }
 
-    /// True if a principal's credentials are still valid.
+    /// True if a principal's credentials are still valid, or if no caller is refused.
     pub(crate) fn is_valid(&self, principal: &Principal) -> bool {
         let Principal::User(user) = principal else { return true };
         let is_still = |known: &UserAuth| user.proof.is_none_or(|proof| known.accepts(&proof, &self.ended_logins));
-        self.mode == AccessMode::Off || self.users.get(&user.name).is_some_and(is_still)
+        self.mode != AccessMode::On || self.users.get(&user.name).is_some_and(is_still)
     }
 
     /// True if a principal has any permission in a namespace.

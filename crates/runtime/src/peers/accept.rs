@@ -205,6 +205,7 @@ async fn greet(
             Some((frame::kind::INVITED, invite::respond(shared, identity, &body).await?.into_bytes()))
         }
         frame::kind::REJOIN => Some((frame::kind::REJOINED, invite::respond_to_rejoin(shared, identity, &body).await?)),
+        frame::kind::RESTRICTIONS => Some((kind, invite::respond_with_restrictions(shared, identity, &body)?)),
         _ => None,
     };
     if let Some((kind, body)) = response {

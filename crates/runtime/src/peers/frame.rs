@@ -51,6 +51,9 @@ pub(super) mod kind {
     pub(crate) const REJOIN: u8 = 9;
     /// The response to `REJOIN`.
     pub(crate) const REJOINED: u8 = 10;
+    /// Sent instead of a hello, by a new member: asks which clients to keep out. The response has
+    /// the same kind.
+    pub(crate) const RESTRICTIONS: u8 = 11;
 }
 
 #[derive(Debug, PartialEq, thiserror::Error)]

@@ -125,7 +125,7 @@ pub(super) async fn respond(
 }
 
 /// Responds to a process that has lost its data. A grant is followed by this member's
-/// [`ClientRestrictions`]: one byte for `is_tls_only`, and then the revocation list.
+/// [`ClientRestrictions`].
 pub(super) async fn respond_to_rejoin(
     shared: &PeersShared,
     identity: PeerIdentity,
@@ -140,14 +140,35 @@ pub(super) async fn respond_to_rejoin(
     let response = shared.request(|reply| PeerEvent::Rejoin { request, reply }).await?;
     let mut body = response.encode();
     if matches!(response, RejoinResponse::Granted(_)) {
-        body.push(data_dir.join(TLS_ONLY_FILE).exists().into());
-        match std::fs::read(data_dir.join(REVOKED_FILE)) {
-            Ok(list) => body.extend(list),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return refuse(&format!("{REVOKED_FILE} cannot be read: {error}")),
-        }
+        body.extend(ClientRestrictions::encode(data_dir)?);
     }
     Ok(body)
+}
+
+pub(super) fn respond_with_restrictions(
+    shared: &PeersShared,
+    identity: PeerIdentity,
+    request: &[u8],
+) -> Result<Vec<u8>, DisconnectReason> {
+    authenticate(shared, identity, request)?;
+    shared.tls.as_ref().and_then(|tls| tls.data_dir.as_deref()).map_or(Ok(Vec::new()), ClientRestrictions::encode)
+}
+
+/// Gives a new member the [`ClientRestrictions`] of the first member in its join token that
+/// responds. Does nothing while it lacks the cluster secret.
+pub async fn inherit_restrictions(config: &Config) {
+    let token = config.join.as_deref().filter(|_| config.client_tls.is_some()).map(JoinToken::decode);
+    let credentials = PeerCredentials::of(config).ok().filter(PeerCredentials::is_secure);
+    let (Some(Ok(token)), Some(credentials)) = (token, credentials) else { return };
+    for (.., address) in token.others.iter().cycle().take(3 * token.others.len()) {
+        let response = credentials.exchange(address, frame::kind::RESTRICTIONS, &[], frame::kind::RESTRICTIONS).await;
+        if response.is_ok_and(|body| ClientRestrictions::decode(&body).inherit(config).is_ok()) {
+            return;
+        }
+        // A single member opens its peer port only when the second one is added.
+        tokio::time::sleep(PAUSE).await;
+    }
+    tracing::warn!("no member has sent its revoked certificates: if they have {REVOKED_FILE}, copy it to this one");
 }
 
 /// Asks the other members in `config.cluster` which member this one is.
@@ -179,7 +200,7 @@ pub async fn request_token(config: &Config) -> Result<String, StartError> {
     }
 }
 
-/// The settings in a data directory that keep clients out. A wiped member has lost its own, and
+/// The settings in a data directory that keep clients out. A new or wiped member has none, and
 /// must not let those clients in.
 #[derive(Debug)]
 pub struct ClientRestrictions {
@@ -188,6 +209,22 @@ pub struct ClientRestrictions {
 }
 
 impl ClientRestrictions {
+    /// One byte for `is_tls_only`, and then the revocation list.
+    fn encode(data_dir: &std::path::Path) -> Result<Vec<u8>, DisconnectReason> {
+        let mut body = vec![data_dir.join(TLS_ONLY_FILE).exists().into()];
+        match std::fs::read(data_dir.join(REVOKED_FILE)) {
+            Ok(list) => body.extend(list),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return refuse(&format!("{REVOKED_FILE} cannot be read: {error}")),
+        }
+        Ok(body)
+    }
+
+    fn decode(body: &[u8]) -> Self {
+        let (flag, list) = body.split_first().unwrap_or((&0, &[]));
+        Self { is_tls_only: *flag != 0, revocation_list: list.to_vec() }
+    }
+
     /// Creates the files that the data directory lacks.
     pub fn inherit(&self, config: &Config) -> io::Result<()> {
         if !self.revocation_list.is_empty() && !config.data_dir.join(REVOKED_FILE).exists() {
@@ -244,8 +281,7 @@ impl PeerCredentials {
             let rest = &mut &body[..];
             let unreadable = || DisconnectReason::Protocol("its response cannot be read".to_owned());
             let response = RejoinResponse::decode(rest).ok_or_else(unreadable)?;
-            let (flag, list) = rest.split_first().unwrap_or((&0, &[]));
-            Ok((response, ClientRestrictions { is_tls_only: *flag != 0, revocation_list: list.to_vec() }))
+            Ok((response, ClientRestrictions::decode(rest)))
         });
         decoded.map_err(|end| RejoinError {
             reason: end.to_string(),

@@ -176,7 +176,8 @@ pub(super) async fn exchange(
     stream.flush().await?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
     // Only an authenticated member sends this kind, which may contain a long revocation list.
-    let max = if response_kind == frame::kind::REJOINED { frame::BODY_MAX } else { frame::HELLO_MAX };
+    let has_revocations = matches!(response_kind, frame::kind::REJOINED | frame::kind::RESTRICTIONS);
+    let max = if has_revocations { frame::BODY_MAX } else { frame::HELLO_MAX };
     let first = frame::first(stream, &mut buffer, max, DisconnectReason::Io).await?;
     let (kind, body) = first.ok_or(DisconnectReason::Closed)?;
     let refused = || DisconnectReason::Protocol("it refused".to_owned());

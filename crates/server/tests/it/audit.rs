@@ -137,7 +137,8 @@ async fn a_caller_that_hangs_up_leaves_no_change_without_its_line() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("audit.log");
     let fixture = Fixture::start_with(|config| {
-        (config.audit_log, config.consul) = (Some(log.clone()), Some("127.0.0.1:0".to_owned()));
+        config.audit_log = Some(log.clone());
+        config.ports.push(tenure_server::PortConfig::new(tenure_server::PortProtocol::Consul, "127.0.0.1:0"));
     });
     let fixture = fixture.await;
     let mut all = Caller::new(fixture.channel().await);

@@ -38,15 +38,15 @@ async fn startup_errors_are_readable() {
     let other = tempfile::tempdir().unwrap();
     let refused = |change: fn(&mut tenure_server::Config)| {
         let mut config = config(other.path());
-        config.listen = fixture.server.address().to_string();
+        config.ports[0].address = fixture.server.address().to_string();
         change(&mut config);
         async move { Server::start(config).await.err().expect("refused").to_string() }
     };
     assert!(refused(|_| {}).await.contains("is in use"));
-    assert!(refused(|config| config.listen = "0.0.0.0:0".to_owned()).await.contains("--auto-tls"));
-    assert!(refused(|config| config.listen = "nonsense".to_owned()).await.contains("not an address"));
+    assert!(refused(|config| config.ports[0].address = "0.0.0.0:0".to_owned()).await.contains("--auto-tls"));
+    assert!(refused(|config| config.ports[0].address = "nonsense".to_owned()).await.contains("not an address"));
     let file = refused(|config| {
-        config.listen = "127.0.0.1:0".to_owned();
+        config.ports[0].address = "127.0.0.1:0".to_owned();
         config.data_dir = "/proc/version/directory".into();
     });
     assert!(file.await.contains("cannot be created"));

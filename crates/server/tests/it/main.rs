@@ -101,7 +101,7 @@ impl Fixture {
 /// A test configuration without fsync: no test here cuts the power, and a sync can take a second on
 /// a busy machine.
 fn config(directory: &Path) -> Config {
-    Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), fsync: false, ..Config::default() }
+    Config { fsync: false, ..Config::local(directory) }
 }
 
 async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {

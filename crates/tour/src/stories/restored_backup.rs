@@ -65,7 +65,7 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
 
 /// Starts a separate server, because the story must stop it and cannot stop the `Stage`'s server.
 async fn serve(directory: &Path) -> Result<(Server, Client)> {
-    let config = Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), ..Config::default() };
+    let config = Config::local(directory);
     let server = Server::start(config).await?;
     let client = Client::connect([server.address().to_string()]).await?;
     Ok((server, client))

@@ -24,7 +24,8 @@ use tenure_client::units::bytes;
 use tenure_platform::PLATFORM;
 use tenure_replica::OpenError;
 use tenure_server::{
-    Config, DirectoryError, DriverExit, HttpConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion,
+    Config, DirectoryError, DriverExit, HttpConfig, PortConfig, PortProtocol, Server, StartError, TlsFiles,
+    TlsSettings, TlsVersion,
 };
 use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
@@ -553,21 +554,30 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         tour: Some(crate::commands::tour::page::handle),
         ..HttpConfig::default()
     };
+    let ports = [
+        (PortProtocol::Client, Some(args.listen)),
+        (PortProtocol::Consul, args.consul),
+        (PortProtocol::Dns, args.dns),
+        (PortProtocol::ZooKeeper, args.zookeeper),
+    ];
+    let port =
+        |(protocol, address): (_, Option<String>)| Some(PortConfig::new(protocol, address?).insecure_if(args.insecure));
+    let ports = ports.into_iter().filter_map(port).collect();
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {
                 $($flag: args.$flag,)*
-                cluster_secret, peer_tls, client_tls, http, fsync, active_checks, ..Config::default()
+                ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks, ..Config::default()
             }
         };
     }
     Ok(config! {
-        name label data_dir listen zookeeper advertise peer_listen peer_advertise cluster cluster_token join
+        name label data_dir advertise peer_listen peer_advertise cluster cluster_token join
         allowed_hosts insecure memory_soft_limit memory_hard_limit max_request_bytes max_txn_ops max_txn_keys
         max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
         audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
         watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
-        zookeeper_max_client_connections consul dns consul_datacenter consul_max_wait cert_expiry_warning
+        zookeeper_max_client_connections consul_datacenter consul_max_wait cert_expiry_warning
         bootstrap_with_majority
     })
 }

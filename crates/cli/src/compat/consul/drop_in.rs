@@ -16,7 +16,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_api_consul::{CONSUL_VERSION, validate_definitions};
-use tenure_runtime::config::{AsConsul, ConsulFiles};
+use tenure_runtime::config::{AsConsul, ConsulFiles, PortConfig, PortProtocol};
 use tenure_runtime::tasks::probes::CheckTls;
 
 use super::agent::{self, AgentArgs};
@@ -390,7 +390,10 @@ fn start(flags: &[String]) -> CommandResult {
     let args = serve::with_defaults(&flags, &[])?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
-    config.as_consul = Some(AsConsul { advertise, http_more: http, dns_more: dns, files });
+    for (protocol, more) in [(PortProtocol::Consul, http), (PortProtocol::Dns, dns)] {
+        config.ports.extend(more.into_iter().map(|it| PortConfig::new(protocol, it).insecure_if(config.insecure)));
+    }
+    config.as_consul = Some(AsConsul { advertise, files });
     (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), meta);
     // Without certificates, Consul's port for plain text is the only one.
     let restricts_tls = |key: &&String| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites");

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tenure_replica::is_loopback;
-use tenure_server::{AsEtcd, Compaction, Config};
+use tenure_server::{AsEtcd, Compaction, Config, PlainText, PortConfig, PortProtocol};
 
 use super::flags::{self, FLAGS, Flag, FlagSupport};
 use super::yaml;
@@ -327,14 +327,15 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         ));
     }
     config.http.streams_max = given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
-    let mut listen_more = addresses(&clients[1..]);
-    listen_more.extend(addresses(&http));
+    let port = |protocol, url: &Url| PortConfig { allows_anonymous: true, ..PortConfig::new(protocol, &url.address) };
+    let for_clients = |url| port(PortProtocol::Client, url).insecure_if(open_client.is_some());
+    let for_metrics = |url: &Url| {
+        PortConfig { plain_text: PlainText::Never, ..port(PortProtocol::Metrics, url) }.insecure_if(!url.is_tls)
+    };
+    config.ports.splice(..1, clients.iter().chain(&http).map(for_clients).chain(metrics.iter().map(for_metrics)));
     config.as_etcd = Some(AsEtcd {
-        listen_more,
-        listen_metrics: metrics.into_iter().map(|url| (url.address, url.is_tls)).collect(),
         peer_listen_more: addresses(&peers[1..]),
         advertise_more: advertised.iter().skip(1).map(Url::text).collect(),
-        plain_clients: open_client.is_some(),
         plain_peers: !peers_tls && config.cluster_secret.is_none(),
         is_added: joins_existing_cluster(given)?,
         strict_reconfig: given.is_on("strict-reconfig-check", true)?,
@@ -476,10 +477,10 @@ mod tests {
         ])
         .unwrap();
         let etcd = config.as_etcd.clone().unwrap();
-        assert_eq!((config.name.as_str(), config.listen.as_str()), ("infra1", "10.0.0.2:2379"));
+        assert_eq!((config.name.as_str(), config.ports[0].address.as_str()), ("infra1", "10.0.0.2:2379"));
         assert_eq!(config.cluster, ["infra0=10.0.0.1:2380", "infra1=10.0.0.2:2380"]);
         assert_eq!(config.advertise.as_deref(), Some("http://10.0.0.2:2379"));
-        assert_eq!(etcd.listen_more, ["127.0.0.1:2379"]);
+        assert_eq!(config.ports[1].address, "127.0.0.1:2379");
         assert_eq!(etcd.compaction, Some(Compaction::Periodic(Duration::from_secs(3600))));
         assert!(etcd.plain_peers && etcd.strict_reconfig && !etcd.is_added);
         assert!(notes.iter().any(|note| note.contains("--snapshot-count has no effect")), "{notes:?}");
@@ -526,9 +527,9 @@ mod tests {
         // Plain text on loopback alone exposes no other port, and needs no certificate.
         let urls = ["--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2", "--advertise-client-urls=https://a:1"];
         let (beside, _) = config_for(&[&["--auto-tls"][..], &urls].concat()).unwrap();
-        assert!(!beside.as_etcd.unwrap().plain_clients);
+        assert!(beside.ports.iter().all(|port| port.plain_text == PlainText::OnLoopback));
         let (other, _) = config_for(&["--listen-client-http-urls=http://0.0.0.0:1"]).unwrap();
-        assert!(other.as_etcd.unwrap().plain_clients);
+        assert_eq!(other.ports[1].plain_text, PlainText::Always);
         assert!(config_for(&["--cert-file=/c", "--key-file=/k"]).is_ok());
         // Default values may be set explicitly.
         assert!(config_for(&["--force-new-cluster=false", "--cors=*", "--discovery-srv=", "--logger=zap"]).is_ok());

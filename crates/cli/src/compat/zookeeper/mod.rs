@@ -17,7 +17,7 @@ mod settings;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use tenure_server::AsZooKeeper;
+use tenure_server::{AsZooKeeper, PlainText, PortProtocol};
 
 use crate::commands::serve;
 use crate::common::quoted;
@@ -69,11 +69,12 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
     let args = serve::with_defaults(&settings.flags, &flags)?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
-    config.as_zookeeper = Some(AsZooKeeper {
-        plain_clients: settings.plain_clients,
-        allowed_words: settings.allowed_words.clone(),
-        logins: settings.logins.clone(),
-    });
+    for port in config.ports.iter_mut().filter(|port| port.protocol == PortProtocol::ZooKeeper) {
+        port.plain_text = if settings.plain_clients { PlainText::Always } else { PlainText::Never };
+        port.allows_anonymous = true;
+    }
+    config.as_zookeeper =
+        Some(AsZooKeeper { allowed_words: settings.allowed_words.clone(), logins: settings.logins.clone() });
     if let Some(tls) = config.client_tls.as_mut().filter(|tls| tls.trusted_ca.is_none()) {
         (tls.trusted_ca, tls.is_certificate_optional) = (settings.optional_ca.clone(), true);
     }

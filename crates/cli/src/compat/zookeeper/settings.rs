@@ -147,7 +147,8 @@ impl ZooCfg {
             let keys: Vec<&str> = self.keys.keys().map(String::as_str).collect();
             notes.push(format!("these settings of ZooKeeper have no effect: {}", keys.join(", ")));
         }
-        if let Some(address) = config.zookeeper.as_ref().filter(|address| self.plain_clients && !is_loopback(address)) {
+        let ports = config.ports.iter().filter(|port| port.protocol == tenure_server::PortProtocol::ZooKeeper);
+        for address in ports.map(|port| &port.address).filter(|address| self.plain_clients && !is_loopback(address)) {
             notes.push(format!(
                 "clients on other machines can connect to {address} in plain text, as with ZooKeeper; \
                  clientPortAddress=127.0.0.1 keeps them out, and secureClientPort encrypts"

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::fmt::Arguments;
 use std::ops::Bound;
 
 use tenure_wire::tenure::v1;
@@ -280,6 +281,25 @@ impl<'a> Caller<'a> {
     /// Refuses unless the caller has this permission for all of these names.
     pub(crate) fn may(&self, kind: Kind, verb: Verb, names: NameSet<'_>) -> Result<(), RuleError> {
         self.may_in(self.namespace, kind, verb, names)
+    }
+
+    /// Like [`Self::may`], for a name that comes from the state instead of the request. If the
+    /// caller may not read that name, the error has `description` in its place.
+    pub(super) fn may_stored(
+        &self,
+        kind: Kind,
+        verb: Verb,
+        name: &[u8],
+        description: Arguments<'_>,
+    ) -> Result<(), RuleError> {
+        self.may(kind, verb, NameSet::One(name)).map_err(|denied| {
+            if denied.code != RuleErrorCode::Denied || self.sees(kind, name) {
+                return denied;
+            }
+            let reason = format!("user `{}` may not {} {description}", self.user, verb.name());
+            let permission = format!("{} {}", verb.name(), kind.name());
+            RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("permission", permission)
+        })
     }
 
     fn may_in(&self, namespace: NamespaceId, kind: Kind, verb: Verb, names: NameSet<'_>) -> Result<(), RuleError> {
@@ -566,7 +586,9 @@ impl<'a> Caller<'a> {
         // A service or check that does not exist needs no permission: the operation either fails or
         // adds it.
         let service = |node: &str, id: &str| match m.catalog_service(node, id) {
-            Some(service) => may(&service.spec.name),
+            Some(service) => {
+                self.may_stored(Kind::Services, verb, service.spec.name.as_bytes(), format_args!("this service"))
+            }
             None if id.is_empty() => may_node(node),
             None => Ok(()),
         };
@@ -601,7 +623,8 @@ impl<'a> Caller<'a> {
                 let named = session.checks.iter().filter(|id| &***id != consul::SERF_CHECK);
                 named.filter_map(|id| m.catalog_check(&session.node, id)).try_for_each(|check| {
                     let owner = if check.spec.service.is_empty() { &check.node } else { &check.service_name };
-                    let may = |verb| self.may(Kind::Services, verb, NameSet::One(owner.as_bytes()));
+                    let may =
+                        |verb| self.may_stored(Kind::Services, verb, owner.as_bytes(), format_args!("this check"));
                     may(Verb::Write).or_else(|_| may(Verb::Read))
                 })
             }
@@ -719,21 +742,20 @@ impl<'a> Caller<'a> {
         }
         if !session.is_native() {
             let mut keys = self.machine.sessions.keys(id);
-            return keys.try_for_each(|key| self.span(Verb::Write, &Span::one(key.clone())));
+            return keys.try_for_each(|key| {
+                self.may_stored(Kind::Keys, Verb::Write, key.name(), format_args!("a key of lease {}", id.0))
+            });
         }
         if !self.belongs_to_another_user(session) {
             return Ok(());
         }
-        let name = NameSet::One(session.attrs.create.name.as_bytes());
-        self.may(Kind::Sessions, Verb::Manage, name).map_err(|denied| {
-            if self.sees_session(session) {
-                return denied;
-            }
-            // A session's name may be a host name, so the error only includes it for callers that
-            // may see the session.
-            let reason = format!("session {} belongs to another user", id.0);
-            RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("permission", "manage sessions")
-        })
+        let name = session.attrs.create.name.as_bytes();
+        self.may_stored(
+            Kind::Sessions,
+            Verb::Manage,
+            name,
+            format_args!("session {}, which belongs to another user", id.0),
+        )
     }
 
     /// Checks a permission for the queue of a job. Passes if the job does not exist, because the

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::entry::consul::{
     CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckSpec, ConsulOp, NodeSpec,
 };
-use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::rule_error::RuleError;
 use crate::rules::access::checks::{Caller, NameSet, PrincipalRef};
 use crate::rules::consul::reads::ServiceEntry;
 use crate::state::Machine;
@@ -116,13 +116,7 @@ impl Caller<'_> {
         for node in affected.collect::<BTreeSet<_>>() {
             for service in machine.on_node::<CatalogService>(node) {
                 let name = service.spec.name.as_bytes();
-                self.may(Kind::Services, Verb::Write, NameSet::One(name)).map_err(|denied| {
-                    if self.sees(Kind::Services, name) {
-                        return denied;
-                    }
-                    let reason = format!("node `{node}` has a service that this user may not write");
-                    RuleError::new(RuleErrorCode::Denied, reason).fact("permission", "write services")
-                })?;
+                self.may_stored(Kind::Services, Verb::Write, name, format_args!("a service of node `{node}`"))?;
             }
         }
         Ok(())

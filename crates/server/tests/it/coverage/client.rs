@@ -19,7 +19,7 @@ use tenure_api_zookeeper::requests::{NO_AUTH, op};
 use tenure_certs::Certs;
 use tenure_certs::authority::Secrets;
 use tenure_runtime::call::{Code, Deframer, frame};
-use tenure_server::{Config, Server, TlsSettings};
+use tenure_server::{Config, PortConfig, PortProtocol, Server, TlsSettings};
 use tenure_wire::tenure::v1;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
@@ -134,8 +134,9 @@ impl Member {
         peer_port.set_reuseaddr(true).unwrap();
         peer_port.bind(any_port().parse().unwrap()).unwrap();
         let config = Config {
-            consul: Some(any_port()),
-            zookeeper: Some(any_port()),
+            ports: [PortProtocol::Client, PortProtocol::Consul, PortProtocol::ZooKeeper]
+                .map(|it| PortConfig::new(it, any_port()))
+                .into(),
             peer_listen: peer_port.local_addr().unwrap().to_string(),
             zookeeper_max_session_timeout: Duration::from_millis(HOUR_MS),
             audit_log: Some(directory.path().join("audit.log")),
