@@ -7,7 +7,7 @@ import { command, shell } from "./dialog.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
 import { access, all, cluster, get, isUp, namespace } from "./server.js";
 import { isDown } from "./services.js";
-import { decisions, recordName } from "./work.js";
+import { decisions, recordName, unknownReason } from "./work.js";
 
 export const title = "Now";
 
@@ -249,7 +249,7 @@ const KINDS = [
     record => [
       link("once", recordName(record), record.key),
       wrong("outcome unknown"),
-      h("span", {}, "for ", since(record.since_ms), record.note ? ` · ${record.note}` : ""),
+      h("span", {}, "for ", since(record.since_ms), record.note && ` · ${record.note}`, ` · ${unknownReason(record)}`),
       decisions(record),
     ],
   ],

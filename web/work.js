@@ -145,8 +145,8 @@ const WORDS = {
   completed: "done",
   failed: "failed permanently",
   released: "can be tried again",
-  abandoned: "died, will be repeated",
-  skipped: "died, counts as done",
+  abandoned: "unknown, will be repeated",
+  skipped: "unknown, counts as done",
   "needs-reconcile": "needs a decision",
 };
 const recordState = record => [TONES[record.state], WORDS[record.state] ?? record.state];
@@ -171,8 +171,16 @@ const SCOPES_MAX = 20;
 /** Pages per scope in a prefix search. Each page may read up to 16 record files from disk. */
 const SEARCH_PAGES_MAX = 2;
 
-/** A list may contain a record twice. */
-const distinct = records => [...new Map(records.map(record => [recordName(record), record])).values()];
+/** The gate keeps a second record of most requests, to recognise a retry with other credentials. */
+const isSecondRecord = record => record.scope.startsWith("gate ") && !record.note;
+
+/** One row for each piece of work. A list may also contain a record twice. */
+const distinct = records => [
+  ...new Map(records.filter(record => !isSecondRecord(record)).map(record => [recordName(record), record])).values(),
+];
+
+/** Why the outcome of a record's work is unknown. */
+export const unknownReason = record => record.reason || "its process died or lost contact";
 
 /**
  * Lists records. The server can only filter the keys of one scope. So if there are too many to
@@ -223,8 +231,8 @@ function recordActions(records, selection) {
   ];
 }
 
-/** States in which the attempt died, and may or may not have done its work. */
-const DIED = ["needs-reconcile", "abandoned", "skipped"];
+/** States in which the attempt may or may not have done its work. */
+const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
 
 /** The buttons for a record: to decide an unknown outcome, and to delete the record. */
 export function decisions(record) {
@@ -250,7 +258,7 @@ export function decisions(record) {
   return h(
     "div",
     { class: "buttons" },
-    DIED.includes(record.state)
+    UNKNOWN.includes(record.state)
       ? [
           reconcile("It was done", "complete", {
             description: "Later callers get this result, and the work is not repeated.",
@@ -298,10 +306,11 @@ const once = {
     return [
       h("p", { class: "lead" }, state(...recordState(record))),
       record.state === "needs-reconcile"
-        ? h("p", {}, "The worker died before it reported a result. Find out whether the work was done, and decide:")
+        ? h("p", {}, "The outcome is unknown. Find out whether the work was done, and decide:")
         : null,
       decisions(record),
       facts([
+        ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
         ["Scope", record.scope],
         ["Note", record.note],
         ["Decided by", record.decided_by === "" ? "someone without a login" : record.decided_by],

@@ -31,12 +31,7 @@ type attempt struct {
 	began   time.Duration // start of the lease, as a bootTime value
 
 	extension atomic.Int64 // the time from began to the last successful heartbeat
-	wasLost   atomic.Bool
 }
-
-// isLost reports whether the lease has ever expired, so other callers may have seen the attempt as
-// dead. It reads the clock, because the work may wake from a freeze before the heartbeat does.
-func (a *attempt) isLost() bool { return a.isExpired() || a.wasLost.Load() }
 
 func (a *attempt) isExpired() bool {
 	return bootTime() > a.began+time.Duration(a.extension.Load())+usable(a.ttl)
@@ -58,51 +53,66 @@ type replay struct {
 
 func (r *replay) body() string { return either(r.Result.Body, r.Result.BodyBytes) }
 
+type beginResponse struct {
+	Granted *struct {
+		Attempt uint64 `json:"attempt,string"`
+		Number  int    `json:"attempt_no"`
+		TTL     int64  `json:"attempt_ttl_ms,string"`
+		Key     string `json:"effect_key"`
+	}
+	InFlight struct {
+		Running    int64 `json:"running_ms,string"`
+		RetryAfter int64 `json:"retry_after_ms,string"`
+	} `json:"in_flight"`
+	Replay *replay
+}
+
 // begin starts an attempt, or returns the stored result if the work is done. If another process is
 // doing the work, begin waits for up to the Wait option, or until the waiting context ends.
 func (c *Client) begin(
 	ctx, waiting context.Context, key, details Fields, o options,
 ) (*attempt, *replay, error) {
-	type beginResponse struct {
-		Granted *struct {
-			Attempt uint64 `json:"attempt,string"`
-			Number  int    `json:"attempt_no"`
-			TTL     int64  `json:"attempt_ttl_ms,string"`
-			Key     string `json:"effect_key"`
-		}
-		InFlight struct {
-			Running    int64 `json:"running_ms,string"`
-			RetryAfter int64 `json:"retry_after_ms,string"`
-		} `json:"in_flight"`
-		Replay *replay
-	}
-	// If the response that granted an attempt was lost, the work never started. Report that, or the
-	// server would assume that this process died during the work.
-	undo := func(ctx context.Context, r request) error {
-		var lost beginResponse
-		if err := c.do(ctx, r, &lost); err != nil || lost.Granted == nil {
-			return err
-		}
-		nothing := Fields{"attempt": lost.Granted.Attempt, "nothing_ran": true}
-		return c.Change(ctx, "idempotency:fail", key.with(nothing), nil)
-	}
-	body := key.with(details).with(Fields{"attempt_ttl_ms": o.ttl.Milliseconds(), "on_death": o.onDeath})
+	body := key.with(details).with(Fields{"attempt_ttl_ms": o.ttl.Milliseconds(), "on_unknown": o.onUnknown})
 	if o.retention > 0 {
 		body["retention_ms"] = o.retention.Milliseconds()
 	}
 	for end := time.Now().Add(o.wait); ; {
-		var reply beginResponse
 		began := bootTime()
-		err := c.grant(ctx, context.WithoutCancel(ctx), "idempotency:begin", body, options{}, &reply, undo)
+		reply, err := c.sendBegin(ctx, key, body)
+		var refused *RefusedError
+		if o.settle != nil && errors.As(err, &refused) && refused.Code == ErrNeedsReconcile {
+			hasChanged, err := c.settle(waiting, key, refused.Facts["attempt"], o)
+			if err != nil {
+				c.log.Warn("tenure: could not settle an unknown outcome", "key", key["key"], "error", err)
+			}
+			if hasChanged {
+				o.settle = nil
+				continue
+			}
+		}
 		if err != nil {
 			return nil, nil, err
 		}
 		if granted := reply.Granted; granted != nil {
-			return &attempt{
+			a := &attempt{
 				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number}, client: c,
-				ref: key.with(Fields{"attempt": granted.Attempt}), retries: o.onDeath == Retry,
+				ref: key.with(Fields{"attempt": granted.Attempt}), retries: o.onUnknown == Retry,
 				ttl: millis(granted.TTL), began: began,
-			}, nil, nil
+			}
+			// After a late grant, another attempt may replace this one, or already has.
+			if now := bootTime(); now-began > a.ttl/2 {
+				a.began = now
+				if err := c.Read(ctx, "idempotency:heartbeat", a.ref, nil); err != nil {
+					cleanUpBriefly(func() { a.end(context.Background(), "fail", Fields{"nothing_ran": true}) })
+					return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", err)
+				}
+			}
+			// Work whose context has already ended would fail, and leave its outcome unknown.
+			if ctx.Err() != nil || waiting.Err() == context.DeadlineExceeded {
+				a.end(waiting, "fail", Fields{"nothing_ran": true})
+				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", waiting.Err())
+			}
+			return a, nil, nil
 		}
 		if reply.Replay != nil {
 			return nil, reply.Replay, nil
@@ -121,9 +131,42 @@ func (c *Client) begin(
 	}
 }
 
+// sendBegin makes one call to begin. Without a response, the work does not start, so an attempt
+// that may have been granted is undone in the background.
+func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginResponse, err error) {
+	id, done := c.changeIDs.begin()
+	waiter := Fields{"waiter": fmt.Sprintf("%x-%x", id.Series.Series, id.Series.Seq)}
+	r := request{call: "idempotency:begin", body: body.with(waiter), id: &id}
+	if err = c.do(ctx, r, &reply); !errors.Is(err, ErrUnknown) {
+		done()
+		return reply, err
+	}
+	var lost beginResponse
+	hasResponse := false
+	undo := func(ctx context.Context) error {
+		// Once this id has a response, a delayed copy of the request can no longer get an attempt.
+		if !hasResponse {
+			if err := c.do(ctx, r, &lost); isTemporary(err) {
+				return err
+			}
+			hasResponse = true
+		}
+		if lost.Granted == nil { // the server may have forgotten the id, but it knows the waiter
+			return c.Change(ctx, "idempotency:cancel-wait", key.with(waiter), nil)
+		}
+		nothing := Fields{"attempt": lost.Granted.Attempt, "nothing_ran": true}
+		return c.Change(ctx, "idempotency:fail", key.with(nothing), nil)
+	}
+	cleanUpBriefly(func() {
+		defer done()
+		c.persist(key["key"], undo)
+	})
+	return reply, err
+}
+
 // heartbeat extends the attempt's lease until stop is called. If another attempt may have started,
-// it calls lose.
-func (a *attempt) heartbeat(lose context.CancelCauseFunc) (stop func()) {
+// it calls lose. With outlivesRecord, the removal of the record does not count as that.
+func (a *attempt) heartbeat(lose context.CancelCauseFunc, outlivesRecord bool) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	third := a.ttl / 3
 	// Most work ends before the first heartbeat, and needs no goroutine.
@@ -131,8 +174,8 @@ func (a *attempt) heartbeat(lose context.CancelCauseFunc) (stop func()) {
 		for pause := third; ctx.Err() == nil; {
 			sent := bootTime()
 			err := a.client.once(ctx, third/2, a.client.renewals, "idempotency:heartbeat", a.ref, nil)
-			if errors.Is(err, ErrFenced) || a.isExpired() {
-				a.wasLost.Store(true)
+			if outlivesRecord && isRecordGone(err) {
+				err = nil
 			}
 			if err == nil {
 				pause = third
@@ -159,7 +202,24 @@ func (a *attempt) heartbeat(lose context.CancelCauseFunc) (stop func()) {
 // end completes or fails the attempt. It retries until a server responds, in the background if ctx
 // has ended.
 func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
-	return a.client.deliver(ctx, "idempotency:"+call, a.ref.with(outcome))
+	err := a.client.deliver(ctx, "idempotency:"+call, a.ref.with(outcome))
+	if isRecordGone(err) { // an error would make the caller repeat the work
+		a.client.log.Warn("tenure: an outcome is not stored, because its record was removed", "key", a.ref["key"])
+		return nil
+	}
+	return err
+}
+
+// isRecordGone reports whether an attempt was fenced by a restore or a deletion, and not by another
+// attempt.
+func isRecordGone(err error) bool {
+	var refused *RefusedError
+	return errors.As(err, &refused) && refused.Code == ErrFenced && refused.Facts["state"] == "absent"
+}
+
+// unknownOutcome is the report that the work may have been done.
+func unknownOutcome(reason string) Fields {
+	return Fields{"unknown": true, "reason": reason[:min(len(reason), reasonMax)]}
 }
 
 // complete stores the result of the work. If content is nil, or the server does not store it, later

@@ -240,7 +240,7 @@ func afterLostTries(r request, wasSent bool, refused *RefusedError) error {
 	return refused
 }
 
-// try sends a call once. sent is false if the call certainly did not reach our cluster.
+// try sends a call once. sent is false if the call certainly did not reach any server.
 func (c *Client) try(
 	ctx context.Context, timeout time.Duration, pool *http.Transport, mayBatch bool,
 	endpoint, call string, body []byte, reply any,
@@ -249,6 +249,13 @@ func (c *Client) try(
 	defer cancel()
 	if err := c.choose(ctx, min(timeout/2, chooseTime)); err != nil {
 		return false, err
+	}
+	// Another cluster would apply the call, so it only gets a read until it is ours again.
+	if err, isForeign := c.foreign.Load(endpoint); isForeign {
+		if c.clusterAt(ctx, pool, endpoint) != c.cluster.Load() {
+			return false, err.(error)
+		}
+		c.foreign.Delete(endpoint)
 	}
 	var got rawResponse
 	err = errNoBatches
@@ -259,11 +266,25 @@ func (c *Client) try(
 		got, sent, err = c.exchange(ctx, pool, endpoint, call, body)
 	}
 	if err != nil {
+		if sent && !errors.Is(err, context.Canceled) {
+			c.dropIdle(pool, endpoint)
+		}
 		return sent, fmt.Errorf("%s: %w", endpoint, err)
 	}
-	err = c.read(endpoint, call, got, reply)
-	// If the only server has lost its data, it has still applied the call, in its new cluster.
-	return len(c.endpoints) == 1 || !errors.Is(err, errOtherCluster), err
+	// Even a member of another cluster has applied the call.
+	return true, c.read(endpoint, call, got, reply)
+}
+
+// dropIdle closes idle connections after a try without a response, because they may be dead too. An
+// http.Transport can only do that for all endpoints at once.
+func (c *Client) dropIdle(pool *http.Transport, endpoint string) {
+	c.waits.CloseIdleConnections()
+	if pool == c.waits {
+		return // the tries of a long wait time out on healthy connections too
+	}
+	c.calls.CloseIdleConnections()
+	c.renewals.CloseIdleConnections()
+	c.batchers[endpoint].closeIdle()
 }
 
 // rawResponse is the undecoded response of a server or a proxy to one call.
@@ -364,7 +385,9 @@ func (c *Client) read(endpoint, call string, got rawResponse, reply any) error {
 		isReply = isReply || isClusterWide(call)
 	}
 	if cluster != 0 && !c.cluster.CompareAndSwap(0, cluster) && cluster != c.cluster.Load() {
-		return fmt.Errorf("%s serves another cluster (%d, and not %d): %w", endpoint, cluster, c.cluster.Load(), errOtherCluster)
+		err := fmt.Errorf("%s serves another cluster (%d, and not %d): %w", endpoint, cluster, c.cluster.Load(), errOtherCluster)
+		c.foreign.Store(endpoint, err)
+		return err
 	}
 	switch {
 	case refused != nil && refused.Code != "":
@@ -393,14 +416,22 @@ func clusterOf(text []byte) (id uint64, hasHeader bool) {
 		}
 	}
 	var body struct {
-		Header *struct {
+		Cluster uint64 `json:"cluster_id,string"` // the status has no header
+		Header  *struct {
 			Cluster uint64 `json:"cluster_id,string"`
 		} `json:"header"`
 	}
 	if err := json.Unmarshal(text, &body); err != nil || body.Header == nil {
-		return 0, false
+		return body.Cluster, false
 	}
 	return body.Header.Cluster, true
+}
+
+// clusterAt returns the cluster that an endpoint serves, or 0 if it does not respond.
+func (c *Client) clusterAt(ctx context.Context, pool *http.Transport, endpoint string) uint64 {
+	got, _, _ := c.exchange(ctx, pool, endpoint, "locks:get", []byte(`{"name": "-", "stale": true}`))
+	id, _ := clusterOf(got.text)
+	return id
 }
 
 // choose selects the cluster of this client before the first call. A member that lost its data may
@@ -414,11 +445,7 @@ func (c *Client) choose(ctx context.Context, timeout time.Duration) error {
 	defer cancel()
 	clusterIDs := make(chan uint64, len(c.endpoints))
 	for _, endpoint := range c.endpoints {
-		go func() {
-			got, _, _ := c.exchange(ctx, c.calls, endpoint, "locks:get", []byte(`{"name": "-", "stale": true}`))
-			id, _ := clusterOf(got.text)
-			clusterIDs <- id
-		}()
+		go func() { clusterIDs <- c.clusterAt(ctx, c.calls, endpoint) }()
 	}
 	votes := map[uint64]int{}
 	for range c.endpoints {
@@ -459,43 +486,6 @@ func retryUntilResponse(ctx context.Context, call func() error) error {
 			return err
 		case <-time.After(pauseMax):
 		}
-	}
-}
-
-// deliver repeats a call for up to an hour, until a server has accepted or refused it. If ctx ends,
-// the retries continue in the background, because the program may be stopping. The call must be
-// safe to repeat.
-func (c *Client) deliver(ctx context.Context, call string, body Fields) error {
-	first, cancel := c.releaseContext(ctx)
-	err := c.Change(first, call, body, nil)
-	cancel()
-	if !isRetryable(err) {
-		return err
-	}
-	hasParted := ctx.Err() != nil
-	done := make(chan error, 1)
-	go func() {
-		life, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Hour)
-		defer cancel()
-		done <- retryUntilResponse(life, func() error {
-			ctx, cancel := c.detachedContext(life)
-			defer cancel()
-			return c.Change(ctx, call, body, nil)
-		})
-	}()
-	if hasParted {
-		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
-	}
-	select {
-	case err := <-done:
-		return err
-	case <-ctx.Done():
-	}
-	select {
-	case err := <-done:
-		return err
-	case <-time.After(c.releaseTimeout):
-		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
 	}
 }
 

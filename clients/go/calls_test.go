@@ -68,6 +68,27 @@ func TestAResponseFromAnotherServiceIsIgnored(t *testing.T) {
 	wants(t, err, ErrUnknown)
 }
 
+func TestTheIssuerOfAnotherClusterIsRefused(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	client.cluster.Store(7)
+	_, err := client.Issuer(t.Context())
+	wants(t, err, errOtherCluster)
+}
+
+func TestAnotherClusterGetsNoSecondChange(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	client.cluster.Store(7)
+	_, err := client.Put(ctx, "foreign/1", "")
+	wants(t, err, ErrUnknown)
+	_, err = client.Put(ctx, "foreign/2", "")
+	wants(t, err, ErrUnavailable)
+	client.cluster.Store(client.clusterAt(ctx, client.calls, client.endpoints[0]))
+	_, err = client.Put(ctx, "foreign/2", "", IfVersion(0))
+	check(t, err)
+}
+
 func TestAnotherEndpointIsTried(t *testing.T) {
 	t.Parallel()
 	p := startProxy(t)

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -23,15 +24,17 @@ var (
 )
 
 // ErrRetryable lets the work of Once state that nothing was done, so the next caller runs it again.
-// It hides the errors that are wrapped together with it, even a timeout:
+// It overrides the errors that fmt.Errorf wraps together with it, even a timeout:
 //
 //	return "", fmt.Errorf("%w: %w", tenure.ErrRetryable, err)
 var ErrRetryable = errors.New("nothing was done")
 
 // errOtherCluster means that a member has lost its data and founded a new cluster, or that all
 // members have.
-var errOtherCluster = errors.New("two clusters have two owners of one lock. Stop that member and add it with " +
-	"`tenure member replace`. If the whole cluster is new, restart this program")
+var errOtherCluster = errors.New("two clusters can grant one lock twice. " +
+	"If one member has lost its data, stop it and add it with `tenure member replace`. " +
+	"If all have, restore a backup with `tenure restore --replace`, and this program continues. " +
+	"Restart it only if you have no backup: a new cluster changes every effect key")
 
 // Code is the reason of a refusal. It is also an error, so that errors.Is(err, ErrHeld) works.
 type Code string
@@ -120,6 +123,10 @@ func isRetryable(err error) bool {
 		return refused.Retryable
 	}
 	return errors.Is(err, ErrUnknown) || errors.Is(err, ErrUnavailable)
+}
+
+func isAny(err error, codes ...Code) bool {
+	return slices.ContainsFunc(codes, func(code Code) bool { return errors.Is(err, code) })
 }
 
 func millis(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }

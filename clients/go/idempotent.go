@@ -33,7 +33,7 @@ const (
 const storeWait = 5 * time.Second
 
 // IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, KeyFrom, Webhook,
-// Retention, KeyRetention, TTL, Wait or OnDeath.
+// Retention, KeyRetention, TTL, Wait, OnUnknown or Settle.
 type IdempotentOption interface {
 	option
 	forIdempotent()
@@ -110,7 +110,7 @@ func (Retention) forIdempotent()    {}
 func (KeyRetention) forIdempotent() {}
 func (TTL) forIdempotent()          {}
 func (Wait) forIdempotent()         {}
-func (OnDeath) forIdempotent()      {}
+func (OnUnknown) forIdempotent()    {}
 
 // Idempotent makes a handler run once for each Idempotency-Key, across all processes of a service.
 // If a request is repeated, it gets the same response, byte for byte, for 24 hours.
@@ -135,11 +135,11 @@ func (OnDeath) forIdempotent()      {}
 //     connection, but keeps its deadline. [EffectKey] returns the key for a payment provider.
 //   - After 408, a status of 500 or more, a panic, an incomplete response, a hijacked connection or
 //     the death of the process, the work may have been done. A retry gets 409 until a person decides
-//     (`tenure once reconcile`). With Retry, the handler runs again instead, perhaps for the second
-//     time.
+//     (`tenure once reconcile`), or [Settle] does. With Retry, the handler runs again instead,
+//     perhaps for the second time.
 //   - 307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428 and 429 free the key, because
 //     nothing was done. The header Idempotency-Outcome overrides the status: `final` stores the
-//     response, and `retryable` frees the key.
+//     response, and `retryable` frees the key. So does a panic with ErrRetryable.
 //   - A response that is flushed, or has more than 256 KiB, is sent while it is written. If it has
 //     more than 256 KiB it is not stored, and a retry gets 409.
 //   - The handler does not see Accept-Encoding, because a retry may accept other encodings.
@@ -154,17 +154,17 @@ func (c *Client) Idempotent(
 		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
 	}
 	o, err := collect(append(defaults, options...))
-	if err == nil && o.onDeath == Skip {
+	if err == nil && o.onUnknown == Skip {
 		err = invalid("Skip leaves no response to repeat: use Ask or Retry")
 	}
 	if err != nil {
 		panic(err)
 	}
 	if o.isWebhook {
-		if o.hasOnDeath && o.onDeath != Retry {
+		if o.hasOnUnknown && o.onUnknown != Retry {
 			panic(invalid("with Webhook, the next delivery always runs: remove Ask"))
 		}
-		o.onDeath = Retry
+		o.onUnknown = Retry
 		if caller == nil {
 			caller = func(*http.Request) string { return "webhook" }
 		}
@@ -432,9 +432,10 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	if !m.isWebhook {
 		details["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)}
 	}
-	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, m.options)
+	o := m.optionsFor(r, copied.bytes)
+	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, o)
 	if err != nil {
-		refusal := refusalOf(err)
+		refusal := refusalOf(err, m.settle != nil)
 		if refusal.status == 503 { // log the details, which contain internal addresses
 			m.client.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
 		}
@@ -455,7 +456,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	}
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	run := &keyedRun{attempt: a, stopHeartbeat: a.heartbeat(stop), name: requestName(r), note: note(r),
+	run := &keyedRun{attempt: a, stopHeartbeat: a.heartbeat(stop, true), name: requestName(r), note: note(r),
 		hasForgeryToken: hasForgeryToken(r, body), isWebhook: m.isWebhook,
 		before: w.Header().Clone(), response: newRecorder(w)}
 	run.response.ignoresClient = true
@@ -467,9 +468,27 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	}()
 	r = r.WithContext(context.WithValue(working, runContextKey{}, run))
 	defer removeUploads(r)
+	defer notePanic(&run.panicReason, &run.didNothing)
 	m.next.ServeHTTP(run.response, r)
 	run.returned = true
 	return nil
+}
+
+// optionsFor returns options whose Settle function gets a copy of the request.
+func (m *middleware) optionsFor(r *http.Request, body []byte) options {
+	o := m.options
+	if m.settle != nil {
+		o.encodeSettled = encodeSettledResponse
+		o.settle = func(ctx context.Context, unknown UnknownAttempt) (Verdict, error) {
+			unknown.Request = r.Clone(ctx)
+			unknown.Request.Body = io.NopCloser(bytes.NewReader(body))
+			if r.MultipartForm == nil { // otherwise, the handler still needs the files
+				defer removeUploads(unknown.Request)
+			}
+			return m.settle(ctx, unknown)
+		}
+	}
+	return o
 }
 
 // readBody returns the bytes that the client has sent.
@@ -561,6 +580,8 @@ type keyedRun struct {
 	before          http.Header // the headers that outer middleware had set
 	response        *recorder   // records what the handler writes
 	returned        bool        // the handler has not panicked
+	panicReason     string
+	didNothing      bool // the handler has panicked with ErrRetryable
 }
 
 // handlerEnded ends the attempt when the handler exits, unless WrapServer will end it later.
@@ -629,7 +650,7 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 		}
 	}
 	switch {
-	case stated == "retryable":
+	case stated == "retryable", run.didNothing && stated != "final":
 		return run.fail("retryable")
 	case final.isBroken || run.response.isBroken || isTruncated:
 		return run.unknown("the response is incomplete, or an error came after its status")
@@ -654,9 +675,13 @@ func (run *keyedRun) fail(how string) func() error {
 }
 
 func (run *keyedRun) unknown(reason string) func() error {
+	if run.didNothing {
+		return run.fail("retryable")
+	}
+	reason = cmp.Or(run.panicReason, reason)
 	run.attempt.client.log.Warn("tenure: the outcome of a request is unknown",
 		"request", run.note, "key", run.attempt.ref["key"], "reason", reason)
-	return run.fail("unknown")
+	return func() error { return run.attempt.end(context.Background(), "fail", unknownOutcome(reason)) }
 }
 
 // end makes the call that ends the attempt. A slow call continues in the background: the work is
@@ -739,7 +764,7 @@ func (r *refusal) write(w http.ResponseWriter) {
 }
 
 // refusalOf returns the response for an error of begin.
-func refusalOf(err error) *refusal {
+func refusalOf(err error, hasSettle bool) *refusal {
 	switch {
 	case errors.Is(err, ErrInFlight):
 		return refuse(409, "in-flight", "same-key",
@@ -748,6 +773,9 @@ func refusalOf(err error) *refusal {
 		return refuse(422, "mismatch", "ask",
 			"the key was first used for another request. Use a new key for a new request. If this is a "+
 				"retry, something in it has changed: with a new key, the work may be done twice")
+	case errors.Is(err, ErrNeedsReconcile) && hasSettle:
+		return refuse(409, "needs-reconcile", "same-key",
+			"an earlier request with this key may have done its work: retry later to find out").after(30 * time.Second)
 	case errors.Is(err, ErrNeedsReconcile):
 		return refuse(409, "needs-reconcile", "ask",
 			"an earlier request with this key may have done its work: someone has to check this, and decide")

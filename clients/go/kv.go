@@ -9,7 +9,7 @@ import (
 type Record struct {
 	Key, Value string
 	Version    uint64 // 1 when the key is created, incremented by each change
-	Revision   uint64 // revision of the key's last change
+	Revision   uint64 // revision of the key's last change; it never repeats
 	Session    uint64 // the session whose end deletes the key, or 0
 }
 
@@ -101,12 +101,18 @@ func RequireLock(lock *Lock) PutOption {
 	}
 }
 
-// IfVersion refuses the change with ErrConflict unless the key has this version. Version 0 means
-// that the key does not exist.
-func IfVersion(version uint64) PutOption {
+// IfRevision refuses the change with ErrConflict unless the key has this Revision of a Record.
+// Revision 0 means that the key does not exist.
+func IfRevision(revision uint64) PutOption { return expect("mod_revision", revision) }
+
+// IfVersion is like IfRevision for the Version, which starts at 1 again after a deletion. So use
+// IfRevision to replace a value that you have read.
+func IfVersion(version uint64) PutOption { return expect("version", version) }
+
+func expect(field string, number uint64) PutOption {
 	return func(body Fields) error {
-		body["expect"] = Fields{"version": version}
-		if version == 0 {
+		body["expect"] = Fields{field: number}
+		if number == 0 {
 			body["expect"] = Fields{"absent": true}
 		}
 		return nil

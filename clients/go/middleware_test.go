@@ -289,27 +289,43 @@ func TestAnErrorThatOuterMiddlewareWritesIsStored(t *testing.T) {
 	}
 }
 
+func TestARequestWhoseDeadlineHasPassedLeavesNothingToDecide(t *testing.T) {
+	t.Parallel()
+	late := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		if r.Header.Get("X-Retry") == "" {
+			ctx, cancel := context.WithTimeout(r.Context(), 0)
+			defer cancel()
+			r = r.WithContext(ctx)
+		}
+		next.ServeHTTP(w, r)
+	})
+	url := serve(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(201) }, late, protect(t))
+	if first, retry := post(t, url, ""), post(t, url, "", "X-Retry", "yes"); first.status != 503 || retry.status != 201 {
+		t.Fatal(first, retry)
+	}
+}
+
 func TestTheOutcomeIsUnknownAfterATimeoutOfOuterMiddleware(t *testing.T) {
 	t.Parallel()
-	timedOut := make(chan bool)
+	timedOut, expire := make(chan bool), make(chan context.CancelFunc, 1)
 	timeout := func(next http.Handler) http.Handler {
-		limited := http.TimeoutHandler(next, time.Millisecond, "")
+		limited := http.TimeoutHandler(next, time.Hour, "")
 		return around(func(w http.ResponseWriter, r *http.Request, _ http.Handler) {
 			if r.Header.Get("X-Retry") != "" {
 				next.ServeHTTP(w, r)
 			} else {
-				limited.ServeHTTP(w, r)
+				ctx, cancel := context.WithCancel(r.Context())
+				expire <- cancel
+				limited.ServeHTTP(w, r.WithContext(ctx))
 			}
 		})(nil)
 	}
-	began := make(chan bool, 1)
 	url := serve(t, func(w http.ResponseWriter, _ *http.Request) {
-		began <- true
+		(<-expire)()
 		<-timedOut
 		w.WriteHeader(201)
 	}, WrapServer, timeout, protect(t, Wait(member.Timeout)))
 	first := post(t, url, "")
-	<-began
 	close(timedOut)
 	if retry := post(t, url, "", "X-Retry", "yes"); first.status != 503 || !retry.is("needs-reconcile") {
 		t.Fatal(first, retry)

@@ -3,7 +3,6 @@ package tenure
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -102,7 +101,7 @@ func TestAnEffectHappensOnceAcrossCallers(t *testing.T) {
 
 func TestAFailedEffectCanBeRetried(t *testing.T) {
 	t.Parallel()
-	ctx, client, failed := t.Context(), connect(t), errors.New("no route")
+	ctx, client, failed := t.Context(), connect(t), fmt.Errorf("%w: no route", ErrRetryable)
 	var attempts []Attempt
 	work := func(end func() error) func(context.Context, Attempt) (string, error) {
 		return func(_ context.Context, attempt Attempt) (string, error) {
@@ -282,6 +281,26 @@ func TestATransactionIsWholeOrNothing(t *testing.T) {
 	check(t, lock.Release(ctx))
 	_, err = buy("eve")
 	wants(t, err, ErrLost)
+}
+
+func TestARevisionDetectsAKeyThatWasCreatedAgain(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	old, err := client.Put(ctx, "recreated", "ann", IfRevision(0))
+	check(t, err)
+	check(t, client.Delete(ctx, "recreated", IfRevision(old)))
+	held, err := client.Txn().If(KeyAtRevision("recreated", 0)).Then(OpPut("recreated", "bob")).Commit(ctx)
+	if err != nil || !held {
+		t.Fatal(held, err)
+	}
+	wants(t, client.Delete(ctx, "recreated", IfRevision(old)), ErrConflict)
+	record, err := client.Get(ctx, "recreated")
+	check(t, err)
+	for revision, want := range map[uint64]bool{0: false, old: false, record.Revision: true} {
+		if held, err := client.Txn().If(KeyAtRevision("recreated", revision)).Commit(ctx); err != nil || held != want {
+			t.Error(revision, held, err)
+		}
+	}
 }
 
 func TestKeysEndWithTheirSession(t *testing.T) {

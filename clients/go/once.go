@@ -18,7 +18,7 @@ type Done[T any] struct {
 	Result T    // what the work returned, now or the first time
 	Ran    bool // true if this call ran the work
 	// Unconfirmed means that the outcome of the work is unknown, and Skip treats it as done. The
-	// work may never have happened, and there is no result.
+	// work may never have happened, and Result is empty.
 	Unconfirmed bool
 }
 
@@ -45,14 +45,15 @@ func (f *FailedError) Error() string {
 // If another process is doing the work, Once returns ErrInFlight at once, or waits as long as Wait
 // allows.
 //
-// If work returns an error, the next caller may retry. But in these cases it is unknown whether the
-// effect has happened, and OnDeath decides what the next caller gets:
-//   - The error or one of its causes is a timeout, a cancellation, a connection that broke after it
-//     was established, ErrLost, ErrFenced, ErrSessionExpired or ErrUnknown.
-//   - The context of work has ended, or the attempt was not renewed in time.
-//   - The work panics, or the process dies.
+// If work returns an error or panics, or the process dies, the outcome is unknown. OnUnknown or
+// Settle decides what the next caller gets. Only these errors mean that nothing was done, so that
+// the next caller runs the work again:
+//   - ErrRetryable, with which the work reports this;
+//   - a failed dial or DNS lookup, except in a call to Tenure;
+//   - an error with the HTTP status 429.
 //
-// Wrap ErrUnknown or ErrRetryable to classify an error yourself.
+// So put one effect into each Once: a refused connection says nothing about an earlier step. To
+// override the list, wrap the error together with ErrUnknown.
 //
 // The context passed to work ends when ctx ends, or when another process may have restarted the
 // work.
@@ -83,6 +84,7 @@ func OnceJSON[T any](
 	if err != nil {
 		return Done[T]{}, err
 	}
+	o.encodeSettled = encodeSettledResult[T]
 	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, Fields{"note": processName()}, o)
 	var refused *RefusedError
 	if errors.As(err, &refused) && refused.Code == ErrResultNotRetained && refused.Facts["failed"] == "true" {
@@ -97,36 +99,38 @@ func OnceJSON[T any](
 	}
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	defer a.heartbeat(stop)()
+	defer a.heartbeat(stop, false)()
 
-	failure := "unknown" // the outcome that is reported if work panics
+	reason, isDone, didNothing := "the goroutine has exited", false, false
 	defer func() {
-		if failure == "" {
+		if isDone {
 			return
+		}
+		outcome := unknownOutcome(reason)
+		if didNothing {
+			outcome = Fields{"retryable": true}
 		}
 		ctx, cancel := context.WithTimeout(ctx, c.timeout)
 		defer cancel()
-		if err := a.end(ctx, "fail", Fields{failure: true}); err != nil {
+		if err := a.end(ctx, "fail", outcome); err != nil {
 			c.log.Warn("tenure: could not store that an attempt failed", "key", name, "error", err)
 		}
 	}()
+	defer notePanic(&reason, &didNothing)
 	result, err := work(working, a.Attempt)
 	if err != nil {
-		if evidenceOf(err) != mayHaveHappened && !a.isLost() && (ctx.Err() == nil || errors.Is(err, ErrRetryable)) {
-			failure = "retryable"
+		if reason, didNothing = reasonOf(err), nothingWasDone(err); didNothing {
+			err = releasedError{err}
 		}
 		return Done[T]{}, err
 	}
 	media, body, decoded, err := encodeResult(result)
-	failure = ""
+	isDone = true
 	var content Fields
 	if err != nil {
 		c.log.Warn("tenure: the work is done, but its result cannot be stored", "key", name, "error", err)
 	} else {
-		result, content = decoded, Fields{}.set("body", body)
-		if media != "" {
-			content["headers"] = []Fields{{"name": "Content-Type", "value": media}}
-		}
+		result, content = decoded, resultContent(media, body)
 	}
 	digest := sha256.Sum256(body)
 	if err := a.complete(ctx, Fields{}, content, len(body), digest[:]); err != nil {
@@ -155,6 +159,14 @@ func replayedResult[T any](name string, replay *replay) (Done[T], error) {
 
 // The media types of results. Text has none.
 const mediaJSON, mediaBytes = "application/json", "application/octet-stream"
+
+func resultContent(media string, body []byte) Fields {
+	content := Fields{}.set("body", body)
+	if media != "" {
+		content["headers"] = []Fields{{"name": "Content-Type", "value": media}}
+	}
+	return content
+}
 
 // encodeResult returns the stored form of a result, and the value that later callers get from it.
 func encodeResult[T any](result T) (media string, body []byte, decoded T, err error) {

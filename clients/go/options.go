@@ -36,13 +36,16 @@ type (
 )
 
 type options struct {
-	ttl        time.Duration
-	hasTTL     bool
-	wait       time.Duration
-	lock       Fields // extra fields for the lock acquire request
-	onDeath    OnDeath
-	hasOnDeath bool
-	retention  time.Duration // 0 selects the server's default
+	ttl          time.Duration
+	hasTTL       bool
+	wait         time.Duration
+	lock         Fields // extra fields for the lock acquire request
+	onUnknown    OnUnknown
+	hasOnUnknown bool
+	retention    time.Duration // 0 selects the server's default
+
+	settle        Settle
+	encodeSettled func(any) (Fields, error) // returns the stored form of the argument of WasDone
 
 	service      string
 	maxBody      int64
@@ -56,11 +59,14 @@ type options struct {
 const waitMax = 24 * time.Hour
 
 func collect[O option](all []O) (options, error) {
-	o := options{ttl: 15 * time.Second, lock: Fields{}, onDeath: Ask}
+	o := options{ttl: 15 * time.Second, lock: Fields{}, onUnknown: Ask}
 	for _, option := range all {
 		if err := option.apply(&o); err != nil {
 			return o, err
 		}
+	}
+	if o.settle != nil && (o.onUnknown != Ask || o.isWebhook) {
+		return o, invalid("with Retry, Skip or Webhook, Settle is never called: remove one of the options")
 	}
 	return o, nil
 }
@@ -138,29 +144,29 @@ func Permits(count, of int) LockOption {
 // GetLeader and Publish.
 func Value(value string) LockOption { return lockOption(Fields{}.set("value", []byte(value))) }
 
-// OnDeath decides what the next caller gets if the work may or may not have been done, for example
-// because its process died or a request timed out.
-type OnDeath string
+// OnUnknown decides what the next caller gets if the work may or may not have been done, because it
+// returned an error or its process died.
+type OnUnknown string
 
 const (
-	// Ask refuses the next caller with ErrNeedsReconcile until a person has decided. It is the
-	// default.
-	Ask OnDeath = "ASK"
+	// Ask refuses the next caller with ErrNeedsReconcile until a person or Settle has decided. It
+	// is the default.
+	Ask OnUnknown = "ASK"
 	// Retry repeats the work, so it may happen twice.
-	Retry OnDeath = "RETRY"
+	Retry OnUnknown = "RETRY"
 	// Skip counts the work as done, so it may never have happened. Only Once accepts it.
-	Skip OnDeath = "SKIP"
+	Skip OnUnknown = "SKIP"
 )
 
-func (d OnDeath) apply(o *options) error {
+func (d OnUnknown) apply(o *options) error {
 	if d != Ask && d != Retry && d != Skip {
-		return invalid("unknown OnDeath %q: use Ask, Retry or Skip", string(d))
+		return invalid("unknown OnUnknown %q: use Ask, Retry or Skip", string(d))
 	}
-	o.onDeath, o.hasOnDeath = d, true
+	o.onUnknown, o.hasOnUnknown = d, true
 	return nil
 }
 
-func (OnDeath) forOnce() {}
+func (OnUnknown) forOnce() {}
 
 // Retention is how long a result is stored: by default 30 days for Once, and 24 hours for
 // Idempotent. A later call with a longer retention extends it, and no call shortens it.

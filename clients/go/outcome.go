@@ -1,104 +1,127 @@
 package tenure
 
 import (
+	"errors"
 	"fmt"
 	"net"
+	"net/http"
+	"os"
 	"reflect"
 	"regexp"
 	"slices"
 	"strings"
 )
 
-// evidence is what an error of the user's work shows about its effect. Among several causes, the
-// largest value decides.
-type evidence int
-
-const (
-	noEvidence evidence = iota
-	notSent
-	mayHaveHappened
-)
-
 // causesMax limits the search through the causes of an error.
 const causesMax = 1000
 
-// Messages are matched because gRPC, parts of net/http and fmt.Errorf with %v keep only the text of
-// a cause.
-var (
-	notSentMessage = regexp.MustCompile(`\bdial (tcp|udp|unix)|TLS handshake timeout|` +
-		`name resolver error|produced zero addresses`)
-	unknownMessage = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|request canceled|` +
-		`(^|: )(unexpected )?EOF$|connection reset|broken pipe|connection (was )?abort|closed network connection|` +
-		`transport connection broken|server closed idle connection|stream error: stream ID|` +
-		`http2: (client connection (lost|force closed)|server sent GOAWAY)|` +
-		`rpc error: code = (Canceled|DeadlineExceeded|Unavailable)|RST_STREAM|` +
-		`(^|: )(signal: (killed|terminated|interrupt)|invalid connection)$`) // os/exec, MySQL
-	// These count even next to a failed dial: Tenure's own errors, and Stripe's response to a retry
-	// while the first try is still running.
-	decisiveMessage = regexp.MustCompile(`(^|: )lost($|: )|the outcome is unknown|\((FENCED|SESSION_EXPIRED)\)|` +
-		`idempotency_key_in_use|"status":409\b.*"idempotency_error"`)
-)
+// releasedError is the error of work that did nothing. It proves nothing about an enclosing Once,
+// whose work may have done something before.
+type releasedError struct{ error }
 
-// evidenceOf searches an error and its causes for a timeout, a cancellation, a broken connection,
-// ErrLost or ErrUnknown. errors.Is cannot do this: it would also find the timeout of a dial, and the
-// causes that ErrRetryable hides.
-func evidenceOf(err error) evidence {
+func (r releasedError) Unwrap() error { return r.error }
+
+// earlierTry matches the message of a wrapper that mentions another try without wrapping its error,
+// as fmt.Errorf does with %v.
+var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
+	`connection reset|broken pipe|giving up after`)
+
+// nothingWasDone reports whether an error of the user's work shows that it had no effect. errors.Is
+// cannot do this: it is satisfied with one of several causes, and looks into Tenure's own errors.
+func nothingWasDone(err error) bool {
 	left := causesMax
-	var search func(error) evidence
-	search = func(err error) evidence {
-		if value := reflect.ValueOf(err); err == nil || value.Kind() == reflect.Pointer && value.IsNil() {
-			return noEvidence
+	var shows func(error, bool) bool
+	shows = func(err error, isRateLimited bool) bool {
+		if left--; left < 0 || isNil(err) {
+			return false
 		}
-		if left--; left < 0 {
-			return mayHaveHappened
+		switch err := err.(type) {
+		case *failure, *RefusedError, *FailedError, releasedError:
+			return false
+		case *net.DNSError:
+			return true
+		case *net.OpError:
+			return err.Op == "dial" || err.Op == "proxyconnect"
 		}
-		causes := causesOf(err)
-		switch {
-		case isLoss(err), err == ErrUnknown, slices.Contains(causes, ErrUnknown):
-			return mayHaveHappened
-		case isNotSent(err), slices.Contains(causes, ErrRetryable):
-			return notSent
+		causes, status := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil), statusOf(err)
+		if slices.Contains(causes, ErrUnknown) || status != 0 && status != http.StatusTooManyRequests {
+			return false
 		}
-		// Causes come first, because a wrapper repeats their message and their Timeout.
-		found, ownText := noEvidence, fmt.Sprint(err)
+		// In a group such as errors.Join, the marker speaks only for itself.
+		isMarked := slices.Contains(causes, ErrRetryable) && (len(causes) == 1 || isFrom("fmt", err))
+		if err == ErrRetryable || isMarked {
+			return true
+		}
+		// A 429 often wraps the provider's own description of it.
+		isRateLimited = isRateLimited || status == http.StatusTooManyRequests
+		if len(causes) == 0 && (!isRateLimited || os.IsTimeout(err)) {
+			return false
+		}
+		ownText := fmt.Sprint(err)
 		for _, cause := range causes {
-			switch search(cause) {
-			case mayHaveHappened:
-				return mayHaveHappened
-			case notSent:
-				found, ownText = notSent, strings.Replace(ownText, fmt.Sprint(cause), "", 1)
+			if !shows(cause, isRateLimited) {
+				return false
 			}
+			ownText = strings.Replace(ownText, fmt.Sprint(cause), "", 1)
 		}
-		if found = max(found, evidenceIn(ownText)); found == noEvidence && isInterrupted(err) {
-			return mayHaveHappened
-		}
-		return found
+		return !earlierTry.MatchString(ownText)
 	}
-	return search(err)
+	return shows(err, false)
 }
 
-// evidenceIn judges each part of a message separately, because it may list several errors.
-func evidenceIn(message string) evidence {
-	found := noEvidence
-	for _, part := range strings.FieldsFunc(message, func(r rune) bool { return r == ';' || r == '\n' }) {
-		switch {
-		case decisiveMessage.MatchString(part):
-			return mayHaveHappened
-		case notSentMessage.MatchString(part):
-			found = notSent
-		case unknownMessage.MatchString(part):
-			return mayHaveHappened
+// statusOf returns the HTTP status of an error, or 0. Go has no common type for such errors. If a
+// redirect was followed, its status counts, because the first request may have had an effect.
+func statusOf(err error) int {
+	switch err := err.(type) {
+	case interface{ StatusCode() int }:
+		return err.StatusCode()
+	case interface{ HTTPStatusCode() int }:
+		return err.HTTPStatusCode()
+	}
+	value := reflect.Indirect(reflect.ValueOf(err))
+	if value.Kind() != reflect.Struct {
+		return 0
+	}
+	for _, name := range []string{"Response", "StatusCode", "HTTPStatusCode", "Status"} {
+		declared, exists := value.Type().FieldByName(name)
+		field, err := value.FieldByIndexErr(declared.Index)
+		if !exists || err != nil {
+			continue
+		}
+		if field.CanInt() {
+			return int(field.Int())
+		}
+		if response, _ := field.Interface().(*http.Response); response != nil {
+			if response.Request != nil && response.Request.Response != nil {
+				response = response.Request.Response
+			}
+			return response.StatusCode
 		}
 	}
-	return found
+	return 0
 }
 
-// isLoss reports whether a lock or session is lost, whether the client or the server noticed first.
-func isLoss(err error) bool {
-	if refused, ok := err.(*RefusedError); ok {
-		err = refused.Code
+// reasonOf describes an error by its message, and by the first type that is not a plain wrapper.
+func reasonOf(err error) string {
+	for queue := []error{err}; len(queue) > 0; queue = queue[1:] {
+		if !isFrom("fmt", queue[0]) && !isFrom("errors", queue[0]) {
+			return strings.TrimPrefix(fmt.Sprintf("%T: %v", queue[0], err), "*")
+		}
+		queue = append(queue, causesOf(queue[0])...)
 	}
-	return err == ErrLost || err == ErrFenced || err == ErrSessionExpired
+	return fmt.Sprint("error: ", err)
+}
+
+// notePanic stores the value of a panic in reason, notes whether it is ErrRetryable, and lets the
+// panic continue. Defer it.
+func notePanic(reason *string, didNothing *bool) {
+	if value := recover(); value != nil {
+		*reason = fmt.Sprint("panic: ", value)
+		if err, _ := value.(error); nothingWasDone(err) && errors.Is(err, ErrRetryable) {
+			*didNothing, value = true, releasedError{err}
+		}
+		panic(value)
+	}
 }
 
 func causesOf(err error) []error {
@@ -109,28 +132,15 @@ func causesOf(err error) []error {
 		return err.WrappedErrors()
 	case interface{ Unwrap() error }:
 		return []error{err.Unwrap()}
-	case interface{ OrigErr() error }: // the AWS SDK, version 1
-		return []error{err.OrigErr()}
 	}
 	return nil
 }
 
-func isNotSent(err error) bool {
-	switch err := err.(type) {
-	case *RefusedError, *FailedError, *net.DNSError:
-		return true
-	case *failure:
-		return err.kind == ErrUnavailable
-	case *net.OpError:
-		return err.Op == "dial" || err.Op == "proxyconnect"
-	}
-	return false
+func isFrom(packageName string, err error) bool {
+	return strings.HasPrefix(fmt.Sprintf("%T", err), "*"+packageName+".")
 }
 
-func isInterrupted(err error) bool {
-	if op, ok := err.(*net.OpError); ok && (op.Op == "read" || op.Op == "write") {
-		return true
-	}
-	timeout, ok := err.(interface{ Timeout() bool })
-	return ok && timeout.Timeout()
+func isNil(err error) bool {
+	value := reflect.ValueOf(err)
+	return err == nil || value.Kind() == reflect.Pointer && value.IsNil()
 }

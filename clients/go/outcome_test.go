@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"os"
+	"strings"
 	"testing"
 	"time"
 )
@@ -19,57 +20,44 @@ type circle struct{}
 func (circle) Error() string   { return "circle" }
 func (c circle) Unwrap() error { return c }
 
+type stripeError struct{ HTTPStatusCode int }
+
+func (*stripeError) Error() string { return "refused" }
+
+type responseError struct{ *http.Response }
+
+func (responseError) Error() string { return "refused" }
+
+type statusError struct {
+	error
+	Status int
+}
+
+func (s statusError) Unwrap() error { return s.error }
+
+func failing(err error) func(context.Context, Attempt) (string, error) {
+	return func(context.Context, Attempt) (string, error) { return "", err }
+}
+
 func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 	t.Parallel()
-	provider := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		conn, _, _ := w.(http.Hijacker).Hijack()
-		defer conn.Close()
-		switch r.URL.Path {
-		case "/hang":
-			io.Copy(io.Discard, conn)
-		case "/reset":
-			conn.(*net.TCPConn).SetLinger(0)
-		case "/head":
-			io.WriteString(conn, "HTTP/1.1 200 OK\r\nContent-Ty")
-		case "/junk":
-			io.WriteString(conn, "junk\r\n\r\n")
-		case "/truncate":
-			io.WriteString(conn, "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npaid")
-		}
-	}))
-	defer provider.Close()
-	post := func(url string, timeout time.Duration) error {
-		response, err := (&http.Client{Timeout: timeout}).Post(url, "", nil)
-		if err == nil {
-			defer response.Body.Close()
-			_, err = io.ReadAll(response.Body)
-		}
-		return err
-	}
-	timeout, refused := post(provider.URL+"/hang", 20*time.Millisecond), post("http://"+nowhere, 0)
+	client, timeout := connect(t), context.DeadlineExceeded
+	_, refused := http.Post("http://"+nowhere, "", nil)
 	retryable := fmt.Errorf("%w: %w", ErrRetryable, timeout)
-	ended, cancel := context.WithTimeout(t.Context(), 0)
-	defer cancel()
-	_, unavailable := unreachable(t).Put(ended, "key", "value")
-
-	client := connect(t)
+	_, nested := client.Once(t.Context(), "causes-nested", failing(retryable))
 	for want, causes := range map[error][]error{
-		ErrNeedsReconcile: {timeout, post(provider.URL, 0), post(provider.URL+"/reset", 0),
-			post(provider.URL+"/truncate", 0), context.Canceled, ErrLost, errors.Join(ErrUnknown, refused),
-			errors.Join(retryable, refused, timeout), fmt.Errorf("charge: %v", timeout), circle{},
-			post(provider.URL+"/head", 0), post(provider.URL+"/junk", 0),
-			&RefusedError{Code: ErrFenced}, &RefusedError{Code: ErrSessionExpired}, ErrFenced,
-			fmt.Errorf("put: %v", &RefusedError{Code: ErrFenced}), fmt.Errorf("put: %v", errEnded),
-			fmt.Errorf("put: %v", ErrLost), fmt.Errorf("%v: %v", ErrUnknown, refused),
-			fmt.Errorf("charge: %v; refund: %w", context.DeadlineExceeded, refused),
-			fmt.Errorf("charge: %v; refund: %v", io.EOF, refused), fmt.Errorf("%v, then %w", timeout, refused),
-			errors.New(`{"code":"idempotency_key_in_use"}`), errors.New(`{"status":409,"type":"idempotency_error"}`),
-			errors.New("rpc error: code = Unavailable desc = transport is closing")},
-		nil: {errors.New("declined"), refused, retryable, unavailable, ErrHeld, &net.DNSError{IsTimeout: true},
-			&url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}}, (*url.Error)(nil),
-			errors.New(`{"status":409}`), errors.New(`{"status":400,"type":"idempotency_error"}`),
-			errors.New("declined: lost card"), &RefusedError{Code: ErrHeld}, fmt.Errorf("%w: %w", ErrRetryable, ErrLost),
-			fmt.Errorf("rpc error: code = Unavailable desc = %v", refused)},
+		ErrNeedsReconcile: {errors.New("no receipt"), timeout, circle{}, (*url.Error)(nil), nested,
+			&stripeError{504}, &stripeError{402}, responseError{}, &net.OpError{Op: "read", Err: io.EOF},
+			ErrHeld, &FailedError{Status: 429}, &failure{kind: ErrUnavailable, cause: refused},
+			fmt.Errorf("%w: %w", ErrUnknown, refused), fmt.Errorf("%w: %w", ErrUnknown, ErrRetryable),
+			statusError{refused, 504}, statusError{timeout, 429}, statusError{fmt.Errorf("%w", ErrUnknown), 429},
+			responseError{&http.Response{StatusCode: 429, Request: &http.Request{Response: &http.Response{StatusCode: 303}}}},
+			errors.Join(timeout, refused), errors.Join(timeout, ErrRetryable),
+			fmt.Errorf("%v, then %w", timeout, refused)},
+		nil: {refused, retryable, ErrRetryable, errors.Join(refused, retryable), &net.DNSError{IsTimeout: true},
+			&url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}},
+			&stripeError{429}, statusError{errors.New("slow down"), 429}, responseError{&http.Response{StatusCode: 429}},
+			fmt.Errorf("%w: %v", ErrRetryable, timeout), fmt.Errorf("%w: %w", ErrRetryable, nested)},
 	} {
 		for i, cause := range causes {
 			key := fmt.Sprint("causes-", want == nil, i)
@@ -83,7 +71,7 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 	}
 }
 
-func TestAnErrorOfAnExpiredAttemptDoesNotFreeTheKey(t *testing.T) {
+func TestAnExpiredAttemptStillReportsThatNothingWasDone(t *testing.T) {
 	t.Parallel()
 	cutOff, other := connect(t), connect(t)
 	cutOff.renewals.DialContext = func(context.Context, string, string) (net.Conn, error) { return nil, io.EOF }
@@ -93,9 +81,67 @@ func TestAnErrorOfAnExpiredAttemptDoesNotFreeTheKey(t *testing.T) {
 	}
 	cutOff.Once(t.Context(), "expired-attempt", func(context.Context, Attempt) (string, error) {
 		eventually(t, "the attempt has expired", mustAsk)
-		return "", errors.New("the receipt could not be written")
+		return "", ErrRetryable
 	}, TTL(time.Second))
-	if !mustAsk() {
-		t.Fatal("the work ran again")
+	if mustAsk() {
+		t.Fatal("a person must decide")
+	}
+}
+
+func TestTheRecordKeepsTheReason(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for want, work := range map[string]func(context.Context, Attempt) (string, error){
+		"tenure.stripeError: charge: refused": failing(fmt.Errorf("charge: %w", &stripeError{504})),
+		"error: \ufffd":                       failing(errors.New(strings.Repeat("\xff", 4<<20))),
+		"panic: no receipt":                   func(context.Context, Attempt) (string, error) { panic("no receipt") },
+	} {
+		key := "reason-" + want[:5]
+		func() {
+			defer func() { recover() }()
+			client.Once(t.Context(), key, work)
+		}()
+		_, err := client.Once(t.Context(), key, returning(""))
+		var refused *RefusedError
+		if !errors.As(err, &refused) || !strings.HasPrefix(refused.Facts["reason"], want) {
+			t.Error(want, err)
+		}
+	}
+}
+
+func TestAHandlerThatPanicsWithTheMarkerFreesItsKey(t *testing.T) {
+	t.Parallel()
+	runs, values := 0, []error{ErrRetryable, &stripeError{429}}
+	handler := connect(t).Idempotent(func(*http.Request) string { return "ann" })(
+		http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			runs++
+			panic(values[runs-1])
+		}))
+	for range 3 {
+		func() {
+			defer func() { recover() }()
+			r := httptest.NewRequest("POST", "/marker", nil)
+			r.Header.Set("Idempotency-Key", "k")
+			handler.ServeHTTP(httptest.NewRecorder(), r)
+		}()
+	}
+	if runs != 2 {
+		t.Fatal(runs)
+	}
+}
+
+func TestAHandlerOutlivesItsRecord(t *testing.T) {
+	t.Parallel()
+	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
+		a := r.Context().Value(runContextKey{}).(*keyedRun).attempt
+		check(t, a.client.Change(t.Context(), "idempotency:delete", a.ref, nil))
+		deleted := bootTime() - a.began
+		eventually(t, "a heartbeat has found no record", func() bool {
+			return a.extension.Load() > int64(deleted) || r.Context().Err() != nil
+		})
+		fmt.Fprint(w, "cancelled: ", r.Context().Err() != nil)
+	}, TTL(2*time.Second))
+	if status, body, _ := s.ask(t, "/removed", "ann", "k", ""); body != "cancelled: false" {
+		t.Fatal(status, body)
 	}
 }

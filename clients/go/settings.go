@@ -147,6 +147,8 @@ func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error 
 	if err != nil {
 		return err
 	}
+	// A stream ends only after a failure, so the next one needs a new connection.
+	defer client.dropIdle(client.waits, endpoint)
 	response, err := client.open(ctx, client.waits, endpoint, "configs:watch", body)
 	if err != nil {
 		return err

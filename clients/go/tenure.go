@@ -21,6 +21,7 @@
 package tenure
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
@@ -31,6 +32,7 @@ import (
 	"net/url"
 	"os"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 	"unicode"
@@ -64,6 +66,7 @@ type Client struct {
 	endpoints []string
 	current   atomic.Int64  // index of the endpoint that responded last
 	cluster   atomic.Uint64 // id of the only cluster whose responses are accepted; 0 until known
+	foreign   sync.Map      // the error of each endpoint that last responded as another cluster
 	login     string
 	namespace string
 	timeout   time.Duration
@@ -78,6 +81,7 @@ type Client struct {
 	calls, waits, renewals *http.Transport
 	batchers               map[string]*batcher // by endpoint
 
+	backlog            backlog
 	changeIDs, waitIDs idAllocator
 	waitTry            time.Duration // timeout of one try of a call that waits in a queue
 	releaseTimeout     time.Duration // equal to the constant releaseTimeout, except in tests
@@ -111,6 +115,7 @@ func New(options Options) (*Client, error) {
 		calls:     transport(config, connectionsMax),
 		waits:     transport(config, 0), // unlimited: the caller's goroutines bound the number of waits
 		renewals:  transport(config, 0),
+		backlog:   backlog{senders: make(chan struct{}, backlogSenders)},
 		changeIDs: idAllocator{max: openMax},
 		waitIDs:   idAllocator{max: waitsMax},
 		waitTry:   10 * time.Second,
@@ -169,6 +174,16 @@ func (c *Client) Close() {
 	for _, b := range c.batchers {
 		b.closeIdle()
 	}
+}
+
+// Issuer returns the issuer of the fencing tokens: 32 hexadecimal digits. Tokens of two issuers
+// cannot be compared, so pass it to a guard together with the token.
+func (c *Client) Issuer(ctx context.Context) (string, error) {
+	var status struct {
+		Issuer string `json:"issuer_id"`
+	}
+	err := c.Read(ctx, "status", nil, &status)
+	return status.Issuer, err
 }
 
 // redirect returns the client and the body to use for a call: normally c and body. While a

@@ -80,7 +80,12 @@ func KeyIs(key, value string) Condition {
 // KeyAbsent requires that the key does not exist.
 func KeyAbsent(key string) Condition { return KeyAt(key, 0) }
 
-// KeyAt requires that the key has this Version of a Record.
+// KeyAtRevision requires that the key still has this Revision of a Record, or for 0 does not exist.
+func KeyAtRevision(key string, revision uint64) Condition {
+	return Condition{"key": Fields{"mod_revision": revision}.set("key", []byte(key))}
+}
+
+// KeyAt is like KeyAtRevision for the Version, which starts at 1 again after a deletion.
 func KeyAt(key string, version uint64) Condition {
 	return Condition{"key": Fields{"version": version}.set("key", []byte(key))}
 }

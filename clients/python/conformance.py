@@ -44,7 +44,12 @@ def timeout(a: Args) -> Optional[float]:
 
 def get(a: Args) -> Any:
     record = client.get(a["key"])
-    return {"value": record and record.text}
+    return {"value": record and record.text, "revision": record.revision if record else 0}
+
+
+def put(a: Args) -> Any:
+    revision = a.get("if_revision")
+    return {"revision": client.put(a["key"], a["value"], if_revision=revision, timeout=timeout(a))}
 
 
 def txn(a: Args) -> Any:
@@ -67,7 +72,7 @@ def once(a: Args) -> Any:
         return str(a["result"]) * int(a.get("repeat", 1))
 
     ttl, retention = a["ttl_ms"] / 1000, a["retention_ms"] / 1000 if "retention_ms" in a else None
-    done = client.once(a["key"], work, ttl=ttl, on_death=a["on_death"], retention=retention)
+    done = client.once(a["key"], work, ttl=ttl, on_unknown=a["on_unknown"], retention=retention)
     return {"result": done.result, "ran": done.ran, "unconfirmed": done.unconfirmed}
 
 
@@ -80,9 +85,15 @@ class WorkError(Exception):
     """An ordinary error of an application."""
 
 
-def post(a: Args, effect_key: str) -> Tuple[str, int]:
+class StatusError(WorkError):
+    def __init__(self, status: int) -> None:
+        super().__init__(f"the provider responded with {status}")
+        self.status_code = status
+
+
+def fetch(a: Args, effect_key: str, body: Optional[bytes] = b"") -> Tuple[str, int]:
     """Calls the provider, and returns its body and status."""
-    request = urllib.request.Request(a["url"], b"", {"Effect-Key": effect_key})
+    request = urllib.request.Request(a["url"], body, {"Effect-Key": effect_key})
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         try:
@@ -95,14 +106,29 @@ def post(a: Args, effect_key: str) -> Tuple[str, int]:
         raise WorkError("the charge has failed") from error
 
 
+def settle_at(url: Optional[str]) -> Any:
+    def settle(attempt: tenure.UnknownAttempt, request: object = None) -> tenure.Decision:
+        body, status = fetch({"url": url}, attempt.effect_key, None)
+        if status == 200:
+            return tenure.Done(body)
+        return tenure.NotDone() if status == 404 else tenure.Undecided()
+
+    return settle if url else None
+
+
 def once_charge(a: Args) -> Any:
     def work(attempt: tenure.Attempt) -> str:
-        body, status = post(a, attempt.effect_key)
+        if a.get("declined"):
+            raise tenure.Retryable("the card is declined")
+        body, status = fetch(a, attempt.effect_key)
         if not 200 <= status < 300:
-            raise WorkError(f"the provider responded with {status}")
+            raise StatusError(status)
+        if a.get("after") == "raise":
+            raise WorkError("the receipt is unreadable")
         return body
 
-    done = client.once(a["key"], work, ttl=600, on_death=a.get("on_death", "ask"))
+    on_unknown, settle = a.get("on_unknown", "ask"), settle_at(a.get("settle"))
+    done = client.once(a["key"], work, ttl=600, on_unknown=on_unknown, settle=settle)
     return {"result": done.result, "ran": done.ran}
 
 
@@ -131,7 +157,7 @@ class Work:
 
 
 @functools.cache
-def shop(on_death: Any, profile: Any, has_caller: bool) -> Any:
+def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: Optional[str]) -> Any:
     """A web service with one route."""
     import flask
 
@@ -141,7 +167,8 @@ def shop(on_death: Any, profile: Any, has_caller: bool) -> Any:
     @client.idempotent(
         key=lambda request: request.headers["Idempotency-Key"],
         caller=(lambda request: request.headers["X-User"]) if has_caller else None,
-        on_death=on_death,
+        on_unknown=on_unknown,
+        settle=settle_at(settle),
         profile=profile,
     )
     def pay() -> Any:
@@ -150,7 +177,7 @@ def shop(on_death: Any, profile: Any, has_caller: bool) -> Any:
         if "url" not in a:
             return flask.request.get_data(), a["status"]
         try:
-            return post(a, tenure.effect_key())
+            return fetch(a, tenure.effect_key())
         except WorkError as error:
             return str(error), 500
 
@@ -161,7 +188,9 @@ def idempotent(a: Args) -> Any:
     headers = {"X-User": a["caller"]} if "caller" in a else {}
     if "key" in a:
         headers["Idempotency-Key"] = a["key"]
-    browser = shop(a.get("on_death"), a.get("profile"), "caller" in a).test_client()
+    browser = shop(
+        a.get("on_unknown"), a.get("profile"), "caller" in a, a.get("settle")
+    ).test_client()
     environ = {"scenario.args": a}
     response = browser.post("/pay", headers=headers, data=a["body"], environ_overrides=environ)
     replayed = response.headers.get("Idempotent-Replayed") == "true"
@@ -180,7 +209,8 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "session": session,
     "lock": lock,
     "leader": lead,
-    "put": lambda a: {"revision": client.put(a["key"], a["value"], timeout=timeout(a))},
+    "issuer": lambda a: {"issuer": client.issuer()},
+    "put": put,
     "get": get,
     "counter.add": lambda a: {"value": client.add(a["name"], a["by"], timeout=timeout(a))},
     "txn": txn,
@@ -234,7 +264,7 @@ def run(call: Args) -> Any:
     except tenure.RefusedError as error:
         facts = {"kind": "refused", "code": error.code, "facts": dict(error.facts)}
         return {"error": {**facts, "detail": error.detail}}
-    except WorkError as error:
+    except (WorkError, tenure.Retryable) as error:
         return {"error": {"kind": "work", "detail": f"{error}: {error.__cause__!r}"}}
     except tenure.Failed as error:
         output = (error.output or b"").decode()

@@ -39,8 +39,14 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "leader.resign": (_, held: tenure.LockGuard) => held.release(),
   "leader.put": put,
 
-  put: async ({ key, value, timeout_ms }) => ({ revision: await within(timeout_ms).put(key, value) }),
-  get: async ({ key }) => ({ value: (await client.get(key))?.value ?? null }),
+  issuer: async () => ({ issuer: await client.issuer() }),
+  put: async ({ key, value, timeout_ms, if_revision }) => ({
+    revision: await within(timeout_ms).put(key, value, { ifRevision: if_revision === 0 ? null : if_revision }),
+  }),
+  get: async ({ key }) => {
+    const entry = await client.get(key);
+    return { value: entry?.value ?? null, revision: entry?.revision ?? 0 };
+  },
   "counter.add": async ({ name, by, timeout_ms }) => ({ value: await within(timeout_ms).counter(name).add(by) }),
   txn: async ({ if: conditions, put }) => {
     const compare = ({ key, value }: Args) => ({ key: value === null ? { key, version: 0 } : { key, value } });
@@ -48,8 +54,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { succeeded: (await client.transaction(transaction)).succeeded };
   },
 
-  once: async ({ key, result, work_ms, ttl_ms, on_death, unknown, repeat, retention_ms }) => {
-    const options = { ttl: ms(ttl_ms), onDeath: on_death, retention: ms(retention_ms) };
+  once: async ({ key, result, work_ms, ttl_ms, on_unknown, unknown, repeat, retention_ms }) => {
+    const options = { ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms) };
     const done = await client.once(key, options, async () => {
       await sleep(work_ms);
       if (unknown) throw new tenure.UnknownError("the effect", "the scenario wants this");
@@ -58,10 +64,12 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { ...done, result: done.result };
   },
   "once.json": ({ key, result }) => client.once(key, () => result),
-  "once.charge": ({ key, url, timeout_ms, on_death }) =>
-    client.once(key, { ttl: "600s", onDeath: on_death }, async (attempt) => {
+  "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle }) =>
+    client.once(key, { ttl: "600s", onUnknown: on_unknown, settle: settleAt(settle, String) }, async (attempt) => {
+      if (declined) throw new tenure.RetryableError("the card was declined");
       const { status, body } = await charge(url, timeout_ms, attempt.effectKey);
-      if (status >= 300) throw new WorkError(`the provider responded with ${status}`);
+      if (status >= 300) throw Object.assign(new WorkError(`the provider responded with ${status}`), { status });
+      if (after === "raise") throw new WorkError("the receipt is unreadable");
       return body;
     }),
   idempotent: pay,
@@ -116,12 +124,25 @@ async function charge(url: string, timeoutMs: number, effectKey: string) {
   }
 }
 
+/** A `settle` function that asks the provider of a scenario. */
+function settleAt<T>(url: string | undefined, resultOf: (body: string) => T) {
+  if (url === undefined) return undefined;
+  return async ({ effectKey }: tenure.UnknownAttempt): Promise<tenure.Settlement<T>> => {
+    const response = await fetch(url, { headers: { "effect-key": effectKey, connection: "close" } });
+    const body = await response.text();
+    if (response.status === 200) return { outcome: "done", result: resultOf(body) };
+    return { outcome: response.status === 404 ? "not-done" : "undecided" };
+  };
+}
+
 /** A route behind the middleware. The header `route` determines its options and its response. */
 const shop = http.createServer((request, response) => {
-  const { status = 200, work_ms = 0, url, timeout_ms, on_death, profile } = JSON.parse(`${request.headers.route}`);
+  const route = JSON.parse(`${request.headers.route}`);
+  const { status = 200, work_ms = 0, url, timeout_ms, on_unknown, profile } = route;
+  const settle = settleAt(route.settle, (body) => ({ status: 200, body }));
   const name = request.headers.caller as string | undefined;
   const caller = profile && name === undefined ? undefined : () => name;
-  client.idempotent({ caller, onDeath: on_death, profile })(request, response, async () => {
+  client.idempotent({ caller, onUnknown: on_unknown, profile, settle })(request, response, async () => {
     await sleep(work_ms);
     if (url === undefined) return void request.pipe(response.writeHead(status));
     const charged = await charge(url, timeout_ms, tenure.effectKey(request)).catch(() => ({ status: 500, body: "" }));
@@ -145,7 +166,7 @@ function within(timeout: number | undefined): tenure.Client {
 }
 
 function problem(error: unknown): object {
-  if (error instanceof WorkError) return { kind: "work" };
+  if (error instanceof WorkError || error instanceof tenure.RetryableError) return { kind: "work" };
   if (error instanceof tenure.RefusedError) return { kind: "refused", code: error.code, facts: error.facts };
   if (error instanceof tenure.UnknownError) return { kind: "unknown" };
   if (error instanceof tenure.UnavailableError) return { kind: "unavailable" };

@@ -122,7 +122,7 @@ func (c *cluster) leader() (leader int, err error) {
 	return leader, err
 }
 
-// do kills, freezes, continues, starts or splits a member.
+// do kills, freezes, continues, starts, splits or restores a member.
 func (c *cluster) do(verb string, i int) error {
 	m := c.members[i]
 	switch verb {
@@ -135,7 +135,14 @@ func (c *cluster) do(verb string, i int) error {
 		// Simulates a member whose disk was replaced, and which is started without `--join`.
 		m.Kill()
 		m.Command, m.Cluster = strings.Replace(m.Command, " --cluster {cluster}", "", 1), launch.Cluster{m}
-		if err := os.RemoveAll(m.Dir); err != nil {
+		if err := os.Rename(m.Dir, m.Dir+".lost"); err != nil {
+			return err
+		}
+		return m.Cluster.Start()
+	case "restore":
+		// Gives a single member the data back that `split` has taken.
+		m.Kill()
+		if err := errors.Join(os.RemoveAll(m.Dir), os.Rename(m.Dir+".lost", m.Dir)); err != nil {
 			return err
 		}
 		return m.Cluster.Start()
@@ -144,7 +151,7 @@ func (c *cluster) do(verb string, i int) error {
 	case "continue":
 		return m.Resume()
 	}
-	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `split`, `freeze` or `continue`", verb)
+	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `split`, `restore`, `freeze` or `continue`", verb)
 }
 
 type response struct {

@@ -10,13 +10,16 @@ import (
 )
 
 // setNetwork applies the `net` step of a scenario to a proxy. A phrase is `well`, `cut`
-// (connections break, new ones work), `down` (connections are refused), or one or two of `requests`
-// and `responses` with `held`, `lost` or `late N` (milliseconds), such as
-// `requests held, responses late 800`.
+// (connections break, new ones work), `moved` (connections go silent, new ones work), `down`
+// (connections are refused), or one or two of `requests` and `responses` with `held`, `lost` or
+// `late N` (milliseconds), such as `requests held, responses late 800`.
 func setNetwork(p *proxy.Proxy, phrase string) error {
 	switch phrase {
 	case "cut":
 		p.ResetConnections()
+		return nil
+	case "moved":
+		p.SilenceConnections()
 		return nil
 	case "down":
 		p.Close()
@@ -37,7 +40,7 @@ func parseFaults(phrase string) (requests, responses proxy.Faults, err error) {
 	for part := range strings.SplitSeq(phrase, ", ") {
 		words := strings.Fields(part)
 		if len(words) < 2 || (words[0] != "requests" && words[0] != "responses") {
-			return requests, responses, fmt.Errorf("the network cannot be %q: use `well`, `cut`, `down`, or `requests` or `responses` with `held`, `lost` or `late N`", phrase)
+			return requests, responses, fmt.Errorf("the network cannot be %q: use `well`, `cut`, `moved`, `down`, or `requests` or `responses` with `held`, `lost` or `late N`", phrase)
 		}
 		faults := &requests
 		if words[0] == "responses" {

@@ -38,6 +38,7 @@ type stage struct {
 	directory string
 	client    client
 	cluster   *cluster
+	provider  *provider
 	proxies   []*proxy.Proxy
 	scheme    string // the URL scheme of the addresses that the client gets
 	driver    *driver
@@ -72,7 +73,8 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 		return err
 	}
 	defer st.cluster.stop()
-	payments := httptest.NewServer(newProvider())
+	st.provider = newProvider()
+	payments := httptest.NewServer(st.provider)
 	defer payments.Close()
 	st.results["provider"] = payments.URL
 	if s.Guarded {
@@ -112,6 +114,11 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 }
 
 func (st *stage) do(s *step) error {
+	for path, wanted := range s.If {
+		if fits(wanted, st.fill(path)) != nil {
+			return nil
+		}
+	}
 	switch {
 	case s.Net != "":
 		for i, p := range st.proxies {
@@ -255,6 +262,10 @@ func (st *stage) talk(s *step) error {
 
 func (st *stage) begin(s *step) (<-chan outcome, error) {
 	waiting := make(chan outcome, 1)
+	if s.Ask == "provider" {
+		waiting <- read(st.provider.ledger(), nil)
+		return waiting, nil
+	}
 	if s.Ask != "" {
 		method, path, _ := strings.Cut(st.fill(s.Ask).(string), " ")
 		var body []byte
@@ -339,13 +350,16 @@ func (st *stage) checkResults(s *step, name string, waiting []<-chan outcome, la
 		}
 		if name != "" {
 			st.results[name], st.ended[name] = got.OK, time.Now()
+			if got.Error != nil {
+				st.results[name] = got.Error
+			}
 		}
 	}
 	return nil
 }
 
 // fill replaces `$name.field.0` by this part of the named result, and `$directory` by a directory
-// of this scenario.
+// of this scenario. A number stays a number, unless it is part of a longer text.
 func (st *stage) fill(value any) any {
 	switch value := value.(type) {
 	case map[string]any:
@@ -364,24 +378,31 @@ func (st *stage) fill(value any) any {
 		}
 		return filled
 	case string:
-		return reference.ReplaceAllStringFunc(value, func(path string) string {
-			if path == "$directory" {
-				return st.directory
+		if value != "" && reference.FindString(value) == value {
+			if number, ok := st.resolve(value).(json.Number); ok {
+				return number
 			}
-			names := strings.Split(path[1:], ".")
-			found := st.results[names[0]]
-			for _, name := range names[1:] {
-				switch inner := found.(type) {
-				case map[string]any:
-					found = inner[name]
-				case []any:
-					if i, err := strconv.Atoi(name); err == nil && i < len(inner) {
-						found = inner[i]
-					}
-				}
-			}
-			return plain(found)
-		})
+		}
+		return reference.ReplaceAllStringFunc(value, func(path string) string { return plain(st.resolve(path)) })
 	}
 	return value
+}
+
+func (st *stage) resolve(path string) any {
+	if path == "$directory" {
+		return st.directory
+	}
+	names := strings.Split(path[1:], ".")
+	found := st.results[names[0]]
+	for _, name := range names[1:] {
+		switch inner := found.(type) {
+		case map[string]any:
+			found = inner[name]
+		case []any:
+			if i, err := strconv.Atoi(name); err == nil && i < len(inner) {
+				found = inner[i]
+			}
+		}
+	}
+	return found
 }

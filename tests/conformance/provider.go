@@ -9,8 +9,8 @@ import (
 	"sync"
 )
 
-// provider is a payment provider that charges an order once for each effect key. A request to
-// /ORDER is charged first, and then fails as its parameter `then` says.
+// provider is a payment provider that charges an order once for each effect key. README.md
+// describes its URLs.
 type provider struct {
 	mutex   sync.Mutex
 	orders  map[string]string // by effect key
@@ -21,21 +21,45 @@ func newProvider() *provider {
 	return &provider{orders: map[string]string{}, charges: map[string]int{}}
 }
 
-// charge returns the receipt for an effect key: the order that was first sent with the key, and how
-// often that order has been charged.
-func (p *provider) charge(key, order string) string {
+func (p *provider) charge(key, order string, ignoresKeys bool) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	if _, isKnown := p.orders[key]; !isKnown {
+	if _, isKnown := p.orders[key]; !isKnown || ignoresKeys {
 		p.orders[key] = order
 		p.charges[order]++
 	}
-	return fmt.Sprintf("%s: %d charged", p.orders[key], p.charges[p.orders[key]])
+}
+
+// receipt names the order that was charged with an effect key, and how often it has been charged.
+func (p *provider) receipt(key string) (_ string, isKnown bool) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	order, isKnown := p.orders[key]
+	return fmt.Sprintf("%s: %d charged", order, p.charges[order]), isKnown
+}
+
+// ledger returns the number of charges of each order.
+func (p *provider) ledger() response {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	return response{http.StatusOK, []byte(show(p.charges))}
 }
 
 func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	receipt := p.charge(r.Header.Get("Effect-Key"), r.URL.Path[1:])
-	switch then := r.URL.Query().Get("then"); then {
+	key, query := r.Header.Get("Effect-Key"), r.URL.Query()
+	if status, err := strconv.Atoi(query.Get("refuse")); err == nil {
+		w.WriteHeader(status)
+		return
+	}
+	if r.Method == http.MethodPost {
+		p.charge(key, r.URL.Path[1:], query.Get("keys") == "ignored")
+	}
+	receipt, isKnown := p.receipt(key)
+	if !isKnown {
+		w.WriteHeader(http.StatusNotFound)
+		return
+	}
+	switch then := query.Get("then"); then {
 	case "hang", "close", "reset", "truncate":
 		conn, buffer, err := http.NewResponseController(w).Hijack()
 		if err != nil {

@@ -41,14 +41,15 @@ func (s *scenario) waits() (ms int) {
 // step is one action: exactly one field of the first group is set.
 type step struct {
 	Call   string `json:"call"`   // a call of the client under test
-	Ask    string `json:"ask"`    // METHOD /path of the HTTP API, sent directly to a member
+	Ask    string `json:"ask"`    // METHOD /path of the HTTP API, sent to a member; or `provider`
 	Await  string `json:"await"`  // waits for a call that was started with `later`
 	Net    string `json:"net"`    // the network between client and members, see setNetwork
 	Driver string `json:"driver"` // freeze, continue, kill or start
-	Member string `json:"member"` // kill, freeze, continue, start or split, and a number or `leader`
+	Member string `json:"member"` // kill, freeze, continue, start, split or restore, and a number or `leader`
 	Cut    string `json:"cut"`    // truncate this file to `bytes`
 	WaitMS int    `json:"wait_ms"`
 
+	If    map[string]any `json:"if"` // skip the step unless these references have these values
 	On    string         `json:"on"`
 	As    string         `json:"as"`
 	Args  map[string]any `json:"args"`
@@ -182,6 +183,7 @@ func strictly(text []byte, into any) error {
 // fits reports the first difference between a response and the expected value. Only the expected
 // fields of an object are compared, but every element of a list. Numbers may be strings, like ids
 // of 64 bits. `> N` is a larger number, `a|b` one of two texts, and `?` any value except null.
+// `~ a` is a text that contains a, and `!~ a` a text that does not.
 func fits(wanted, got any) error {
 	switch wanted := wanted.(type) {
 	case map[string]any:
@@ -212,6 +214,10 @@ func fits(wanted, got any) error {
 			least, err := strconv.ParseInt(least, 10, 64)
 			number, not := strconv.ParseInt(text, 10, 64)
 			if err == nil && not == nil && number > least {
+				return nil
+			}
+		} else if operator, part, _ := strings.Cut(wanted, " "); operator == "~" || operator == "!~" {
+			if got != nil && strings.Contains(text, part) == (operator == "~") {
 				return nil
 			}
 		} else if wanted == "?" && got != nil {

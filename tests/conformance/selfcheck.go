@@ -26,7 +26,7 @@ var bugs = []bug{
 		"_core.py", "lease.renewed(sent, ", "lease.renewed(now(), "},
 	{"a change is sent again under a new id", "response-lost",
 		"_core.py", "yield ApiRequest(self.members[member] + path, content,",
-		"yield ApiRequest(self.members[member] + path, json.dumps({**body, 'request': self.numbers.request().meta} if 'request' in body else body).encode(),"},
+		"yield ApiRequest(self.members[member] + path, json.dumps({**body, 'request': self.change_ids.request().meta} if 'request' in body else body).encode(),"},
 	{"a lost session is renewed", "lost-stays-lost",
 		"_core.py", "while lease.lost() is None:\n            pause = min(", "while True:\n            pause = min("},
 }

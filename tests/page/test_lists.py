@@ -248,3 +248,18 @@ def test_a_record_that_was_decided_meanwhile_is_not_forgotten(shop, reader):
     submit(page)
     expect(page.get_by_role("dialog")).to_contain_text("2 of 3 deleted. 1 skipped: changed meanwhile.")
     assert [record["key"] for record in shop.get("idempotency", scope="orders")["records"]] == ["b", "done"]
+
+
+def test_a_request_of_the_gate_is_one_row_with_the_reason_for_its_unknown_outcome(member, browser, shot):
+    traffic.unknown(member, "order-7", "gate shop ann POST /pay", note="POST /pay")
+    member.call("idempotency:begin", scope="gate shop content POST /pay", key="order-7", on_unknown="RETRY")
+    page = browser.at(member.url, "now")
+    expect(page.locator("main")).to_contain_text("status 504")
+    shot(page, "unknown-now")
+    page = browser.at(member.url, "work")
+    expect(page.locator("main tr", has_text="order-7")).to_contain_text(["needs a decision"])
+    expect(page.locator("main tr", has_text="order-7")).to_have_count(1)
+    page.get_by_role("link", name="order-7").click()
+    expect(page.locator("#open")).to_contain_text("status 504")
+    expect(page.locator("#open")).not_to_contain_text("died")
+    shot(page, "unknown-record")

@@ -115,17 +115,17 @@ def records(shop):
         final={"status": 402, "body": "no funds"},
     )
     shop.call("idempotency:fail", scope=scope, key="order-0044-d2e4", attempt=begin("order-0044-d2e4"), retryable=True)
-    unknown(shop, "order-0045-e6f8", scope, on_death="RETRY")
+    unknown(shop, "order-0045-e6f8", scope, on_unknown="RETRY")
     unknown(shop, "order-0046-f9a2", scope)
     unknown(shop, "type=receipt,order=39", note="web-3")
     shop.call("idempotency:once", key="type=welcome,user=42", note="job-900", result={"body": "message 55"})
 
 
 def unknown(shop, key, scope="", **more):
-    """Creates a record whose attempt died. By default it needs a decision."""
+    """Creates a record with an unknown outcome. By default it needs a decision."""
     name = {"scope": scope, "key": key}
     granted = shop.call("idempotency:begin", **{**name, "note": "charge the card", **more})["granted"]
-    shop.call("idempotency:fail", **name, attempt=granted["attempt"], unknown=True)
+    shop.call("idempotency:fail", **name, attempt=granted["attempt"], unknown=True, reason="status 504")
 
 
 def pools(shop):

@@ -140,6 +140,16 @@ func (p *Proxy) ResetConnections() {
 	}
 }
 
+// SilenceConnections drops all further bytes of the open connections, as if the server had moved to
+// another address. New connections work.
+func (p *Proxy) SilenceConnections() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for c := range p.connections {
+		c.broken = true
+	}
+}
+
 // reset closes the connection at both ends without warning, like a router that has forgotten it.
 func (c *connection) reset() {
 	c.once.Do(func() {

@@ -9,6 +9,6 @@ done = tenure.once(
     lambda attempt: charge(order, attempt.effect_key),
     ttl=3,
     wait=60,
-    on_death="retry",
+    on_unknown="retry",
 )
 print(done.result)

@@ -1,14 +1,23 @@
 import flask
 import tenure
-from shop import charge
+from shop import charge, find_receipt
 
 app = flask.Flask(__name__)
+
+
+def settle(attempt: tenure.UnknownAttempt, request: flask.Request) -> tenure.Decision:
+    if receipt := find_receipt(attempt.effect_key):
+        return tenure.Done(receipt, 201)
+    # A recent charge may still be under way at the provider.
+    return tenure.NotDone() if attempt.age > 600 else tenure.Undecided()
 
 
 @app.post("/orders/<order>/charge")
 @tenure.idempotent(
     caller=lambda request: request.headers["X-User"],  # use your authenticated user here
     service="shop",
+    ttl=3,
+    settle=settle,
 )
 def charge_order(order: str) -> flask.Response:
     return flask.Response(charge(order, tenure.effect_key()), 201)

@@ -4,4 +4,4 @@ import tenure
 from shop import write_report
 
 today = datetime.date.today()
-tenure.once(f"report={today}", lambda attempt: write_report(), ttl=3, wait=7200, on_death="retry")
+tenure.once(f"report={today}", lambda attempt: write_report(), ttl=3, wait=7200, on_unknown="retry")

@@ -4,6 +4,8 @@ Everything takes two seconds, so that you have time to kill a recipe in the midd
 """
 
 import time
+from pathlib import Path
+from typing import Optional
 
 
 def _do(file: str, line: str) -> None:
@@ -14,14 +16,19 @@ def _do(file: str, line: str) -> None:
 
 def charge(order: str, key: str) -> str:
     """Charges once for each idempotency key, like most providers."""
-    try:
-        with open("charges.log", encoding="utf-8") as log:
-            is_charged = f"order {order} {key}" in log.read().splitlines()
-    except FileNotFoundError:
-        is_charged = False
-    if not is_charged:
+    if not find_receipt(key):
         _do("charges.log", f"order {order} {key}")
     return f"receipt for order {order}"
+
+
+def find_receipt(key: str) -> Optional[str]:
+    """Looks up the charge that was made with this key."""
+    log = Path("charges.log")
+    for line in log.read_text("utf-8").splitlines() if log.exists() else []:
+        order, _, charged_key = line.rpartition(" ")
+        if charged_key == key:
+            return f"receipt for {order}"
+    return None
 
 
 def send_mail(address: str) -> None:

@@ -4,7 +4,7 @@ from shop import send_mail
 
 def welcome(job: tenure.Job) -> None:
     mail = {"mail": "welcome", "to": job.text}
-    tenure.once(mail, lambda attempt: send_mail(job.text), ttl=3, wait=60, on_death="skip")
+    tenure.once(mail, lambda attempt: send_mail(job.text), ttl=3, wait=60, on_unknown="skip")
 
 
 tenure.exit_on_sigterm()

@@ -52,7 +52,7 @@ if ROLE != "impatient":
         namespace[name] = value
     vars(time)["sleep"] = work
 if ROLE != "dies":
-    for name in ("leader", "lock", "once", "reserve", "worker"):
+    for name in ("idempotent", "leader", "lock", "once", "reserve", "worker"):
         vars(tenure)[name] = lasting(
             vars(tenure)[name], "visibility" if name == "worker" else "ttl"
         )

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import subprocess
 import threading
 import urllib.request
 from typing import Any, Callable, Iterator
 
 import httpx
-import psycopg
 import pytest
 import tenure
 from patience import LONG, SOON, skip
@@ -19,7 +17,7 @@ from patience import LONG, SOON, skip
 
 def is_unknown(client: tenure.Client, key: str, work: Callable[[], object]) -> bool:
     with pytest.raises(Exception):  # noqa: B017
-        client.once(key, lambda attempt: work(), ttl=LONG, on_death="skip")
+        client.once(key, lambda attempt: work(), ttl=LONG, on_unknown="skip")
     return client.once(key, lambda attempt: None).unconfirmed
 
 
@@ -33,16 +31,8 @@ def linked(error: Exception, **links: BaseException) -> Exception:
     return error
 
 
-def imitate(package: str, name: str, message: str = "", **fields: object) -> Any:
-    return type(name, (Exception,), {"__module__": package, **fields})(message)
-
-
-def grpc_error(text: str) -> Any:
-    return imitate("grpc", "RpcError", f"status = StatusCode.{text}")
-
-
-def stripe_error(status: int, body: str) -> Any:
-    return imitate("stripe", "StripeError", http_status=status, http_body=body)
+def with_fields(**fields: object) -> Any:
+    return type("ProviderError", (Exception,), fields)()
 
 
 @contextlib.contextmanager
@@ -52,6 +42,10 @@ def provider(fault: str) -> Iterator[str]:
             connection.recv(1 << 16)
             if fault == "truncated":
                 connection.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npaid")
+            if fault == "redirected":
+                other.bind(("127.0.0.1", 0))  # It does not listen, so it refuses connections.
+                head = b"HTTP/1.1 303 \r\ncontent-length: 0\r\nlocation: //127.0.0.1:%d\r\n\r\n"
+                connection.sendall(head % other.getsockname()[1])
 
     with socket.socket() as listener, socket.socket() as other:
         listener.bind(("127.0.0.1", 0))
@@ -59,12 +53,14 @@ def provider(fault: str) -> Iterator[str]:
             listener.listen(0)
         if fault == "connect timeout":
             other.connect(listener.getsockname())  # This fills the backlog.
-        if fault in ("closed", "truncated"):
+        if fault in ("closed", "truncated", "redirected"):
             threading.Thread(target=hang_up, daemon=True).start()
         yield f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
-@pytest.mark.parametrize("fault", ["refused", "connect timeout", "slow", "closed", "truncated"])
+@pytest.mark.parametrize(
+    "fault", ["refused", "connect timeout", "slow", "closed", "truncated", "redirected"]
+)
 @pytest.mark.parametrize("library", ["urllib", "httpx", "async httpx"])
 def test_a_request_that_was_sent_may_have_happened(
     client: tenure.Client, name: str, library: str, fault: str
@@ -78,45 +74,41 @@ def test_a_request_that_was_sent_may_have_happened(
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             opener.open(url, b"", min(connect, read)).read()
         elif library == "httpx":
-            httpx.post(url, **options)
+            httpx.post(url, follow_redirects=True, **options)
         else:
-            asyncio.run(httpx.AsyncClient(**options).post(url))
+            asyncio.run(httpx.AsyncClient(**options).post(url, follow_redirects=True))
 
     with provider(fault) as url:
         assert is_unknown(client, name, work) == (fault not in ("refused", "connect timeout"))
 
 
-def test_all_causes_count(client: tenure.Client, name: str) -> None:
+def test_only_a_few_errors_show_that_nothing_was_done(client: tenure.Client, name: str) -> None:
+    refused, cycle = ConnectionRefusedError(), ValueError()
     unknown = [
-        tenure.Lost(),
-        tenure.Fenced({}),
-        tenure.SessionExpired({}),
-        stripe_error(409, '{"error": {"code": "idempotency_key_in_use"}}'),
-        stripe_error(409, '{"error": {"type": "idempotency_error"}}'),
-        stripe_error(200, ""),
-        imitate("shop", "ProviderError", code="idempotency_key_in_use"),
-        imitate("aiohttp", "BadHttpMessage"),
-        subprocess.TimeoutExpired("pay", 1),
-        subprocess.CalledProcessError(-9, "pay"),
-        psycopg.OperationalError("consuming input failed: EOF detected"),
-        grpc_error("UNAVAILABLE: Socket closed"),
-        linked(ValueError(), __cause__=asyncio.CancelledError()),
-        linked(ValueError(), __context__=tenure.Unknown()),
-        linked(ValueError(), reason=BrokenPipeError()),
+        KeyError("receipt"),
+        with_fields(status_code=504),
+        with_fields(status_code=402),
+        linked(with_fields(status_code=504), __cause__=refused),
+        linked(with_fields(status=429), __cause__=tenure.Unknown()),
+        with_fields(response=httpx.Response(429, history=[httpx.Response(303)])),
+        with_fields(status=property(lambda self: 1 / 0), __str__=None),
+        tenure.TooMuch({"code": "RATE_LIMITED"}),
+        linked(tenure.Unavailable(), __cause__=refused),
+        linked(tenure.Unknown(), __cause__=tenure.Retryable()),
+        linked(KeyError("at the second provider"), __context__=refused),
+        linked(TimeoutError("at the second provider"), __cause__=refused),
+        linked(with_fields(status=429), __cause__=TimeoutError("the first try")),
         linked(httpx.ConnectTimeout("the second try"), __context__=TimeoutError("the first")),
+        linked(cycle, __cause__=cycle),
         Exception("like a group", [tenure.Retryable(), TimeoutError()]),
     ]
     not_done = [
-        ValueError("the timeout must be positive"),
-        tenure.Unavailable(),
-        stripe_error(409, "conflict"),
-        stripe_error(400, '{"error": {"type": "idempotency_error"}}'),
-        tenure.WaitEnded({}),
-        subprocess.CalledProcessError(1, "pay"),
-        httpx.PoolTimeout(""),
-        psycopg.errors.ConnectionTimeout(),
-        grpc_error("UNAVAILABLE: failed to connect to all addresses"),
+        refused,
+        socket.gaierror(),
+        with_fields(http_status=429),
+        with_fields(response=httpx.Response(429)),
         linked(ValueError(), __cause__=linked(tenure.Retryable(), __cause__=tenure.Unknown())),
+        Exception("like a group", [tenure.Retryable(), refused]),
     ]
     for number, error in enumerate(unknown + not_done):
         found = is_unknown(client, f"{name}-{number}", lambda: throw(error))  # noqa: B023
@@ -127,12 +119,28 @@ def test_a_timeout_from_before_the_work_does_not_count(client: tenure.Client, na
     try:
         raise TimeoutError
     except TimeoutError:
-        assert not is_unknown(client, name, lambda: throw(ValueError()))
+        assert not is_unknown(client, name, lambda: throw(ConnectionRefusedError()))
 
 
-def test_any_error_of_a_lost_attempt_is_unknown(client: tenure.Client, name: str) -> None:
+def test_a_lost_attempt_can_report_that_nothing_was_done(client: tenure.Client, name: str) -> None:
     def work() -> None:
         skip(LONG)
-        raise ValueError
+        raise tenure.Retryable
 
-    assert is_unknown(client, name, work)
+    assert not is_unknown(client, name, work)
+
+
+@pytest.mark.parametrize("error", [tenure.Retryable(), ConnectionRefusedError()])
+def test_a_nested_once_releases_only_its_own_key(
+    client: tenure.Client, name: str, error: Exception
+) -> None:
+    assert is_unknown(client, name, lambda: client.once(f"{name}-mail", lambda _: throw(error)))
+    assert client.once(f"{name}-mail", lambda _: None).ran
+
+
+def test_the_record_keeps_the_error(client: tenure.Client, name: str) -> None:
+    with pytest.raises(ValueError):
+        client.once(name, lambda _: throw(ValueError("bad \udcff" + "é" * 2_000_000)))
+    with pytest.raises(tenure.NeedsReconcile) as raised:
+        client.once(name, lambda _: None)
+    assert raised.value.facts["reason"].startswith("ValueError: bad ?é")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import pickle
 import time
@@ -14,7 +15,6 @@ import pytest
 import tenure
 from patience import until
 from tenure import _lease
-from tenure._causes import may_have_happened
 from tenure._content import (
     GUESTS,
     check_guest_key,
@@ -27,6 +27,7 @@ from tenure._content import (
 from tenure._core import Core
 from tenure._keys import key_text
 from tenure._lease import Lease
+from tenure._once import begin
 from tenure._requests import IdAllocator
 from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Steps
 
@@ -40,6 +41,7 @@ class Clock:
         self.now = 1000.0
         monkeypatch.setattr(_lease, "now", lambda: self.now)
         monkeypatch.setattr("tenure._core.now", lambda: self.now)
+        monkeypatch.setattr("tenure._once.now", lambda: self.now)
 
 
 @pytest.fixture
@@ -117,9 +119,12 @@ def of_cluster(id: str) -> ApiResponse:
 def test_nothing_is_taken_from_another_cluster(core: Core, clock: Clock) -> None:
     gone = json.dumps({"code": "SESSION_EXPIRED", "header": {"cluster_id": "2"}}).encode()
     tried = play(add(core), clock, [of_cluster("2"), ApiResponse(410, gone), of_cluster("1")])
-    assert isinstance(tried, list) and len(tried) == 3
-    error = play(add(core), clock, [of_cluster("2"), REFUSED])
-    assert isinstance(error, tenure.Unavailable) and "another cluster (2, not 1)" in str(error)
+    assert isinstance(tried, list)
+    assert [one.url.split(":")[-1] for one in tried] == ["add", "add", "get", "add"]
+    # Only the first of these changes is sent.
+    for kind in (tenure.Unknown, tenure.Unavailable):
+        error = play(add(core), clock, [of_cluster("2"), REFUSED])
+        assert isinstance(error, kind) and "another cluster (2, not 1)" in str(error)
 
 
 def test_a_new_client_belongs_to_the_cluster_of_most_members(core: Core, clock: Clock) -> None:
@@ -167,19 +172,70 @@ def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
     assert error.outcome == "unknown"
 
 
-def test_an_unknown_outcome_stays_unknown_whatever_it_is_called() -> None:
-    failed = ValueError("the mail was not sent")
-    assert not may_have_happened(failed)
-    failed.__cause__ = tenure.RefusedError(
-        {"code": "RATE_LIMITED", "outcome": "none"}
-    )  # A refused read.
-    assert not may_have_happened(failed)
-    failed.__cause__ = tenure.RefusedError({"code": "RATE_LIMITED", "outcome": "unknown"})
-    assert may_have_happened(failed)
-    failed.__cause__ = tenure.Unknown()
-    assert may_have_happened(failed)
-    failed.__cause__ = failed
-    assert not may_have_happened(failed)
+def refusal(code: str) -> ApiResponse:
+    return ApiResponse(409, {"code": code})
+
+
+GRANTED = ApiResponse(200, {"header": {}, "granted": {"attempt": "7", "attempt_ttl_ms": "1000"}})
+
+
+@pytest.fixture
+def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Steps[None]]:
+    """The steps that were left to the background thread."""
+    steps: List[Steps[None]] = []
+    monkeypatch.setattr(core.background, "finish", lambda _, make, *rest: steps.append(make()))
+    return steps
+
+
+@pytest.mark.parametrize("last", [LOST, refusal("RATE_LIMITED")])
+@pytest.mark.parametrize(
+    "response, undo", [(GRANTED, ":fail"), (refusal("NEEDS_RECONCILE"), ":cancel-wait")]
+)
+def test_a_lost_begin_is_undone_after_any_outage(
+    core: Core, clock: Clock, backlog: List[Steps[None]], last: Any, response: Any, undo: str
+) -> None:
+    assert isinstance(play(begin(core, {"key": "a"}), clock, [LOST, last]), tenure.Error)
+    outage: Any = [LOST] * 500 + [refusal("NO_QUORUM"), refusal("QUOTA"), refusal("QUOTA")]
+    tries = play(backlog.pop(), clock, [*outage, response, *outage, DONE])
+    assert isinstance(tries, list) and len(tries) == 2 * len(outage) + 2
+    assert len({one.body for one in tries if one.url.endswith(":begin")}) == 1
+    assert tries[-1].url.endswith(undo)
+
+
+def test_a_late_grant_is_not_used_if_it_was_replaced(
+    core: Core, clock: Clock, backlog: List[Steps[None]]
+) -> None:
+    error = play(begin(core, {"key": "a"}), clock, [LOST, GRANTED, refusal("FENCED")])
+    assert isinstance(error, tenure.Fenced)
+
+
+def test_a_report_outlasts_a_rate_limit_and_another_cluster(
+    core: Core, clock: Clock, backlog: List[Steps[None]]
+) -> None:
+    core.member, core.members = 0, core.members[:1]
+    play(core.deliver("/v1/idempotency:complete", {}), clock, [refusal("RATE_LIMITED")])
+    tries = play(backlog.pop(), clock, [of_cluster("2"), of_cluster("2"), of_cluster("1")])
+    assert isinstance(tries, list) and not core.is_replaced
+    assert [one.url.split(":")[-1] for one in tries] == ["complete", "get", "get", "complete"]
+
+
+def test_the_backlog_is_bounded_and_fair(
+    core: Core, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("tenure._core.BACKLOG_MAX", 3)
+    monkeypatch.setattr("tenure._core.BACKLOG_SLOTS", 1)
+    started: List[str] = []
+
+    def report(label: str) -> Steps[None]:
+        started.append(label)
+        while "end" not in started:
+            yield Pause(0.01)
+
+    for label in "abcd":
+        core.background.finish(label, functools.partial(report, label))
+    until(lambda: started == ["a", "b", "c"], "the start of each report")
+    started.append("end")
+    assert "dropped d" in caplog.text
 
 
 def test_a_lease_is_lost_at_the_first_check_after_a_sleep(clock: Clock) -> None:
@@ -221,7 +277,10 @@ def test_an_open_change_does_not_block_others() -> None:
         lambda c: c.worker("a", print, concurrency=0),
         lambda c: c.put("a", 3),
         lambda c: c.put("a", "b", timeout=0),
-        lambda c: c.once("a=1", str, on_death="maybe"),
+        lambda c: c.once("a=1", str, on_unknown="maybe"),
+        lambda c: c.once("a=1", str, on_unknown="skip", settle=print),
+        lambda c: c.idempotent(profile="webhook", settle=print),
+        lambda c: c.put("a", "b", if_revision=1, if_version=1),
         lambda c: c.once({"mail": "welcome", "user": ""}, str),
         lambda c: tenure.Client("no port:x"),
         lambda c: tenure.Client([]),

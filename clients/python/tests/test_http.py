@@ -199,6 +199,18 @@ def test_a_connection_that_timed_out_is_not_used_again(scripted: Scripted, send:
     assert len(scripted.connections) == 2
 
 
+def test_a_retry_uses_no_other_old_connection(scripted: Scripted, send: Sender) -> None:
+    scripted.respond = lambda path, body: Scripted.CLOSE if path == "/dead" else HELLO
+    send()
+    [idle] = send.pool._idle.values()
+    first = idle.pop()
+    send()
+    idle.append(first)
+    assert isinstance(send("/dead"), NoResponse)
+    assert send() == ApiResponse(200, b"hello")
+    assert len(scripted.connections) == 3
+
+
 def test_without_a_connection_nothing_was_sent(send: Sender, reserved: str) -> None:
     send.url = f"http://{reserved}"
     reply = send()

@@ -12,6 +12,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, AsyncGenerator, Coroutine, Iterator, List
 
+import freezegun
 import pytest
 import tenure
 from conftest import Server
@@ -393,6 +394,25 @@ def test_keys_counters_and_transactions(client: tenure.Client, name: str) -> Non
     assert list(client.next_number(name, 2)) == [1, 2]
 
 
+def test_the_revision_shows_that_a_key_was_replaced(client: tenure.Client, name: str) -> None:
+    old = client.put(name, "ann", if_revision=0)
+    assert client.delete(name, if_revision=old)
+    new = client.put(name, "bob", if_revision=0)
+    for stale in (0, old):
+        with pytest.raises(tenure.Conflict):
+            client.put(name, "ann", if_revision=stale)
+        with pytest.raises(tenure.Conflict):
+            client.delete(name, if_revision=stale)
+        assert not client.run(tenure.Txn().if_revision(name, stale).delete(name))
+    assert client.run(tenure.Txn().if_revision(name, new).delete(name))
+
+
+def test_a_frozen_date_does_not_stop_renewals(client: tenure.Client, name: str) -> None:
+    with freezegun.freeze_time("2020-01-31", ignore=["patience"]):
+        with client.lock(name, ttl=LONG) as held:
+            outlive(held._session._lease)
+
+
 def test_the_last_seat_is_sold_once(client: tenure.Client, name: str) -> None:
     client.create_pool(name, 1)
     with client.reserve(name, ttl=LONG) as seat:
@@ -409,9 +429,9 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
 
     def fails(attempt: tenure.Attempt) -> str:
         attempts.append(attempt)
-        raise RuntimeError("not this time")
+        raise tenure.Retryable("not this time")
 
-    with pytest.raises(RuntimeError):
+    with pytest.raises(tenure.Retryable):
         client.once(f"mail={name}", fails)
 
     perform, is_waiting = client._core._perform, threading.Event()
@@ -471,8 +491,8 @@ def test_a_paid_hold_is_not_released_during_an_outage(own_server: Server) -> Non
 def test_an_effect_happens_once_whatever_it_returns(
     client: tenure.Client, name: str, result: Any
 ) -> None:
-    client.once(f"mail={name}", lambda _: result, on_death="retry")
-    assert not client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_death="retry").ran
+    client.once(f"mail={name}", lambda _: result, on_unknown="retry")
+    assert not client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_unknown="retry").ran
 
 
 def test_an_effect_that_may_have_happened_is_not_done_again(
@@ -494,8 +514,8 @@ def test_an_effect_that_may_have_happened_can_count_as_done(
         raise tenure.Unknown("the mail server does not respond")
 
     with pytest.raises(tenure.Unknown):
-        client.once(f"mail={name}", sends, on_death="skip")
-    done = client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_death="skip")
+        client.once(f"mail={name}", sends, on_unknown="skip")
+    done = client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_unknown="skip")
     assert (done.result, done.ran, done.unconfirmed) == (None, False, True)
 
 

@@ -1,4 +1,4 @@
-"""The results, keys and retention of `once`."""
+"""The results, keys and retention of `once`, and how it settles an unknown outcome."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ import os
 import pickle
 import subprocess
 import uuid
-from typing import Any
+from typing import Any, List
 
 import pytest
 import tenure
 from conftest import HERE, Server
+from patience import until
+from tenure import _once
 from tenure._keys import key_text
 
 
@@ -137,4 +139,79 @@ def test_work_that_returns_a_wrapped_coroutine_is_not_done(
 
     with pytest.raises(tenure.Invalid, match="nothing of it has run"):
         client.once(name, lambda _: Request())
+    # The work itself has run, and may have done something before it returned.
+    with pytest.raises(tenure.NeedsReconcile):
+        client.once(name, twice)
+
+
+def leave_unknown(client: tenure.Client, key: str, **options: Any) -> str:
+    """Returns the effect key."""
+
+    def work(attempt: tenure.Attempt) -> None:
+        raise TimeoutError(attempt.effect_key)
+
+    with pytest.raises(TimeoutError) as raised:
+        client.once(key, work, **options)
+    return str(raised.value)
+
+
+def test_settle_gets_the_facts_and_stores_a_result(client: tenure.Client, name: str) -> None:
+    asked: List[tenure.UnknownAttempt] = []
+
+    async def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
+        asked.append(attempt)
+        return tenure.Done({"id": 7})
+
+    async def test() -> tenure.Once:
+        async with tenure.AsyncClient() as other:
+            return await other.once(name, twice, settle=settle)
+
+    key = leave_unknown(client, name)
+    for done in (asyncio.run(test()), asyncio.run(test())):
+        assert (done.result, done.ran) == ({"id": 7}, False)
+    assert asked == [tenure.UnknownAttempt(name, key, 1, f"TimeoutError: {key}", asked[0].age)]
+
+
+def test_only_not_done_runs_the_work_again(client: tenure.Client, name: str) -> None:
+    key = leave_unknown(client, name)
+    settle: Any
+    for settle in (lambda _: tenure.Undecided(), lambda _: None, lambda _: False, lambda _: 1 / 0):
+        with pytest.raises(tenure.NeedsReconcile):
+            client.once(name, twice, settle=settle)
+    done = client.once(name, lambda attempt: attempt.effect_key, settle=lambda _: tenure.NotDone())
+    assert (done.result, done.ran) == (key, True)
+
+
+def test_a_late_decision_does_not_release_a_newer_attempt(client: tenure.Client, name: str) -> None:
+    def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
+        leave_unknown(client, name, settle=lambda _: tenure.NotDone())
+        return tenure.NotDone()
+
+    leave_unknown(client, name)
+    with pytest.raises(tenure.NeedsReconcile) as raised:
+        client.once(name, twice, settle=settle)
+    assert raised.value.number("attempt_no") == 2
+
+
+def test_an_expired_begin_is_undone_even_if_its_id_is_forgotten(
+    client: tenure.Client, name: str
+) -> None:
+    core, body = client._core, {"key": name, "waiter": name, "attempt_ttl_ms": 1000}
+    client.change("idempotency:begin", body)
+    until(lambda: client.read("idempotency:get", {"key": name})["record"]["state"] != "running")
+    core.run(_once._undo_begin(core, body, core.change_ids.request()))
     assert client.once(name, lambda _: None).ran
+
+
+def test_settle_decides_an_abandoned_attempt(client: tenure.Client, name: str) -> None:
+    with pytest.raises(ZeroDivisionError):
+        client.once(name, lambda _: 1 / 0, on_unknown="retry")
+    assert client.once(name, twice, settle=lambda _: tenure.Done(7)).result == 7
+
+
+def test_work_whose_record_was_removed_returns_its_result(client: tenure.Client, name: str) -> None:
+    def work(attempt: tenure.Attempt) -> str:
+        client._core.run(client._core.change("/v1/idempotency:delete", {"key": name}))
+        return "paid"
+
+    assert client.once(name, work).result == "paid"

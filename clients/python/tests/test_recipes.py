@@ -19,6 +19,7 @@ import pytest
 import tenure
 from conftest import HERE, Programs
 from patience import SOON, until
+from tenure import testing
 
 RECIPES = HERE.parent / "recipes"
 PROGRAMS = sorted(path for path in RECIPES.glob("*.py") if path.name != "shop.py")
@@ -45,21 +46,21 @@ def shorten_backoff(client: tenure.Client, queue: str) -> None:
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
 def test_a_recipe_is_short_and_appears_in_the_cookbook(path: object) -> None:
     text = RECIPES.joinpath(str(path)).read_text()
-    assert len(text.splitlines()) <= 15
+    assert len(text.splitlines()) <= 25
     assert f"```python\n{text}```" in (RECIPES / "README.md").read_text()
 
 
-def test_charge_once(programs: Programs, name: str) -> None:
-    first = programs.start(recipe("charge_once"), name, role="dies")
+@pytest.mark.parametrize("program", ["charge_once", "charge_settled"])
+def test_charge_once(programs: Programs, name: str, program: str) -> None:
+    first = programs.start(recipe(program), name, role="dies")
     until(lambda: programs.lines("charges.log"), "the charge")
     first.kill()
-    assert programs.run(recipe("charge_once"), name) == f"receipt for order {name}\n"
-    assert programs.run(recipe("charge_once"), name) == f"receipt for order {name}\n"
-    # The provider got the same idempotency key twice, so it charged only once.
+    assert programs.run(recipe(program), name) == f"receipt for order {name}\n"
+    assert programs.run(recipe(program), name) == f"receipt for order {name}\n"
     assert len(programs.lines("charges.log")) == 1
 
 
-def test_charge_web(programs: Programs, name: str) -> None:
+def test_charge_web(programs: Programs, client: tenure.Client, name: str) -> None:
     def start() -> str:
         """Starts the service, and returns its address."""
         words = ["-m", "flask", "--app", recipe("charge_web"), "run", "--port", "0"]
@@ -92,6 +93,9 @@ def test_charge_web(programs: Programs, name: str) -> None:
     programs.started[-1].kill()
     address = start()
     assert charge(address, "two") == 409
+    testing.Server(client._core.members[0], []).expire_attempt("two")
+    assert charge(address, "two") == 201
+    assert len(programs.lines("charges.log")) == 2
 
 
 def test_cron_once(programs: Programs, client: tenure.Client) -> None:
@@ -137,7 +141,7 @@ def postgres(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     shutil.rmtree(directory)
 
 
-def test_cron_once_postgres(postgres: None, programs: Programs) -> None:
+def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.Client) -> None:
     pack = [os.environ.get("TENURE", "tenure"), "guard", "sql", "postgres"]
     with psycopg.connect(autocommit=True) as db:
         db.execute(subprocess.run(pack, check=True, capture_output=True).stdout)
@@ -155,7 +159,8 @@ def test_cron_once_postgres(postgres: None, programs: Programs) -> None:
 
         ann = programs.start(recipe("cron_once_postgres"), role="dies")
         until(paused, "the first run")
-        [[token]] = db.execute("select token from tenure_fence")
+        [[token, issuer]] = db.execute("select token, issuer from tenure_fence")
+        assert issuer == client.issuer()
         ann.send_signal(signal.SIGSTOP)
         db.execute("insert into sale values (50)")
         bob = programs.start(recipe("cron_once_postgres"))
@@ -278,6 +283,12 @@ def test_wiki_page(programs: Programs, client: tenure.Client) -> None:
     assert "another version" in ann.communicate("Ann was here.", timeout=SOON)[0]
     page = client.get("wiki/home")
     assert page and page.text == "Welcome. Bob was here."
+    # A page that is deleted and written again has the same version as before.
+    ann = programs.start(recipe("wiki_page"))
+    assert ann.stdout and ann.stdout.readline()
+    client.delete("wiki/home")
+    client.put("wiki/home", "A new page.")
+    assert "another version" in ann.communicate("Ann was here.", timeout=SOON)[0]
 
 
 ABORTED = """

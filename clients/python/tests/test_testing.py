@@ -112,13 +112,13 @@ def test_a_route_from_before_the_test_can_crash(client: tenure.Client, name: str
         assert record["state"] == "needs-reconcile"
 
 
-def test_an_expired_attempt_follows_on_death(tenure_server: testing.Server) -> None:
+def test_an_expired_attempt_follows_on_unknown(tenure_server: testing.Server) -> None:
     def crash(attempt: tenure.Attempt) -> None:
         tenure_server.expire_attempt("mail")
         raise OSError("this failure must not make a retry look safe")
 
     with pytest.raises(OSError):
-        tenure.once("mail", crash, on_death="skip")
+        tenure.once("mail", crash, on_unknown="skip")
     assert tenure.once("mail", crash).unconfirmed
     for helper in (tenure_server.expire_attempt, tenure_server.revoke_lock):
         with pytest.raises(tenure.Invalid, match="call this"):

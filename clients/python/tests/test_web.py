@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import json
 import threading
@@ -28,6 +29,7 @@ from django.views import View
 from patience import LONG, SOON, until
 from starlette.applications import Starlette
 from starlette.routing import Route, Router
+from tenure._core import Core
 from tenure._steps import Pause
 
 
@@ -53,6 +55,8 @@ class Shop:
         assert self.go_on.wait(SOON)
         if kind == "bug":
             raise ProviderError("in the middle")
+        if kind in ("declined", "unreachable"):
+            raise tenure.Retryable if kind == "declined" else ConnectionRefusedError
         return {"payment": len(self.paid)}
 
 
@@ -64,6 +68,13 @@ class Response(NamedTuple):
 
 # Sends `POST /pay/<kind>`.
 Send = Callable[..., Response]
+
+
+def settle(attempt: tenure.UnknownAttempt, request: Any) -> tenure.Decision:
+    """Decides as the header `Ledger` says."""
+    if request.headers.get("Ledger") == "paid":
+        return tenure.Done([attempt.effect_key, attempt.reason], 201, {"x-receipt": "7"})
+    return tenure.NotDone() if "Ledger" in request.headers else tenure.Undecided()
 
 
 def options() -> Dict[str, Any]:
@@ -312,6 +323,47 @@ def test_a_request_runs_once(pay: Send, shop: Shop) -> None:
     assert first.headers.get("x-kind") == again.headers.get("x-kind")
     assert pay(body=b'{"eur": 31}').status == 422
     assert shop.paid == ["card"]
+
+
+@pytest.fixture
+def settling(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(tenure.Client.idempotent.__kwdefaults__ or {}, "settle", settle)
+
+
+def test_settle_decides_an_unknown_outcome(settling: None, pay: Send, shop: Shop) -> None:
+    for _ in range(2):
+        with contextlib.suppress(ProviderError):
+            pay("bug", Ledger="unpaid")
+    undecided = pay("bug")
+    assert undecided.status == 409 and "in the middle" not in str(undecided)
+    headers = httpx.Headers(undecided.headers)
+    assert (headers["idempotency-retry"], headers["retry-after"]) == ("same-key", "30")
+    for settled in (pay("bug", Ledger="paid"), pay("bug")):
+        assert (settled.status, settled.headers["x-receipt"]) == (201, "7")
+        assert json.loads(settled.body) == [shop.effect_keys[0], "ProviderError: in the middle"]
+    assert shop.paid == ["bug", "bug"]
+
+
+def test_only_the_marker_releases_the_key_of_a_handler(pay: Send, shop: Shop) -> None:
+    for kind in ["declined", "unreachable"] * 2:
+        with contextlib.suppress(tenure.Retryable, ConnectionRefusedError):
+            pay(kind)
+    assert shop.paid == ["declined", "unreachable", "declined"]
+
+
+def test_a_request_whose_record_was_removed_gets_its_response(
+    pay: Send, shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deliver = Core.deliver
+
+    def delete_first(core: Core, path: str, body: Any, retry_for: float) -> Any:
+        record = {"scope": body["scope"], "key": body["key"]}
+        shop.paid.append("deleted")
+        yield from core.change("/v1/idempotency:delete", record)
+        yield from deliver(core, path, body, retry_for)
+
+    monkeypatch.setattr(Core, "deliver", delete_first)
+    assert (pay().status, shop.paid) == (201, ["card", "deleted"])
 
 
 def test_requests_without_a_key_share_nothing(pay: Send, shop: Shop) -> None:
@@ -608,7 +660,7 @@ def test_only_a_success_ends_a_webhook_event(
     [
         ({}, "caller"),
         ({"profile": "hook"}, "profile"),
-        ({"profile": "webhook", "on_death": "ask"}, "on_death"),
+        ({"profile": "webhook", "on_unknown": "ask"}, "on_unknown"),
         ({"profile": "webhook", "retention": 2}, "retention"),
     ],
 )

@@ -1,15 +1,15 @@
-import { appendFileSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
 import express from "express";
 import { Client, effectKey } from "tenure-client";
+import { charge, findReceipt } from "./provider.js";
 
-const once = new Client().idempotent({ service: "shop", caller: (request) => request.get("user"), ttl: "5s" });
-
-const shop = express();
-shop.post("/charges", express.json(), once, async (request, response) => {
-  // Here you call your provider, with `effectKey` as its idempotency key.
-  appendFileSync("charges.log", `charged ${request.body.card} ${effectKey(request)}\n`);
-  await sleep(1000);
-  response.status(201).json({ charged: request.body.card });
+const once = new Client().idempotent({
+  service: "shop", caller: (request) => request.get("user"), ttl: "5s",
+  async settle({ effectKey, ageMs }) {
+    const receipt = await findReceipt(effectKey);
+    if (receipt) return { outcome: "done", result: { status: 201, body: { receipt } } };
+    return { outcome: ageMs > 300_000 ? "not-done" : "undecided" };
+  },
 });
-shop.listen(process.env["PORT"] ?? 8000);
+express().post("/charges", express.json(), once, async (request, response) => {
+  response.status(201).json({ receipt: await charge(`card ${request.body.card}`, effectKey(request)) });
+}).listen(process.env["PORT"] ?? 8000);

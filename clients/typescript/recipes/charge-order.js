@@ -1,13 +1,15 @@
-import { appendFileSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "tenure-client";
+import { charge, findReceipt } from "./provider.js";
 
 const order = process.argv[2] ?? "";
-const charge = { charge: order };
 
-const { result } = await new Client().once(charge, { ttl: "3s", wait: "1m", onDeath: "retry" }, async (attempt) => {
-  appendFileSync("payments.log", `order ${order} ${attempt.effectKey}\n`); // here you call your provider
-  await sleep(1000);
-  return `receipt for order ${order}`;
-});
+const { result } = await new Client().once({ charge: order }, {
+  ttl: "3s",
+  wait: "1m",
+  async settle({ effectKey, ageMs }) {
+    const receipt = await findReceipt(effectKey);
+    if (receipt) return { outcome: "done", result: receipt };
+    return { outcome: ageMs > 300_000 ? "not-done" : "undecided" };
+  },
+}, (attempt) => charge(`order ${order}`, attempt.effectKey));
 console.log(result);

@@ -3,20 +3,34 @@
 // The first caller that begins a key gets an attempt, and does the work. Callers that begin it
 // meanwhile wait or get an `InFlightError`, and later ones get the result. Heartbeats extend the
 // lease of an attempt. If the response to a begin is lost, the attempt that it may have granted is
-// undone: its work never began.
+// undone: its work never began. That report, like any other, stays in the backlog until a server
+// has confirmed it.
 
-import type { Body, CallOptions, Calls } from "./calls.js";
+import type { Body, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
-import { FencedError, refused, RefusedError, UnavailableError } from "./errors.js";
+import {
+  FencedError,
+  isTemporary,
+  NeedsReconcileError,
+  refused,
+  RefusedError,
+  UnavailableError,
+  UnknownError,
+  warn,
+} from "./errors.js";
 import { Lease } from "./lease.js";
+import { settle, type SettleHook } from "./settle.js";
 import { idle, sleep } from "./signals.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 
 /** Servers do not store longer bodies, only their size and digest. */
 export const BODY_BYTES_MAX = 256 << 10;
 /** The longest pause between two polls while another caller does the work. */
 const POLL_EVERY_MS = 1000;
+/** How long a process that is about to exit waits for a begin to be undone. */
+const UNDO_MS = 800;
 
-interface RecordName {
+export interface RecordName {
   scope?: string;
   key: string;
 }
@@ -44,21 +58,30 @@ type BeginResponse =
 
 /**
  * Starts an attempt for a key, or returns the stored result. While another caller does the work, it
- * waits for up to `waitMs`, and then throws an `InFlightError`.
+ * waits for up to `waitMs`, and then throws an `InFlightError`. `hook` is asked at most once.
  */
 export async function begin(
   calls: Calls,
   name: RecordName,
   settings: Body,
   waitMs: number,
+  hook: SettleHook | undefined,
   signal?: AbortSignal,
 ): Promise<Attempt | Replay> {
   calls = calls.active;
   const until = waitMs > 0 ? bootTime() + waitMs : 0;
   for (;;) {
     const sent = notAfterNow();
-    const begun = await beginOnce(calls, name, settings, signal);
-    if ("granted" in begun) return new Attempt(calls, name, begun.granted, sent);
+    let begun: BeginResponse;
+    try {
+      begun = await beginOnce(calls, name, settings, signal);
+    } catch (error) {
+      if (!hook || !(error instanceof NeedsReconcileError)) throw error;
+      if (!(await settle(calls, name, error, hook, signal))) throw error;
+      hook = undefined;
+      continue;
+    }
+    if ("granted" in begun) return accept(calls, name, begun.granted, sent, signal);
     if ("replay" in begun) return begun.replay;
     const { attempt, attempt_no, retry_after_ms } = begun.in_flight;
     if (bootTime() >= until) {
@@ -70,29 +93,58 @@ export async function begin(
   }
 }
 
+/** Confirms a late grant before the work starts, because another attempt may have replaced it. */
+async function accept(calls: Calls, name: RecordName, granted: Granted, sent: number, signal?: AbortSignal) {
+  const now = bootTime();
+  if (now - sent <= Number(granted.attempt_ttl_ms) / 2) return new Attempt(calls, name, granted, sent);
+  const body = { ...name, attempt: granted.attempt };
+  try {
+    await calls.read("/v1/idempotency:heartbeat", body, { signal });
+  } catch (error) {
+    void undoLater(calls, name, () => calls.tryInBackground("/v1/idempotency:fail", { ...body, nothing_ran: true }));
+    throw error;
+  }
+  return new Attempt(calls, name, granted, now);
+}
+
 async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?: AbortSignal): Promise<BeginResponse> {
   signal?.throwIfAborted();
   const id = calls.changeId();
-  const body = { request: id.meta, ...name, ...settings };
-  const call = (options?: CallOptions) => calls.repeat<BeginResponse>("/v1/idempotency:begin", body, options);
-  const undo = async () => {
-    // Repeating the request with the same id returns the response to the first try.
-    const begun = await call();
-    if (!("granted" in begun)) return;
-    const { attempt } = begun.granted;
-    await calls.deliver("/v1/idempotency:fail", { ...name, attempt, nothing_ran: true });
-  };
+  const { series, seq } = id.meta.series;
+  const body = { request: id.meta, waiter: `${series}-${seq}`, ...name, ...settings };
   let undone = Promise.resolve();
   try {
-    return await call({ signal });
+    return await calls.repeat<BeginResponse>("/v1/idempotency:begin", body, { signal });
   } catch (error) {
     const isClear = error instanceof RefusedError || error instanceof UnavailableError;
-    if (!isClear) undone = undo().catch(() => {});
+    if (!isClear) undone = undoBegin(calls, name, body);
     throw error;
   } finally {
     void undone.then(() => id.close());
   }
 }
+
+/** Undoes the attempt that a begin without a response may have been granted. */
+async function undoBegin(calls: Calls, name: RecordName, body: Body): Promise<void> {
+  const findUndo = async (): Promise<[string, Body]> => {
+    // The same id gets the response to the first try, and keeps a late try from being applied.
+    const begun = await calls.tryInBackground<{ granted?: Granted }>("/v1/idempotency:begin", body);
+    if (begun?.granted) return ["/v1/idempotency:fail", { ...name, attempt: begun.granted.attempt, nothing_ran: true }];
+    // After a long outage, the server has forgotten the id, but still knows the waiter's name.
+    return ["/v1/idempotency:cancel-wait", { ...name, waiter: body["waiter"] }];
+  };
+  let undo: [string, Body] | undefined;
+  await undoLater(calls, name, async () => calls.tryInBackground(...(undo ??= await findUndo())));
+}
+
+async function undoLater(calls: Calls, name: RecordName, undo: () => Promise<unknown>): Promise<void> {
+  const keepAlive = setTimeout(() => {}, UNDO_MS);
+  await calls.backlog.add(name.key, undo);
+  clearTimeout(keepAlive);
+}
+
+/** How an attempt ends without a result. */
+export type Failure = { retryable: true } | { nothing_ran: true } | { unknown: true; reason: string };
 
 /** One execution of the work for a key. */
 export class Attempt {
@@ -108,6 +160,7 @@ export class Attempt {
   readonly #calls: Calls;
   readonly #name: Body;
   readonly #lease: Lease;
+  /** Whether the attempt has ended, or its report has moved to the backlog. */
   #hasLeft = false;
   /** Ends the heartbeats. Most work ends before the first one. */
   #beats: AbortController | undefined;
@@ -145,33 +198,44 @@ export class Attempt {
   /**
    * @internal Stores the result. Throws a `FencedError` if another attempt has replaced this one.
    */
-  complete(result: Body): Promise<void> {
-    return this.#settle("complete", { result });
+  complete(result: Body, shouldWait?: () => boolean): Promise<void> {
+    return this.#report("complete", { result }, shouldWait);
   }
 
-  /**
-   * @internal Ends the attempt without a result: the work may be retried, never ran, or has an
-   * unknown outcome.
-   */
-  fail(how: "retryable" | "nothing_ran" | "unknown", shouldRetry?: () => boolean): Promise<void> {
-    return this.#settle("fail", { [how]: true }, shouldRetry);
+  /** @internal Ends the attempt without a result. */
+  fail(how: Failure, shouldWait?: () => boolean): Promise<void> {
+    return this.#report("fail", how, shouldWait);
   }
 
-  /**
-   * @internal Stops the heartbeats. An attempt without a result counts as dead when its lease
-   * expires.
-   */
+  /** @internal Stops the heartbeats. */
   leave(reason = "it has ended"): void {
     this.#lease.end(reason);
     this.#hasLeft = true;
     this.#beats?.abort();
   }
 
-  async #settle(verb: string, how: Body, shouldRetry?: () => boolean): Promise<void> {
+  /**
+   * Reports the outcome. In an outage, it waits for one call, and then while `shouldWait` returns
+   * true. After that it moves the report to the backlog, and throws an `UnknownError`.
+   */
+  async #report(verb: string, how: Body, shouldWait = () => false): Promise<void> {
+    const [calls, path, body] = [this.#calls, `/v1/idempotency:${verb}`, Object.assign(how, this.#name)];
     try {
-      await this.#calls.deliver(`/v1/idempotency:${verb}`, Object.assign(how, this.#name), shouldRetry);
-    } finally {
+      await calls.deliver(path, body, shouldWait);
       this.leave();
+    } catch (error) {
+      if (!isTemporary(error)) {
+        this.leave();
+        if (!(error instanceof FencedError) || error.facts["state"] !== "absent") throw error;
+        // No other attempt exists, and an error would make the caller repeat the work.
+        return warn(`the outcome of \`${body["key"]}\` was not stored: a restore or a deletion removed its record`);
+      }
+      // Heartbeats continue while the lease lasts, so that no other caller repeats the work.
+      this.#hasLeft = true;
+      const key = `${body["key"]}`;
+      void calls.backlog.add(key, () => calls.tryInBackground(path, body)).then(() => this.leave());
+      // An `UnavailableError` would claim that nothing has changed, although the work has run.
+      throw new UnknownError(`the report of \`${key}\``, (error as Error).message, { cause: error });
     }
   }
 

@@ -12,10 +12,13 @@ import { randomInt } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { PassThrough } from "node:stream";
 
+import { Backlog } from "./backlog.js";
 import { bootTime, notAfterNow } from "./clock.js";
+import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import {
   InvalidError,
+  isTemporary,
   type Problem,
   refused,
   RefusedError,
@@ -64,6 +67,8 @@ const WAITS_SPAN = 64;
 const CHANGES_SPAN = 1000;
 /** The timeout of each call that releases a resource while the process is stopping. */
 const STOP_MS = 400;
+/** The least time for one try of a report in the backlog, for which no caller is waiting. */
+const BACKGROUND_TRY_MS = 5000;
 /**
  * How long a new client waits for every server to report its cluster id, unless a majority agrees
  * sooner.
@@ -73,8 +78,9 @@ const CHOOSE_MS = 1000;
 const [PROBE_PATH, PROBE_BODY] = ["/v1/locks:get", { name: "-", stale: true }];
 const CLOSED = "this client is closed";
 const SPLIT =
-  "two clusters have two owners of one lock. Stop that member and add it with `tenure member replace`. " +
-  "If the whole cluster is new, restart this program";
+  "two clusters can grant one lock twice. If one member has lost its data, stop it and add it with " +
+  "`tenure member replace`. If all have, restore a backup with `tenure restore --replace`, and this program " +
+  "continues. Restart it only if you have no backup: a new cluster changes every effect key";
 /** Calls about the whole cluster, which have no namespace. */
 const CLUSTER_WIDE = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
 /** Calls that may be part of a batch, which is as slow as its slowest call. */
@@ -116,6 +122,7 @@ interface Plan extends CallOptions {
   until: number;
   /** How long one server may take before the next one is tried. */
   tryMs: number;
+  isBackground?: boolean;
 }
 
 /** The redirection of all clients to a test's server, set by `tenure-client/testing`. */
@@ -127,11 +134,11 @@ interface Redirection {
   substitutes: Map<Calls, Calls>;
 }
 
-let redirection: Redirection | undefined;
+const testing = shared<{ redirection?: Redirection | undefined }>("testing", {});
 
 /**
- * During a test, this variable lists its server, and then the other addresses that it allows. Unlike
- * `redirection`, it also reaches child processes, and copies of this module after `resetModules`.
+ * During a test, this variable lists its server, and then the other addresses that it allows.
+ * Unlike `redirection`, it also reaches child processes.
  */
 export const TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS";
 
@@ -141,12 +148,12 @@ export function addressesOf(endpoints: string | readonly string[]): string[] {
   return all.map((it) => it.trim().replace(/^\w+:\/\/|\/$/g, "")).filter((it) => it !== "");
 }
 
-const testAddresses = () => addressesOf(process.env[TEST_ENDPOINTS] ?? redirection?.endpoint ?? "");
+const testAddresses = () => addressesOf(process.env[TEST_ENDPOINTS] ?? testing.redirection?.endpoint ?? "");
 
 export class Calls {
   readonly timeoutMs: number;
   readonly #servers: Server[];
-  readonly #addresses: string[];
+  readonly addresses: string[];
   readonly #namespace: string | undefined;
   readonly #changes = new IdAllocator(CHANGES_SPAN);
   readonly #waits = new IdAllocator(WAITS_SPAN);
@@ -154,7 +161,10 @@ export class Calls {
   #current = 0;
   /** The id of the cluster that this client uses. */
   #cluster: string | undefined;
+  /** The cluster id in each server's latest response. */
+  readonly #reported: (string | undefined)[] = [];
   readonly #closed = new AbortController();
+  readonly backlog = new Backlog(this.#closed.signal);
 
   constructor(options: ClientOptions) {
     const env = process.env;
@@ -164,7 +174,7 @@ export class Calls {
       // The test may have loaded a module that creates a client for the real server.
       [given, options] = [`http://${allowed[0]}`, { timeout: options.timeout }];
     }
-    this.#addresses = addressesOf(given);
+    this.addresses = addressesOf(given);
     const tls = options.tls ?? tlsOf(env);
     const endpoints = (typeof given === "string" ? given.split(",") : given).filter((it) => it.trim() !== "");
     if (endpoints.length === 0) throw new InvalidError("endpoints: name at least one server");
@@ -172,15 +182,15 @@ export class Calls {
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
     this.#namespace = options.namespace ?? env["TENURE_NAMESPACE"];
-    redirection?.created.add(this);
+    testing.redirection?.created.add(this);
   }
 
-  /** Sends the calls of all existing clients to a test's server. Returns a function that ends this. */
+  /** Sends the calls of existing clients to a test's server. Returns a function that ends this. */
   static redirect(endpoint: string): () => void {
-    const { created } = (redirection = { endpoint, created: new Set<Calls>(), substitutes: new Map() });
+    const { created } = (testing.redirection = { endpoint, created: new Set<Calls>(), substitutes: new Map() });
     return () => {
-      redirection = undefined;
-      for (const calls of created) if (calls.#servers[0]?.address === endpoint) calls.close();
+      testing.redirection = undefined;
+      for (const calls of created) if (calls.addresses[0] === endpoint) calls.close();
     };
   }
 
@@ -190,10 +200,11 @@ export class Calls {
    * client's real server.
    */
   get active(): Calls {
+    const { redirection } = testing;
     if (redirection === undefined || redirection.created.has(this)) return this;
     const { endpoint, substitutes } = redirection;
     const allowed = testAddresses().slice(1);
-    if (this.#addresses.every((it) => allowed.includes(it))) return this;
+    if (this.addresses.every((it) => allowed.includes(it))) return this;
     const substitute = substitutes.get(this) ?? new Calls({ endpoints: endpoint, timeout: { ms: this.timeoutMs } });
     substitutes.set(this, substitute);
     return substitute;
@@ -256,11 +267,27 @@ export class Calls {
       try {
         return await this.repeat(path, body, { signal: stop });
       } catch (error) {
-        const isResponse = !(error instanceof UnknownError || error instanceof UnavailableError);
-        if (!stop?.aborted && (isResponse || this.closed.aborted || !shouldRetry() || bootTime() > until)) throw error;
-        if (error instanceof RefusedError) throw error;
+        const isFinal = !isTemporary(error);
+        if (!stop?.aborted && (isFinal || this.closed.aborted || !shouldRetry() || bootTime() > until)) throw error;
+        if (isFinal && error instanceof RefusedError) throw error;
       }
       await sleep(PAUSE_MAX_MS, stop).catch(() => {});
+    }
+  }
+
+  /**
+   * Tries a call of the backlog. Returns `undefined` after a permanent refusal, and throws if the
+   * call must be sent again.
+   */
+  async tryInBackground<T>(path: string, body: Body): Promise<T | undefined> {
+    const tryMs = Math.max(this.timeoutMs, BACKGROUND_TRY_MS);
+    const until = bootTime() + tryMs;
+    const plan: Plan = { changes: true, lane: "calls", until, tryMs, retry: false, isBackground: true };
+    try {
+      return await this.#run<T>(path, body, plan);
+    } catch (error) {
+      if (error instanceof RefusedError && !isTemporary(error)) return undefined;
+      throw error;
     }
   }
 
@@ -278,7 +305,9 @@ export class Calls {
   async once<T>(lane: Lane, path: string, body: Body, timeoutMs: number, signal?: AbortSignal): Promise<T> {
     const at = this.#current;
     try {
-      const result = await this.#send<T>(at, path, this.#request(lane, path, body, timeoutMs, signal));
+      const request = this.#request(lane, path, body, timeoutMs, signal);
+      request.isBackground = lane === "renewals";
+      const result = await this.#send<T>(at, path, request);
       if ("problem" in result) throw refused(result.problem);
       return result.value;
     } catch (error) {
@@ -311,6 +340,7 @@ export class Calls {
     const responded = new AbortController();
     const late = idle(tryMs, responded.signal).then(
       () => {
+        this.#server(at).dropIdle();
         this.#next(at);
         return false;
       },
@@ -395,10 +425,11 @@ export class Calls {
         const request = this.#request(plan.lane, path, body, Math.min(left, plan.tryMs), plan.signal);
         // Retries are sent alone, in case it was their batch that failed.
         request.mayBatch = silent === 0 && plan.lane === "calls" && QUICK.has(path);
+        request.isBackground = plan.isBackground;
         const result = await this.#send<T>(at, path, request);
         if ("value" in result) return result.value;
         const { problem } = result;
-        reason = problem.detail;
+        if (!reason.endsWith(SPLIT)) reason = problem.detail;
         if (problem.code === "TIMEOUT" && plan.lane === "waits") {
           // A long wait consists of short calls. This one has timed out, so send the next.
           left = plan.until - bootTime();
@@ -447,7 +478,11 @@ export class Calls {
   async #send<T>(at: number, path: string, request: Exchange) {
     if (this.#cluster === undefined && this.#servers.length > 1) {
       request.timeoutMs /= 2;
-      await this.#choose(Math.min(request.timeoutMs, CHOOSE_MS), request.signal);
+      await this.#choose(Math.min(request.timeoutMs, CHOOSE_MS), request);
+    }
+    if (this.#isForeign(at)) {
+      request.timeoutMs /= 2;
+      await this.#recheck(at, request);
     }
     if (request.lane === "waits") {
       // Send a timeout, so that the server ends each short call of a wait and the connection can be
@@ -455,18 +490,38 @@ export class Calls {
       request.headers = `grpc-timeout: ${Math.min(WAIT_CALL_MS, Math.ceil(request.timeoutMs))}m\r\n`;
     }
     const result = read<T>(path, await this.#server(at).exchange(request));
-    this.#check(clusterOf(result));
+    this.#cluster ??= clusterOf(result);
+    this.#reported[at] = clusterOf(result) ?? this.#reported[at];
+    // The call counts as sent, because the other cluster may have applied it.
+    this.#check(at, true);
     return result;
   }
 
-  /** Throws if a response is from another cluster, because the call has then not reached ours. */
-  #check(cluster: string | undefined): void {
-    if (cluster === undefined) return;
-    this.#cluster ??= cluster;
-    if (cluster === this.#cluster) return;
-    // If the only server has lost its data, it has still applied the change, in its new cluster.
-    const isReplaced = this.#servers.length === 1;
-    throw new NoResponseError(`it serves another cluster (${cluster}, and not ${this.#cluster}): ${SPLIT}`, isReplaced);
+  #isForeign(at: number): boolean {
+    return this.#cluster !== undefined && (this.#reported[at] ?? this.#cluster) !== this.#cluster;
+  }
+
+  /** Throws if a server belongs to another cluster. */
+  #check(at: number, isSent: boolean): void {
+    if (!this.#isForeign(at)) return;
+    const ids = `${this.#reported[at]}, and not ${this.#cluster}`;
+    throw new NoResponseError(`it serves another cluster (${ids}): ${SPLIT}`, isSent);
+  }
+
+  /** Throws unless a read shows that a server of another cluster is ours again. */
+  async #recheck(at: number, { lane, timeoutMs, signal, isBackground }: Exchange): Promise<void> {
+    const request = this.#request(lane, PROBE_PATH, PROBE_BODY, Math.min(timeoutMs, this.timeoutMs), signal);
+    await this.#probe(at, { ...request, isBackground });
+    signal?.throwIfAborted();
+    this.#check(at, false);
+  }
+
+  /** Returns the cluster id of a server, if it responds. */
+  async #probe(at: number, request: Exchange): Promise<string | undefined> {
+    const response = this.#server(at).exchange(request);
+    const cluster = await response.then((it) => clusterOf(read(PROBE_PATH, it))).catch(() => undefined);
+    if (cluster !== undefined) this.#reported[at] = cluster;
+    return cluster;
   }
 
   /**
@@ -474,13 +529,12 @@ export class Calls {
    * created a cluster of its own, so the client chooses the cluster that most servers belong to,
    * not the first to respond. If no server responds in time, the first later response decides.
    */
-  async #choose(timeoutMs: number, signal: AbortSignal | undefined): Promise<void> {
+  async #choose(timeoutMs: number, { signal, isBackground }: Exchange): Promise<void> {
     const votes = new Map<string, number>();
-    const request = this.#request("calls", PROBE_PATH, PROBE_BODY, timeoutMs, signal);
+    const request = { ...this.#request("calls", PROBE_PATH, PROBE_BODY, timeoutMs, signal), isBackground };
     await new Promise<void>((resolve) => {
-      const votesOfAll = this.#servers.map(async (server) => {
-        const clusterId = server.exchange(request).then((response) => clusterOf(read(PROBE_PATH, response)));
-        const cluster = await clusterId.catch(() => undefined);
+      const votesOfAll = this.#servers.map(async (_, at) => {
+        const cluster = await this.#probe(at, request);
         if (cluster === undefined) return;
         votes.set(cluster, (votes.get(cluster) ?? 0) + 1);
         if ((votes.get(cluster) ?? 0) > this.#servers.length / 2) resolve();
@@ -531,7 +585,9 @@ function waitMs({ wait_ms, forever }: Body): number {
 /** The id of the cluster that sent a response, if it contains one. */
 function clusterOf(result: { value: unknown } | { problem: unknown }): string | undefined {
   const response = "value" in result ? result.value : result.problem;
-  const id = (response as { header?: { cluster_id?: string } }).header?.cluster_id;
+  // The status has the id, but no header.
+  const { header, cluster_id } = response as { header?: { cluster_id?: string }; cluster_id?: string };
+  const id = header?.cluster_id ?? cluster_id;
   return id === "0" ? undefined : id;
 }
 

@@ -3,6 +3,7 @@
 
 import type { Attempt } from "./attempt.js";
 import { type Body, type CallOptions, Calls, type ClientOptions } from "./calls.js";
+import { brand } from "./copies.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
 import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
 import {
@@ -81,6 +82,14 @@ export class Client {
     return leader && { value: leader.value, token: Number(leader.token) };
   }
 
+  /**
+   * Identifies the cluster that issues this client's fencing tokens. Send it to a guard with the
+   * token, because tokens of different issuers cannot be compared.
+   */
+  async issuer(options?: CallOptions): Promise<string> {
+    return (await named("issuer", this.#calls.read<{ issuer_id: string }>("/v1/status", {}, options))).issuer_id;
+  }
+
   /** A session for several locks, or for keys that end with it. */
   async session(options: SessionOptions & CallOptions = {}): Promise<Session> {
     return (await named("session", Session.create(this.#calls, options))).session;
@@ -146,16 +155,16 @@ export class Client {
 
   /**
    * Runs `work` once for each key, on whichever machine calls this first, and returns its result to
-   * every caller. If `work` throws, it counts as not done, and the next caller does it. But after
-   * a timeout, a cancellation or a broken connection, the outcome is unknown, and `onDeath` decides.
-   * Throw an `UnknownError` or a `RetryableError` to classify an error yourself.
+   * every caller. If `work` throws, the outcome is unknown, and `onUnknown` decides. The next
+   * caller simply runs it again only if nothing was done: it threw a `RetryableError`, made no
+   * connection, or got the status 429. So put only one effect into each `once`.
    *
    * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored
    * under the key, as `tenure once` does for a command, this throws a `FailedError`.
    */
-  once<T>(key: IdempotencyKey, options: OnceOptions, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
+  once<T>(key: IdempotencyKey, options: OnceOptions<T>, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   once<T>(key: IdempotencyKey, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
-  async once<T>(key: IdempotencyKey, ...rest: Rest<OnceOptions, Attempt, T>): Promise<Once<T>> {
+  async once<T>(key: IdempotencyKey, ...rest: Rest<OnceOptions<T>, Attempt, T>): Promise<Once<T>> {
     const [options, work] = split(rest);
     return once(this.#calls, key, options, required(work));
   }
@@ -251,6 +260,8 @@ export class Client {
     this.#calls.close();
   }
 }
+
+brand({ Client });
 
 type Work<A, T> = (argument: A) => T | Promise<T>;
 type Rest<O, A, T> = [options?: O | Work<A, T>, work?: Work<A, T>];

@@ -5,6 +5,8 @@
 // `UnknownError`: it was sent, but no response came. Then read the state before you repeat the
 // call, because that would be a new request.
 
+import { brand } from "./copies.js";
+
 /** The base class of all errors of this package. */
 export class TenureError extends Error {
   /** A stable code for programs. A refusal has the code of the server, such as `HELD`. */
@@ -50,8 +52,8 @@ export class UnknownError extends TenureError {
 }
 
 /**
- * Throw this in the work of `once` to state that nothing was done, even if the `cause` is a timeout.
- * The next caller runs the work again.
+ * Throw this in the work of `once` to state that nothing was done, whatever the `cause` is. The
+ * next caller runs the work again.
  */
 export class RetryableError extends TenureError {
   constructor(message: string, options?: ErrorOptions) {
@@ -143,12 +145,16 @@ export class FencedError extends RefusedError {}
 export class MismatchError extends RefusedError {}
 /** Another caller is doing the same work. */
 export class InFlightError extends RefusedError {}
-/** An earlier attempt died, and may have done the work. Someone has to check, and decide. */
+/** An earlier attempt may have done the work. Someone has to check, and decide. */
 export class NeedsReconcileError extends RefusedError {}
 /** The work is done, but its result was not stored, or is no longer stored. */
 export class NotRetainedError extends RefusedError {}
 /** The session has ended. */
 export class SessionExpiredError extends RefusedError {}
+
+brand({ TenureError, InvalidError, UnavailableError, UnknownError, RetryableError, LostError, FailedError });
+brand({ RefusedError, HeldError, NotFoundError, ConflictError, FencedError, MismatchError, InFlightError });
+brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError });
 
 const KINDS: Record<string, typeof RefusedError> = {
   HELD: HeldError,
@@ -166,6 +172,11 @@ const KINDS: Record<string, typeof RefusedError> = {
 /** @internal Creates the error for a refusal. */
 export function refused(problem: Problem): RefusedError {
   return new (KINDS[problem.code] ?? RefusedError)(problem);
+}
+
+/** @internal Whether a report that failed with this error must be sent again. */
+export function isTemporary(error: unknown): boolean {
+  return error instanceof TenureError && ["UNKNOWN", "UNAVAILABLE", "RATE_LIMITED", "QUOTA"].includes(error.code);
 }
 
 /** @internal */

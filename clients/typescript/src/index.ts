@@ -23,13 +23,14 @@ export {
 } from "./errors.js";
 export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
-export { effectKey, type IdempotentOptions, type Middleware, storeAfter } from "./middleware.js";
+export { effectKey, type IdempotentOptions, type Middleware, type SettledResponse, storeAfter } from "./middleware.js";
 export { Counter, Pool, Reservation, type ReserveOptions } from "./numbers.js";
 export type { Once, OnceOptions } from "./once.js";
 export type { IdempotencyKey } from "./once-keys.js";
 export { type EnqueueOptions, Job, JobError, type WorkerOptions, type WorkStats } from "./queue.js";
 export { Session, type SessionOptions } from "./session.js";
 export { Settings, type SettingsOptions } from "./settings.js";
+export type { Settlement, UnknownAttempt } from "./settle.js";
 export { stopSignal } from "./signals.js";
 export type { Change, Condition, Transaction, TransactionResult } from "./transaction.js";
 export type { TlsOptions } from "./transport.js";

@@ -13,7 +13,9 @@
 import { subscribe } from "node:diagnostics_channel";
 import { once } from "node:events";
 import type { IncomingMessage, OutgoingHttpHeader, ServerResponse } from "node:http";
+import { types } from "node:util";
 
+import { brand, shared } from "./copies.js";
 import { InvalidError } from "./errors.js";
 
 export const SAFE_METHODS = ["GET", "HEAD", "OPTIONS", "TRACE"];
@@ -21,6 +23,8 @@ export const KEY_HEADERS = ["idempotency-key", "x-idempotency-key"];
 
 export class BodyTooLargeError extends Error {}
 export class BodyIncompleteError extends Error {}
+
+brand({ BodyTooLargeError, BodyIncompleteError });
 
 const METHODS = ["writeHead", "flushHeaders", "write", "end", "destroy"] as const;
 type Methods = Record<(typeof METHODS)[number], (...args: any[]) => any>;
@@ -35,21 +39,23 @@ export interface Interceptor {
   overrides: Partial<Methods>;
 }
 
-const interceptors = new WeakMap<ServerResponse, Interceptor>();
+const interceptors = shared("interceptors", new WeakMap<ServerResponse, Interceptor>());
 /** For each announced request, a function that waits for the rest of its body. */
-const bodies = new WeakMap<IncomingMessage, () => Promise<Buffer>>();
+const bodies = shared("bodies", new WeakMap<IncomingMessage, () => Promise<Buffer>>());
 /** The combined requirements of all idempotency middleware in this process. */
-let demand: { maxBody: number; hasCustomKey: boolean } | undefined;
+const demand = shared("demand", { isSubscribed: false, maxBody: 0, hasCustomKey: false });
 
 /** Intercepts all future requests that may have a key. A custom key can be in any request. */
 export function interceptRequests(maxBody: number, hasCustomKey: boolean): void {
-  if (demand === undefined) subscribe("http.server.request.start", onRequest);
-  demand = { maxBody: Math.max(maxBody, demand?.maxBody ?? 0), hasCustomKey: hasCustomKey || !!demand?.hasCustomKey };
+  if (!demand.isSubscribed) subscribe("http.server.request.start", onRequest);
+  demand.isSubscribed = true;
+  demand.maxBody = Math.max(demand.maxBody, maxBody);
+  demand.hasCustomKey ||= hasCustomKey;
 }
 
 function onRequest(event: unknown): void {
   const { request, response } = event as { request: IncomingMessage; response: ServerResponse };
-  if (demand === undefined || SAFE_METHODS.includes(request.method ?? "")) return;
+  if (SAFE_METHODS.includes(request.method ?? "")) return;
   if (!demand.hasCustomKey && !KEY_HEADERS.some((name) => name in request.headers)) return;
   interceptorOf(response);
   if (declaredLength(request) > demand.maxBody) return;
@@ -169,7 +175,7 @@ function savedBody(request: any, message: any): Buffer {
   if (message.readableEnded && !message.readableDidRead) return Buffer.alloc(0);
   // `fastify.inject` keeps its payload. `rawBody` is a convention of platforms and plugins.
   const copies = [message._lightMyRequest?.payload, request.rawBody, message.rawBody];
-  const saved = copies.find((it) => typeof it === "string" || it instanceof Uint8Array);
+  const saved = copies.find((it) => typeof it === "string" || types.isUint8Array(it));
   if (saved !== undefined) return Buffer.from(saved);
   throw new InvalidError(
     "idempotent: a parser has consumed the body of this request, so it cannot be compared with a retry. Create " +

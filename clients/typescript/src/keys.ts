@@ -1,5 +1,7 @@
 // Keys and values, and what a change may require.
 
+import { types } from "node:util";
+
 import type { Body } from "./calls.js";
 import { InvalidError } from "./errors.js";
 import type { LockGuard } from "./lock.js";
@@ -13,7 +15,7 @@ export interface Entry {
   bytes: Uint8Array;
   /** The revision of its last change. */
   revision: number;
-  /** The number of changes since it was created; 1 for a new key. */
+  /** The number of changes. It restarts at 1 after a deletion, so compare `revision` instead. */
   version: number;
 }
 
@@ -56,7 +58,7 @@ export function entry(wire: WireRecord): Entry {
 /** Encodes a value as the API's field `name` for text, or `name_bytes` for bytes. */
 export function content(name: string, value: string | Uint8Array): Body {
   if (typeof value === "string") return { [name]: value };
-  if (!(value instanceof Uint8Array)) throw new InvalidError(`${name}: give text or bytes, such as JSON.stringify(it)`);
+  if (!types.isUint8Array(value)) throw new InvalidError(`${name}: give text or bytes, such as JSON.stringify(it)`);
   return { [`${name}_bytes`]: Buffer.from(value).toString("base64") };
 }
 

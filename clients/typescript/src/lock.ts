@@ -12,6 +12,7 @@
 import { randomInt } from "node:crypto";
 
 import type { Body, Calls } from "./calls.js";
+import { brand } from "./copies.js";
 import { type Wait, waitMillis } from "./duration.js";
 import { HeldError, LostError, NotFoundError, RefusedError } from "./errors.js";
 import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
@@ -156,6 +157,8 @@ export class LockGuard implements AsyncDisposable {
     this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
   }
 }
+
+brand({ LockGuard });
 
 export async function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
   const { shared, permits, priority, value, signal } = options;

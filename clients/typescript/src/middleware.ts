@@ -5,8 +5,8 @@
 // compares the bytes that the client sent and stores the bytes that the client received, wherever
 // it is among other middleware (`intercept.ts`, `record.ts`). `respond.ts` replays them.
 //
-// If the process dies during a request, or responds with 5xx, the request may have had an effect.
-// So it does not run again: retries get a 409 until someone has decided (`tenure once reconcile`).
+// After a crash, an error of the route or a 5xx, the request may have had an effect.
+// So it does not run again: retries get a 409 until the `settle` function or a person has decided.
 //
 // Responses of more than 256 KiB are not stored, and a retry gets an error that explains this.
 
@@ -16,7 +16,7 @@ import { basename } from "node:path";
 import { inspect, types } from "node:util";
 
 import { Attempt, begin } from "./attempt.js";
-import type { Calls } from "./calls.js";
+import type { Body, Calls } from "./calls.js";
 import {
   DEFAULTS,
   fieldIn,
@@ -30,6 +30,7 @@ import {
   scopeOf,
   serviceOfHost,
 } from "./content.js";
+import { shared } from "./copies.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import {
   InFlightError,
@@ -38,6 +39,7 @@ import {
   NeedsReconcileError,
   RefusedError,
   TenureError,
+  warn,
 } from "./errors.js";
 import {
   BodyIncompleteError,
@@ -47,8 +49,10 @@ import {
   KEY_HEADERS,
   SAFE_METHODS,
 } from "./intercept.js";
-import { record, warn } from "./record.js";
+import { isReplaceable, record, type Recorder } from "./record.js";
 import { type FixedResponse, replayOf, respond } from "./respond.js";
+import { watchExpress, watchFastify } from "./route-errors.js";
+import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 
 export interface IdempotentOptions<Request = any> {
   /**
@@ -96,13 +100,30 @@ export interface IdempotentOptions<Request = any> {
    */
   ttl?: Duration | undefined;
   /** With `retry`, a request runs again even if it may have had an effect. Default: `ask`. */
-  onDeath?: "ask" | "retry" | undefined;
+  onUnknown?: "ask" | "retry" | undefined;
+  /**
+   * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
+   * ledger. `request` is the retry. Requires `onUnknown: "ask"`.
+   */
+  settle?: ((attempt: UnknownAttempt, request: Request) => Settled | Promise<Settled>) | undefined;
+}
+
+type Settled = Settlement<SettledResponse>;
+
+/** The response that retries get after `settle` has found that the work was done. */
+export interface SettledResponse {
+  status: number;
+  headers?: Record<string, string | readonly string[]> | undefined;
+  /** Anything other than text or bytes is sent as JSON. */
+  body?: unknown;
 }
 
 /** For Express, Connect and `node:http`, and as `preHandler` for Fastify. */
 export type Middleware<Request = any> = (request: Request, response: any, next: (error?: any) => void) => void;
 
 const TTL_MS = 60_000;
+/** When a client should retry after `settle` could not decide. */
+const SETTLE_AGAIN_MS = 30_000;
 /** The default service, if the host name of the request is an IP address. */
 const PROGRAM = basename(process.argv[1] ?? "node");
 
@@ -120,10 +141,11 @@ interface RequestState {
   /** Set when the middleware has let the request through. */
   effectKey?: string;
   hasAttempt?: boolean;
+  recorder?: Recorder;
   commits: Promise<boolean>[];
 }
 
-const states = new WeakMap<IncomingMessage, RequestState>();
+const states = shared("requests", new WeakMap<IncomingMessage, RequestState>());
 
 /**
  * Unwraps a Fastify request or reply to its Node.js stream. A stream is returned unchanged, because
@@ -163,10 +185,10 @@ export function storeAfter(request: object, commit: PromiseLike<unknown>): void 
 export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Request>): Middleware<Request> {
   const isWebhook = options?.profile === "webhook";
   if (isWebhook) {
-    if ((options.onDeath ?? "retry") !== "retry") {
-      throw new InvalidError('onDeath: remove it, because with profile "webhook" the next delivery always runs');
+    if ((options.onUnknown ?? "retry") !== "retry") {
+      throw new InvalidError('onUnknown: remove it, because with profile "webhook" the next delivery always runs');
     }
-    options = { ...options, caller: options.caller ?? (() => "webhook"), onDeath: "retry" };
+    options = { ...options, caller: options.caller ?? (() => "webhook"), onUnknown: "retry" };
     options.ignoreKey ??= () => false;
   } else if (options?.profile !== undefined) {
     throw new InvalidError(`profile: ${inspect(options.profile)} is unknown: use "webhook", or leave it out`);
@@ -174,7 +196,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
   if (typeof options?.caller !== "function") {
     throw new InvalidError("caller: give a function that returns who sent a request, or customers share their keys");
   }
-  const { maxBody = DEFAULTS.max_body_bytes } = options;
+  const { maxBody = DEFAULTS.max_body_bytes, settle } = options;
   if (typeof maxBody !== "number" || !(maxBody >= 0)) {
     throw new InvalidError(`maxBody: ${inspect(maxBody)} is not a number of bytes, such as 64 * 1024 * 1024`);
   }
@@ -182,7 +204,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     retention_ms: retentionMillis(options.retention, "retention") ?? DEFAULTS.retention_ms,
     key_retention_ms: retentionMillis(options.keyRetention, "keyRetention") ?? DEFAULTS.key_retention_ms,
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
-    on_death: (options.onDeath ?? "ask").toUpperCase(),
+    on_unknown: unknownPolicy(options),
   };
   if (settings.retention_ms < 60_000) {
     throw new InvalidError(`retention: ${inspect(options.retention)} is too short: use at least a minute`);
@@ -215,36 +237,62 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const { scope, key, note } = name;
     const body = await readBody();
     const print = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
-    const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: print, note }, waitMs);
+    const hook = settle && { ask: (unknown: UnknownAttempt) => settle(unknown, request), encode: encodeResponse };
+    const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: print, note }, waitMs, hook);
     if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
     if (!message.socket || message.socket.destroyed || message.socket.readableEnded || response.writableEnded) {
       // The client has disconnected, or a timeout has responded, before the route could run.
-      await attempt.fail("nothing_ran");
+      await attempt.fail({ nothing_ran: true });
       throw new BodyIncompleteError();
     }
     Object.assign(state, { effectKey: attempt.effectKey, hasAttempt: true });
-    record(message, response, attempt, {
+    state.recorder = record(message, response, attempt, {
       earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
       hasForgeryToken: hasForgeryToken(message.headers, body),
       isWebhook,
       idleMs: settings.attempt_ttl_ms,
       commits: state.commits,
     });
+    if (reply === response) watchExpress(request, state.recorder.onError);
+    else watchFastify(reply, state.recorder.onError);
     return "run";
   }
 
   // This function is not `async`, because Fastify rejects an async hook that takes a callback.
   const middleware: Middleware<Request> = (request, reply, next) => {
     void admit(request, reply, next)
-      .catch((error: unknown) => problemOf(refusalOf(error, maxBody)))
+      .catch((error: unknown) => problemOf(refusalOf(error, maxBody, settle !== undefined)))
       .then((decision) => {
-        if (decision === "run") return next();
+        if (decision === "run") return void runRoute(request, next);
         // Drain the body, or it would block the next request on this connection.
         rawOf(request).resume();
         respond(reply, rawOf(reply), decision);
       });
   };
   return middleware;
+}
+
+/** With `node:http`, `next` is the route. Its error is reported before it can end the process. */
+async function runRoute(request: unknown, next: () => unknown): Promise<void> {
+  try {
+    await next();
+  } catch (error) {
+    await stateOf(request).recorder?.onUncaught(error);
+    throw error;
+  }
+}
+
+function encodeResponse({ status, headers = {}, body = "" }: SettledResponse): Body {
+  if (!Number.isInteger(status) || status < 200 || status > 599) {
+    throw new InvalidError("result: give a response with an HTTP status, such as { status: 201, body }");
+  }
+  const list = Object.entries(headers).flatMap(([name, all]) => [all].flat().map((it) => ({ name, value: `${it}` })));
+  const isRaw = typeof body === "string" || types.isUint8Array(body);
+  const hasType = list.some(({ name }) => name.toLowerCase() === "content-type");
+  if (!isRaw && !hasType) list.push({ name: "content-type", value: "application/json" });
+  const replaceable = isReplaceable(status, list.find(({ name }) => name.toLowerCase() === "location")?.value);
+  const bytes = Buffer.from(isRaw ? body : JSON.stringify(body));
+  return { status, replaceable, headers: list, body_bytes: bytes.toString("base64") };
 }
 
 /** Whether the middleware was added to the route of this request, rather than to many routes. */
@@ -340,7 +388,7 @@ function problemOf({ status, type, detail, retry, retryAfterMs }: RefusalDetails
   return { status, headers, body: Buffer.from(JSON.stringify(problem)) };
 }
 
-function refusalOf(error: unknown, maxBody: number): RefusalDetails {
+function refusalOf(error: unknown, maxBody: number, canSettle: boolean): RefusalDetails {
   if (error instanceof InFlightError) {
     const detail = "a request with this key is still running: retry later";
     return { status: 409, type: "in-flight", detail, retry: "same-key", retryAfterMs: error.retryAfterMs };
@@ -352,6 +400,11 @@ function refusalOf(error: unknown, maxBody: number): RefusalDetails {
     return { status: 422, type: "mismatch", detail, retry: "ask" };
   }
   if (error instanceof NeedsReconcileError) {
+    // The error's own message has the reason, which the caller must not see.
+    if (canSettle) {
+      const detail = "an earlier request with this key may have done its work: retry later, to have it checked again";
+      return { status: 409, type: "needs-reconcile", detail, retry: "same-key", retryAfterMs: SETTLE_AGAIN_MS };
+    }
     const detail = "an earlier request with this key may have done its work: someone has to check this, and decide";
     return { status: 409, type: "needs-reconcile", detail, retry: "ask" };
   }

@@ -1,6 +1,7 @@
 // Counters, and pools of identical units, such as seats.
 
 import type { Body, CallOptions, Calls } from "./calls.js";
+import { brand } from "./copies.js";
 import { type Duration, millisOr, type Wait, waitMillis } from "./duration.js";
 import { NotFoundError, RefusedError } from "./errors.js";
 import { alive } from "./signals.js";
@@ -160,6 +161,8 @@ export class Reservation {
     await this.#calls.change("/v1/reservations:extend", { ...this.#hold, hold_ms }, options);
   }
 }
+
+brand({ Counter, Pool, Reservation });
 
 /** Reserves, runs `work`, and confirms; if `work` throws, it cancels. */
 export async function reserved<T>(reservation: Reservation, work: (it: Reservation) => T | Promise<T>): Promise<T> {

@@ -4,17 +4,20 @@
 // can still happen twice: if the process dies before it can store the result, only that system
 // knows whether the work was done. So send it `attempt.effectKey`.
 
-import { Attempt, begin, type Replay } from "./attempt.js";
+import { types } from "node:util";
+
+import { Attempt, begin, type Failure, type Replay } from "./attempt.js";
 import type { Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
-import { FailedError, named, NotRetainedError, RetryableError, warn } from "./errors.js";
+import { FailedError, InvalidError, named, NotRetainedError, warn } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
-import { mayHaveHappened } from "./outcome.js";
+import { describeError, markEscaped, nextRun, showsNothingDone } from "./outcome.js";
 import { bodyOf, decode, encode } from "./results.js";
 import { PROCESS } from "./session.js";
+import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 import { alive } from "./signals.js";
 
-export interface OnceOptions {
+export interface OnceOptions<T = any> {
   /** How soon others notice that the process has died. Default: 15 s. */
   ttl?: Duration | undefined;
   /**
@@ -23,18 +26,22 @@ export interface OnceOptions {
    */
   wait?: Wait | undefined;
   /**
-   * What the next caller does if the outcome is unknown: this process died during the work, or the
-   * work ended with a timeout or a broken connection. `ask` throws a `NeedsReconcileError` until
-   * someone has decided, `retry` does the work again, perhaps for the second time, and `skip`
-   * considers it done. Default: `ask`.
+   * What the next caller does if the outcome is unknown, because the work threw or its process
+   * died. `ask` throws a `NeedsReconcileError` until someone has decided, `retry` does the work
+   * again, perhaps for the second time, and `skip` considers it done. Default: `ask`.
    */
-  onDeath?: "ask" | "retry" | "skip" | undefined;
+  onUnknown?: "ask" | "retry" | "skip" | undefined;
+  /**
+   * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
+   * ledger. Requires `onUnknown: "ask"`.
+   */
+  settle?: ((attempt: UnknownAttempt) => Settlement<T> | Promise<Settlement<T>>) | undefined;
   /**
    * How long the key is remembered: at least a minute, or `Infinity`. A later call can extend it,
    * but not shorten it. Default: 30 days.
    */
   retention?: Duration | number | undefined;
-  /** Ends the wait. If the work throws after this was aborted, `onDeath` decides. */
+  /** Ends the wait. */
   signal?: AbortSignal | undefined;
 }
 
@@ -42,7 +49,7 @@ export interface Once<T> {
   /** Whether this call did the work. */
   ran: boolean;
   /**
-   * With `onDeath: "skip"`: the outcome of the work is unknown, so it may not be done. The result
+   * With `onUnknown: "skip"`: the outcome of the work is unknown, so it may not be done. The result
    * is then `undefined`.
    */
   unconfirmed: boolean;
@@ -58,20 +65,24 @@ const TTL_MS = 15_000;
 export async function once<T>(
   calls: Calls,
   key: IdempotencyKey,
-  options: OnceOptions,
+  options: OnceOptions<T>,
   work: (attempt: Attempt) => T | Promise<T>,
 ): Promise<Once<T>> {
-  const { retention, signal } = options;
+  if (types.isGeneratorFunction(work as unknown)) {
+    throw new InvalidError("the function is a generator, so nothing of it would run: use an async function");
+  }
+  const { retention, settle, signal } = options;
   const settings = {
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
     retention_ms: retentionMillis(retention, "retention"),
-    on_death: (options.onDeath ?? "ask").toUpperCase(),
+    on_unknown: unknownPolicy(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
   };
   const name = { key: keyText(key) };
+  const hook = settle && { ask: settle, encode: (result: unknown) => encodeOrWarn(name.key, result).result };
   let attempt: Attempt | Replay;
   try {
-    attempt = await named("once", begin(calls, name, settings, waitMillis(options.wait), signal));
+    attempt = await named("once", begin(calls, name, settings, waitMillis(options.wait), hook, signal));
   } catch (error) {
     if (!(error instanceof NotRetainedError)) throw error;
     return withoutResult(name.key, error);
@@ -81,21 +92,30 @@ export async function once<T>(
     if (failed) throw new FailedError(name.key, result.status, bodyOf(result));
     return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T) };
   }
+  const run = nextRun();
   let result: T;
   try {
     result = await alive(() => work(attempt));
   } catch (error) {
-    const isCancelled = signal?.aborted && !(error instanceof RetryableError);
-    const isUnknown = isCancelled || attempt.isLost || mayHaveHappened(error);
-    await attempt.fail(isUnknown ? "unknown" : "retryable", () => !attempt.isLost).catch(() => {});
+    // An interrupted `fetch` throws the signal's reason, which may be the error of other work.
+    const isNotDone = error !== signal?.reason && showsNothingDone(error, run);
+    const how: Failure = isNotDone ? { retryable: true } : { unknown: true, reason: describeError(error) };
+    // Wait while the lease lasts, because the error may end the process, and the backlog with it.
+    await attempt.fail(how, () => !attempt.isLost).catch(() => {});
+    markEscaped(error);
     throw error;
   }
   // The work is done, so record its completion even if the result cannot be stored.
-  const stored = encode(result);
+  const stored = encodeOrWarn(name.key, result);
   if (stored.reason === undefined) result = decode(stored.result) as T;
-  else warn(`\`${name.key}\` is done, but later callers will not get its result: ${stored.reason}`);
-  await attempt.complete(stored.result);
+  await attempt.complete(stored.result, () => true);
   return { ran: true, unconfirmed: false, result };
+}
+
+function encodeOrWarn(key: string, result: unknown): ReturnType<typeof encode> {
+  const stored = encode(result);
+  if (stored.reason) warn(`\`${key}\` is done, but later callers will not get its result: ${stored.reason}`);
+  return stored;
 }
 
 /**

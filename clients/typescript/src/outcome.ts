@@ -1,80 +1,97 @@
-// Decides from an error whether the work that threw it may have had an effect.
+// What an error says about the work that threw it.
 //
-// After a timeout, a cancellation or a broken connection, the other side may have done the work.
-// Libraries share no class for these errors, and `instanceof` fails across Jest's sandbox. So they
-// are recognized by name and code, and by message for libraries that set neither.
+// An error leaves the outcome unknown, unless it shows that nothing was done: it is a
+// `RetryableError`, no connection was made, or the response had the status 429. Keep this list
+// short. A missing entry makes someone check an outcome, but a wrong one charges a card twice.
 //
 // A library that retries by itself reports only its last try, so an earlier timeout goes unnoticed.
 
-import { LostError, TenureError, UnknownError } from "./errors.js";
+import { inspect, types } from "node:util";
 
-/** What an error shows about the request behind it. */
-type Evidence = "unknown" | "not-sent" | "none";
+import { shared } from "./copies.js";
+import { RetryableError, TenureError } from "./errors.js";
 
-/** The fields in which errors keep their causes. Stripe uses `detail` and `exception`. */
-const CAUSES = "cause errors error suppressed reason detail exception original originalError".split(" ");
+const CONNECT_CALLS = ["connect", "getaddrinfo"];
+const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
+/** Ends the search in a cycle of causes. */
 const ERRORS_MAX = 1000;
+/** Servers keep 256 bytes of a reason. */
+const REASON_MAX = 300;
 
-const NOT_SENT_CODE = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
-const NOT_SENT_MESSAGES = [
-  /(^|reason: )connect E[A-Z]+\b|before secure TLS connection was established/, // Node.js
-  /^Timeout awaiting '(lookup|connect|secureConnect)'/, // got
-  /^timeout exceeded when trying to connect|^Connection terminated due to connection timeout/, // pg
-  /Timeout acquiring a connection|Timed out fetching a new connection/, // Knex, Prisma
-  /^14 UNAVAILABLE: (No connection established|Name resolution failed)/, // gRPC
-];
-const INTERRUPTED_NAME = /(Timeout|Abort|Cancel|Cancell?ed)(Error|Exception)$/;
-const UNKNOWN_CODES = [
-  /^(E(SOCKET)?TIMED?OUT|ECONNRESET|ECONNABORTED|EPIPE|ABORT_ERR|ERR_CANCELED|ERR_STREAM_PREMATURE_CLOSE)$/,
-  /^HPE_|^ERR_HTTP2_(STREAM_ERROR|STREAM_CANCEL|SESSION_ERROR)$/,
-  /^UND_ERR_(SOCKET|RES_CONTENT_LENGTH_MISMATCH)$/, // fetch
-  /^(PROTOCOL_CONNECTION_LOST|PROTOCOL_SEQUENCE_TIMEOUT|57014|57P01)$/, // MySQL, PostgreSQL
-];
-const UNKNOWN_MESSAGES = [
-  /\btimed out\b|^timeout$|\b(read|network|request|response) timeout\b/i,
-  /^Connection (terminated|is closed|closed)|socket hang up|^Socket closed unexpectedly/, // pg, Redis
-  /^stream has been aborted/, // axios
-  /^(1 CANCELLED|4 DEADLINE_EXCEEDED|14 UNAVAILABLE):|^13 INTERNAL: Received RST_STREAM/, // gRPC
-];
+/** The number of runs so far, and what that number was when each error left a `once`. */
+const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() });
 
-/** Whether an error, or any of its causes, leaves the outcome of the work unknown. */
-export function mayHaveHappened(error: unknown): boolean {
+/** Numbers a run of a route, or of the work of `once`. */
+export function nextRun(): number {
+  return ++runs.count;
+}
+
+/**
+ * Records that `once` is throwing this error of its work. It says nothing about the runs that have
+ * already begun, such as an outer `once` that has charged a card.
+ */
+export function markEscaped(error: unknown): void {
+  if (typeof error === "object" && error !== null) runs.escaped.set(error, runs.count);
+}
+
+/** Whether the error that ended a run shows that the run had no effect. */
+export function showsNothingDone(thrown: unknown, run: number, { markerOnly = false } = {}): boolean {
+  let visited = 0;
+  const shows = (error: any): boolean => {
+    if (typeof error !== "object" || error === null || ++visited > ERRORS_MAX) return false;
+    if ((runs.escaped.get(error) ?? 0) >= run) return false;
+    // A failed call to Tenure says nothing about what the work did before it.
+    if (error instanceof TenureError) return error instanceof RetryableError;
+    // The cause of an abort is why the request was interrupted, not how far it got.
+    if (error.name === "AbortError") return false;
+    // The request before the redirect may have done the work.
+    if (wasRedirected(error)) return false;
+
+    const suppressed = "suppressed" in error ? [error.error, error.suppressed] : [];
+    const causes = [error.cause ?? [], error.errors ?? [], suppressed].flat();
+    const status = statusOf(error);
+    if (status !== undefined && status !== 429) return false;
+    const isClear = status === 429 || CONNECT_CALLS.includes(error.syscall) || CONNECT_CODES.test(error.code);
+    if (isClear && markerOnly) return false;
+    // Some libraries keep the body of a 429 in `errors` or `cause`.
+    return isClear ? causes.filter(isError).every(shows) : causes.length > 0 && causes.every(shows);
+  };
   try {
-    return evidenceOf(error, new Set()) === "unknown";
+    return shows(thrown);
   } catch {
     // A getter has thrown, so some causes were not checked.
-    return true;
+    return false;
   }
 }
 
-function evidenceOf(error: any, seen: Set<object>): Evidence {
-  if (typeof error === "string") error = { message: error };
-  if (typeof error !== "object" || error === null || seen.has(error)) return "none";
-  if (seen.add(error).size > ERRORS_MAX) return "unknown";
-  if (error instanceof UnknownError || error instanceof LostError) return "unknown";
-  // These mean the same as `LostError`: the server has only noticed the loss first.
-  if (error instanceof TenureError && matches(error.code, /^(FENCED|SESSION_EXPIRED)$/)) return "unknown";
-  // This includes `RetryableError`, which hides its causes.
-  if (error instanceof TenureError) return "not-sent";
-
-  const { name, code, message, syscall } = error;
-  // Stripe's own retry has found the first try still running.
-  if (code === "idempotency_key_in_use") return "unknown";
-  if (error.statusCode === 409 && matches(error.rawType ?? error.type, /idempotency/i)) return "unknown";
-  const isConnecting = syscall === "connect" || syscall === "getaddrinfo";
-  if (isConnecting || matches(code, NOT_SENT_CODE) || matches(message, ...NOT_SENT_MESSAGES)) return "not-sent";
-  if (matches(name, INTERRUPTED_NAME) || matches(error.constructor?.name, INTERRUPTED_NAME)) return "unknown";
-
-  // Causes come first, because a wrapper may copy the code of a timeout while connecting.
-  const causes = CAUSES.flatMap((field) => error[field]).map((cause) => evidenceOf(cause, seen));
-  if (causes.includes("unknown")) return "unknown";
-  if (causes.includes("not-sent")) return "not-sent";
-  // `child_process` reports a timeout as the signal that has ended the program.
-  const wasKilled = error.killed === true || matches(error.signal, /^SIG/);
-  const isBroken = matches(code, ...UNKNOWN_CODES) || matches(message, ...UNKNOWN_MESSAGES);
-  return wasKilled || isBroken ? "unknown" : "none";
+/** Describes an error for the person who decides. Anything can be thrown, but this never throws. */
+export function describeError(error: unknown): string {
+  try {
+    let text = isError(error) ? `${error.name}: ${error.message}` : inspect(error, { depth: 0 });
+    // `fetch` says only "fetch failed", and leaves the rest to its cause.
+    const cause = isError(error) && isError(error.cause) ? error.cause.message : "";
+    if (!text.includes(cause)) text += `: ${cause}`;
+    // The conversion to bytes replaces lone surrogates, which servers refuse.
+    return Buffer.from(text.slice(0, REASON_MAX)).toString();
+  } catch {
+    return "an error that cannot be printed";
+  }
 }
 
-function matches(text: unknown, ...patterns: RegExp[]): boolean {
-  return typeof text === "string" && patterns.some((pattern) => pattern.test(text));
+/** Unlike `instanceof Error`, this also works across Jest's sandbox. */
+export function isError(value: unknown): value is Error {
+  const isDomException = Object.prototype.toString.call(value) === "[object DOMException]";
+  return value instanceof Error || types.isNativeError(value) || isDomException;
+}
+
+/** The HTTP status on an error of axios, got, ky, Stripe, the AWS SDK or a similar library. */
+function statusOf({ status, statusCode, response, $metadata }: any): number | undefined {
+  const candidates = [response?.status, response?.statusCode, status, statusCode, $metadata?.httpStatusCode];
+  return candidates.find((it) => typeof it === "number" && it >= 100);
+}
+
+/** Whether an error of ky, axios, got or superagent shows that a redirect was followed. */
+function wasRedirected({ request, response }: any): boolean {
+  const urls = request?.redirectUrls ?? response?.redirectUrls ?? response?.redirects;
+  return response?.redirected === true || (request?._redirectable ?? request)?._redirectCount > 0 || urls?.length > 0;
 }

@@ -15,11 +15,13 @@ import { inspect, types } from "node:util";
 
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
+import { brand } from "./copies.js";
 import { type Duration, millis, millisOr } from "./duration.js";
 import { FencedError, InvalidError, LostError, named, RefusedError, UnavailableError } from "./errors.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
+import { isError } from "./outcome.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 
 export interface EnqueueOptions extends CallOptions {
@@ -232,10 +234,12 @@ export class Job {
   }
 }
 
+brand({ JobError, Job });
+
 /** Adds a job and returns its id. */
 export async function enqueue(calls: Calls, queue: string, payload: unknown, options: EnqueueOptions): Promise<string> {
   const { delay, at, key, priority, group, tenant, maxAttempts, headers, signal } = options;
-  const isRaw = typeof payload === "string" || payload instanceof Uint8Array;
+  const isRaw = typeof payload === "string" || types.isUint8Array(payload);
   const text = isRaw ? payload : JSON.stringify(payload);
   if (text === undefined) throw new InvalidError("payload: give text, bytes, or a value for JSON");
   if (Number.isNaN(at?.getTime())) throw new InvalidError("at: this is not a valid date");
@@ -528,7 +532,7 @@ function failure(job: Job, error: unknown): Body {
 
 /** The reason of a failure. Anything can be thrown, but servers accept only valid text. */
 function reasonOf(error: unknown): string {
-  const words: unknown = error instanceof Error ? error.message : error;
+  const words: unknown = isError(error) ? error.message : error;
   const text = typeof words === "string" ? words : inspect(words);
   const origin = error instanceof JobError ? "" : originOf(error);
   // The conversion to bytes replaces lone surrogates.

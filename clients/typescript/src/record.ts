@@ -8,13 +8,15 @@
 
 import { createHash } from "node:crypto";
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 
-import { type Attempt, BODY_BYTES_MAX } from "./attempt.js";
+import { type Attempt, BODY_BYTES_MAX, type Failure } from "./attempt.js";
 import type { Body } from "./calls.js";
-import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./content.js";
-import { FencedError } from "./errors.js";
+import { leadsToLogin, NOT_STORED_HEADERS, verdictOf } from "./content.js";
+import { FencedError, warn } from "./errors.js";
 import { applyHeaders, interceptorOf } from "./intercept.js";
+import { describeError, nextRun } from "./outcome.js";
+import { failureOf } from "./route-errors.js";
 import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./timers.js";
 
 /**
@@ -50,11 +52,24 @@ export function hasBody(status: number): boolean {
   return status !== 204 && status !== 304;
 }
 
-export function warn(message: string): void {
-  process.emitWarning(message, "TenureWarning");
+/** After a 4xx or a redirect to a login page, a different request may reuse the key. */
+export function isReplaceable(status: number, location: unknown): boolean {
+  return (status >= 400 && status < 500) || leadsToLogin(status, String(location));
 }
 
-export function record(message: IncomingMessage, response: ServerResponse, attempt: Attempt, options: RecordOptions) {
+export interface Recorder {
+  /** Notes an error of the route, which the framework will turn into a response. */
+  onError(error: unknown): void;
+  /** Ends the attempt after an error for which no response will follow. */
+  onUncaught(error: unknown): Promise<void>;
+}
+
+export function record(
+  message: IncomingMessage,
+  response: ServerResponse,
+  attempt: Attempt,
+  options: RecordOptions,
+): Recorder {
   const socket = message.socket;
   const { destroy } = socket;
   const interceptor = interceptorOf(response);
@@ -63,6 +78,9 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   const parts: Buffer[] = [];
   let size = 0;
   let head: Head | undefined;
+  const run = nextRun();
+  /** Set if the route failed before its response was complete. It overrides the status. */
+  let thrown: Failure | undefined;
   /** Whether the route has written the whole response, which may be before it calls `end`. */
   let isComplete = false;
   /** The calls that wait until the response is stored. */
@@ -73,12 +91,13 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
 
   const send = (call: () => void) => void (delayed ? delayed.push(call) : call());
   const report = (name: string, value: boolean) => Object.defineProperty(response, name, { value, configurable: true });
-  const markUnknown = () => void attempt.fail("unknown").catch(() => {});
+  const giveUp = (reason: string) => attempt.fail(thrown ?? { unknown: true, reason }).catch(() => {});
+  const onIdle = () => giveUp(isComplete ? "the commit has not ended" : "no response after the client left");
   /**
    * Marks the outcome unknown after `idleMs`. A later response is still stored, unless an operator
    * has decided by then.
    */
-  const watchIdle = () => (idleTimer ??= setTimeout(markUnknown, options.idleMs).unref());
+  const watchIdle = () => (idleTimer ??= setTimeout(onIdle, options.idleMs).unref());
   const stopIntercepting = () => {
     interceptor.overrides = {};
     socket.off?.("close", onSocketClose);
@@ -111,18 +130,22 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
    */
   const store = async ({ status, headers, outcome, length }: Head): Promise<boolean> => {
     let verdict = verdictOf(status, outcome, options.hasForgeryToken, options.isWebhook);
+    let reason = `status ${status}`;
+    if (outcome === "final" || outcome === "retryable") thrown = undefined;
     // Free the key: this 400 comes from a later body parser, because the body was lost with the
     // connection.
     if (verdict === "store" && isRequestLost && status === 400) verdict = "release";
     // A status that changes after it was written means that a commit failed too late.
-    if (response.statusCode !== status || (length !== Infinity && size < length)) verdict = "unknown";
+    if (response.statusCode !== status) [verdict, reason] = ["unknown", `${reason}, then ${response.statusCode}`];
+    if (length !== Infinity && size < length) [verdict, reason] = ["unknown", `${reason}, with an incomplete body`];
     // Yield once, because the route may call `storeAfter` right after it has responded.
     await undefined;
     if (options.commits.length > 0) {
       // Send the response now, because a commit may be waiting for it to be sent.
       release(true);
       watchIdle();
-      if ((await Promise.all(options.commits)).includes(false) && verdict === "store") verdict = "unknown";
+      const hasFailed = (await Promise.all(options.commits)).includes(false);
+      if (hasFailed && verdict === "store") [verdict, reason] = ["unknown", `${reason}, but the commit failed`];
     }
     clearTimeout(idleTimer);
     const body = Buffer.concat(parts).toString("base64");
@@ -130,12 +153,11 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
       size <= BODY_BYTES_MAX
         ? { headers: storedHeaders(headers, options.earlierHeaders), body_bytes: body }
         : { not_retained: { size, sha256: hash.digest("base64") } };
-    return settle(attempt, verdict, outcome, {
-      status,
-      // After a 4xx or a redirect to a login page, a different request may reuse the key.
-      replaceable: (status >= 400 && status < 500) || leadsToLogin(status, String(headers.location)),
-      ...content,
-    });
+    let failure = thrown;
+    if (verdict === "unknown") failure ??= { unknown: true, reason };
+    // A route that sets `Idempotency-Outcome: retryable` may have done a part of the work.
+    if (verdict === "release") failure ??= outcome === "retryable" ? { retryable: true } : { nothing_ran: true };
+    return endAttempt(attempt, failure, { status, replaceable: isReplaceable(status, headers.location), ...content });
   };
 
   const complete = () => {
@@ -169,7 +191,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   const abort = (error?: Error) => {
     if (!isComplete) {
       clearTimeout(idleTimer);
-      markUnknown();
+      void giveUp(error ? describeError(error) : "the response was cut off");
     }
     stopIntercepting();
     original.destroy(error);
@@ -201,7 +223,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   socket.prependListener?.("close", onSocketClose);
   response.once("finish", () => {
     // Code that calls the prototype's methods directly can end a response without our wrappers.
-    if (!isComplete) markUnknown();
+    if (!isComplete) void giveUp("the response bypassed the middleware");
     stopIntercepting();
   });
 
@@ -266,11 +288,20 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
       return response;
     },
   };
+
+  const onError = (error: unknown) => {
+    if (!isComplete) thrown ??= failureOf(error, run);
+  };
+  const onUncaught = async (error: unknown) => {
+    onError(error);
+    if (!isComplete) await giveUp(describeError(error));
+  };
+  return { onError, onUncaught };
 }
 
 /** Copies the chunk among the arguments of `write` or `end`, because routes reuse their buffers. */
 function bytesOf([chunk, encoding]: unknown[]): Buffer | undefined {
-  if (chunk instanceof Uint8Array) return Buffer.from(chunk);
+  if (types.isUint8Array(chunk)) return Buffer.from(chunk);
   if (typeof chunk !== "string") return undefined;
   return Buffer.from(chunk, typeof encoding === "string" ? (encoding as BufferEncoding) : "utf8");
 }
@@ -283,12 +314,9 @@ export function discard(args: unknown[]): true {
 }
 
 /** Completes or fails the attempt. Returns false if another attempt has replaced it. */
-async function settle(attempt: Attempt, verdict: Verdict, outcome: unknown, result: Body): Promise<boolean> {
+async function endAttempt(attempt: Attempt, failure: Failure | undefined, result: Body) {
   try {
-    if (verdict === "store") await attempt.complete(result);
-    else if (verdict === "unknown") await attempt.fail("unknown");
-    // A route that sets `Idempotency-Outcome: retryable` may have done a part of the work.
-    else await attempt.fail(outcome === "retryable" ? "retryable" : "nothing_ran");
+    await (failure ? attempt.fail(failure) : attempt.complete(result));
   } catch (error) {
     if (error instanceof FencedError) return false;
     warn(`a response was not stored: ${inspect(error)}`);

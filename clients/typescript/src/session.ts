@@ -14,6 +14,7 @@ import { hostname } from "node:os";
 
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
+import { brand } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { RefusedError, SessionExpiredError, UnavailableError } from "./errors.js";
 import { Lease } from "./lease.js";
@@ -184,3 +185,5 @@ export class Session implements AsyncDisposable {
     if (owned.length < OWNED_MAX) holders.forEach((check) => check(owned));
   }
 }
+
+brand({ Session });

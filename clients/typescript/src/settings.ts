@@ -7,11 +7,12 @@
 //
 // The file is replaced atomically, and has a checksum. All clients of Tenure use the same format.
 
-import { createHash } from "node:crypto";
+import { createHash, randomUUID } from "node:crypto";
 import { open, readFile, realpath, rename, stat } from "node:fs/promises";
 import { inspect } from "node:util";
 
 import type { Body, Calls } from "./calls.js";
+import { brand } from "./copies.js";
 import { NotFoundError, RefusedError, UnavailableError, warn } from "./errors.js";
 import { idle } from "./signals.js";
 
@@ -208,12 +209,15 @@ export class Settings<T> implements Disposable {
   }
 }
 
-/** Replaces the file, or the target of a link. It keeps its mode and, if that is allowed, its owner. */
+brand({ Settings });
+
+/** Replaces the file, or the target of a link. It keeps its mode and, if allowed, its owner. */
 async function write(path: string, name: string, { version, revision, content }: Version): Promise<void> {
   const text = [MAGIC, version, revision, name, content].join("\n");
   const file = await realpath(path).catch(() => path);
   const before = await stat(file).catch(() => undefined);
-  const beside = `${file}.${process.pid}.part`;
+  // The pid would not be unique: each bundle of an application may follow the same settings.
+  const beside = `${file}.${randomUUID()}.part`;
   // Create the file as private, because settings may contain secrets.
   const handle = await open(beside, "w", 0o600);
   try {

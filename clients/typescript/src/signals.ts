@@ -3,6 +3,7 @@
 import { setMaxListeners } from "node:events";
 import { types } from "node:util";
 
+import { shared } from "./copies.js";
 import { InvalidError } from "./errors.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 
@@ -72,11 +73,11 @@ export function link(controller: AbortController, ...signals: (AbortSignal | und
   return () => forget.forEach((it) => it());
 }
 
-let isEnding = false;
+const stopping = shared("stopping", { hasBegun: false });
 
 /** @internal Whether `stopSignal` has received a signal. */
 export function isStopping(): boolean {
-  return isEnding;
+  return stopping.hasBegun;
 }
 
 /** The signals that ask a process to stop. */
@@ -91,7 +92,7 @@ export function stopSignal(...names: EndSignal[]): AbortSignal {
   const wanted = names.length > 0 ? names : (["SIGTERM", "SIGINT"] as const satisfies EndSignal[]);
   const end = (name: string) => {
     for (const other of wanted) process.removeListener(other, end);
-    isEnding = true;
+    stopping.hasBegun = true;
     stop.abort(new DOMException(`the process got ${name}`, "AbortError"));
   };
   for (const name of wanted) process.on(name, end);

@@ -15,6 +15,7 @@ import { join } from "node:path";
 
 import { addressesOf, Calls, TEST_ENDPOINTS } from "./calls.js";
 import { Client } from "./client.js";
+import { shared } from "./copies.js";
 import { InvalidError, TenureError } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
 import { requireRealTicks } from "./timers.js";
@@ -31,7 +32,7 @@ export interface TestServer extends AsyncDisposable {
   allow(endpoints: string | readonly string[]): void;
   /**
    * Ends the running attempt of `once` or of a request, as if its process had died. The next caller
-   * is handled according to `onDeath`.
+   * is handled according to `onUnknown`.
    *
    * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A
    * second attempt is used to fence it, so the next one has the number 3.
@@ -54,7 +55,7 @@ export type TestContext = { after: Hook } | { onTestFinished: Hook };
  * The variables that stay set during a test, because they do not affect where a client connects.
  */
 const KEPT = ["TENURE_BINARY", "TENURE_SERVICE"];
-let isRunning = false;
+const testServer = shared("testServer", { isRunning: false });
 
 /**
  * Starts an empty server, which all clients use until the test ends. Without the context of a test,
@@ -62,13 +63,13 @@ let isRunning = false;
  */
 export async function tenureServer(context?: TestContext): Promise<TestServer> {
   requireRealTicks();
-  if (isRunning) {
+  if (testServer.isRunning) {
     const hint = "pass the context of the test or call stop(), and do not run such tests concurrently";
     throw new InvalidError(`the server of another test is still running: ${hint}`);
   }
-  isRunning = true;
+  testServer.isRunning = true;
   const { endpoint, kill } = await launch().catch((error: unknown) => {
-    isRunning = false;
+    testServer.isRunning = false;
     throw error;
   });
   const restore = [replaceEnvironment(endpoint), Calls.redirect(endpoint)];
@@ -77,7 +78,7 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
   const stop = () => {
     if (stopped) return stopped;
     for (const undo of restore) undo();
-    isRunning = false;
+    testServer.isRunning = false;
     return (stopped = kill());
   };
   if (context && "after" in context) context.after(stop);
@@ -100,10 +101,10 @@ async function expireAttempt(client: Client, text: string): Promise<void> {
   const { records } = await client.read<Listed>("idempotency", { all_scopes: true, state: "running", limit: 1000 });
   const record = records.find(({ key }) => sorted(key) === sorted(text));
   if (!record) throw new InvalidError(`no attempt of \`${text}\` is running: call this during its work`);
-  const { scope, key, attempt, on_death, retention_ms, fingerprint, note } = record;
+  const { scope, key, attempt, on_unknown, retention_ms, fingerprint, note } = record;
   const then = [
     { idempotency_fail: { scope, key, attempt, retryable: true } },
-    { idempotency_begin: { scope, key, on_death, retention_ms, fingerprint, note } },
+    { idempotency_begin: { scope, key, on_unknown, retention_ms, fingerprint, note } },
   ];
   type Replaced = { replies: [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
   const { granted } = (await client.change<Replaced>("txn:run", { then })).replies[1].idempotency_begin;

@@ -48,7 +48,7 @@ class SocketTimer implements Timer {
   }
 }
 
-/** The fakes of Sinon, and so of Jest and Vitest, have a `clock`. Those of `node:test` are bound. */
+/** The fakes of Sinon, Jest and Vitest have a `clock`. Those of `node:test` are bound. */
 const isFake = (timer: Function) => "clock" in timer || timer.name.startsWith("bound ");
 
 const { setTimeout: start, clearTimeout: clear, setImmediate: immediate } = timers;

@@ -9,6 +9,7 @@ import { Job } from "./queue.js";
 /**
  * One condition, with the names of the HTTP API: `{ key: { key: "a", value: "1" } }` compares the
  * value of a key, and `{ key: { key: "a", version: 0 } }` requires that it does not exist.
+ * `{ key: { key: "a", mod_revision: entry.revision } }` requires that it has not changed.
  */
 export type Condition = {
   [

@@ -7,7 +7,7 @@
 // server responds to each call separately. A caller that gives up does not affect the others, and
 // its call is not sent later.
 //
-// Connections never keep the process alive. The timer of a call does.
+// Connections never keep the process alive. The timer of a call does, except in the background.
 
 import { readFileSync } from "node:fs";
 import net from "node:net";
@@ -69,6 +69,8 @@ export interface Exchange {
   signal?: AbortSignal | undefined;
   /** Whether the call may be part of a batch. */
   mayBatch?: boolean;
+  /** Whether the process may exit during the call. */
+  isBackground?: boolean | undefined;
   /** Extra header lines for the request. */
   headers?: string;
   /** Gets the body of a response with status 200 as it arrives. Then the response has no `json`. */
@@ -97,6 +99,7 @@ class Call {
   ) {
     const { timeoutMs, signal } = exchange;
     if (timeoutMs !== Infinity) this.#timer = setTimeout(() => this.fail("no response in time"), timeoutMs);
+    if (exchange.isBackground) this.#timer?.unref();
     if (signal) this.#forget = onAbort(signal, () => this.fail("it was aborted"));
   }
 
@@ -128,8 +131,10 @@ interface Request {
   socket: net.Socket | undefined;
 }
 
-/** Sends a request on a connection. */
-type Connection = (request: Request) => void;
+interface Connection {
+  send(request: Request): void;
+  drop(reason: string): void;
+}
 
 /** The connections of one lane: renewals, waits, or all other calls. */
 interface Pool {
@@ -169,7 +174,11 @@ export class Server {
   exchange(exchange: Exchange): Promise<ApiResponse> {
     return new Promise((resolve, reject) => {
       exchange.signal?.throwIfAborted();
-      const call = new Call(exchange, resolve, reject);
+      const call = new Call(exchange, resolve, (error) => {
+        // A caller's own timeout also counts as silence, but waits and renewals are often aborted.
+        if (call.isSent && (error instanceof NoResponseError || exchange.lane === "calls")) this.dropIdle();
+        reject(error);
+      });
       const size = exchange.body?.length ?? Infinity;
       if (!exchange.mayBatch || !this.#acceptsBatches || size > CALL_CHARACTERS_MAX) {
         return this.#start(exchange.lane, [call]);
@@ -181,6 +190,16 @@ export class Server {
       const { sockets, idle } = this.#pools.calls;
       if (this.#batch.length === EARLY_CALLS && sockets.size - idle.length < 2) this.#flush();
     });
+  }
+
+  /**
+   * Closes the idle connections after a try without a response. If the address has moved, they are
+   * all dead, and each would use up another try.
+   */
+  dropIdle(): void {
+    for (const { idle } of Object.values(this.#pools)) {
+      for (const connection of idle.splice(0)) connection.drop("it may be dead");
+    }
   }
 
   /** Ends all calls and connections. */
@@ -213,8 +232,8 @@ export class Server {
       if (request === undefined) return;
       if (request.calls.every(({ isOver }) => isOver)) continue;
       try {
-        const send = pool.idle.pop();
-        if (send) send(request);
+        const connection = pool.idle.pop();
+        if (connection) connection.send(request);
         else this.#connect(pool, request);
       } catch (error) {
         for (const call of request.calls) call.fail((error as Error).message);
@@ -235,7 +254,7 @@ export class Server {
     let reader: ResponseReader | undefined;
     let parts: Buffer[] = [];
 
-    const send: Connection = (next) => {
+    const send = (next: Request) => {
       request = next;
       next.socket = socket;
       next.calls = next.calls.filter(({ isOver }) => !isOver);
@@ -255,7 +274,7 @@ export class Server {
       request = reader = done.socket = undefined;
       parts = [];
       // A server may refuse a long request while the rest is still being sent.
-      if (isReusable && socket.writableLength === 0) pool.idle.push(send);
+      if (isReusable && socket.writableLength === 0) pool.idle.push({ send, drop });
       else socket.destroy();
       this.#respond(done.calls, { status, json: parse(body) });
       this.#dispatch(pool);
@@ -264,7 +283,7 @@ export class Server {
       if (!pool.sockets.delete(socket)) return;
       clearTimeout(connecting);
       socket.destroy();
-      pool.idle = pool.idle.filter((other) => other !== send);
+      pool.idle = pool.idle.filter((other) => other.send !== send);
       for (const call of request?.calls ?? []) call.fail(reason);
       this.#dispatch(pool);
     };

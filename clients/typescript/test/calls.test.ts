@@ -74,6 +74,19 @@ describe("calls", { concurrency: true }, () => {
     assert.deepEqual([await client.delete("dir/text"), await client.delete("dir/text")], [true, false]);
   });
 
+  test("a revision detects that a key was deleted and created again", async () => {
+    const key = "replaced";
+    const ifRevision = await client.put(key, "old");
+    await client.delete(key);
+    const current = await client.put(key, "new");
+    await assert.rejects(client.put(key, "edited", { ifRevision }), ConflictError);
+    await assert.rejects(client.delete(key, { ifRevision }), ConflictError);
+    for (const mod_revision of [ifRevision, current]) {
+      const { succeeded } = await client.transaction({ if: [{ key: { key, mod_revision } }] });
+      assert.equal(succeeded, mod_revision === current);
+    }
+  });
+
   test("a key ends with its session", async () => {
     const session = await client.session();
     await client.put("alive", "yes", { session });

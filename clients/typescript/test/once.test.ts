@@ -8,7 +8,8 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { inspect } from "node:util";
 
-import { Client, FailedError, InvalidError, NotRetainedError } from "tenure-client";
+import { Client, FailedError, InvalidError, NeedsReconcileError, NotRetainedError } from "tenure-client";
+import type { UnknownAttempt } from "tenure-client";
 
 import { nowhere, serve } from "./server.js";
 
@@ -38,9 +39,9 @@ test("a result that was not stored fails only callers that read it", async () =>
   const values = [...nested, circle, 5n, new Map([[1, 2]]), new (class Charge {})(), "x".repeat(300_000)];
   for (const [lost, value] of values.entries()) {
     const warned = once(process, "warning");
-    assert.equal((await client.once({ lost }, { onDeath: "retry" }, () => value)).result, value);
+    assert.equal((await client.once({ lost }, { onUnknown: "retry" }, () => value)).result, value);
     assert.match((await warned)[0].message, /later callers will not get its result/);
-    const later = await client.once({ lost }, { onDeath: "retry" }, twice);
+    const later = await client.once({ lost }, { onUnknown: "retry" }, twice);
     assert.equal(inspect(later), "{ ran: false, unconfirmed: false }");
     assert.equal(JSON.parse(JSON.stringify(later)).ran, false);
     assert.throws(() => later.result, NotRetainedError);
@@ -101,4 +102,44 @@ test("a key made by mistake is refused wherever it is used", async () => {
       await assert.rejects(call, InvalidError, inspect(key));
     }
   }
+});
+
+const timeOut = (key: string) => assert.rejects(client.once(key, () => Promise.reject(new Error("late"))), /late/);
+
+test("settle gets the facts, and its result is stored", async () => {
+  await timeOut("found");
+  const { record } = await client.read<any>("idempotency:get", { key: "found" });
+  const settle = (result: UnknownAttempt) => ({ outcome: "done", result }) as const;
+  const { ran, result } = await client.once("found", { settle }, twice);
+  const { ageMs, ...facts } = result as UnknownAttempt;
+  assert(!ran && ageMs >= 0);
+  assert.deepEqual(facts, { key: "found", effectKey: record.effect_key, number: 1, reason: "Error: late" });
+  assert.deepEqual((await client.once("found", twice)).result, result);
+});
+
+test("only an explicit not-done from settle runs the work again", async () => {
+  await timeOut("unclear");
+  const undecided: any[] = [() => ({ outcome: "undecided" }), () => {}, () => false, () => Promise.reject("down")];
+  for (const settle of undecided) await assert.rejects(client.once("unclear", { settle }, twice), NeedsReconcileError);
+  assert((await client.once("unclear", { settle: async () => ({ outcome: "not-done" }) }, () => {})).ran);
+});
+
+test("a slow settle cannot release a later attempt", async (t) => {
+  await timeOut("overtaken");
+  const settle = t.mock.fn(async () => {
+    await client.change("idempotency:reconcile", { key: "overtaken", release: true });
+    await timeOut("overtaken");
+    return { outcome: "not-done" } as const;
+  });
+  await assert.rejects(client.once("overtaken", { settle }, twice), NeedsReconcileError);
+  assert.equal(settle.mock.callCount(), 1);
+});
+
+test("options that would be ignored are refused", async () => {
+  const settle = twice;
+  for (const options of [{ onDeath: "skip" }, { settle, onUnknown: "retry" }, { settle: "/ledger" }] as any[]) {
+    await assert.rejects(client.once("ignored", options, twice), InvalidError);
+    assert.throws(() => client.idempotent({ caller: () => "ann", ...options }), InvalidError);
+  }
+  assert.throws(() => client.idempotent({ profile: "webhook", settle }), InvalidError);
 });

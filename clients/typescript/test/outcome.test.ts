@@ -19,7 +19,7 @@ import {
   UnknownError,
 } from "tenure-client";
 
-import { LONG } from "./patience.js";
+import { LONG, LONG_MS, skip } from "./patience.js";
 import { nowhere, serve } from "./server.js";
 
 const { client } = await serve();
@@ -62,32 +62,66 @@ test("a request that was sent and not answered has an unknown outcome", async (t
   assert(await isUnknown(() => promisify(execFile)("sleep", ["600"], { timeout: 1 })));
 });
 
-test("all causes count, except those below a RetryableError", async () => {
+const refusal = () => failure("connect ECONNREFUSED", { code: "ECONNREFUSED" });
+
+test("an error leaves the outcome unknown, unless it shows that nothing was done", async () => {
   const timeout = failure("timeout of 5ms exceeded", { code: "ECONNABORTED" });
   const connect = failure("", { code: "ETIMEDOUT", syscall: "connect" });
   const retryable = new RetryableError("only a read", { cause: timeout });
-  const circle = failure("declined");
+  const circle = refusal();
   circle.cause = circle;
-  const unknown = [
-    ...[timeout, new LostError("it", "frozen"), new UnknownError("it", "502", { cause: connect })],
-    ...["FENCED", "SESSION_EXPIRED"].map((code) => new TenureError(code, "refused")),
-    failure("Stripe", { code: "idempotency_key_in_use" }),
-    failure("Stripe", { rawType: "idempotency_error", statusCode: 409 }),
+  const unknown: unknown[] = [
+    ...[timeout, circle, undefined, "ECONNREFUSED", new TypeError("no receipt"), new AggregateError([])],
+    ...[402, 409, 503, 504].map((status) => failure("", { status })),
+    ...[new LostError("it", "frozen"), new UnavailableError("put", "connect ECONNREFUSED")],
+    ...[new UnknownError("it", "502", { cause: retryable }), new TenureError("QUOTA", "", { cause: connect })],
     new AggregateError([retryable, connect, timeout]),
-    failure("Stripe", { detail: failure("", { exception: { code: "ECONNRESET" } }) }),
-    ...["stream has been aborted", "Query read timeout", "4 DEADLINE_EXCEEDED: late"].map((it) => failure(it)),
+    failure("", { error: connect, suppressed: timeout }),
+    failure("", { code: "ECONNREFUSED", cause: timeout }),
+    ...[timeout, new UnknownError("it", "late")].map((cause) => failure("", { status: 429, cause })),
+    failure("", { response: { status: 429, redirected: true } }),
+    failure("", { status: 429, request: { _redirectable: { _redirectCount: 1 } } }),
+    ...[{ _redirectCount: 1 }, { redirectUrls: ["/paid"] }].map((request) => failure("", { request, cause: connect })),
+    failure("", { status: 504, cause: connect }),
+    failure("", { name: "AbortError", cause: connect }),
   ];
   const notDone = [
-    ...[retryable, circle, undefined, new UnavailableError("put", "timed out"), failure("timeout must be a number")],
-    failure("409", { statusCode: 409, code: "SESSION_EXPIRED" }),
-    failure("Stripe", { rawType: "idempotency_error", statusCode: 400 }),
-    failure("", { code: "ETIMEDOUT", errors: [connect] }),
-    failure("Timeout awaiting 'connect' for 5ms", { name: "TimeoutError" }),
+    ...[retryable, refusal(), failure("", { code: "ENOTFOUND" })],
+    failure("", { code: "ETIMEDOUT", errors: [connect, connect] }),
+    failure("", { statusCode: 429, errors: [{ message: "slow down" }] }),
+    failure("", { response: { status: 429 } }),
   ];
   for (const cause of [...unknown, ...notDone]) {
-    const work = () => Promise.reject(new Error("the charge failed", { cause }));
-    assert.equal(await isUnknown(work), unknown.includes(cause as Error), inspect(cause));
+    for (const error of [cause, new Error("the charge failed", { cause })]) {
+      assert.equal(await isUnknown(() => Promise.reject(error)), unknown.includes(cause), inspect(error));
+    }
   }
   const stop = new AbortController();
-  assert(!(await isUnknown(() => (stop.abort(), Promise.reject(retryable)), stop.signal)));
+  assert(await isUnknown(() => (stop.abort(connect), Promise.reject(connect)), stop.signal));
+});
+
+test("the error of a nested once says nothing about the outer work", async () => {
+  for (const error of [new RetryableError("no mail"), refusal()]) {
+    const inner = () => client.once("inner", () => Promise.reject(error));
+    assert(await isUnknown(inner));
+    assert(!(await isUnknown(() => inner().catch((cause) => Promise.reject(new RetryableError("no", { cause }))))));
+  }
+});
+
+test("work that did nothing is released even after its lease was lost", async () => {
+  assert(!(await isUnknown(() => (skip(LONG_MS), Promise.reject(new RetryableError("declined"))))));
+});
+
+test("the record keeps the reason, whatever was thrown", async () => {
+  for (const [error, reason] of [
+    [new TypeError("fetch failed", { cause: failure("closed") }), /^TypeError: fetch failed: closed$/],
+    [new DOMException("too late", "TimeoutError"), /^TimeoutError: too late$/],
+    [failure(`\ud800${"x".repeat(5e6)}`), /^Error: \ufffdxxx/],
+    [failure("", { message: Object.create(null) }), /cannot be printed/],
+    [undefined, /undefined/],
+  ] as const) {
+    const key = keys++;
+    await assert.rejects(client.once(key, { ttl: LONG }, () => Promise.reject(error)));
+    assert.match(await client.once(key, () => {}).catch((next) => next.facts.reason), reason);
+  }
 });

@@ -6,7 +6,16 @@ import { describe, mock, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { format } from "node:util";
 
-import { Client, InFlightError, type Job, JobError, LostError, NeedsReconcileError, UnknownError } from "tenure-client";
+import {
+  Client,
+  InFlightError,
+  type Job,
+  JobError,
+  LostError,
+  NeedsReconcileError,
+  RetryableError,
+  UnknownError,
+} from "tenure-client";
 
 import { LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
 import { block, serve, soon, until, TestProxy } from "./server.js";
@@ -279,9 +288,9 @@ describe("once", { concurrency: true }, () => {
     }
   });
 
-  test("after a failure, the next caller tries again", async () => {
+  test("if nothing was done, the next caller tries again", async () => {
     await assert.rejects(
-      client.once("try=1", () => Promise.reject(new Error("no route"))),
+      client.once("try=1", () => Promise.reject(new RetryableError("no route"))),
       /no route/,
     );
     assert.equal((await client.once("try=1", ({ number }) => number)).result, 2);
@@ -303,16 +312,16 @@ describe("once", { concurrency: true }, () => {
   });
 
   test("after a death, the next caller is refused, skips the work or repeats it", async () => {
-    for (const [onDeath, outcome] of [
+    for (const [onUnknown, outcome] of [
       ["ask", undefined],
       ["skip", false],
       ["retry", true],
     ] as const) {
-      const key = `death=${onDeath}`;
-      const { granted } = await client.change<any>("idempotency:begin", { key, on_death: onDeath.toUpperCase() });
+      const key = `death=${onUnknown}`;
+      const { granted } = await client.change<any>("idempotency:begin", { key, on_unknown: onUnknown.toUpperCase() });
       // Reporting an unknown outcome has the same effect as the death of the process.
       await client.change("idempotency:fail", { key, attempt: granted.attempt, unknown: true });
-      const next = client.once(key, { onDeath }, () => "done");
+      const next = client.once(key, { onUnknown }, () => "done");
       if (outcome === undefined) await assert.rejects(next, NeedsReconcileError);
       else assert.deepEqual(await next, { ran: outcome, unconfirmed: !outcome, result: outcome ? "done" : undefined });
     }

@@ -45,6 +45,8 @@ const lines = (file: string): string[] => {
   }
 };
 
+const charges = (item: string) => lines("charges.log").filter((line) => line.includes(item));
+
 const versions = "/usr/lib/postgresql";
 
 let postgres: Promise<(sql: string) => Promise<unknown>> | undefined;
@@ -116,7 +118,7 @@ describe("recipes", { concurrency: true }, () => {
     await stopped.says("got SIGTERM");
   });
 
-  test("charge once: after a kill in the middle, someone has to decide", async () => {
+  test("charge once: after a kill in the middle, the provider is asked", async () => {
     const port = `${await reservePort()}`;
     const shop = start("charge-once", "dies", "", { PORT: port });
     // Let the first charge finish.
@@ -130,20 +132,16 @@ describe("recipes", { concurrency: true }, () => {
       return { status: response?.status, body: (await response?.text()) ?? "" };
     };
     await until("the first charge", async () => (await buy("order-1", "4242")).status === 201);
-    assert.deepEqual(await buy("order-1", "4242"), { status: 201, body: '{"charged":"4242"}' });
+    assert.deepEqual(await buy("order-1", "4242"), { status: 201, body: '{"receipt":"receipt for card 4242"}' });
     const cut = buy("order-2", "1881");
-    await until("the second charge", () => lines("charges.log").length === 2);
+    await until("the second charge", () => charges("card").length === 2);
     shop.kill("SIGKILL");
     await cut;
     await shop.ended;
     start("charge-once", "survives", "", { PORT: port });
-    await until("the retry is refused", async () => (await buy("order-2", "1881")).body.includes("needs-reconcile"));
-    // Someone has checked that the card was charged.
-    const result = { status: 201, body: '{"charged":"1881"}' };
-    const scope = "shop ann POST /charges";
-    await client.change("idempotency:reconcile", { scope, key: "order-2", complete: result });
-    assert.deepEqual(await buy("order-2", "1881"), result);
-    assert.match(lines("charges.log").join(), /^charged 4242 (\S+),charged 1881 (?!\1$)\S+$/);
+    await until("the retry is settled", async () => (await buy("order-2", "1881")).status === 201);
+    assert.deepEqual(await buy("order-2", "1881"), { status: 201, body: '{"receipt":"receipt for card 1881"}' });
+    assert.match(charges("card").join(), /^(\S+) receipt for card 4242,(?!\1)\S+ receipt for card 1881$/);
   });
 
   test("cron once: one of three machines makes the report, even if the first one dies", async () => {
@@ -175,6 +173,7 @@ describe("recipes", { concurrency: true }, () => {
     const again = start("cron-once-postgres", "survives");
     assert.equal(await again.ended, 0, again.out);
     assert.equal(await ask("select string_agg(total::text, ' ') from report"), "150");
+    assert.equal(await ask("select issuer from tenure_fence"), await client.issuer());
   });
 
   test("welcome once: a worker dies after it stored a credit", async () => {
@@ -192,16 +191,18 @@ describe("recipes", { concurrency: true }, () => {
     assert.equal(await ask("select sum(cents)::int from credit"), 500);
   });
 
-  test("charge order: after a kill in the middle, the next one uses the same key", async () => {
+  test("charge order: after a kill in the middle, the next one finds the receipt", async () => {
     const first = start("charge-order", "dies", "43");
-    await until("it has begun", () => lines("payments.log").length === 1);
+    await until("it has begun", () => charges("order").length === 1);
     first.kill("SIGKILL");
     for (const next of [start("charge-order", "survives", "43"), start("charge-order", "survives", "43")]) {
       assert.equal(await next.ended, 0, next.out);
       assert.equal(next.out, "receipt for order 43\n");
     }
-    const charges = lines("payments.log");
-    assert.deepEqual([charges.length, new Set(charges).size], [2, 1]);
+    // This charge may still be on its way to the provider.
+    await assert.rejects(client.once({ charge: 44 }, () => Promise.reject(new Error("timed out"))));
+    await start("charge-order", "survives", "44").says("NeedsReconcileError");
+    assert.equal(charges("order").length, 1);
   });
 
   test("worker pool: a worker dies after it sent a mail, and the mail is sent once", async () => {

@@ -137,11 +137,12 @@ export class TestProxy {
   readonly #open = new Set<net.Socket>();
   readonly #listener: net.Server;
 
-  private constructor(to: string) {
-    const [host, port] = to.split(":");
+  /** New connections go to `target`. */
+  private constructor(public target: string) {
     this.#listener = net.createServer((caller) => {
       this.connections += 1;
       if (this.isDown) return void caller.destroy();
+      const [host, port] = this.target.split(":");
       const server = net.connect(Number(port), host);
       for (const socket of [caller, server]) {
         this.#open.add(socket);
@@ -189,6 +190,11 @@ export class TestProxy {
       skip(LONG_MS / 4);
       await until("a renewal", () => this.count(renewal) > before);
     }
+  }
+
+  /** Stops forwarding on the existing connections, and calls `onUse` when one is used. */
+  strand(onUse: (socket: net.Socket) => void): void {
+    for (const socket of this.#open) socket.removeAllListeners("data").on("data", () => onUse(socket));
   }
 
   cut(): void {

@@ -76,13 +76,13 @@ test("a route from before the test can crash", async (t) => {
   assert.equal(records[0].state, "needs-reconcile");
 });
 
-test("an expired attempt follows `onDeath`", async (t) => {
+test("an expired attempt follows `onUnknown`", async (t) => {
   const server = await tenureServer(t);
   const crash = async () => {
     await server.expireAttempt("mail");
     throw new Error("this failure must not make a retry seem safe");
   };
-  await assert.rejects(production.once("mail", { onDeath: "skip" }, crash), /seem safe/);
+  await assert.rejects(production.once("mail", { onUnknown: "skip" }, crash), /seem safe/);
   assert((await production.once("mail", crash)).unconfirmed);
   for (const helper of [server.expireAttempt, server.revokeLock]) await assert.rejects(helper("mail"), /call this/);
 });

@@ -11,13 +11,20 @@ const FAKES = {
   sinon: `const clock = ${SINON}.install({ toNotFake: ["nextTick"] });`,
 };
 const IMPORT = `
-  await import("./build/test/patience.js");
+  const { skip, RENEWAL_MS } = await import("./build/test/patience.js");
   const { Client } = require("tenure-client"), { tenureServer } = require("tenure-client/testing");`;
 const CALLS = `
   const server = await tenureServer();
   await server.client.once("invoice", { ttl: "10m" }, async (attempt) => {
     clock.tick(86_400_000);
     attempt.check();
+    // The date now stands still. Only a heartbeat can notice that the attempt has been replaced.
+    const frozen = server.client.once("frozen", { ttl: "10m" }, async ({ signal }) => {
+      await server.expireAttempt("frozen");
+      skip(RENEWAL_MS);
+      if (!signal.aborted) await require("node:events").once(signal, "abort");
+    });
+    await assert.rejects(frozen, { code: "FENCED" });
     await assert.rejects(server.client.once("invoice", { wait: "1ms" }, () => {}), { code: "IN_FLIGHT" });
   });
   await server.stop();

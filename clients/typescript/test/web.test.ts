@@ -17,9 +17,17 @@ import { gunzipSync, gzipSync } from "node:zlib";
 import express5, { type NextFunction, type Request, type RequestHandler, type Response } from "express";
 import fastify5, { type FastifyInstance } from "fastify";
 
-import { Client, effectKey, type IdempotentOptions, InvalidError, type Middleware, storeAfter } from "tenure-client";
+import {
+  Client,
+  effectKey,
+  type IdempotentOptions,
+  InvalidError,
+  type Middleware,
+  RetryableError,
+  storeAfter,
+} from "tenure-client";
 
-import { nowhere, serve, soon, until, TestProxy } from "./server.js";
+import { nowhere, Program, serve, soon, until, TestProxy } from "./server.js";
 
 // These packages have no types, or types that conflict with those of the newer version.
 const require = createRequire(import.meta.url);
@@ -408,7 +416,7 @@ for (const [name, express] of Object.entries(EXPRESS)) {
 
     test("a thrown 4xx is stored like a returned one", async () => {
       const app = quiet().post("/", idempotent(), express.json(), (request, response, next) => {
-        if (!request.body.card) throw Object.assign(new Error("no card"), { status: 422 });
+        if (!request.body.card) throw Object.assign(new Error("no card"), { status: 422, expose: true });
         created(request, response, next);
       });
       const expected = ["400", "400 replayed", "422", "422 replayed", "201"];
@@ -573,7 +581,7 @@ for (const [name, fastify] of Object.entries(FASTIFY)) {
       const shop = fastify();
       const schema = { body: { type: "object", required: ["card"] } };
       shop.post("/", { schema, preValidation: idempotent() }, async (request: any, reply) => {
-        if (request.body.card === 0) throw Object.assign(new Error("no such card"), { statusCode: 404 });
+        if (request.body.card === 0) throw new fastify.errorCodes.FST_ERR_NOT_FOUND();
         reply.code(503).header("Idempotency-Outcome", request.body.card);
         return "busy";
       });
@@ -718,7 +726,7 @@ describe("node:http", { concurrency: true }, () => {
 
   test("every attempt at a request has the same effect key", async () => {
     const route: http.RequestListener = (request, response) => response.writeHead(500).end(effectKey(request));
-    const url = await protect(route, { onDeath: "retry", required: false });
+    const url = await protect(route, { onUnknown: "retry", required: false });
     const [first, again] = [await post(url), await post(url)];
     assert.deepEqual([again.summary, again.text], ["500", first.text]);
     const others = [(await post(url, "{}", { user: "bob" })).text];
@@ -834,7 +842,7 @@ test("a webhook can have its id in a header, and a final error", async () => {
     assert.deepEqual(await summaries(url + path, ["1", "2"], { "x-delivery": 7 }), ["410", "410 replayed"]);
   }
   assert.deepEqual(await summaries(url, ["1"]), ["400 key-missing"]);
-  assert.throws(() => idempotent({ profile: "webhook", onDeath: "ask" }), InvalidError);
+  assert.throws(() => idempotent({ profile: "webhook", onUnknown: "ask" }), InvalidError);
   assert.throws(() => idempotent({ profile: "hook" as any }), InvalidError);
 });
 
@@ -874,4 +882,95 @@ test("every result of an operator is a valid response", async (t) => {
       assert.equal(`${summary} ${text}`, [204, 304].includes(status) ? `${status} replayed ` : "200 replayed paid");
     }
   }
+});
+
+test("settle gets the reason of an unknown outcome, and the caller does not", async () => {
+  const reasons: string[] = [];
+  const middleware = idempotent({
+    settle: ({ reason }, request) => {
+      reasons.push(reason);
+      return { outcome: request.headers.found, result: { status: 201, headers: { Location: "/7" }, body: { id: 7 } } };
+    },
+  });
+  const url = await listen((request, response) => middleware(request, response, () => response.writeHead(504).end()));
+  assert.equal((await post(url)).summary, "504");
+  const refused = await post(url, "{}", { found: "undecided" });
+  assert.equal(refused.summary, "409 needs-reconcile");
+  assert.deepEqual([refused.headers["idempotency-retry"], refused.headers["retry-after"]], ["same-key", "30"]);
+  assert.doesNotMatch(refused.text + JSON.stringify(refused.headers), /504/);
+  assert.equal((await post(url, "[1]", { found: "done" })).summary, "422 mismatch");
+  assert.equal((await post(url, "{}", { found: "not-done" })).summary, "504");
+  const { summary, headers, text } = await post(url, "{}", { found: "done" });
+  assert.deepEqual([summary, headers.location, text], ["201 replayed", "/7", '{"id":7}']);
+  assert.deepEqual(reasons, Array(3).fill("status 504"));
+});
+
+test("an abandoned request is settled, but only with a valid status, and a 4xx is replaceable", async () => {
+  const route = (keys: Middleware) => listen(express5().use(keys, (_, response) => void response.sendStatus(504)));
+  await post(await route(idempotent({ service: "settled", onUnknown: "retry" })));
+  const statuses = [42, 402];
+  const settle = () => ({ outcome: "done" as const, result: { status: statuses.shift() ?? 0 } });
+  const url = await route(idempotent({ service: "settled", settle }));
+  assert.deepEqual(await summaries(url, ["{}", "{}", "[]"]), ["409 needs-reconcile", "402 replayed", "504"]);
+});
+
+test("another service's status on a route's error does not free the key", async () => {
+  const failure = (status: number, fields = {}) => Object.assign(new Error("no mail"), { status }, fields);
+  const marker = new RetryableError("no mail");
+  const cases: [() => unknown, number, "unknown" | "free"][] = [
+    [() => failure(401), 401, "unknown"],
+    [() => failure(429, { response: { status: 429 } }), 429, "unknown"],
+    [() => failure(403, { expose: true, cause: { response: {} } }), 403, "unknown"],
+    [() => ({ status: 409, message: "no mail" }), 409, "unknown"],
+    [() => client.once("mail", () => Promise.reject(marker)).catch((error) => error), 500, "unknown"],
+    [() => failure(401, { expose: true }), 401, "free"],
+    [() => marker, 500, "free"],
+  ];
+  const reasons: string[] = [];
+  const keys = () => idempotent({ settle: ({ reason }) => (reasons.push(reason), { outcome: "undecided" }) });
+  const route = async (request: any) => Promise.reject(await cases[request.params.at]?.[0]());
+  const passOn: RequestHandler = (request, _, next) => void route(request).catch(next);
+  const onError = (error: any, _: Request, response: Response, _next: NextFunction) =>
+    void response.sendStatus(error.status ?? 500);
+  const apps: http.RequestListener[] = [express5().set("env", "test").post("/:at", keys(), route)];
+  for (const express of Object.values(EXPRESS)) {
+    apps.push(express().use(keys(), express.Router().post("/:at", passOn).use(onError)));
+  }
+  for (const fastify of Object.values(FASTIFY)) {
+    const shop = fastify().post("/:at", { preHandler: keys() }, route);
+    await shop.ready();
+    apps.push(shop.routing);
+  }
+  for (const url of await Promise.all(apps.map(listen))) {
+    for (const [at, [, status, key]] of cases.entries()) {
+      const expected = [`${status}`, key === "free" ? `${status}` : "409 needs-reconcile"];
+      assert.deepEqual(await summaries(`${url}/${at}`), expected);
+      if (key === "unknown") assert.match(`${reasons.pop()}`, /no mail/);
+    }
+  }
+});
+
+test("with node:http, a route's error is recorded before it ends the process", async () => {
+  const code = `
+    const keys = new (require("tenure-client").Client)().idempotent({ service: "plain", caller: () => "ann" });
+    const route = async () => { throw new Error("no mail"); };
+    const server = http.createServer((request, response) => keys(request, response, route));
+    server.listen(0, "127.0.0.1", () =>
+      fetch("http://127.0.0.1:" + server.address().port, { method: "POST", headers: { "idempotency-key": "a" } }));`;
+  assert.equal(await new Program(["-e", code], "survives", { TENURE_ENDPOINTS: address }).ended, 1);
+  const { record } = await client.read<any>("idempotency:get", { scope: "plain ann POST /", key: "a" });
+  assert.equal(record.reason, "Error: no mail");
+});
+
+test("finished work keeps its result if its record has been removed", async () => {
+  const work = async (name: { scope?: string; key: string }) => {
+    const { record } = await client.read<any>("idempotency:get", name);
+    await client.change("idempotency:fail", { ...name, attempt: record.attempt, nothing_ran: true });
+    return "paid";
+  };
+  assert.equal((await client.once("removed", () => work({ key: "removed" }))).result, "paid");
+  const app = express5().use(idempotent({ service: "removed" }), async (_, response) => {
+    response.send(await work({ scope: "removed ann POST /", key: "order-1" }));
+  });
+  assert.equal((await post(await listen(app))).text, "paid");
 });

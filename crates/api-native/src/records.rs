@@ -29,8 +29,12 @@ pub(crate) async fn add_archived(
         (_, QueryReply::IdempotencyGet(v1::IdempotencyGetReply { record: Some(record), .. })) => {
             if let Some(reference) = RecordRef::of(record.result.as_ref()) {
                 let records = read(reference.file, Some(reference.name)).await?;
-                let issuer = query(context, Consistency::Stale, |view| view.machine.issuer()).await?;
-                reference.resolve(record, &records, &issuer);
+                let mut stub = std::mem::take(record);
+                *record = query(context, Consistency::Stale, move |view| {
+                    reference.resolve(&mut stub, &records, view.machine);
+                    stub
+                })
+                .await?;
             }
         }
         (Query::IdempotencyList(request), QueryReply::IdempotencyList(page)) => {

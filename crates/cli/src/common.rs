@@ -44,7 +44,7 @@ macro_rules! row {
 /// Reads the first `limit` items of a list, and shows a row for each, as in
 /// `list!(client, PoolListRequest { prefix: "a" } => pools, limit, HEADINGS, row)`.
 macro_rules! list {
-    ($client:expr, $request:ident { $($field:ident: $value:expr),* } => $items:ident,
+    ($client:expr, $request:ident { $($field:ident: $value:expr),* } => $items:ident $(if $keep:expr)?,
      $limit:expr, $headings:expr, $row:expr $(,)?) => {{
         type Reply = <tenure_wire::tenure::v1::$request as tenure_wire::Method>::Reply;
         let page = |after, limit| tenure_wire::tenure::v1::$request {
@@ -56,7 +56,7 @@ macro_rules! list {
         let has_more = std::cell::Cell::new(false);
         let split = |reply: Reply| {
             has_more.set(!$crate::common::is_default(&reply.next));
-            (reply.$items, reply.next)
+            (reply.$items$(.into_iter().filter($keep).collect())?, reply.next)
         };
         let items = $client.list($limit.unwrap_or(usize::MAX), page, split).await?;
         let result = $crate::output::list::<Reply, _>(&items, $headings, $row);

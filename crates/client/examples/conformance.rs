@@ -17,8 +17,8 @@ use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Error, LeaseState, LockGuard, OnDeath, Reservation, RunError,
-    Session, Step, StoredResult, TlsOptions, v1,
+    Attempt, Check, Client, ClientOptions, Config, Decision, Error, LeaseState, LockGuard, OnUnknown, Reservation,
+    RunError, Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, v1,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -152,10 +152,18 @@ impl Driver {
                 Arc::into_inner(guard).ok_or("a put under the lock is still running")?.release().await?;
                 Ok(json!({}))
             }
-            "put" => Ok(json!({"revision": client.put(text("key"), text("value")).await?.revision})),
+            "issuer" => Ok(json!({"issuer": client.issuer().await?})),
+            "put" => {
+                let mut put = client.put(text("key"), text("value"));
+                if let Some(revision) = args["if_revision"].as_u64() {
+                    put = put.expect_mod_revision(revision);
+                }
+                Ok(json!({"revision": put.await?.revision}))
+            }
             "get" => {
                 let record = client.get(text("key")).await?;
-                Ok(json!({"value": record.as_ref().and_then(|record| record.value_str())}))
+                let revision = record.as_ref().map_or(0, |record| record.mod_revision);
+                Ok(json!({"value": record.as_ref().and_then(|record| record.value_str()), "revision": revision}))
             }
             "counter.add" => {
                 let by = args["by"].as_i64().unwrap_or_default();
@@ -177,7 +185,7 @@ impl Driver {
                 Ok(json!({"succeeded": transaction.await?.succeeded}))
             }
             "once" => {
-                let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_death(on_death(args));
+                let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_unknown(on_unknown(args));
                 let records = records.retention(time("retention_ms"));
                 let effect = |_| async {
                     sleep(time("work_ms")).await;
@@ -191,10 +199,22 @@ impl Driver {
                 Ok(json!({"result": result, "ran": !ran.replayed, "unconfirmed": ran.unconfirmed}))
             }
             "once.charge" => {
-                let records = client.idempotent("").attempt_ttl(Duration::from_secs(600)).on_death(on_death(args));
-                let effect = async |attempt| match charge(args, &attempt).await.map_err(io::Error::other)? {
-                    (status, receipt) if status.is_success() => Ok(StoredResult::new(receipt)),
-                    (status, _) => Err(io::Error::other(format!("the provider responded with {status}")).into()),
+                let records = client.idempotent("").attempt_ttl(Duration::from_secs(600)).on_unknown(on_unknown(args));
+                let records = match args["settle"].as_str().map(str::to_owned) {
+                    Some(url) => records.settle(move |unknown| query_provider(url.clone(), unknown)),
+                    None => records,
+                };
+                let effect = async |attempt| {
+                    if args["declined"] == true {
+                        return Err(tenure_client::Failure::retryable("the card was declined"));
+                    }
+                    let error = match charge(args, &attempt).await.map_err(io::Error::other)? {
+                        // These are ureq's words.
+                        (status, _) if !status.is_success() => format!("http status: {}", status.as_u16()),
+                        _ if args["after"] == "raise" => "the receipt is unreadable".to_owned(),
+                        (_, receipt) => return Ok(StoredResult::new(receipt)),
+                    };
+                    Err(io::Error::other(error).into())
                 };
                 let ran = records.run(text("key"), effect).await?;
                 Ok(json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}))
@@ -309,23 +329,32 @@ fn work(client: &Client, args: &Value) -> Worker {
     Worker { bodies, stop, running }
 }
 
-fn on_death(args: &Value) -> OnDeath {
-    match name(&args["on_death"]) {
-        "retry" => OnDeath::Retry,
-        "skip" => OnDeath::Skip,
-        _ => OnDeath::Ask,
+fn on_unknown(args: &Value) -> OnUnknown {
+    match name(&args["on_unknown"]) {
+        "retry" => OnUnknown::Retry,
+        "skip" => OnUnknown::Skip,
+        _ => OnUnknown::Ask,
     }
 }
 
 /// Calls the payment provider, and returns its response.
 async fn charge(args: &Value, attempt: &Attempt) -> Result<(StatusCode, String), Failure> {
     let request = Request::post(name(&args["url"])).header("effect-key", attempt.effect_key()).body(Body::empty())?;
+    timeout(Duration::from_millis(args["timeout_ms"].as_u64().unwrap_or_default()), send(request)).await?
+}
+
+/// Asks the payment provider whether it has a charge.
+async fn query_provider(url: String, unknown: UnknownOutcome) -> Settlement {
+    Ok(match send(Request::get(url).header("effect-key", unknown.effect_key).body(Body::empty())?).await? {
+        (StatusCode::OK, receipt) => Some(Decision::Complete(StoredResult::new(receipt).status(200))),
+        (status, _) => (status == StatusCode::NOT_FOUND).then_some(Decision::Release),
+    })
+}
+
+async fn send(request: Request<Body>) -> Result<(StatusCode, String), Failure> {
     let provider = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build_http();
-    let call = async {
-        let (head, body) = provider.request(request).await?.into_parts();
-        Ok((head.status, String::from_utf8(to_bytes(Body::new(body), 1 << 20).await?.into())?))
-    };
-    timeout(Duration::from_millis(args["timeout_ms"].as_u64().unwrap_or_default()), call).await?
+    let (head, body) = provider.request(request).await?.into_parts();
+    Ok((head.status, String::from_utf8(to_bytes(Body::new(body), 1 << 20).await?.into())?))
 }
 
 /// Sends a request to a web service that has idempotency keys.
@@ -333,7 +362,11 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
     let header = |request: &Parts, name: &str| request.headers.get(name)?.to_str().ok().map(str::to_owned);
     let keys = match name(&args["profile"]) {
         "webhook" => IdempotencyLayer::webhook(client, move |request, _| header(request, "idempotency-key")),
-        _ => IdempotencyLayer::new(client, move |request| header(request, "x-user")).on_death(on_death(args)),
+        _ => IdempotencyLayer::new(client, move |request| header(request, "x-user")).on_unknown(on_unknown(args)),
+    };
+    let keys = match args["settle"].as_str().map(str::to_owned) {
+        Some(url) => keys.settle(move |unknown, _| query_provider(url.clone(), unknown)),
+        None => keys,
     };
     let status = StatusCode::from_u16(u16::try_from(args["status"].as_u64().unwrap_or(200))?)?;
     let time = Duration::from_millis(args["work_ms"].as_u64().unwrap_or_default());

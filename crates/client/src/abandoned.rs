@@ -9,6 +9,7 @@ use std::future::{Future, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::client::{Client, retry_until_response};
@@ -16,6 +17,9 @@ use crate::error::{Error, Outcome};
 
 /// How long to keep trying to undo a grant. After that, the grant expires with its lease.
 const UNDO_MAX: Duration = Duration::from_secs(30);
+
+/// Limits how many calls of [`undo_persistently`] wait for the end of an outage.
+static BACKLOG: Semaphore = Semaphore::const_new(10_000);
 
 /// An in-flight request, and the callback that takes it over if the caller is dropped.
 struct PendingRequest<T, G: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, G)>);
@@ -73,4 +77,17 @@ where
 {
     let undone = timeout(UNDO_MAX, retry_until_response(call)).await.ok()?;
     undone.inspect_err(|error| tracing::debug!(%error, "a grant was not undone")).ok()
+}
+
+/// Like [`undo`], but for as long as the process lives. It is for attempts: if one expires, a
+/// person has to decide its outcome.
+pub(crate) async fn undo_persistently<T, Fut>(call: impl FnMut() -> Fut) -> Option<T>
+where
+    Fut: Future<Output = Result<T, Error>>,
+{
+    let Ok(_slot) = BACKLOG.try_acquire() else {
+        tracing::warn!("too many attempts wait to be undone: one may need a decision, although nothing ran");
+        return undo(call).await;
+    };
+    retry_until_response(call).await.inspect_err(|error| tracing::debug!(%error, "an attempt was not undone")).ok()
 }

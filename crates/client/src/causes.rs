@@ -1,37 +1,31 @@
-//! Decides from an error and its sources whether failed work may have been done all the same.
+//! Decides from an error and its sources whether failed work has certainly done nothing.
+//!
+//! The list is short on purpose: no connection was made, or the response was 429. A wrong entry
+//! would run work twice, whereas a missing one only leaves an outcome unknown.
 
 use std::error::Error as StdError;
 use std::io::{self, ErrorKind};
 
-use crate::error::{Code, Error, Outcome};
+use crate::error::Error;
 
 /// The longest chain of sources that is followed.
 const SOURCES_MAX: usize = 64;
 
-/// Phrases in the messages of errors whose type cannot be checked: reqwest's timeout is private,
-/// and a transparent wrapper hides the error inside it.
-const UNKNOWN_PHRASES: [&str; 15] = [
-    "timed out",
-    "timeout: ",
-    "timeout expired",
-    "deadline has elapsed",
-    "connection reset",
-    "connection closed",
-    "peer disconnected",
-    "broken pipe",
-    "unexpected end of file",
-    "failed to fill whole buffer",
-    "resource temporarily unavailable",
-    "outcome is unknown",
-    "session is lost",
-    " is stale",
-    "idempotency_key_in_use",
-];
-/// Phrases of timeouts that end a call before anything is sent.
-const NOT_SENT_PHRASES: [&str; 4] = ["could not connect", "pool timed out", "timeout: connect", "timeout: resolve"];
+/// How the messages of reqwest and ureq begin for status 429. Their types cannot be checked.
+const TOO_MANY_REQUESTS: [&str; 2] = ["HTTP status client error (429 ", "http status: 429"];
 
-pub(crate) fn may_have_happened(error: &(dyn StdError + 'static)) -> bool {
-    std::iter::successors(Some(error), |error| source(*error)).take(SOURCES_MAX).find_map(verdict).unwrap_or(false)
+pub(crate) fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |error| source(*error)).take(SOURCES_MAX)
+}
+
+pub(crate) fn did_nothing(error: &(dyn StdError + 'static)) -> bool {
+    chain(error).find_map(verdict).unwrap_or(false)
+}
+
+/// The messages of an error and its sources, for the person who decides an unknown outcome.
+pub(crate) fn describe(error: &(dyn StdError + 'static)) -> String {
+    let messages = chain(error).map(ToString::to_string);
+    messages.reduce(|all, next| if all.contains(&next) { all } else { format!("{all}: {next}") }).unwrap_or_default()
 }
 
 /// Like `Error::source`, but does not skip the error that an `io::Error` wraps.
@@ -42,87 +36,57 @@ fn source<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a (dyn StdError +
     }
 }
 
-/// Whether the outcome is unknown. `None` if that depends on the error's source.
+/// Whether nothing was done. `None` if that depends on the error's source.
 fn verdict(error: &(dyn StdError + 'static)) -> Option<bool> {
-    if let Some(error) = error.downcast_ref::<Error>() {
-        // It makes no difference whether this process or the server noticed the loss first.
-        let is_lost =
-            matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired));
-        return Some(is_lost || error.outcome() != Outcome::NotApplied);
+    // A failed call to Tenure says nothing about the effect before it.
+    if error.is::<Error>() {
+        return Some(false);
     }
     if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
-        return Some(!error.is_connect());
+        return Some(error.is_connect());
     }
-    let is_broken = |error: &io::Error| {
-        use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, TimedOut, UnexpectedEof, WouldBlock};
-        // A blocking socket reports its timeout as `WouldBlock`.
-        matches!(error.kind(), TimedOut | WouldBlock | ConnectionReset | ConnectionAborted | BrokenPipe | UnexpectedEof)
-    };
-    let is_late =
-        |status: &tonic::Status| matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled);
-    if error.downcast_ref().is_some_and(is_broken)
-        || error.downcast_ref().is_some_and(is_late)
-        || error.is::<hyper::Error>()
-    {
-        return Some(true);
-    }
-    source(error).is_none().then(|| {
-        let message = error.to_string().to_lowercase();
-        let has = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
-        has(&UNKNOWN_PHRASES) && !has(&NOT_SENT_PHRASES)
-    })
+    let is_refused = error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::ConnectionRefused);
+    let is_limited = || TOO_MANY_REQUESTS.iter().any(|start| error.to_string().starts_with(start));
+    (is_refused || (source(error).is_none() && is_limited())).then_some(true)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use crate::error::Problem;
-    use crate::idempotent::{BoxError, RunError};
-    use crate::lease::LostReason;
+    use crate::idempotent::{BoxError, Failure, RunError};
 
     #[derive(Debug, thiserror::Error)]
-    enum ShopError {
-        #[error("the charge failed")]
-        Charge(#[source] BoxError),
-        #[error(transparent)]
-        Other(BoxError),
-    }
+    #[error("the charge failed")]
+    struct ChargeError(#[source] BoxError);
 
-    async fn examples() -> [(BoxError, bool); 12] {
-        let fenced = Problem { code: Code::Fenced, message: "token 3 is stale".to_owned(), ..Problem::default() };
-        let elapsed = tokio::time::timeout(Duration::ZERO, std::future::pending::<()>()).await.unwrap_err();
+    fn examples() -> [(BoxError, bool); 8] {
+        let refused = || io::Error::from(ErrorKind::ConnectionRefused);
         [
-            (elapsed.into(), true),
-            (Error::Refused(Box::new(fenced)).into(), true),
-            (io::Error::from(ErrorKind::TimedOut).into(), true),
-            (io::Error::from(ErrorKind::ConnectionReset).into(), true),
-            (io::Error::from(ErrorKind::UnexpectedEof).into(), true),
-            (tonic::Status::cancelled("Timeout expired").into(), true),
-            (Error::Lost(LostReason::DeadlinePassed { after: Duration::ZERO }).into(), true),
-            (Error::Unknown { request: "put", reason: String::new() }.into(), true),
-            (Error::Unavailable { reason: "timed out".to_owned() }.into(), false),
-            (io::Error::from(ErrorKind::ConnectionRefused).into(), false),
-            ("pool timed out while waiting for an open connection".into(), false),
-            ("the card was declined".into(), false),
+            (refused().into(), true),
+            ("HTTP status client error (429 Too Many Requests) for url (http://a/)".into(), true),
+            ("HTTP status server error (504 Gateway Timeout) for url (http://a/429)".into(), false),
+            ("the receipt is unreadable".into(), false),
+            (io::Error::from(ErrorKind::TimedOut).into(), false),
+            (io::Error::from(ErrorKind::ConnectionReset).into(), false),
+            (Error::Unavailable { reason: "connection refused".to_owned() }.into(), false),
+            (RunError::Work(refused().into()).into(), false),
         ]
     }
 
-    #[tokio::test]
-    async fn an_unknown_outcome_is_found_in_any_wrapper() {
-        let wrappers: [fn(BoxError) -> BoxError; 5] = [
-            |error| error,
-            |error| ShopError::Charge(error).into(),
-            |error| ShopError::Other(error).into(),
-            |error| io::Error::other(error).into(),
-            |error| RunError::Work(ShopError::Charge(error).into()).into(),
-        ];
+    #[test]
+    fn only_a_refused_connection_or_a_429_shows_that_nothing_was_done() {
+        let wrappers: [fn(BoxError) -> BoxError; 3] =
+            [|error| error, |error| ChargeError(error).into(), |error| io::Error::other(error).into()];
         for wrap in wrappers {
-            for (error, is_unknown) in examples().await {
-                let error = wrap(error);
-                assert_eq!(may_have_happened(&*error), is_unknown, "{error:?}");
+            for (error, expected) in examples() {
+                let failure = Failure::of(wrap(error));
+                assert_eq!(matches!(failure, Failure::Retryable(_)), expected, "{failure:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_description_has_each_source_once() {
+        assert_eq!(describe(&ChargeError(io::Error::other("timed out").into())), "the charge failed: timed out");
     }
 }

@@ -178,7 +178,7 @@ struct ClientInner {
     outage: Outage,
     watch_permits: Semaphore,
     credentials: Credentials,
-    /// Each background task that may have to cancel a reservation holds a receiver of this channel.
+    /// Each background task that may have to undo a grant holds a receiver of this channel.
     returning: watch::Sender<()>,
     /// The runtime on which the connections run.
     runtime: Handle,
@@ -249,13 +249,13 @@ impl Client {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Waits until all reservations whose callers were dropped have been cancelled. That happens in
-    /// the background, so call this before the process exits.
-    pub async fn reservations_returned(&self) {
+    /// Waits until all reservations and attempts that never reached their callers have been undone.
+    /// That happens in the background, so call this before the process exits.
+    pub async fn grants_undone(&self) {
         self.inner.returning.closed().await;
     }
 
-    /// Returns a guard that keeps [`Client::reservations_returned`] waiting until it is dropped.
+    /// Returns a guard that keeps [`Client::grants_undone`] waiting until it is dropped.
     pub(crate) fn returning(&self) -> watch::Receiver<()> {
         self.inner.returning.subscribe()
     }

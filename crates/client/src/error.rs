@@ -146,6 +146,13 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Whether a newer attempt or a decision has ended an attempt. If a restore or a deletion has
+    /// removed its record instead, its result is the only one, and its caller should get it.
+    #[must_use]
+    pub fn is_superseded(&self) -> bool {
+        self.code == Code::Fenced && self.facts.get("state").is_none_or(|state| state != "absent")
+    }
+
     /// Returns the error detail named `fact`, parsed as a number.
     #[must_use]
     pub fn number(&self, fact: &str) -> Option<u64> {

@@ -460,6 +460,12 @@ impl Rejection {
         Self { retry_after: Some(after), ..self }
     }
 
+    /// Advises the same key after a while, because the next retry asks a `settle` function again.
+    #[must_use]
+    pub fn until_settled(self) -> Self {
+        Self { retry: Retry::SameKey, ..self }.retry_after(Duration::from_secs(30))
+    }
+
     /// Adds a field to the problem+json body.
     #[must_use]
     pub fn fact(mut self, name: &'static str, value: impl Into<serde_json::Value>) -> Self {
@@ -532,8 +538,8 @@ impl Rejection {
                 // attempt may have done the work.
                 Self::unavailable(match code {
                     _ if error.reason().contains(SPLIT_BRAIN) => {
-                        "the stored keys were deleted or replaced, so earlier requests could run again: \
-                         restart the gate, or this service, to continue without them"
+                        "the stored keys were deleted or replaced, so earlier requests could run again: restore a \
+                         backup, or else restart the gate, or this service, to continue without them"
                     }
                     Some(Code::Quota) => {
                         "the service that stores the keys has no capacity for another one, so this try did nothing"

@@ -5,27 +5,30 @@
 //! its [`Attempt`] and all clones are dropped. If the caller of [`Idempotent::begin`] is dropped
 //! before the grant arrives, the attempt is undone.
 //!
-//! If an attempt dies, it is unknown whether the work was done, and [`Idempotent::on_death`]
-//! decides what the next caller gets. With [`OnDeath::Retry`], an attempt whose process freezes for
-//! longer than its lease may be followed by another while it is still running. Then have other
-//! systems check [`Attempt::token`], or store checkpoints before and after each effect.
+//! If the work returns an error, or its process dies, it is unknown whether the work was done, and
+//! [`Idempotent::on_unknown`] decides what the next caller gets. With [`OnUnknown::Retry`], an
+//! attempt whose process freezes for longer than its lease may be followed by another while it is
+//! still running. Then have other systems check [`Attempt::token`], or store checkpoints before and
+//! after each effect.
 
 use std::fmt;
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use sha2::{Digest, Sha256};
 use tenure_wire::tenure::v1::idempotency_begin_reply::Result as Begin;
-use tenure_wire::tenure::v1::{self, OnDeath};
+use tenure_wire::tenure::v1::{self, OnUnknown};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::abandoned::{undo, undo_if_lost};
-use crate::causes::may_have_happened;
+use crate::abandoned::{undo, undo_if_lost, undo_persistently};
+use crate::causes::{chain, describe, did_nothing};
 use crate::client::{CallPlan, Client, retry_until_response, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::{FromWire, either, mirror, setters, unless_zero};
@@ -38,6 +41,8 @@ use crate::requests::{RequestId, random_name};
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 /// The longest [retention](Idempotent::retention): 100 years.
 pub const FOREVER: Duration = Duration::from_millis(3_155_760_000_000);
+/// How much of the reason for an unknown outcome the server stores.
+const REASON_BYTES_MAX: usize = 256;
 /// The shortest lease of an attempt.
 const TTL_MIN: Duration = Duration::from_secs(1);
 /// Pause before waiting again if the response to the previous wait was lost.
@@ -241,8 +246,8 @@ mirror! {
         pub first_seen: Duration = replay.first_seen_ms,
         /// How much longer the result is stored.
         pub retention_remaining: Duration = replay.retention_remaining_ms,
-        /// Whether the work may never have been done, because its attempt died under
-        /// [`OnDeath::Skip`].
+        /// Whether the work may never have been done, because its outcome was unknown under
+        /// [`OnUnknown::Skip`].
         pub unconfirmed: bool,
         /// The [note](Idempotent::note) of the attempt.
         pub note: String,
@@ -278,6 +283,38 @@ pub struct Idempotent {
     client: Client,
     /// A template for begin requests, without the key.
     pub(crate) request: v1::IdempotencyBeginRequest,
+    settle: Option<SettleHook>,
+}
+
+/// The verdict of a [`settle`](Idempotent::settle) function. `None` or an error decides nothing.
+pub type Settlement = Result<Option<Decision>, BoxError>;
+
+#[derive(Clone)]
+struct SettleHook(Arc<dyn Fn(UnknownOutcome) -> BoxFuture<'static, Settlement> + Send + Sync>);
+
+impl fmt::Debug for SettleHook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SettleHook")
+    }
+}
+
+mirror! {
+    /// An attempt that may have done its work.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct UnknownOutcome from record: v1::IdempotencyRecord {
+        /// The idempotency key.
+        pub key: String,
+        /// The attempt's [effect key](Attempt::effect_key), by which to look for its effect.
+        pub effect_key: String,
+        /// The attempt's token.
+        pub attempt: u64,
+        /// The attempt's number, starting at 1.
+        pub attempt_no: u32,
+        /// The error that the attempt has reported. Empty if its process died or lost contact.
+        pub reason: String,
+        /// How long ago the attempt began.
+        pub age: Duration = record.since_ms,
+    }
 }
 
 /// The outcome of [`Idempotent::run`].
@@ -288,7 +325,7 @@ pub struct RunOutcome<T = StoredResult> {
     /// Whether the result was stored by an earlier run, so that this call ran nothing.
     pub replayed: bool,
     /// Whether the work may never have been done, in which case the result is empty; see
-    /// [`OnDeath::Skip`].
+    /// [`OnUnknown::Skip`].
     pub unconfirmed: bool,
 }
 
@@ -297,9 +334,10 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// How work reports that it failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// The work may be tried again at once. Nothing is stored.
+    /// Nothing was done, so the work may be tried again at once.
     Retryable(BoxError),
-    /// The work may have been done, so [`Idempotent::on_death`] decides what the next caller gets.
+    /// The work may have been done, so [`Idempotent::on_unknown`] decides what the next caller
+    /// gets.
     Unknown(BoxError),
     /// The work failed permanently. This and all later callers get [`RunError::Failed`].
     Final(StoredResult),
@@ -308,16 +346,23 @@ pub enum Failure {
 impl Failure {
     /// Classifies an error, as `?` does. Call this for a boxed error or an `anyhow::Error`.
     ///
-    /// The outcome is [unknown](Failure::Unknown) if the error or one of its sources is a timeout,
-    /// a connection that broke, [`Error::Unknown`], or a lost lease ([`Error::Lost`],
-    /// [`Code::Fenced`], [`Code::SessionExpired`]). Every other error means that nothing was done,
-    /// and is [retryable](Failure::Retryable). Return a variant yourself if you know better.
+    /// The outcome is [unknown](Failure::Unknown), unless the error or one of its sources shows
+    /// that nothing was done: no connection was made, or reqwest or ureq got status 429. If you
+    /// know that for another error, write `.map_err(Failure::retryable)?`. Put only one effect into
+    /// each key's work, because an error of the second one says nothing about the first.
     ///
     /// If the other system accepts idempotency keys, an unknown outcome needs no person: send it
-    /// the [effect key](Attempt::effect_key), and set [`OnDeath::Retry`].
+    /// the [effect key](Attempt::effect_key), and set [`OnUnknown::Retry`].
     pub fn of(error: impl Into<BoxError>) -> Self {
         let error = error.into();
-        if may_have_happened(&*error) { Self::Unknown(error) } else { Self::Retryable(error) }
+        // Nested work only knows that its own effect did not happen.
+        let is_nested = chain(&*error).any(|source| source.is::<RunError>());
+        if !is_nested && did_nothing(&*error) { Self::Retryable(error) } else { Self::Unknown(error) }
+    }
+
+    /// Declares that the work has done nothing.
+    pub fn retryable(error: impl Into<BoxError>) -> Self {
+        Self::Retryable(error.into())
     }
 }
 
@@ -350,9 +395,9 @@ pub enum RunError {
         /// Whether the failure was stored by an earlier run, so that this call ran nothing.
         replayed: bool,
     },
-    /// The work counts as done because its attempt died with [`OnDeath::Skip`], so it has no result
+    /// The work counts as done only because of [`OnUnknown::Skip`], so it has no result
     /// of the requested type.
-    #[error("the work counts as done, but its attempt died: it has no result, and may never have run")]
+    #[error("the work counts as done, but its outcome is unknown: it has no result, and may never have run")]
     Unconfirmed,
     /// The work is done, but its stored result does not have the requested type.
     #[error("the work is done, but its stored result has another type: {0}")]
@@ -382,7 +427,7 @@ impl Client {
     #[must_use]
     pub fn idempotent(&self, scope: impl Into<String>) -> Idempotent {
         let request = v1::IdempotencyBeginRequest { scope: scope.into(), ..Default::default() };
-        Idempotent { client: self.clone(), request }.on_death(OnDeath::Ask)
+        Idempotent { client: self.clone(), request, settle: None }.on_unknown(OnUnknown::Ask)
     }
 }
 
@@ -409,16 +454,81 @@ setters! { impl Idempotent;
     /// wait.
     fn wait(it, wait: Duration) { it.request.wait_ms = millis(wait) }
 
-    /// What the next caller gets if this attempt dies and it is unknown whether the work was done.
-    /// By default, a person must decide ([`Code::NeedsReconcile`]). [`OnDeath::Retry`] is for work
-    /// that may be done twice.
-    fn on_death(it, on_death: OnDeath) { it.request.on_death = on_death.into() }
+    /// What the next caller gets if it is unknown whether this attempt has done the work.
+    /// By default, a person must decide ([`Code::NeedsReconcile`]). [`OnUnknown::Retry`] is for
+    /// work that may be done twice.
+    fn on_unknown(it, on_unknown: OnUnknown) { it.request.on_unknown = on_unknown.into() }
 
     /// Changes the scope.
     fn scope(it, scope: impl Into<String>) { it.request.scope = scope.into() }
 }
 
 impl Idempotent {
+    /// Sets a function that finds out whether an earlier attempt did its work, for example by
+    /// asking the provider. It is called instead of failing with [`Code::NeedsReconcile`], at most
+    /// once for each call. It needs [`OnUnknown::Ask`].
+    ///
+    /// A request that has timed out may still be under way. So only return [`Decision::Release`]
+    /// once the attempt is too old for that.
+    ///
+    /// ```no_run
+    /// # async fn find_charge(_: &str) -> std::io::Result<Option<String>> { Ok(None) }
+    /// # fn example(client: tenure_client::Client) {
+    /// use tenure_client::{Decision, StoredResult};
+    ///
+    /// let charges = client.idempotent("charges").settle(|unknown| async move {
+    ///     Ok(match find_charge(&unknown.effect_key).await? {
+    ///         Some(receipt) => Some(Decision::Complete(StoredResult::new(receipt))),
+    ///         None => (unknown.age.as_secs() > 300).then_some(Decision::Release),
+    ///     })
+    /// });
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn settle<Fut>(self, settle: impl Fn(UnknownOutcome) -> Fut + Send + Sync + 'static) -> Self
+    where
+        Fut: Future<Output = Settlement> + Send + 'static,
+    {
+        Self { settle: Some(SettleHook(Arc::new(move |unknown| settle(unknown).boxed()))), ..self }
+    }
+
+    /// Asks `settle` about the attempt that a [`Code::NeedsReconcile`] names, and stores its
+    /// decision. Returns whether that attempt is now decided, or `None` after an error.
+    #[doc(hidden)]
+    pub async fn try_settle<Fut>(
+        &self,
+        key: &str,
+        refusal: &Error,
+        settle: impl FnOnce(UnknownOutcome) -> Fut,
+    ) -> Option<bool>
+    where
+        Fut: Future<Output = Settlement>,
+    {
+        let attempt = refusal.problem()?.number("attempt")?;
+        let settling = async {
+            let record = self.get(key).await?;
+            if record.attempt != attempt || !["needs-reconcile", "abandoned"].contains(&&*record.state) {
+                return Ok(true);
+            }
+            let Some(decision) = settle(record.into()).await? else { return Ok(false) };
+            match self.reconcile(key, attempt, decision).await {
+                Err(error)
+                    if !matches!(
+                        error.code(),
+                        Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight)
+                    ) =>
+                {
+                    Err(BoxError::from(error))
+                }
+                _ => Ok(true),
+            }
+        };
+        settling
+            .await
+            .inspect_err(|error| tracing::warn!(key, %error, "`settle` has not decided an unknown outcome"))
+            .ok()
+    }
+
     /// Requests an attempt to do the work for an idempotency key. If the attempt is granted,
     /// heartbeats keep it alive.
     ///
@@ -426,14 +536,33 @@ impl Idempotent {
     /// [`Code::Mismatch`], [`Code::NeedsReconcile`], [`Code::ResultNotRetained`], [`Code::Quota`],
     /// [`Code::Invalid`].
     pub async fn begin(&self, key: &str) -> Result<BeginOutcome, Error> {
+        let mut settle = self.settle.as_ref();
+        if settle.is_some() && self.request.on_unknown() != OnUnknown::Ask {
+            return Err(Error::Invalid("`settle` is only called if `on_unknown` is `Ask`".to_owned()));
+        }
+        loop {
+            match (self.try_begin(key).await, settle.take()) {
+                (Err(error), Some(SettleHook(settle))) if error.code() == Some(Code::NeedsReconcile) => {
+                    if self.try_settle(key, &error, |unknown| settle(unknown)).boxed().await != Some(true) {
+                        return Err(error);
+                    }
+                }
+                (begun, _) => return begun,
+            }
+        }
+    }
+
+    async fn try_begin(&self, key: &str) -> Result<BeginOutcome, Error> {
         let begin = v1::IdempotencyBeginRequest { key: key.to_owned(), ..self.request.clone() };
         if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).await }
     }
 
     /// Requests an attempt without waiting for a running one. The call has a request id, so a retry
     /// recovers a lost response.
-    async fn begin_at_once(&self, begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
+    async fn begin_at_once(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
+        begin.waiter = id.name();
+        let cancel = self.canceller(&begin);
         let send = move || {
             let (records, id, begin) = (records.clone(), id.clone(), begin.clone());
             async move { records.send(begin, Some(&id)).await }
@@ -441,12 +570,15 @@ impl Idempotent {
         let beginning = send();
         let undo_begin = |beginning: BoxFuture<'static, Result<BeginOutcome, Error>>| async move {
             let outcome = match beginning.await {
-                Err(error) if error.outcome() == Outcome::Unknown => undo(send).await,
-                outcome => outcome.ok(),
+                Err(error) if error.outcome() == Outcome::Unknown => undo_persistently(send).await,
+                Ok(granted @ BeginOutcome::Granted(_)) => Some(granted),
+                _ => return,
             };
-            // Heartbeats continue until the attempt is undone.
-            if let Some(BeginOutcome::Granted(attempt)) = outcome {
-                undo(|| attempt.nothing_ran()).await;
+            match outcome {
+                // Heartbeats continue until the attempt is undone.
+                Some(BeginOutcome::Granted(attempt)) => _ = undo_persistently(|| attempt.nothing_ran()).await,
+                // After a long outage, the server has forgotten the request id, but not the name.
+                _ => cancel().await,
             }
         };
         undo_if_lost(&self.client, beginning, undo_begin).await
@@ -461,17 +593,10 @@ impl Idempotent {
         loop {
             begin.waiter = random_name()?;
             begin.wait_ms = millis(end.saturating_duration_since(Instant::now()));
-            let (client, scope, key, waiter) =
-                (self.client.clone(), begin.scope.clone(), begin.key.clone(), begin.waiter.clone());
-            // Cancelling the wait also undoes an attempt that was granted in the meantime.
-            let undo_begin = |_| async move {
-                let cancel_wait = v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() };
-                undo(|| client.change_raw(client.plan::<v1::IdempotencyCancelWaitRequest>(), cancel_wait.clone()))
-                    .await;
-            };
+            let cancel = self.canceller(&begin);
             let (records, sent) = (self.clone(), begin.clone());
             let beginning = async move { records.send(sent, None).await };
-            match undo_if_lost(&self.client, beginning, undo_begin).await {
+            match undo_if_lost(&self.client, beginning, |_| cancel()).await {
                 Err(error) if error.outcome() == Outcome::Unknown && Instant::now() < end => {
                     tracing::debug!(%error, key = begin.key, "a wait was lost; another one begins");
                     sleep(RETRY_DELAY).await;
@@ -481,11 +606,31 @@ impl Idempotent {
         }
     }
 
+    /// Returns a function that ends the wait of `begin`, or undoes the attempt that it was granted.
+    fn canceller(
+        &self,
+        begin: &v1::IdempotencyBeginRequest,
+    ) -> impl FnOnce() -> BoxFuture<'static, ()> + Clone + use<> {
+        let (client, scope, key, waiter) =
+            (self.client.clone(), begin.scope.clone(), begin.key.clone(), begin.waiter.clone());
+        let returning = client.returning();
+        move || {
+            Box::pin(async move {
+                let _returning = returning;
+                let cancel = v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() };
+                undo_persistently(|| {
+                    client.change_raw(client.plan::<v1::IdempotencyCancelWaitRequest>(), cancel.clone())
+                })
+                .await;
+            })
+        }
+    }
+
     async fn send(&self, begin: v1::IdempotencyBeginRequest, id: Option<&RequestId>) -> Result<BeginOutcome, Error> {
         let (key, sent) = (begin.key.clone(), BootTime::now());
         let plan = self.client.waiting_plan::<v1::IdempotencyBeginRequest>(Duration::from_millis(begin.wait_ms));
         let reply = match id {
-            Some(id) => self.client.change_as(id, plan, begin).await?,
+            Some(id) => self.client.change_as(id, self.client.plan::<v1::IdempotencyBeginRequest>(), begin).await?,
             None => self.client.change_raw(CallPlan { sent_once: true, ..plan }, begin).await?,
         };
         match reply.result {
@@ -501,7 +646,9 @@ impl Idempotent {
         let started = self.start(key, sent, granted).await;
         if started.is_err() {
             let attempt = self.attempt(key, token);
-            undo(|| attempt.nothing_ran()).await;
+            if undo(|| attempt.nothing_ran()).await.is_none() {
+                self.client.spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
+            }
         }
         started
     }
@@ -510,7 +657,7 @@ impl Idempotent {
     async fn start(&self, key: &str, sent: BootTime, granted: v1::IdempotencyGranted) -> Result<Attempt, Error> {
         let known = if granted.more_checkpoints { self.get(key).await?.checkpoints } else { granted.checkpoints };
         let (may_repeat, ttl) =
-            (self.request.on_death() == OnDeath::Retry, Duration::from_millis(granted.attempt_ttl_ms));
+            (self.request.on_unknown() == OnUnknown::Retry, Duration::from_millis(granted.attempt_ttl_ms));
         let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
@@ -521,8 +668,9 @@ impl Idempotent {
         let heartbeat_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
         let attempt = Attempt { inner, heartbeat_task: Some(heartbeat_task) };
         // The lease began when the attempt was granted, at an unknown time during the wait. Send a
-        // heartbeat to get an exact deadline.
-        if may_repeat && self.request.wait_ms > 0 {
+        // heartbeat to get an exact deadline. A grant that arrives late may even have been
+        // replaced.
+        if (may_repeat && self.request.wait_ms > 0) || BootTime::now().since(sent) > ttl.max(TTL_MIN) / 2 {
             attempt.heartbeat(None, None).await?;
         }
         Ok(attempt)
@@ -548,8 +696,8 @@ impl Idempotent {
     }
 
     /// Runs `work`, unless it is done: begins the key, keeps the attempt alive, and stores the
-    /// result. If another attempt replaces this one, `work` is cancelled. A retryable failure frees
-    /// the key at once.
+    /// result. If another attempt replaces this one, `work` is cancelled. After an error or a
+    /// panic, the outcome is usually [unknown](Failure::of).
     ///
     /// The key is text, an integer, a UUID, or any other id that implements `Display`. Keys that
     /// were made by mistake are refused ([`check_once_key`]).
@@ -578,12 +726,19 @@ impl Idempotent {
             }
         };
         let outcome = tokio::select! {
-            problem = attempt.fenced() => return Err(Error::Refused(Box::new(problem)).into()),
-            outcome = work(attempt.clone()) => outcome,
+            problem = attempt.superseded() => return Err(Error::Refused(Box::new(problem)).into()),
+            outcome = AssertUnwindSafe(work(attempt.clone())).catch_unwind() => outcome,
         };
         let log_failure = |reported: Result<(), Error>| {
             if let Err(error) = reported {
                 tracing::debug!(%error, key, "could not report that the work has failed");
+            }
+        };
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
+            Err(panic) => {
+                log_failure(attempt.abandon("the work panicked").await);
+                resume_unwind(panic)
             }
         };
         let (result, failed) = match outcome {
@@ -594,14 +749,20 @@ impl Idempotent {
                 return Err(RunError::Work(error));
             }
             Err(Failure::Unknown(error)) => {
-                log_failure(retry_until_response(|| attempt.abandon()).await);
+                let reason = describe(&*error);
+                log_failure(retry_until_response(|| attempt.abandon(&reason)).await);
                 return Err(RunError::Work(error));
             }
         };
         if result.body.len() > BODY_BYTES_MAX {
             tracing::warn!(key, size = result.body.len(), "a result is too large to store: later callers get an error");
         }
-        attempt.deliver(&result, failed).await?;
+        match attempt.deliver(&result, failed).await {
+            Err(Error::Refused(problem)) if problem.code == Code::Fenced && !problem.is_superseded() => {
+                tracing::warn!(key, "the work is done, but its record is gone: a later call would repeat it");
+            }
+            delivered => delivered?,
+        }
         if failed {
             return Err(RunError::failed(result, false));
         }
@@ -653,7 +814,7 @@ impl Idempotent {
         record.ok_or_else(|| wrong_response_type("get record"))
     }
 
-    /// Resolves the unknown outcome of a dead attempt. `attempt` is the token of the attempt that
+    /// Resolves the unknown outcome of an attempt. `attempt` is the token of the attempt that
     /// you have checked; 0 means the newest.
     ///
     /// # Errors
@@ -676,7 +837,7 @@ impl Idempotent {
     }
 }
 
-/// How to resolve the unknown outcome of an attempt that died.
+/// How to resolve the unknown outcome of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The work was done, with this result.
@@ -776,9 +937,15 @@ impl Attempt {
         }
     }
 
+    /// Like [`Attempt::fenced`], but only if the attempt is [superseded](Problem::is_superseded).
+    pub async fn superseded(&self) -> Problem {
+        let problem = self.fenced().await;
+        if problem.is_superseded() { problem } else { std::future::pending().await }
+    }
+
     /// The time by which this process must stop the work, because another attempt may begin. Each
-    /// heartbeat extends it. `None` if no attempt follows automatically ([`OnDeath::Ask`] and
-    /// [`OnDeath::Skip`]): then the work may continue even if heartbeats fail.
+    /// heartbeat extends it. `None` if no attempt follows automatically ([`OnUnknown::Ask`] and
+    /// [`OnUnknown::Skip`]): then the work may continue even if heartbeats fail.
     #[must_use]
     pub fn deadline(&self) -> Option<BootTime> {
         let state = self.inner.state.borrow();
@@ -817,13 +984,13 @@ impl Attempt {
         v1::IdempotencyCheckpointRequest { scope, key, attempt, checkpoint, ..Default::default() }
     }
 
-    /// Extends the lease now, and optionally changes its TTL or the [`OnDeath`] policy. Regular
+    /// Extends the lease now, and optionally changes its TTL or the [`OnUnknown`] policy. Regular
     /// heartbeats are sent automatically.
     ///
     /// # Errors
     /// [`Code::Fenced`], [`Code::Invalid`].
-    pub async fn heartbeat(&self, ttl: Option<Duration>, on_death: Option<OnDeath>) -> Result<Duration, Error> {
-        self.inner.heartbeat(ttl, on_death).await
+    pub async fn heartbeat(&self, ttl: Option<Duration>, on_unknown: Option<OnUnknown>) -> Result<Duration, Error> {
+        self.inner.heartbeat(ttl, on_unknown).await
     }
 
     /// Ends the attempt with its result.
@@ -867,7 +1034,7 @@ impl Attempt {
 
     async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
         match failed {
-            true => self.end(v1::idempotency_fail_request::How::Final(result.wire())).await,
+            true => self.end(v1::idempotency_fail_request::How::Final(result.wire()), "").await,
             false => self.complete(result).await,
         }
     }
@@ -877,7 +1044,7 @@ impl Attempt {
     /// # Errors
     /// The errors of [`Attempt::complete`].
     pub async fn release(&self) -> Result<(), Error> {
-        self.end(v1::idempotency_fail_request::How::Retryable(true)).await
+        self.end(v1::idempotency_fail_request::How::Retryable(true), "").await
     }
 
     /// Undoes the attempt, because nothing ran. A new key is then free for any other request.
@@ -885,26 +1052,27 @@ impl Attempt {
     /// # Errors
     /// The errors of [`Attempt::complete`].
     pub async fn nothing_ran(&self) -> Result<(), Error> {
-        self.end(v1::idempotency_fail_request::How::NothingRan(true)).await
+        self.end(v1::idempotency_fail_request::How::NothingRan(true), "").await
     }
 
-    async fn end(&self, how: v1::idempotency_fail_request::How) -> Result<(), Error> {
+    async fn end(&self, how: v1::idempotency_fail_request::How, reason: &str) -> Result<(), Error> {
         let (scope, key, attempt) = self.inner.names();
-        let request = v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), ..Default::default() };
+        let reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned();
+        let request = v1::IdempotencyFailRequest { scope, key, attempt, how: Some(how), reason, ..Default::default() };
         self.inner.client.change(request).await.map(drop)
     }
 
-    /// Ends the attempt with an unknown outcome, as if it had died: [`Idempotent::on_death`]
+    /// Ends the attempt with an unknown outcome, and stores `reason`. [`Idempotent::on_unknown`]
     /// decides what the next caller gets. If the result becomes known later, the attempt can still
     /// be [completed](Attempt::complete), unless another one has replaced it.
     ///
     /// # Errors
     /// The errors of [`Attempt::complete`].
-    pub async fn abandon(&self) -> Result<(), Error> {
+    pub async fn abandon(&self, reason: &str) -> Result<(), Error> {
         if let Some(heartbeat_task) = &self.heartbeat_task {
             heartbeat_task.abort();
         }
-        self.end(v1::idempotency_fail_request::How::Unknown(true)).await
+        self.end(v1::idempotency_fail_request::How::Unknown(true), reason).await
     }
 }
 
@@ -913,14 +1081,14 @@ impl AttemptInner {
         (self.scope.clone(), self.key.clone(), self.token)
     }
 
-    async fn heartbeat(&self, ttl: Option<Duration>, on_death: Option<OnDeath>) -> Result<Duration, Error> {
+    async fn heartbeat(&self, ttl: Option<Duration>, on_unknown: Option<OnUnknown>) -> Result<Duration, Error> {
         let (scope, key, attempt) = self.names();
         let request = v1::IdempotencyHeartbeatRequest {
             scope,
             key,
             attempt,
             attempt_ttl_ms: ttl.map(millis),
-            on_death: on_death.map(i32::from),
+            on_unknown: on_unknown.map(i32::from),
             ..Default::default()
         };
         let sent = BootTime::now();
@@ -928,7 +1096,7 @@ impl AttemptInner {
         let ttl = Duration::from_millis(reply.attempt_ttl_ms);
         self.state.send_modify(|state| {
             state.last_heartbeat = Some((sent, ttl));
-            state.may_repeat = on_death.map_or(state.may_repeat, |on_death| on_death == OnDeath::Retry);
+            state.may_repeat = on_unknown.map_or(state.may_repeat, |on_unknown| on_unknown == OnUnknown::Retry);
         });
         Ok(ttl)
     }

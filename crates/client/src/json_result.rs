@@ -34,7 +34,7 @@ impl Idempotent {
     ///
     /// # Errors
     /// The errors of [`Idempotent::run`], and [`RunError::Decode`] if the stored result has another
-    /// type. [`RunError::Unconfirmed`] if the work has no result because its attempt died, unless
+    /// type. [`RunError::Unconfirmed`] if the work has no result because it was skipped, unless
     /// `T` can be empty, like `()` or an `Option`.
     pub async fn run_json<T, F, Fut>(&self, key: impl Display, work: F) -> Result<RunOutcome<T>, RunError>
     where
@@ -64,6 +64,16 @@ impl Idempotent {
             None => decode(&result).map_err(|error| RunError::Decode(error.into()))?,
         };
         Ok(RunOutcome { result, replayed, unconfirmed })
+    }
+}
+
+impl StoredResult {
+    /// A value as [`Idempotent::run_json`] stores it, for example for [`Idempotent::settle`].
+    ///
+    /// # Errors
+    /// If JSON cannot represent the value.
+    pub fn json(value: &impl Serialize) -> serde_json::Result<Self> {
+        encode(value)
     }
 }
 

@@ -103,7 +103,7 @@ pub use error::{Code, Error, Holder, Outcome, Problem};
 pub use grpc::AuthToken;
 pub use idempotent::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Checkpoint, Decision, FOREVER, Failure, Fingerprint, Idempotent,
-    InFlight, Replay, RunError, RunOutcome, StoredResult, derive,
+    InFlight, Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome, derive,
 };
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use lease::{LeaseState, LeaseTiming, LostReason};
@@ -123,7 +123,7 @@ pub use session::{CreateSession, Session};
 /// The messages of the API, for [`Client::change`] and [`Client::read`].
 pub use tenure_wire::tenure::v1;
 #[doc(inline)]
-pub use tenure_wire::tenure::v1::{Health, OnDeadlock, OnDeath, OnDuplicate, OnExpire};
+pub use tenure_wire::tenure::v1::{Health, OnDeadlock, OnDuplicate, OnExpire, OnUnknown};
 pub use txn::{Check, Step, Transaction};
 pub use watch::{EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects};
 pub use worker::{Work, WorkStats};

@@ -110,6 +110,11 @@ pub(crate) struct RequestId {
 }
 
 impl RequestId {
+    /// A name that no other request has.
+    pub(crate) fn name(&self) -> String {
+        format!("{:x}-{:x}", self.series.id, self.seq)
+    }
+
     pub(crate) fn meta(&self) -> v1::RequestMeta {
         let acked_below = self.series.sequence(|sequence| sequence.acked_below());
         let series = v1::SeriesSeq { series: self.series.id, seq: self.seq, acked_below };

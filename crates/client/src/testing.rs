@@ -105,7 +105,11 @@ impl TestServer {
             let records = self.client.idempotent(record.scope);
             // Let the server compare the keys, because their fields may be in any order.
             if records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
-                records.attempt(&key, record.attempt).abandon().await.expect("the attempt is still running");
+                records
+                    .attempt(&key, record.attempt)
+                    .abandon("a test has expired the attempt")
+                    .await
+                    .expect("the attempt is still running");
                 found = true;
             }
         }

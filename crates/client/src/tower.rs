@@ -11,7 +11,7 @@
 //! - 400: a POST or PATCH has no key.
 //! - 409 with `Retry-After`: the first request with the key is still running after the wait.
 //! - 409 without it: the process died during the first request, or responded with 5xx, so the work
-//!   may be done. A person has to decide (`tenure once reconcile`). With [`OnDeath::Retry`], the
+//!   may be done. A person has to decide (`tenure once reconcile`). With [`OnUnknown::Retry`], the
 //!   request runs again instead. The extension [`Attempt`] has an [effect
 //!   key](Attempt::effect_key) and checkpoints, with which the service can avoid doing parts twice.
 //! - 413: the body is too large.
@@ -77,7 +77,7 @@ use http::header::{ACCEPT_ENCODING, HOST, HeaderName};
 use http::{Method, Request, Response, StatusCode, request::Parts};
 use http_body::Body;
 use http_body_util::{BodyExt as _, Full};
-use tenure_wire::tenure::v1::OnDeath;
+use tenure_wire::tenure::v1::OnUnknown;
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::Instrument as _;
@@ -87,6 +87,7 @@ pub use self::response::ResponseBody;
 use self::response::{BoxBody, Recorder, boxed};
 use crate::client::Client;
 use crate::declare::setters;
+use crate::error::Code;
 pub use crate::http::{
     IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED, PROBLEM_TYPES, StatusPolicy,
     Verdict, keep_errors, standard, success_only,
@@ -96,12 +97,13 @@ use crate::http::{
     fingerprint, has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope,
     service_of_host,
 };
-use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay};
+use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay, Settlement, UnknownOutcome};
 
 /// How long to keep reading and discarding the body of a refused request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
+type Settle = Arc<dyn Fn(UnknownOutcome, Request<Bytes>) -> BoxFuture<'static, Settlement> + Send + Sync>;
 type EventId = Arc<dyn Fn(&Parts, &Bytes) -> Option<String> + Send + Sync>;
 
 /// Adds idempotency keys to a service.
@@ -115,6 +117,7 @@ pub struct IdempotencyLayer {
     principal: Principal,
     /// Finds the key of a webhook's event. `None` for other routes.
     event_id: Option<EventId>,
+    settle: Option<Settle>,
     status_policy: StatusPolicy,
     request_bytes_max: usize,
     ignored_fields: Vec<String>,
@@ -147,6 +150,7 @@ impl IdempotencyLayer {
             service: std::env::var("TENURE_SERVICE").ok().filter(|name| !name.is_empty()),
             principal: Arc::new(principal),
             event_id: None,
+            settle: None,
             status_policy: standard,
             request_bytes_max: MAX_BODY,
             ignored_fields: Vec::new(),
@@ -176,7 +180,17 @@ impl IdempotencyLayer {
         event_id: impl Fn(&Parts, &Bytes) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
         let layer = Self { event_id: Some(Arc::new(event_id)), ..Self::new(client, |_| Some("webhook".to_owned())) };
-        layer.status_policy(success_only).on_death(OnDeath::Retry).protect_logins(true)
+        layer.status_policy(success_only).on_unknown(OnUnknown::Retry).protect_logins(true)
+    }
+
+    /// Sets a function that decides an unknown outcome when a retry arrives, like
+    /// [`Idempotent::settle`]. It also gets the retry. Its result becomes the stored response.
+    #[must_use]
+    pub fn settle<Fut>(self, settle: impl Fn(UnknownOutcome, Request<Bytes>) -> Fut + Send + Sync + 'static) -> Self
+    where
+        Fut: Future<Output = Settlement> + Send + 'static,
+    {
+        Self { settle: Some(Arc::new(move |unknown, request| settle(unknown, request).boxed())), ..self }
     }
 }
 
@@ -214,9 +228,9 @@ setters! { impl IdempotencyLayer;
     fn wait(it, wait: Duration) { it.wait = wait }
 
     /// What a retry gets if the first request may have done its work. By default 409, until a
-    /// person has decided ([`Idempotent::reconcile`]). With [`OnDeath::Retry`] it runs, perhaps for
-    /// the second time.
-    fn on_death(it, on_death: OnDeath) { it.records = it.records.on_death(on_death) }
+    /// person has decided ([`Idempotent::reconcile`]). With [`OnUnknown::Retry`] it runs, perhaps
+    /// for the second time.
+    fn on_unknown(it, on_unknown: OnUnknown) { it.records = it.records.on_unknown(on_unknown) }
 
     /// The maximum request body size in bytes, 16 MiB by default. Larger bodies get 413. axum's
     /// extractors have their own limit, `DefaultBodyLimit`.
@@ -313,7 +327,7 @@ where
             let work = async move {
                 let call = AssertUnwindSafe(async move { inner.call(Request::from_parts(parts, B::from(body))).await });
                 let called = tokio::select! {
-                    _ = recorder.attempt.fenced() => None,
+                    _ = recorder.attempt.superseded() => None,
                     called = call.catch_unwind() => Some(called.map(|result| result.map(|it| it.map(boxed)))),
                 };
                 match called {
@@ -379,6 +393,10 @@ async fn begin(
     if settings.event_id.is_none() {
         records = records.fingerprint(fingerprint(parts, &settings.headers, &content, &settings.ignored_fields));
     }
+    if let Some(settle) = settings.settle.clone() {
+        let request = Request::from_parts(parts.clone(), content.clone());
+        records = records.settle(move |unknown| settle(unknown, request.clone()));
+    }
     let begun = match records.begin(&key).await {
         // Wait only after the key is known to be in flight. If the first call waited, an outage
         // would delay the error by the whole wait.
@@ -389,6 +407,9 @@ async fn begin(
         Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content)),
         Ok(BeginOutcome::Replay(stored)) => Err(replay(&stored)),
         Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Rejection::in_flight(&flight))),
+        Err(error) if settings.settle.is_some() && error.code() == Some(Code::NeedsReconcile) => {
+            Err(refuse(Rejection::of(&error).until_settled()))
+        }
         Err(error) => Err(refuse(Rejection::of(&error))),
     }
 }

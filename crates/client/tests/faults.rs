@@ -768,7 +768,8 @@ async fn work_whose_outcome_is_unknown_is_not_free_for_the_next_caller() {
     let seen = Arc::clone(&ends);
     let address = serve(move |call| match call {
         Call::Other(call) if call.method == "/tenure.v1.Idempotency/Begin" => {
-            let granted = v1::IdempotencyGranted { attempt: 7, attempt_no: 1, ..Default::default() };
+            let granted =
+                v1::IdempotencyGranted { attempt: 7, attempt_no: 1, attempt_ttl_ms: TTL_MS, ..Default::default() };
             let reply = v1::IdempotencyBeginReply { result: Some(BeginResult::Granted(granted)), ..Default::default() };
             Action::Respond(Reply::Other(reply.encode_to_vec().into()))
         }
@@ -781,14 +782,44 @@ async fn work_whose_outcome_is_unknown_is_not_free_for_the_next_caller() {
     .await;
     let records = client(&[address], LONG_MS).idempotent("");
     let unknown = || Error::Unknown { request: "put", reason: "no response".to_owned() };
-    let failures: [(Failure, How); 3] = [
+    let failures: [(Failure, How); 4] = [
         (unknown().into(), How::Unknown(true)),
         (NotSent(unknown()).into(), How::Unknown(true)),
-        (std::io::Error::other("unknown address").into(), How::Retryable(true)),
+        (std::io::Error::other("an unreadable receipt").into(), How::Unknown(true)),
+        (Failure::retryable("unknown address"), How::Retryable(true)),
     ];
     for (failure, how) in failures {
         let ran = records.run("mail=welcome", |_| async move { Err(failure) }).await;
         assert!(matches!(ran, Err(RunError::Work(_))), "{ran:?}");
         assert_eq!(ends.lock().unwrap().pop(), Some(how));
     }
+}
+
+/// The server has forgotten the request id by then, so it only knows the attempt by its name.
+#[tokio::test]
+async fn a_lost_grant_is_undone_by_its_name_after_a_long_outage() {
+    let (names, mut seen) = mpsc::unbounded_channel();
+    let is_back = Arc::new(Mutex::new(false));
+    let responds = is_back.clone();
+    let address = serve(move |call| match call {
+        Call::Other(call) if call.method == v1::IdempotencyBeginRequest::PATH && *responds.lock().unwrap() => {
+            let _ = names.send((false, v1::IdempotencyBeginRequest::decode(call.body).unwrap().waiter));
+            Action::Respond(Reply::Error(v1::Error { code: "NEEDS_RECONCILE".into(), ..Default::default() }))
+        }
+        Call::Other(call) if call.method == v1::IdempotencyCancelWaitRequest::PATH => {
+            let _ = names.send((true, v1::IdempotencyCancelWaitRequest::decode(call.body).unwrap().waiter));
+            Action::Respond(Reply::Other(Bytes::new()))
+        }
+        _ => Action::Break,
+    })
+    .await;
+    let lost = client(&[address], RETRY_MS).idempotent("").begin("k").await.unwrap_err();
+    assert_eq!(lost.outcome(), Outcome::Unknown);
+    *is_back.lock().unwrap() = true;
+    let cancelled = async {
+        let (_, name) = seen.recv().await.unwrap();
+        while seen.recv().await.unwrap() != (true, name.clone()) {}
+        assert!(!name.is_empty());
+    };
+    tokio::time::timeout(TEST_TIMEOUT, cancelled).await.unwrap();
 }

@@ -14,10 +14,10 @@ use http::{HeaderName, HeaderValue, Method};
 use serde::Deserialize;
 use serde::de::Error as _;
 use tenure_client::http::{
-    KEY_RETENTION, MAX_BODY, RETENTION, StatusPolicy, WAIT, is_login, keep_errors, percent_decoded, standard,
+    KEY_RETENTION, MAX_BODY, RETENTION, Retry, StatusPolicy, WAIT, is_login, keep_errors, percent_decoded, standard,
     success_only,
 };
-use tenure_client::{OnDeath, units};
+use tenure_client::units;
 
 /// The default page that explains idempotency keys.
 const DEFAULT_DOCUMENTATION: &str = "https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/";
@@ -157,9 +157,15 @@ impl Route {
         }
     }
 
-    pub(crate) fn on_death(&self) -> OnDeath {
+    pub(crate) fn on_unknown(&self) -> tenure_client::OnUnknown {
         let may_repeat = self.on_unknown == OnUnknown::Retry || self.profile == Profile::Webhook;
-        if may_repeat { OnDeath::Retry } else { OnDeath::Ask }
+        if may_repeat { tenure_client::OnUnknown::Retry } else { tenure_client::OnUnknown::Ask }
+    }
+
+    /// The advice after an unknown outcome. A retry is useful if it runs again, or asks the hook.
+    pub(crate) fn retry_if_unknown(&self) -> Retry {
+        let needs_person = self.on_unknown() == tenure_client::OnUnknown::Ask && self.settle.is_none();
+        if needs_person { Retry::Ask } else { Retry::SameKey }
     }
 
     /// True if this route's key settings apply to a method. The pattern may match other methods

@@ -55,8 +55,8 @@ use tenure_client::http::{
     take_outcome_header, verdict,
 };
 use tenure_client::{
-    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, BootTime, Code, Decision, Error, Fingerprint, Idempotent, OnDeath,
-    Replay, StoredResult, finish_if_dropped, retry_until_response,
+    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint, Idempotent, OnUnknown,
+    Problem, Replay, StoredResult, finish_if_dropped, retry_until_response, v1,
 };
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::task::block_in_place;
@@ -83,11 +83,21 @@ const OPERATIONS: [&str; 5] =
 pub(crate) const OMITTED: HeaderName = HeaderName::from_static("idempotency-omitted");
 /// A response header with the key's expiry time, until which a retry is safe.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-expires");
-/// The name of the checkpoint that stores the application's response to a request whose outcome is
-/// unknown.
-pub const RESPONSE_CHECKPOINT: &str = "answer";
 /// The prefix of the scope of every idempotency record that a gate writes.
 pub const SCOPE_PREFIX: &str = "gate ";
+
+/// Whether a record is the second one of a request, which lists leave out. `web/work.js` has the
+/// same rule.
+#[must_use]
+pub fn is_second_record(record: &v1::IdempotencyRecord) -> bool {
+    record.scope.starts_with(SCOPE_PREFIX) && record.note.is_empty()
+}
+
+/// The application's status code, or why there is none, from the reason for an unknown outcome.
+#[must_use]
+pub fn response_status(reason: &str) -> Option<&str> {
+    Some(reason.trim_start_matches("status ")).filter(|status| !status.is_empty())
+}
 
 /// How long the application may work on a request whose client has disconnected.
 const RUN_MAX: Duration = Duration::from_secs(3_600);
@@ -112,7 +122,8 @@ const NOTE_BYTES_MAX: usize = 256;
 /// The error for every request with an idempotency key after the server has lost the gate's
 /// records.
 pub(crate) const REPLACED: &str = "the stored keys were deleted or replaced while the gate was running, so earlier \
-                                   requests could run again: restart the gate to continue without them";
+                                   requests could run again: restore a backup, or else restart the gate to \
+                                   continue without them";
 
 /// A complete request with a key.
 pub(crate) struct KeyedRequest {
@@ -221,7 +232,7 @@ impl GateState {
         let of_content = format!("content {}", hex(&content.digest[..16]));
         let remember = |owner: &str, print: Fingerprint, how_long: Duration| {
             let records = self.client.idempotent(scope(owner)).fingerprint(print);
-            records.on_death(OnDeath::Retry).retention(how_long)
+            records.on_unknown(OnUnknown::Retry).retention(how_long)
         };
         let (owner, second) = match &caller.name {
             // This route identifies every caller by a stable name, so one idempotency record is
@@ -244,7 +255,7 @@ impl GateState {
             .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)]);
         // If the gate is killed, its attempts expire after this time.
         let records = records.attempt_ttl(Duration::from_secs(15));
-        let records = records.on_death(route.on_death());
+        let records = records.on_unknown(route.on_unknown());
         let records = records.retention(route.retention).key_retention(route.key_retention);
         let route = route.clone();
         Ok(Ok(KeyedRequest { route, parts, body, has_forgery_token, key, caller, content, records, second, fence }))
@@ -415,7 +426,7 @@ impl GateState {
                     let shared = keyed.second.clone().zip(second_age);
                     let shared = shared.map(|(records, age)| records.retention(age + keyed.route.retention));
                     let run = Run { attempt, second, shared };
-                    if self.tokens.observe(known, run.attempt.token(), BootTime::now()) {
+                    if self.tokens.observe(known, run.attempt.token()) {
                         return Ok(run);
                     }
                     run.end(AttemptEnd::NothingRan).await;
@@ -449,8 +460,9 @@ impl GateState {
             match error.code() {
                 Some(Code::Mismatch) => {}
                 Some(Code::NeedsReconcile) => match self.run_settle_hook(keyed, &records, &error).await {
-                    true => continue,
-                    false => return Err(self.refuse(self.undecided(keyed, &error))),
+                    Some(true) => continue,
+                    Some(false) => return Err(self.refuse(self.undecided(keyed, &error))),
+                    None => return Err(self.refuse(self.undecided(keyed, &error).until_settled())),
                 },
                 _ => return Err(self.refuse(Rejection::of(&error))),
             }
@@ -507,7 +519,7 @@ impl GateState {
         match timeout(route.timeout, self.upstream.send(request, Reuse::Any)).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(response),
             Ok(Ok(response)) => Err(without_hops(response).map(ResponseBody::App)),
-            Ok(Err(failure)) => Err(self.upstream_refusal(&failure).into_response()),
+            Ok(Err(failure)) => Err(self.upstream_refusal(&failure, Retry::SameKey).into_response()),
             Err(_) => {
                 Err(Rejection::unavailable("the application did not respond to the `check` request: nothing was done")
                     .into_response())
@@ -526,18 +538,18 @@ impl GateState {
         };
         let sending = self.upstream.send(request(&keyed, &run.attempt), Reuse::Never);
         let response = tokio::select! {
-            _ = run.attempt.fenced() => return drop(reply.send(Rejection::superseded().into_response())),
+            _ = run.attempt.superseded() => return drop(reply.send(Rejection::superseded().into_response())),
             response = timeout(RUN_MAX, sending) => response,
         };
         match response {
             Ok(Ok(response)) => self.store(&keyed, run, without_hops(response), reply).await,
             Ok(Err(failure @ (Failure::NotSent(_) | Failure::OtherProtocol))) => {
                 run.end(AttemptEnd::NothingRan).await;
-                drop(reply.send(self.upstream_refusal(&failure).into_response()));
+                drop(reply.send(self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response()));
             }
             Ok(Err(failure)) => {
                 self.unknown(&keyed, &run, &failure.to_string()).await;
-                drop(reply.send(self.upstream_refusal(&failure).into_response()));
+                drop(reply.send(self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response()));
             }
             Err(_) => self.unknown(&keyed, &run, "no response within an hour").await,
         }
@@ -633,7 +645,8 @@ impl GateState {
             let response = match end {
                 Err(error) => {
                     let reason = format!("the response is incomplete, so it is unknown what was done: {error}");
-                    Rejection::new(StatusCode::BAD_GATEWAY, "response-broken", Retry::Ask, reason).into_response()
+                    Rejection::new(StatusCode::BAD_GATEWAY, "response-broken", keyed.route.retry_if_unknown(), reason)
+                        .into_response()
                 }
                 Ok(()) if is_fenced => Rejection::superseded().into_response(),
                 Ok(()) => Response::from_parts(parts, ResponseBody::Buffered { buffered: held, rest: None }),
@@ -653,7 +666,7 @@ impl GateState {
         status: StatusCode,
     ) {
         if verdict == Verdict::Ambiguous {
-            return self.unknown(keyed, run, status.as_str()).await;
+            return self.unknown(keyed, run, &format!("status {}", status.as_u16())).await;
         }
         self.metrics.count(Outcome::Released);
         // If the application released the key with a header, it may have done part of the work. If
@@ -669,36 +682,24 @@ impl GateState {
         run.end(AttemptEnd::Unknown(response.to_owned())).await;
     }
 
-    /// Asks the route's `settle` hook for a request's outcome. Returns true if the outcome is now
-    /// decided.
-    async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> bool {
-        let Some(url) = &keyed.route.settle else { return false };
-        let attempt = error.problem().and_then(|problem| problem.number("attempt")).unwrap_or_default();
-        // Without the effect key, the hook would find no trace of the request, and release it.
-        let Ok(record) = records.get(&keyed.key).await else { return false };
-        let checkpoint = record.checkpoints.iter().rfind(|point| point.name == RESPONSE_CHECKPOINT);
-        let facts = serde_json::json!({
-            "response_status": checkpoint.map(|point| &point.data),
-            "key": keyed.key,
-            "effect_key": record.effect_key,
-            "request": note(&keyed.parts),
-            "query": keyed.parts.uri.query(),
-            "caller": keyed.caller.name,
-            "attempt": attempt,
-        });
-        let decision = match hook(url, &facts).await {
-            Ok(Some(decision)) => decision,
-            Ok(None) => return false,
-            Err(reason) => {
-                tracing::warn!(url, reason, "the `settle` hook has not decided about an unknown outcome");
-                return false;
-            }
+    /// Asks the route's `settle` hook for a request's outcome. Returns whether the outcome is now
+    /// decided, or `None` if the hook has failed.
+    async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> Option<bool> {
+        let Some(url) = &keyed.route.settle else { return Some(false) };
+        let ask = |unknown: tenure_client::UnknownOutcome| async move {
+            let facts = serde_json::json!({
+                "response_status": response_status(&unknown.reason),
+                "key": keyed.key,
+                "effect_key": unknown.effect_key,
+                "request": note(&keyed.parts),
+                "query": keyed.parts.uri.query(),
+                "caller": keyed.caller.name,
+                "attempt": unknown.attempt,
+                "age_ms": unknown.age.as_millis(),
+            });
+            Ok(hook(url, &facts).await.map_err(|reason| format!("{url}: {reason}"))?)
         };
-        match records.reconcile(&keyed.key, attempt, decision).await {
-            Ok(()) => true,
-            // These errors mean that the outcome was already settled elsewhere.
-            Err(error) => matches!(error.code(), Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight)),
-        }
+        records.try_settle(&keyed.key, error, ask).await
     }
 
     fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Rejection {
@@ -714,8 +715,9 @@ impl GateState {
         }
     }
 
-    /// The error for a request that got no response from the application.
-    pub(crate) fn upstream_refusal(&self, failure: &Failure) -> Rejection {
+    /// The error for a request that got no response from the application. `if_unknown` is the
+    /// advice if the application may have done the work.
+    pub(crate) fn upstream_refusal(&self, failure: &Failure, if_unknown: Retry) -> Rejection {
         tracing::warn!(%failure, "no response from the application");
         let refuse = |kind, retry, reason: String| Rejection::new(StatusCode::BAD_GATEWAY, kind, retry, reason);
         match failure {
@@ -730,7 +732,7 @@ impl GateState {
                     "the application uses another version of HTTP, so nothing was done. The next try will use it";
                 refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
-            Failure::NoResponse(_) => refuse("outcome-unknown", Retry::Ask, failure.to_string()),
+            Failure::NoResponse(_) => refuse("outcome-unknown", if_unknown, failure.to_string()),
         }
     }
 }
@@ -901,7 +903,10 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
     let response: serde_json::Value = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
     match response["decision"].as_str() {
         Some("complete") => {
-            let status = response["status"].as_u64().and_then(|status| u32::try_from(status).ok()).unwrap_or(200);
+            let status = if response["status"].is_null() { Some(200) } else { response["status"].as_u64() };
+            let Some(status @ 200..600) = status else {
+                return Err("`status` must be a number from 200 to 599".to_owned());
+            };
             let body = match &response["body"] {
                 serde_json::Value::String(text) => text.clone(),
                 serde_json::Value::Null => String::new(),
@@ -910,7 +915,12 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
             let headers = response["headers"].as_object().into_iter().flatten();
             let headers =
                 headers.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
-            Ok(Some(Decision::Complete(StoredResult { headers, ..StoredResult::new(body).status(status) })))
+            let replaceable = (400..500).contains(&status);
+            Ok(Some(Decision::Complete(StoredResult {
+                headers,
+                replaceable,
+                ..StoredResult::new(body).status(status as u32)
+            })))
         }
         Some("release") => Ok(Some(Decision::Release)),
         Some("ask") => Ok(None),
@@ -922,7 +932,7 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
 enum AttemptEnd {
     NothingRan,
     Released,
-    /// The outcome is unknown. The string is the application's response.
+    /// The outcome is unknown. The string is the reason.
     Unknown(String),
     Result(StoredResult),
 }
@@ -951,12 +961,7 @@ impl Run {
                     let second = finish_second(second.as_ref().filter(|_| !frees_key));
                     tokio::join!(attempt.deliver(&result, false), second).0
                 }
-                AttemptEnd::Unknown(response) => {
-                    match retry_until_response(|| attempt.checkpoint(RESPONSE_CHECKPOINT, response.clone())).await {
-                        Ok(()) => retry_until_response(|| attempt.abandon()).await,
-                        refused => refused,
-                    }
-                }
+                AttemptEnd::Unknown(reason) => retry_until_response(|| attempt.abandon(&reason)).await,
             };
             if let Some(shared) = shared.filter(|_| !frees_key)
                 && let Err(error) = shared.begin(attempt.key()).await
@@ -966,7 +971,7 @@ impl Run {
             if let Err(error) = &stored {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
             }
-            stored.is_err_and(|error| error.code() == Some(Code::Fenced))
+            stored.is_err_and(|error| error.problem().is_some_and(Problem::is_superseded))
         });
         matches!(timeout(STORE_WAIT, storing).await, Ok(Ok(true)))
     }

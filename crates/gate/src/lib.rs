@@ -47,7 +47,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-pub use crate::keyed::{RESPONSE_CHECKPOINT, SCOPE_PREFIX};
+pub use crate::keyed::{SCOPE_PREFIX, is_second_record, response_status};
 pub use crate::upstream::Upstream;
 
 /// How long running requests may take to finish when the gate stops.

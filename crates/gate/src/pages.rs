@@ -46,6 +46,12 @@ async fn page(gate: &GateState, request: Request<Incoming>) -> Result<Response<F
 /// Checks that the Tenure server and the application can be reached. This does not check the disk:
 /// requests without an idempotency key work even if it is full.
 async fn ready(gate: &GateState) -> (StatusCode, String) {
+    // A gate that is not ready gets no requests, so their tokens cannot show a restore.
+    if gate.tokens.are_replaced()
+        && let Ok(Ok(status)) = timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest {})).await
+    {
+        gate.tokens.observe(0, status.revision);
+    }
     let (records, application) = tokio::join!(
         timeout(CHECK_TIMEOUT, gate.client.get("tenure/gate/ready")),
         timeout(CHECK_TIMEOUT, gate.upstream.probe()),

@@ -334,7 +334,7 @@ impl GateState {
                 self.metrics.count(Outcome::Refused);
                 return bad_request("the body of the request is incomplete or malformed");
             }
-            Some(Err(failure)) => return self.refuse(self.upstream_refusal(&failure)),
+            Some(Err(failure)) => return self.refuse(self.upstream_refusal(&failure, Retry::Ask)),
             None => {
                 let reason = format!(
                     "the application has not responded within {limit:?}: it may still be working on the request"

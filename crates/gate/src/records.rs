@@ -1,95 +1,61 @@
-//! Detects that the idempotency records in Tenure were deleted or replaced while the gate was
-//! running.
+//! Detects that the idempotency records in Tenure were rolled back while the gate was running.
 //!
-//! If they were emptied or restored from a backup, keys are missing, and their requests could run
-//! again. So the gate refuses all requests with a key until it is restarted.
+//! A single member that starts from an old copy of its directory lacks keys, and their requests
+//! could run again. The token of an attempt is a revision, so it shows this by falling. The gate
+//! then refuses all requests with a key, until it is restarted or an operator restores a backup.
 //!
-//! # How it works
-//!
-//! The token of an attempt is a revision, which grows with each change. A new cluster starts at 1
-//! again. A restored one starts at 2^20 times the number of seconds since 2020, which normal
-//! operation never reaches. So a token that is too low or too high for its time shows that the
-//! records were replaced.
+//! A restore is the operator's decision to continue, and keeps the effect keys. It moves the
+//! revision far ahead. The client itself refuses a cluster with another id.
 //!
 //! # Limits
 //!
 //! The gate only detects this after it has seen a first token.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use tenure_client::BootTime;
-
-/// An upper bound on the number of revisions that a cluster can create per second.
-const REVISIONS_PER_SECOND: u64 = 1 << 20;
-/// The tolerance for clock skew between machines.
-const SLACK_SECONDS: u64 = 60;
-
-/// The token of the newest idempotency attempt that this gate was granted, and when it was seen.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NewestToken {
-    token: u64,
-    at: BootTime,
-}
+/// A restore skips more revisions than this, unless it follows another one within about an hour.
+const RESTORE_GAP: u64 = 1 << 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct TokenTracker {
-    newest: Mutex<Option<NewestToken>>,
+    newest: AtomicU64,
+    /// After a rollback, the lowest token that can come from a restore.
+    lowest_accepted: AtomicU64,
 }
 
 impl TokenTracker {
     /// The newest token seen so far. Read it before requesting an attempt, and pass it to
     /// `observe`.
-    pub(crate) fn newest(&self) -> Option<NewestToken> {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn newest(&self) -> u64 {
+        self.newest.load(Relaxed)
     }
 
-    /// True if the idempotency records were deleted or replaced. This never becomes false again.
     pub(crate) fn are_replaced(&self) -> bool {
-        self.newest().is_some_and(|newest| newest.token == u64::MAX)
+        self.newest() < self.lowest_accepted.load(Relaxed)
     }
 
-    /// Remembers a token that was just granted. Returns false if it is too low or too high to
-    /// follow `before`, which means that the idempotency records were replaced.
-    pub(crate) fn observe(&self, before: Option<NewestToken>, token: u64, now: BootTime) -> bool {
-        let fits = before.is_none_or(|before| {
-            let seconds = now.since(before.at).as_secs() + SLACK_SECONDS;
-            let highest = before.token.saturating_add(seconds.saturating_mul(REVISIONS_PER_SECOND));
-            before.token < token && token <= highest
-        });
-        let seen = NewestToken { token: if fits { token } else { u64::MAX }, at: now };
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        if newest.is_none_or(|newest| newest.token < seen.token) {
-            *newest = Some(seen);
+    /// Remembers a token that was just granted. Returns false if its records were rolled back.
+    pub(crate) fn observe(&self, before: u64, token: u64) -> bool {
+        if token <= before {
+            self.lowest_accepted.fetch_max(before.saturating_add(RESTORE_GAP), Relaxed);
         }
-        fits
+        self.newest.fetch_max(token, Relaxed);
+        token >= self.lowest_accepted.load(Relaxed)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
-    fn replaced_records_are_detected() {
-        let at = |seconds| BootTime::from_boot(Duration::from_secs(seconds));
-        let known = || {
-            let known = TokenTracker::default();
-            assert!(known.observe(None, 500, at(0)));
-            assert!(known.observe(known.newest(), 501, at(1)));
-            known
-        };
-        let same = known();
+    fn a_rollback_stops_the_gate_until_a_restore() {
+        let tokens = TokenTracker::default();
+        let observe = |token| tokens.observe(tokens.newest(), token);
+        assert!(observe(500));
         // The responses to concurrent requests may arrive in any order.
-        let before = same.newest();
-        assert!(same.observe(before, 503, at(2)) && same.observe(before, 502, at(2)));
-        assert!(same.observe(same.newest(), 50_000_000, at(3)));
-        assert!(!same.are_replaced());
-        for other in [2, 501, 1 << 47] {
-            let known = known();
-            assert!(!known.observe(known.newest(), other, at(3_600)), "{other}");
-            assert!(known.are_replaced() && !known.observe(known.newest(), 600, at(3_601)), "it stays so");
-        }
+        assert!(tokens.observe(500, 503) && tokens.observe(500, 502) && !tokens.are_replaced());
+        assert!(!observe(503) && !observe(600) && tokens.are_replaced());
+        assert!(observe(1 << 47) && !tokens.are_replaced());
     }
 }

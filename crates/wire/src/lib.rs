@@ -295,7 +295,7 @@ mod tests {
             scope: text("s"),
             key: text("k"),
             attempt_ttl_ms: Some(300),
-            on_death: OnDeath::Retry.into(),
+            on_unknown: OnUnknown::Retry.into(),
             ..Default::default()
         };
         check(begin.encode_to_vec(), b"\x0a\x01s\x12\x01k(\xac\x02@\x01");

@@ -4,7 +4,6 @@ package main
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -40,8 +39,10 @@ type line struct {
 		Visibility                             ms `json:"visibility_ms"`
 		By                                     int64
 		Status, Size, Amount, Repeat           int
-		Fail, Unknown                          bool
-		OnDeath                                string `json:"on_death"`
+		After, Settle                          string
+		IfRevision                             *uint64 `json:"if_revision"`
+		Fail, Unknown, Declined                bool
+		OnUnknown                              string `json:"on_unknown"`
 		If, Put                                []struct {
 			Key   string
 			Value *string
@@ -57,8 +58,14 @@ type response map[string]any
 
 var errUnsupported = errors.New("unsupported")
 
-// errWork marks an error of the scenario's work, as opposed to an error of the client.
-var errWork = errors.New("the charge failed")
+// workError is an error of the scenario's work, as opposed to an error of the client.
+type workError struct{ error }
+
+func (w workError) Unwrap() error { return w.error }
+
+type statusError struct{ StatusCode int }
+
+func (s statusError) Error() string { return fmt.Sprint("status ", s.StatusCode) }
 
 type driver struct {
 	client  *tenure.Client
@@ -123,7 +130,7 @@ func errorOf(err error) response {
 		return response{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
 	case errors.As(err, &failed):
 		return response{"kind": "failed", "status": failed.Status, "output": failed.Output}
-	case errors.Is(err, errWork):
+	case errors.As(err, new(workError)):
 		return response{"kind": "work", "detail": err.Error()}
 	case errors.Is(err, errUnsupported):
 		return response{"kind": "unsupported"}
@@ -202,14 +209,21 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		d.keep(l.As, leader)
 		return response{"token": leader.Token()}, nil
 	case "put":
-		revision, err := c.Put(ctx, a.Key, a.Value)
+		var options []tenure.PutOption
+		if a.IfRevision != nil {
+			options = append(options, tenure.IfRevision(*a.IfRevision))
+		}
+		revision, err := c.Put(ctx, a.Key, a.Value, options...)
 		return response{"revision": revision}, err
 	case "get":
 		record, err := c.Get(ctx, a.Key)
 		if errors.Is(err, tenure.ErrNotFound) {
-			return response{"value": nil}, nil
+			return response{"value": nil, "revision": 0}, nil
 		}
-		return response{"value": record.Value}, err
+		return response{"value": record.Value, "revision": record.Revision}, err
+	case "issuer":
+		issuer, err := c.Issuer(ctx)
+		return response{"issuer": issuer}, err
 	case "counter.add":
 		value, err := c.Counter(a.Name).Add(ctx, a.By)
 		return response{"value": value}, err
@@ -236,8 +250,8 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			return strings.Repeat(text(a.Result), max(a.Repeat, 1)), nil
 		}
 		options := []tenure.OnceOption{tenure.TTL(a.TTL.duration())}
-		if a.OnDeath != "" {
-			options = append(options, tenure.OnDeath(strings.ToUpper(a.OnDeath)))
+		if a.OnUnknown != "" {
+			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 		}
 		if a.Retention > 0 {
 			options = append(options, tenure.Retention(a.Retention.duration()))
@@ -250,18 +264,26 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"result": done.Result, "ran": done.Ran}, err
 	case "once.charge":
 		work := func(_ context.Context, attempt tenure.Attempt) (string, error) {
-			status, body, err := charge(a.URL, a.Timeout, attempt.Key)
-			if err != nil {
-				return "", fmt.Errorf("%w: %w", errWork, err)
+			if a.Declined {
+				return "", workError{tenure.ErrRetryable}
 			}
-			if status >= 300 {
-				return "", fmt.Errorf("%w with status %d", errWork, status)
+			status, body, err := callProvider("POST", a.URL, a.Timeout, attempt.Key)
+			switch {
+			case err != nil:
+				return "", workError{err}
+			case status >= 300:
+				return "", workError{statusError{status}}
+			case a.After == "raise":
+				return "", workError{errors.New("the receipt is unreadable")}
 			}
 			return body, nil
 		}
+		options := []tenure.OnceOption{tenure.TTL(10 * time.Minute), settleAt(a.Settle)}
+		if a.OnUnknown != "" {
+			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
+		}
 		// Here, the timeout applies only to the provider.
-		done, err := c.Once(context.WithoutCancel(ctx), a.Key, work,
-			tenure.TTL(10*time.Minute), tenure.OnDeath(strings.ToUpper(cmp.Or(a.OnDeath, "ask"))))
+		done, err := c.Once(context.WithoutCancel(ctx), a.Key, work, options...)
 		return response{"result": done.Result, "ran": done.Ran}, err
 	case "idempotent":
 		return d.idempotent(l)
@@ -351,9 +373,28 @@ func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {
 	return session.Lock(ctx, l.Args.Name, wait)
 }
 
-// charge calls the provider of a scenario on a new connection.
-func charge(url string, timeout ms, effectKey string) (status int, body string, err error) {
-	request, err := http.NewRequest("POST", url, nil)
+// settleAt returns a function that asks the provider, or nil without a URL.
+func settleAt(url string) tenure.Settle {
+	if url == "" {
+		return nil
+	}
+	return func(_ context.Context, attempt tenure.UnknownAttempt) (tenure.Verdict, error) {
+		status, body, err := callProvider("GET", url, 0, attempt.EffectKey)
+		switch {
+		case status == http.StatusNotFound:
+			return tenure.NotDone(), err
+		case status != http.StatusOK:
+			return tenure.Undecided(), err
+		case attempt.Request != nil:
+			return tenure.WasDone(tenure.Response{Status: status, Body: body}), err
+		}
+		return tenure.WasDone(body), err
+	}
+}
+
+// callProvider calls the provider of a scenario on a new connection.
+func callProvider(method, url string, timeout ms, effectKey string) (status int, body string, err error) {
+	request, err := http.NewRequest(method, url, nil)
 	if err != nil {
 		return 0, "", err
 	}
@@ -372,9 +413,9 @@ func charge(url string, timeout ms, effectKey string) (status int, body string, 
 func (d *driver) idempotent(l line) (response, error) {
 	a := l.Args
 	caller := func(r *http.Request) string { return r.Header.Get("X-Caller") }
-	var options []tenure.IdempotentOption
-	if a.OnDeath != "" {
-		options = append(options, tenure.OnDeath(strings.ToUpper(a.OnDeath)))
+	options := []tenure.IdempotentOption{settleAt(a.Settle)}
+	if a.OnUnknown != "" {
+		options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 	}
 	if a.Profile == "webhook" {
 		options = append(options, tenure.Webhook())
@@ -387,7 +428,7 @@ func (d *driver) idempotent(l line) (response, error) {
 		if a.URL == "" {
 			w.WriteHeader(a.Status)
 			io.Copy(w, r.Body)
-		} else if status, body, err := charge(a.URL, a.Timeout, tenure.EffectKey(r.Context())); err != nil {
+		} else if status, body, err := callProvider("POST", a.URL, a.Timeout, tenure.EffectKey(r.Context())); err != nil {
 			w.WriteHeader(http.StatusInternalServerError)
 		} else {
 			w.WriteHeader(status)

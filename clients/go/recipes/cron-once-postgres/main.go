@@ -20,9 +20,14 @@ func main() {
 		log.Fatal(err, down)
 	}
 	count := func(_ context.Context, attempt tenure.Attempt) (string, error) {
-		_, early := db.Exec(ctx, "select tenure_fence('report', $1)", attempt.Token)
-		_, late := db.Exec(ctx, `insert into report select $1, $2 where
-			tenure_fence('report', $3) = $3 and tenure_once('total/' || $1)`, day, world.Sales(), attempt.Token)
+		issuer, err := client.Issuer(ctx)
+		if err != nil {
+			return "", err
+		}
+		_, early := db.Exec(ctx, "select tenure_fence('report', $1, issuer => $2)", attempt.Token, issuer)
+		_, late := db.Exec(ctx, `insert into report select $1, $2
+			where tenure_fence('report', $3, issuer => $4) = $3 and tenure_once('total/' || $1)`,
+			day, world.Sales(), attempt.Token, issuer)
 		return "", errors.Join(early, late)
 	}
 	log.Println(client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Retry, tenure.Forever))

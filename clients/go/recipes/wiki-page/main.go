@@ -20,7 +20,7 @@ func main() {
 	if err == nil {
 		world.Think()
 		text := page.Value + " " + os.Args[1] + " was here."
-		_, err = client.Put(ctx, "wiki/home", text, tenure.IfVersion(page.Version))
+		_, err = client.Put(ctx, "wiki/home", text, tenure.IfRevision(page.Revision))
 	}
 	fmt.Println("saved:", err == nil, err)
 }

@@ -10,13 +10,21 @@ import (
 	"time"
 )
 
-// Charge is a payment provider that charges once for each key.
+// Charge is a payment provider that stores the key with the charge, but charges for every call.
 func Charge(key, order string) string {
-	done, _ := os.ReadFile("charges.log")
-	if !strings.Contains(string(done), key) {
-		write("charges.log", "order "+order+" under key "+key)
-	}
+	write("charges.log", "order "+order+" under key "+key)
 	return "receipt for order " + order
+}
+
+// FindCharge asks the payment provider for the charge with a key.
+func FindCharge(key string) (receipt string, found bool) {
+	charges, _ := os.ReadFile("charges.log")
+	for line := range strings.Lines(string(charges)) {
+		if order, found := strings.CutSuffix(line, " under key "+key+"\n"); found {
+			return "receipt for " + order, true
+		}
+	}
+	return "", false
 }
 
 // Mail sends a mail.

@@ -18,6 +18,7 @@ from ._default import (
     get,
     get_leader,
     idempotent,
+    issuer,
     leader,
     lock,
     once,
@@ -59,6 +60,7 @@ from ._queue import AsyncWorker, Job, Reject, Retry, Worker
 from ._reserve import AsyncHold, Hold
 from ._session import AsyncSession, Session
 from ._settings import Settings
+from ._settle import Decision, Done, NotDone, Undecided, UnknownAttempt
 
 __all__ = [
     "AsgiMiddleware",
@@ -71,7 +73,9 @@ __all__ = [
     "Client",
     "Conflict",
     "Deadlock",
+    "Decision",
     "Denied",
+    "Done",
     "Error",
     "Failed",
     "Fenced",
@@ -85,6 +89,7 @@ __all__ = [
     "Lost",
     "Mismatch",
     "NeedsReconcile",
+    "NotDone",
     "NotFound",
     "NotRetained",
     "Once",
@@ -100,7 +105,9 @@ __all__ = [
     "Txn",
     "TxnResult",
     "Unavailable",
+    "Undecided",
     "Unknown",
+    "UnknownAttempt",
     "WaitEnded",
     "Worker",
     "WsgiMiddleware",
@@ -112,6 +119,7 @@ __all__ = [
     "get",
     "get_leader",
     "idempotent",
+    "issuer",
     "leader",
     "lock",
     "once",

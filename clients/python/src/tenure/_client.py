@@ -35,6 +35,7 @@ from ._middleware import MAX_BODY
 from ._queue import GRACE, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
+from ._settle import SettleResult, UnknownAttempt
 from ._steps import Redirectable, awaiting, blocking
 
 # Half of the time for which the server remembers the response to a request id.
@@ -209,7 +210,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         retention: float = RETENTION,
         key_retention: float = KEY_RETENTION,
         max_body: int = MAX_BODY,
-        on_death: Optional[Literal["ask", "retry"]] = None,
+        on_unknown: Optional[Literal["ask", "retry"]] = None,
+        settle: Optional[Callable[[UnknownAttempt, Any], SettleResult]] = None,
         profile: Optional[Literal["webhook"]] = None,
     ) -> Rule:
         """A decorator for handlers of Flask, Django and FastAPI, below the route. If a request is
@@ -234,14 +236,16 @@ class ClientBase(Redirectable, Generic[L, W]):
         retention: how many seconds a response is stored: at least 60, or `math.inf`.
         key_retention: how many seconds the key is remembered, even after its response is gone.
         max_body: the largest request body in bytes. Larger ones get 413.
-        on_death: what a retry gets if the outcome is unknown. `ask`, the default: it is refused,
+        on_unknown: what a retry gets if the outcome is unknown. `ask`, the default: it is refused,
         until someone has checked whether the work was done, and decided. `retry`: it runs.
+        settle: with `ask`, finds out what happened. It gets an `UnknownAttempt` and the request,
+        and returns `Done(body, status, headers)`, `NotDone()` or `Undecided()`.
         profile: `webhook` is for events that a provider repeats until it gets 2xx. Only a 2xx is
         stored, and otherwise the next delivery runs. The content is not compared, and `caller` is
         optional.
         """
         limits = (ttl, wait, retention, key_retention, max_body)
-        return Rule(self, caller, key, service, *limits, on_death, profile)
+        return Rule(self, caller, key, service, *limits, on_unknown, settle, profile)
 
 
 class Client(ClientBase[Lock, Worker]):
@@ -264,6 +268,7 @@ class Client(ClientBase[Lock, Worker]):
     enqueue = blocking(_queue.enqueue)
     settings = blocking(_settings.settings)
     create_pool = blocking(_reserve.create_pool)
+    issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
     read = blocking(_kv.read)
 
@@ -310,6 +315,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     enqueue = awaiting(_queue.enqueue)
     settings = awaiting(_settings.settings)
     create_pool = awaiting(_reserve.create_pool)
+    issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
     read = awaiting(_kv.read)
 

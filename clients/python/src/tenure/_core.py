@@ -18,6 +18,7 @@ import codecs
 import contextlib
 import inspect
 import json
+import logging
 import os
 import random
 import re
@@ -55,12 +56,15 @@ from ._errors import (
     SessionExpired,
     Unavailable,
     Unknown,
+    is_temporary,
     refused,
 )
 from ._http import AsyncHttp, Http
-from ._lease import Lease, now
+from ._lease import Lease, monotonic, now
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
 from ._steps import ApiRequest, ApiResponse, Do, NoResponse, Pause, Step, Steps
+
+log = logging.getLogger("tenure")
 
 T = TypeVar("T")
 Json = Dict[str, Any]
@@ -85,11 +89,18 @@ EXIT_TIMEOUT = 0.8
 STOP_TIMEOUT = 0.25
 # How long a fork waits for the background thread to pause.
 FORK_TIMEOUT = 2.0
+# How many reports and releases may wait for a server, and how many of them try at the same time.
+BACKLOG_MAX = 10_000
+BACKLOG_SLOTS = 32
 
 _SPLIT = (
-    "Two clusters have two owners of one lock. Stop that member and add it with `tenure member "
-    "replace`. If the whole cluster is new, restart this program"
+    "two clusters can grant one lock twice. If one member has lost its data, stop it and add it "
+    "with `tenure member replace`. If all have, restore a backup with `tenure restore --replace`, "
+    "and this program continues. Restart it only if you have no backup: a new cluster changes "
+    "every effect key"
 )
+# A cheap `locks:get`, whose response shows which cluster a member serves.
+_PROBE = {"name": "-", "stale": True}
 
 # Calls about the whole cluster. They have no namespace, and some of their responses have no header.
 _CLUSTER_WIDE = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
@@ -141,8 +152,9 @@ class Core:
         """The id of the cluster that this client uses. Responses from other clusters are
         ignored."""
         self.is_replaced = False
-        """The only endpoint now serves another cluster, so this client has nothing to release
-        there."""
+        """A call has reached only another cluster, and ours has not responded since."""
+        self._foreign: Dict[int, str] = {}
+        """The members that last responded as another cluster, with the id of that cluster."""
         # Objects whose background work restarts in a forked child, such as `Settings`.
         self.followers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.begin()
@@ -185,9 +197,14 @@ class Core:
             raise
 
     async def run_async(
-        self, steps: Steps[T], call: str = "", http: Optional[AsyncBatcher] = None
+        self,
+        steps: Steps[T],
+        call: str = "",
+        http: Optional[AsyncBatcher] = None,
+        slots: Optional[asyncio.Semaphore] = None,
     ) -> T:
-        """Runs steps on the current event loop."""
+        """Runs steps on the current event loop. If the caller holds one of `slots`, it queues for
+        that slot again after each pause, so that endless retries cannot starve other steps."""
         _threads.refuse_eventlet()
         http = http or self.active._async_http()
         try:
@@ -195,6 +212,10 @@ class Core:
             while True:
                 try:
                     result = await self._perform_async(http, step)
+                    if slots is not None and isinstance(step, Pause):
+                        slots.release()
+                        await asyncio.sleep(0)  # Older semaphores would return the slot at once.
+                        await slots.acquire()
                 except BaseException as error:
                     step = steps.throw(error)
                 else:
@@ -334,6 +355,13 @@ class Core:
                 lease.check()
                 left = min(left, max(lease.left(), 1.0))
             member = self.member
+            if reply is None and member in self._foreign:
+                split = (yield from self._recheck(member, min(left / 2, one_try))) or split
+                left = max(until - now(), 0.01)
+                if member in self._foreign:
+                    if len(self.members) == 1:
+                        break
+                    reply = NoResponse(split, sent=False)
             if reply is None:
                 limit, joins = min(left, one_try), not tries and may_join(path, body)
                 reply = yield ApiRequest(self.members[member] + path, content, limit, joins)
@@ -342,13 +370,12 @@ class Core:
                 response = reply.json()
                 cluster = _cluster(response)
                 self.cluster = self.cluster or cluster
+                if cluster == self.cluster:
+                    self.is_replaced = False
                 if cluster and self.cluster and cluster != self.cluster:
-                    source = f"{self.members[member]} serves another cluster"
-                    split = f"{source} ({cluster}, not {self.cluster}). {_SPLIT}"
+                    self._foreign[member], split = cluster, self._split_reason(member, cluster)
+                    sent = True  # The other cluster may have applied the change.
                     if len(self.members) == 1:
-                        # The only endpoint now serves a new cluster, and has applied the change
-                        # there.
-                        sent = self.is_replaced = True
                         break
                 elif (
                     reply.status < 400
@@ -381,11 +408,26 @@ class Core:
                     break
                 yield Pause(min(pause * random.uniform(0.75, 1), max(until - now(), 0)))
                 pause = min(pause * 2, PAUSE_MAX)
-        reason = split or reason
+        if split:
+            reason, self.is_replaced = split, True
         if sent and changes:
             raise Unknown(f"no response to {_CALL}, so it may have happened: {reason}")
         where = ", ".join(self.members)
         raise Unavailable(f"no server accepted {_CALL}. Is Tenure running at {where}? {reason}")
+
+    def _recheck(self, member: int, timeout: float) -> Steps[str]:
+        """Asks a member of another cluster whether it is ours again, and returns the error text if
+        it is not. Until then it gets only this read, because it would apply a change."""
+        content = json.dumps(_PROBE).encode()
+        reply = yield ApiRequest(f"{self.members[member]}/v1/locks:get", content, timeout)
+        if isinstance(reply, ApiResponse) and _cluster(reply.json()) == self.cluster:
+            self._foreign.pop(member, None)
+        cluster = self._foreign.get(member)
+        return self._split_reason(member, cluster) if cluster else ""
+
+    def _split_reason(self, member: int, cluster: str) -> str:
+        source = self.members[member]
+        return f"{source} serves another cluster ({cluster}, not {self.cluster}): {_SPLIT}"
 
     def _choose(self, timeout: float) -> Steps[Optional[NoResponse]]:
         """Chooses the cluster of this client before its first call. A member that lost its data may
@@ -397,7 +439,7 @@ class Core:
         silent = [(self.member + i) % count for i in range(count)]
         for try_timeout in CHOOSE_TRIES:
             for left, member in zip(range(len(silent), 0, -1), list(silent)):
-                content = b'{"name": "-", "stale": true}'
+                content = json.dumps(_PROBE).encode()
                 one_try = min(try_timeout, max((until - now()) / left, 0.01))
                 reply = yield ApiRequest(f"{self.members[member]}/v1/locks:get", content, one_try)
                 cluster = _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
@@ -410,7 +452,7 @@ class Core:
                     return None
         most = votes.most_common(2)
         if len(most) == 2 and most[0][1] == most[1][1]:
-            reason = f"{', '.join(self.members)} serve clusters {', '.join(votes)}. {_SPLIT}"
+            reason = f"{', '.join(self.members)} serve clusters {', '.join(votes)}: {_SPLIT}"
             return NoResponse(reason, sent=False)
         if most:
             self.cluster = self.cluster or most[0][0]
@@ -428,19 +470,22 @@ class Core:
                 try:
                     timeout = STOP_TIMEOUT if is_stopped else None
                     return (yield from self.change(path, body, timeout))
-                except (Unavailable, Unknown):
-                    if is_stopped or now() >= began + retry_for:
+                except Error as error:
+                    is_over = is_stopped or self.is_replaced or now() >= began + retry_for
+                    if is_over or not is_temporary(error):
                         raise
-        except RefusedError:
-            raise
-        except BaseException:
+                yield Pause(PAUSE_MAX)
+        except BaseException as error:
+            if isinstance(error, RefusedError) and not is_temporary(error):
+                raise
             since = began if is_stopped else None
-            self.background.finish(lambda: self.retry_until_response(path, body), since)
+            self.deliver_later(path, body, since)
             raise
 
-    def deliver_later(self, path: str, body: Json) -> None:
+    def deliver_later(self, path: str, body: Json, began: Optional[float] = None) -> None:
         """Like `deliver`, but entirely in the background."""
-        self.background.finish(lambda: self.retry_until_response(path, body))
+        label = f"{path} for `{body['key']}`" if "key" in body else path
+        self.background.finish(label, lambda: self.retry_until_response(path, body), began)
 
     def keep(
         self,
@@ -475,20 +520,24 @@ class Core:
     def retry_until_response(
         self, path: str, body: Json, lease: Optional[Lease] = None
     ) -> Steps[None]:
-        """Repeats a change until a server has accepted or refused it."""
+        """Repeats a change until a server has accepted it, or refused it for good."""
+        yield from self.persist(lambda: self.change(path, body), lease)
+
+    def persist(
+        self, call: Callable[[], Steps[Json]], lease: Optional[Lease] = None
+    ) -> Steps[Json]:
+        """Repeats a call until it gets a definite response. The result is empty after a refusal, or
+        when `lease` is lost."""
         pause = PAUSE_MIN
         while lease is None or lease.lost() is None:
             try:
-                yield from self.change(path, body)
-                return
-            except RefusedError as error:
-                if not error.retryable:
-                    return
-            except (Unavailable, Unknown):
-                if self.is_replaced:
-                    return
+                return (yield from call())
+            except Error as error:
+                if not is_temporary(error):
+                    break
             yield Pause(pause)
             pause = min(pause * 2, PAUSE_MAX)
+        return {}
 
 
 class Background:
@@ -503,6 +552,7 @@ class Background:
         self._mutex = _threads.mutex()
         self._loop: Optional[_Loop] = None
         self._http: Optional[AsyncBatcher] = None
+        self._slots: Optional[asyncio.Semaphore] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
         self._new_leases: List[Tuple[Lease, Steps[None]]] = []
         self._gathers_until = 0.0
@@ -528,19 +578,24 @@ class Background:
                 self._gathers_until = now() + RENEW_AFTER
             self._new_leases.append((lease, steps))
 
-    def finish(self, make: Callable[[], Steps[None]], began: Optional[float] = None) -> None:
+    def finish(
+        self, label: str, make: Callable[[], Steps[None]], began: Optional[float] = None
+    ) -> None:
         """Runs steps in the background. An exiting program waits briefly for them."""
+        if len(self._unfinished) >= BACKLOG_MAX:
+            log.error("dropped %s: %d calls are already waiting for a server", label, BACKLOG_MAX)
+            return
         self._unfinished[make] = began
         self._start(self._finish(make))
 
-    async def _run(self, steps: Steps[None]) -> None:
+    async def _run(self, steps: Steps[None], slots: Optional[asyncio.Semaphore] = None) -> None:
         core = self._core()
         if core is None:
             return
         if self._http is None:
             self._http = core.new_async_http()
         with contextlib.suppress(Error):
-            await core.run_async(steps, http=self._http)
+            await core.run_async(steps, http=self._http, slots=slots)
 
     async def _renew_later(self, leases: List[Tuple[Lease, Steps[None]]]) -> None:
         await asyncio.sleep(RENEW_AFTER)
@@ -552,8 +607,12 @@ class Background:
                 self._begin(self._run(steps))
 
     async def _finish(self, make: Callable[[], Steps[None]]) -> None:
-        await self._run(make())
-        self._unfinished.pop(make, None)
+        slots = self._slots = self._slots or asyncio.Semaphore(BACKLOG_SLOTS)
+        try:
+            async with slots:
+                await self._run(make(), slots)
+        finally:
+            self._unfinished.pop(make, None)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         with self._mutex:
@@ -597,8 +656,10 @@ class Background:
             self._gathers_until, self._new_leases = 0, []
         if loop is None:
             return
-        start = now()
+        start, core = now(), self._core()
         while any(now() < (one or start) + EXIT_TIMEOUT for one in [*self._unfinished.values()]):
+            if core is None or core.is_replaced:
+                break
             time.sleep(0.005)
         stopped = _threads.Signal()
         loop.call_soon_threadsafe(
@@ -617,7 +678,7 @@ class Background:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        http, self._http = self._http, None
+        http, self._http, self._slots = self._http, None, None
         if http is not None:
             await http.close()
 
@@ -626,6 +687,9 @@ class _Loop(asyncio.SelectorEventLoop):
     """The event loop of the background thread."""
 
     ended: _threads.Signal
+
+    def time(self) -> float:
+        return monotonic()
 
     def run(self) -> None:
         self.run_forever()

@@ -31,8 +31,8 @@ class Unknown(Error, TimeoutError):
 
 
 class Retryable(Error):
-    """Raise this in the work of `once` if nothing was done, so that the next caller runs it again.
-    Its causes are ignored, even a timeout."""
+    """Raise this in the work of `once`, or in an `@idempotent` handler, if nothing was done. The
+    next caller then runs it again. Its causes are ignored, even a timeout."""
 
 
 class Lost(Error):
@@ -126,7 +126,8 @@ class Mismatch(RefusedError):
 
 
 class NeedsReconcile(RefusedError):
-    """The process that did this work has died. Check whether the work was done, and decide."""
+    """An earlier attempt may have done this work. Check whether it did, and decide.
+    `facts["reason"]` has its error, unless its process died or lost contact."""
 
 
 class NotRetained(RefusedError):
@@ -172,3 +173,20 @@ _CLASSES = {
 def refused(problem: Mapping[str, Any]) -> RefusedError:
     """Creates the error for a response. Codes without their own class become `RefusedError`."""
     return _CLASSES.get(problem.get("code", ""), RefusedError)(problem)
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Whether a call has ended without a definite response, so that a retry may get one."""
+    if isinstance(error, RefusedError):
+        is_limited = error.code in ("RATE_LIMITED", "QUOTA")
+        return is_limited or error.retryable or error.outcome == "unknown"
+    return isinstance(error, (Unavailable, Unknown))
+
+
+def describe(error: BaseException, limit: int = 256) -> str:
+    """Describes any error, even if its text cannot be created or encoded."""
+    try:
+        text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    except Exception:
+        text = type(error).__name__
+    return text[:limit].encode(errors="replace").decode()

@@ -18,11 +18,12 @@ from contextvars import ContextVar
 from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, Tuple
 
 from ._core import Core, Json, payload
-from ._errors import Error, Fenced, Invalid, RefusedError
+from ._errors import Error, Fenced, Invalid, describe, is_temporary
 from ._lease import now
-from ._once import Attempt, end
+from ._once import Attempt, abandon, end, unknown
 from ._responses import Headers, Response, restore, superseded
-from ._results import RESULT_BYTES_MAX
+from ._results import RESULT_BYTES_MAX, encode
+from ._settle import Done
 from ._steps import Steps
 
 log = logging.getLogger("tenure")
@@ -78,6 +79,8 @@ class Exchange:
         self.is_claimed = False
         """True if the decorator handles this request. Other requests pass through unchanged."""
         self.is_finished = False
+        self.did_nothing = False
+        """True if the handler has raised `Retryable`."""
         self.effect_key = ""
         self.has_forgery_token = False
         self.stores_only_success = False
@@ -88,7 +91,7 @@ class Exchange:
         self.length: Optional[int] = None
         """The size of the body, if it is known in advance."""
         self.attempt: Optional[Tuple[Core, Attempt]] = None
-        self._outcome = self._key = ""
+        self._outcome = self._key = self._error = ""
         self._body, self._size, self._hash = bytearray(), 0, hashlib.sha256()
         self._uncommitted: Set[object] = set()
         self._is_superseded = False
@@ -148,6 +151,11 @@ class Exchange:
         if self._size <= RESULT_BYTES_MAX:
             self._body += chunk
 
+    def record_error(self, error: BaseException) -> None:
+        """Keeps the first error, as the reason in case the outcome is unknown."""
+        if self.attempt is not None:
+            self._error = self._error or describe(error)
+
     def is_full(self) -> bool:
         """Whether a client would consider the body complete after what was written."""
         return self.length is not None and self._size >= self.length
@@ -186,7 +194,8 @@ class Exchange:
         except GeneratorExit:
             self._abandon()
             raise
-        except BaseException:
+        except BaseException as error:
+            self.record_error(error)
             self.finish(False)
             raise
         self.finish(True)
@@ -219,7 +228,7 @@ class Exchange:
         """Ends the attempt without blocking, because the garbage collector may be the caller."""
         taken = self._take_attempt()
         if taken is not None:
-            taken[0].background.finish(lambda: end(taken[1], "fail", {"unknown": True}))
+            abandon(taken[1], self._error or "the response was not sent completely")
 
     # Without this, heartbeats would keep the attempt of a dropped request alive forever.
     __del__ = _abandon
@@ -237,15 +246,21 @@ class Exchange:
             yield from end(attempt, call, outcome)
         except Fenced:
             self._is_superseded = True
-        except RefusedError as error:
-            log.warning("the response for key `%s` is not stored: %s", self._key, error)
-        except Error:
-            pass  # Do not delay the response: retries continue in the background.
+        except Error as error:
+            # After a temporary error, retries continue in the background.
+            if not is_temporary(error):
+                log.warning("the response for key `%s` is not stored: %s", self._key, error)
+
+    def _unknown(self, reason: str) -> Tuple[str, Json]:
+        return "fail", unknown(self._error or reason)
 
     def _decide(self, is_complete: bool) -> Tuple[str, Json]:
-        head, unknown = self.head, ("fail", {"unknown": True})
+        head = self.head
+        # After a success, other code has caught the error, and may have done the work itself.
+        if self.did_nothing and self._outcome != "final" and (head is None or head.status >= 300):
+            return "fail", {"retryable": True}
         if head is None:
-            return unknown
+            return self._unknown("the request ended without a response")
         if self._outcome == "retryable":
             return "fail", {"retryable": True}
         if self._outcome != "final":
@@ -254,12 +269,13 @@ class Exchange:
             if head.status in RELEASED or may_be_stale:
                 return "fail", {"nothing_ran": True}
             if head.status == 408 or head.status >= 500:
-                return unknown
+                return self._unknown(f"status {head.status}")
             if self.stores_only_success and not 200 <= head.status < 300:
                 return "fail", {"nothing_ran": True}
-        is_rolled_back = head.status < 400 and self._uncommitted
-        if not is_complete or is_rolled_back or self._size < (self.length or 0):
-            return unknown
+        if head.status < 400 and self._uncommitted:
+            return self._unknown(f"status {head.status}, but the transaction was not committed")
+        if not is_complete or self._size < (self.length or 0):
+            return self._unknown(f"status {head.status}, but the request did not finish")
         # After a 4xx or a redirect to a login page, a different request may reuse the key.
         is_replaceable = 400 <= head.status < 500 or _leads_to_login(head)
         result: Json = {"status": head.status, "replaceable": is_replaceable}
@@ -272,6 +288,22 @@ class Exchange:
             digest = base64.b64encode(self._hash.digest()).decode()
             result["not_retained"] = {"size": self._size, "sha256": digest}
         return "complete", {"result": result}
+
+
+def settled_response(done: Done) -> Json:
+    """Encodes the response that a `settle` function has returned."""
+    result, reason = encode("" if done.result is None else done.result)
+    if reason is not None:
+        raise Invalid(f"the response body cannot be stored: {reason}")
+    if not 200 <= done.status <= 599:
+        raise Invalid(f"status is {done.status}: it must be from 200 to 599")
+    head = Response(done.status, list(done.headers.items()))
+    headers = [{"name": name, "value": str(value)} for name, value in head.without(*NOT_STORED)]
+    if not head.header("content-type"):
+        text = {"name": "Content-Type", "value": "text/plain; charset=utf-8"}
+        headers += result["headers"] or [text]
+    is_replaceable = 400 <= done.status < 500
+    return {**result, "status": done.status, "headers": headers, "replaceable": is_replaceable}
 
 
 def _leads_to_login(head: Response) -> bool:

@@ -6,6 +6,9 @@ libraries spend several times as much processor time on that as all the rest of 
 Each request has a connection to itself, so it never waits behind another one. Nothing is retried
 here: a failure becomes a `NoResponse`, which records whether the member may have received the
 request. The timeout limits how long the member may be silent, so a large value can take longer.
+
+A failure also closes the idle connections to that address. If the server behind it has moved, they
+are all dead, and each would cost the call another try.
 """
 
 from __future__ import annotations
@@ -226,10 +229,13 @@ class Pool(Generic[C]):
     def close(self) -> None:
         """Closes the idle connections, and the others when their requests end."""
         self._is_closed = True
-        for idle in list(self._idle.values()):
-            with contextlib.suppress(IndexError):
-                while True:
-                    idle.pop()[0].close()
+        for origin in list(self._idle):
+            self._close_idle(origin)
+
+    def _close_idle(self, origin: Origin) -> None:
+        with contextlib.suppress(IndexError):
+            while True:
+                self._idle[origin].pop()[0].close()
 
 
 def _is_quiet(descriptor: int) -> bool:
@@ -266,6 +272,7 @@ class Http(Pool[socket.socket]):
             is_reusable = is_written and parser.keeps_alive
             return response
         except OSError as error:
+            self._close_idle(locate(request.url)[0])
             return _no_response(error, sent=True)
         finally:
             if is_reusable:
@@ -389,7 +396,10 @@ class AsyncHttp(Pool[Connection]):
 
     async def send_on(self, connection: Connection, request: ApiRequest) -> Reply:
         try:
-            return await connection.exchange(self._request(request), request.timeout)
+            reply = await connection.exchange(self._request(request), request.timeout)
+            if isinstance(reply, NoResponse):
+                self._close_idle(locate(request.url)[0])
+            return reply
         finally:
             if connection.is_reusable:
                 self.put_back(locate(request.url)[0], connection)

@@ -8,7 +8,8 @@ This module has the decorator, which decides whether the handler runs. It does n
 response, because the application may commit much later: see `_exchange.py`.
 
 If the process dies while a request runs, or if the request fails with 5xx, it is unknown whether
-its work was done. The next request is refused with 409, unless `on_death` is `retry`.
+its work was done. The next request is refused with 409, unless `on_unknown` is `retry` or
+`settle` decides.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import uuid
 from dataclasses import dataclass
 from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar, Union, cast
 
+from ._causes import releases_key
 from ._content import (
     ALGORITHM,
     GUESTS,
@@ -41,13 +43,14 @@ from ._content import (
     service_of_host,
 )
 from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
-from ._errors import Error, InFlight, Invalid, Unavailable
-from ._exchange import EXCHANGE, OUTCOME, Exchange, current
+from ._errors import Error, InFlight, Invalid, NeedsReconcile, Unavailable
+from ._exchange import EXCHANGE, OUTCOME, Exchange, current, settled_response
 from ._keys import is_made_by_mistake
 from ._lease import now
 from ._middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
 from ._once import Attempt, begin, end
 from ._responses import Response, problem, refusal, replay
+from ._settle import UnknownAttempt, check_settle, run_settle
 from ._steps import Do, HasCore, Pause, Steps
 from ._web import Adapter, Django, Starlette, adapter_for, install
 
@@ -92,7 +95,8 @@ class Rule:
     retention: float
     key_retention: float
     max_body: int
-    on_death: Optional[str]
+    on_unknown: Optional[str]
+    settle: Any
     profile: Optional[str]
 
     def __post_init__(self) -> None:
@@ -103,12 +107,15 @@ class Rule:
             if not self.is_webhook:
                 raise Invalid("caller is missing: pass a function that returns the user's id")
             self.caller = lambda request: "webhook"
-        if self.on_death is None:
-            self.on_death = "retry" if self.is_webhook else "ask"
-        if self.is_webhook and self.on_death != "retry":
-            raise Invalid(f"on_death is `{self.on_death}`, but webhooks always retry: leave it out")
-        if self.on_death not in ("ask", "retry"):
-            raise Invalid(f"on_death is `{self.on_death}`: use ask or retry")
+        if self.on_unknown is None:
+            self.on_unknown = "retry" if self.is_webhook else "ask"
+        if self.is_webhook and self.on_unknown != "retry":
+            raise Invalid(
+                f"on_unknown is `{self.on_unknown}`, but webhooks always retry: leave it out"
+            )
+        if self.on_unknown not in ("ask", "retry"):
+            raise Invalid(f"on_unknown is `{self.on_unknown}`: use ask or retry")
+        check_settle(self.settle, self.on_unknown)
         if not self.max_body > 0:
             raise Invalid(f"max_body is {self.max_body} bytes: it must be greater than 0")
         self.service = self.service or os.environ.get("TENURE_SERVICE")
@@ -117,7 +124,7 @@ class Rule:
             "attempt_ttl_ms": milliseconds(self.ttl, "ttl"),
             "retention_ms": round(min(self.retention * 1000, FOREVER_MS)),
             "key_retention_ms": round(min(key_retention * 1000, FOREVER_MS)),
-            "on_death": self.on_death.upper(),
+            "on_unknown": self.on_unknown.upper(),
         }
         if self.retention < 60:
             raise Invalid(f"retention is {self.retention} s: it must be at least 60")
@@ -247,7 +254,7 @@ class Call:
         exchange = adapter.context.get(EXCHANGE) if adapter else current.get()
         if exchange is not None and exchange.attempt is not None:
             # The request already has its attempt, for example because one handler calls another.
-            return (yield from self._run(exchange))
+            return (yield from self._run(exchange, is_nested=True))
         if adapter is None and exchange is not None and not exchange.effect_key:
             raise TypeError("@idempotent did not get the request: put it directly below the route")
         if adapter is None or adapter.request.method in SAFE:
@@ -274,10 +281,17 @@ class Call:
             yield Do(lambda: watch(exchange))
         return result
 
-    def _run(self, exchange: Exchange) -> Steps[Any]:
+    def _run(self, exchange: Exchange, is_nested: bool = False) -> Steps[Any]:
         exchange.effect_key = exchange.effect_key or secrets.token_hex(32)
+        exchange.did_nothing, began, outer = False, now(), sys.exc_info()[1]
         with exchange.as_current():
-            return (yield Do(self.work))
+            try:
+                return (yield Do(self.work))
+            except BaseException as error:
+                exchange.record_error(error)
+                if not is_nested:
+                    exchange.did_nothing = releases_key(error, began, outer, needs_marker=True)
+                raise
 
     def _serve_test(self, adapter: Adapter) -> Steps[Any]:
         """Serves a handler that a test calls directly. No framework will finish this request, so it
@@ -366,9 +380,9 @@ class Call:
         if not rule.is_webhook:
             body["fingerprint"] = _fingerprint(adapter, exchange, content)
         try:
-            begun = yield from self._begin(adapter, exchange, body)
+            begun = yield from self._begin_or_settle(adapter, exchange, body)
         except Error as error:
-            return refusal(error)
+            return refusal(error, has_settle=rule.settle is not None)
         if not isinstance(begun, Attempt):
             origin, encodings = (
                 request.headers.get(one, "") for one in ("origin", "accept-encoding")
@@ -380,6 +394,22 @@ class Call:
                 yield from end(begun, "fail", {"nothing_ran": True})
             return refusal(Unavailable("the request was cancelled before its handler began"))
         return None
+
+    def _begin_or_settle(
+        self, adapter: Adapter, exchange: Exchange, body: Json
+    ) -> Steps[Union[Attempt, Json]]:
+        def ask(attempt: UnknownAttempt) -> Steps[object]:
+            settle = functools.partial(self.rule.settle, attempt)
+            function = adapter.off_loop(settle) if self.is_async else settle
+            return self._await(exchange, lambda: function(adapter.request))
+
+        try:
+            return (yield from self._begin(adapter, exchange, body))
+        except NeedsReconcile as error:
+            steps = run_settle(self.core, body, error, ask, settled_response)
+            if self.rule.settle is None or not (yield from steps):
+                raise
+        return (yield from self._begin(adapter, exchange, body))
 
     def _begin(
         self, adapter: Adapter, exchange: Exchange, body: Json

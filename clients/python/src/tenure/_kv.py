@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, List, Mapping, Optional, Sequence, Union
 
 from ._core import Json, named, payload, read_payload
-from ._errors import NotFound, Unavailable, Unknown
+from ._errors import Invalid, NotFound, Unavailable, Unknown
 from ._keys import with_checked_keys
 from ._locks import GrantBase
 from ._session import SessionBase
@@ -24,7 +24,7 @@ class Record:
     version: int
     """1 when the key is created, incremented by each change."""
     revision: int
-    """The revision of the last change."""
+    """The revision of the last change. Unlike the version, it never repeats after a deletion."""
 
     @property
     def text(self) -> str:
@@ -44,12 +44,17 @@ def _required(held: GrantBase) -> Json:
     return {"name": held.name, "token": held.token, "session": held.session}
 
 
+def _expect(fact: str, number: Optional[int]) -> Json:
+    return {} if number is None else {"expect": {fact: number} if number else {"absent": True}}
+
+
 def put(
     on: HasCore,
     key: str,
     value: Value,
     *,
     lock: Optional[GrantBase] = None,
+    if_revision: Optional[int] = None,
     if_version: Optional[int] = None,
     session: Optional[SessionBase] = None,
     timeout: Optional[float] = None,
@@ -58,13 +63,16 @@ def put(
 
     lock: writes only if this lock is still held. The check and the write are one step, so a process
     that was frozen for too long gets `Lost` or `Fenced`.
-    if_version: writes only if the key has this version, or for 0, if it does not exist. Otherwise
-    `Conflict` is raised.
+    if_revision: writes only if the key still has this `Record.revision`, or for 0, if it does not
+    exist. Otherwise `Conflict` is raised.
+    if_version: the same for the version, which starts at 1 again after a deletion. To replace only
+    the value that you have read, use `if_revision`.
     session: the key is deleted when this session ends.
     """
     body = {"key": key, **payload("value", value)}
-    if if_version is not None:
-        body["expect"] = {"version": if_version} if if_version else {"absent": True}
+    if if_revision is not None and if_version is not None:
+        raise Invalid("set if_revision or if_version, not both")
+    body.update(_expect("mod_revision", if_revision) or _expect("version", if_version))
     if session is not None:
         session.check()
         body["session"] = session.id
@@ -83,9 +91,11 @@ def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
     return _record(response["record"])
 
 
-def delete(on: HasCore, key: str, *, lock: Optional[GrantBase] = None) -> Steps[bool]:
-    """Deletes a key. Returns whether it existed. `lock` is as for `put`."""
-    body: Json = {"key": key}
+def delete(
+    on: HasCore, key: str, *, lock: Optional[GrantBase] = None, if_revision: Optional[int] = None
+) -> Steps[bool]:
+    """Deletes a key. Returns whether it existed. `lock` and `if_revision` are as for `put`."""
+    body = {"key": key, **_expect("mod_revision", if_revision)}
     if lock is not None:
         body["require_locks"] = [_required(lock)]
     response = yield from on._core.change("/v1/kv:delete", body)
@@ -159,6 +169,10 @@ class Txn:
     def if_value(self, key: str, value: Value) -> Txn:
         return self.compare({"key": {"key": key, **payload("value", value)}})
 
+    def if_revision(self, key: str, revision: int) -> Txn:
+        """The key still has this `Record.revision`, or for 0, it does not exist."""
+        return self.compare({"key": {"key": key, "mod_revision": revision}})
+
     def if_version(self, key: str, version: int) -> Txn:
         return self.compare({"key": {"key": key, "version": version}})
 
@@ -215,6 +229,12 @@ def run(on: HasCore, txn: Txn, *, timeout: Optional[float] = None) -> Steps[TxnR
     """Runs a transaction in one step."""
     response = yield from on._core.change("/v1/txn:run", txn._body, timeout)
     return TxnResult(response["succeeded"], response["replies"], response.get("failed"))
+
+
+def issuer(on: HasCore) -> Steps[str]:
+    """Returns the issuer of the fencing tokens: 32 hexadecimal digits. Pass it to a guard, because
+    the tokens of two clusters cannot be compared."""
+    return str((yield from on._core.read("/v1/status", {}))["issuer_id"])
 
 
 def change(

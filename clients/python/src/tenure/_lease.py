@@ -12,6 +12,7 @@ written closes that gap.
 
 from __future__ import annotations
 
+import functools
 import os
 import random
 import time
@@ -24,12 +25,20 @@ from ._threads import mutex
 # only `time.monotonic` stops. Windows has neither clock, and its `time.monotonic` does not stop.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
+# A clock that keeps running if a test freezes the date. freezegun replaces `time.monotonic` in all
+# modules, but neither `clock_gettime` nor a function inside a `partial`.
+monotonic = (
+    functools.partial(time.monotonic)
+    if _CLOCK is None
+    else functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+)
+
 MARGIN_MIN = 0.2
 
 
 def now() -> float:
     """Seconds since the machine started."""
-    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+    return monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
 class Lease:

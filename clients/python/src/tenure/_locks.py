@@ -270,7 +270,8 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Steps[Json]:
             request.done()
         else:
             wait = {"name": lock.name, "session": session.id, "acquire": request.meta, **owner}
-            core.background.finish(lambda: _withdraw(core, wait, request, session._lease))
+            label = f"the end of the wait for `{lock.name}`"
+            core.background.finish(label, lambda: _withdraw(core, wait, request, session._lease))
         raise
     request.done()
     return response

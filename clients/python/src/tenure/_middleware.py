@@ -107,7 +107,8 @@ class WsgiExchange(Exchange):
             environ["wsgi.input"] = self._input
         try:
             body: Iterable[bytes] = app(environ, self._start)
-        except BaseException:
+        except BaseException as error:
+            self.record_error(error)
             self.finish(False)
             raise
         if self._is_started and not self.is_claimed:
@@ -258,6 +259,9 @@ class AsgiExchange(Exchange):
             with self.as_current():
                 await app(scope, self.receive, self.send)
             is_complete = self._is_sent
+        except BaseException as error:
+            self.record_error(error)
+            raise
         finally:
             self._may_disconnect.set()
             await self.finish_async(is_complete)

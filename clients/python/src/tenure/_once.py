@@ -2,7 +2,8 @@
 
 The service keeps an idempotency record for each key. The first caller gets an attempt, does the
 work, and stores the result. Heartbeats in the background keep the attempt alive. If the process
-dies, it is unknown whether the work was done, and `on_death` decides what the next caller gets.
+dies or the work raises, it is unknown whether the work was done, and `on_unknown` decides what the
+next caller gets. `_causes.py` has the exceptions.
 
 Work outside of the service can therefore still happen twice. If the other system accepts
 idempotency keys, send it `Attempt.effect_key`.
@@ -16,18 +17,22 @@ import logging
 import sys
 from typing import Any, Callable, Literal, Optional, Union
 
-from ._causes import may_have_happened
+from ._causes import releases_key
 from ._core import Core, Json, milliseconds, read_payload
 from ._databases import refuse_transaction
 from ._errors import (
     Error,
     Failed,
+    Fenced,
     InFlight,
     Invalid,
+    NeedsReconcile,
     NotRetained,
     RefusedError,
     Unavailable,
     Unknown,
+    describe,
+    is_temporary,
     refused,
 )
 from ._keys import Key, key_text
@@ -35,6 +40,7 @@ from ._lease import Lease, now
 from ._requests import Request
 from ._results import decode, encode
 from ._session import TTL, process
+from ._settle import SettleResult, UnknownAttempt, check_settle, run_settle
 from ._steps import Do, HasCore, Pause, Steps, has_run
 
 log = logging.getLogger("tenure")
@@ -58,7 +64,7 @@ class Once:
         self.ran = ran
         """True if this call ran the work."""
         self.unconfirmed = unconfirmed
-        """With `on_death="skip"`: the process that began the work died, so it may not be done.
+        """With `on_unknown="skip"`: the outcome is unknown, so the work may not be done.
         The result is then `None`."""
 
     @property
@@ -118,17 +124,29 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     is doing it."""
     core = core.active
     sent, request = now(), core.change_ids.request()
+    body = {**body, "waiter": request.name}
     try:
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
-    except (RefusedError, Unavailable):
-        request.done()
-        raise
-    except BaseException:
-        core.background.finish(lambda: _undo_begin(core, body, request))
+    except BaseException as error:
+        is_refused = isinstance(error, RefusedError) and error.outcome == "not_applied"
+        if is_refused or isinstance(error, Unavailable):
+            request.done()
+        else:
+            label = f"the report that `{body['key']}` never ran"
+            core.background.finish(label, lambda: _undo_begin(core, body, request))
         raise
     request.done()
     if "granted" in begun:
-        return Attempt(core, body, begun["granted"], sent)
+        granted = begun["granted"]
+        if now() - sent > _ttl(granted) / 1000 / 2:
+            # The grant is late, so another attempt may replace it, or already has.
+            sent, name = now(), _name(body, granted)
+            try:
+                yield from core.read("/v1/idempotency:heartbeat", name)
+            except BaseException:
+                core.deliver_later("/v1/idempotency:fail", {**name, "nothing_ran": True})
+                raise
+        return Attempt(core, body, granted, sent)
     if "in_flight" in begun:
         after = begun["in_flight"]["retry_after_ms"]
         reason = f"another caller is working on `{body['key']}`"
@@ -143,16 +161,27 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
 
 
 def _undo_begin(core: Core, body: Json, request: Request) -> Steps[None]:
-    """Ends an attempt that may have been granted although no response came: nothing was done. If
-    this fails, the attempt expires, and `on_death` decides."""
-    with contextlib.suppress(Error):
-        begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
-        if "granted" in begun:
-            attempt = _name(body, begun["granted"])
-            yield from core.retry_until_response(
-                "/v1/idempotency:fail", {**attempt, "nothing_ran": True}
-            )
+    """Ends an attempt that may have been granted although no response came: nothing was done."""
+    # Get the response first. Otherwise a delayed begin could arrive after its cancellation.
+    begun = yield from core.persist(lambda: core.wait("/v1/idempotency:begin", body, request, 0))
     request.done()
+    if "granted" in begun:
+        report = {**_name(body, begun["granted"]), "nothing_ran": True}
+        yield from core.retry_until_response("/v1/idempotency:fail", report)
+    else:
+        # After a long outage, the server has forgotten the request id, but not the waiter.
+        waiter = {name: body.get(name, "") for name in ("scope", "key", "waiter")}
+        yield from core.retry_until_response("/v1/idempotency:cancel-wait", waiter)
+
+
+def unknown(reason: str) -> Json:
+    return {"unknown": True, "reason": reason}
+
+
+def abandon(attempt: Attempt, reason: str) -> None:
+    """Reports an unknown outcome in the background."""
+    attempt._lease.end("it has ended")
+    attempt._core.deliver_later("/v1/idempotency:fail", {**attempt._name, **unknown(reason)})
 
 
 def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Steps[None]:
@@ -161,7 +190,13 @@ def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Ste
     # Stop the heartbeats first: a late one would revive an attempt that has failed.
     attempt._lease.end("it has ended")
     body = {**attempt._name, **outcome}
-    yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for)
+    try:
+        yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for)
+    except Fenced as error:
+        if error.facts.get("state") != "absent":
+            raise
+        # No other attempt exists, and an error would make the caller repeat the work.
+        log.warning("the outcome of `%s` is not stored: its record was removed", body["key"])
 
 
 def once(
@@ -171,7 +206,8 @@ def once(
     *,
     ttl: float = TTL,
     wait: float = 0,
-    on_death: Literal["ask", "retry", "skip"] = "ask",
+    on_unknown: Literal["ask", "retry", "skip"] = "ask",
+    settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
     retention: Optional[float] = None,
     allow_transaction: bool = False,
 ) -> Steps[Once]:
@@ -183,14 +219,16 @@ def once(
     a mistake, such as `user-None`, raises `Invalid`.
     work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
     Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
-    the work counts as done. If it raises, the next caller may try again. But after a timeout, a
-    broken connection, `Lost` or `Unknown`, even as the cause of another error, the work may have
-    been done: then `on_death` decides. Raise `Unknown` or `Retryable` to set the outcome yourself.
+    the work counts as done. If it raises, the outcome is unknown. The next caller simply runs it
+    again only after `Retryable`, a connection that was never made, or HTTP status 429. So put one
+    effect into each `once`.
     ttl: how soon others notice that this process has died: 1 s to an hour.
     wait: how long to wait while another caller does the work. After that, `InFlight` is raised.
-    on_death: what the next caller gets if it is unknown whether the work was done, as after a
+    on_unknown: what the next caller gets if it is unknown whether the work was done, as after a
     crash. `ask`: `NeedsReconcile`, until someone has checked and decided. `retry`: it does the
     work, perhaps for the second time. `skip`: the work counts as done, and perhaps never was.
+    settle: with `ask`, finds out what happened, for example from the provider. It gets an
+    `UnknownAttempt`, and returns `Done(result)`, `NotDone()` or `Undecided()`.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
     days. A later call can extend it, but not shorten it.
     allow_transaction: allows the call inside a Django transaction, although the key stays done
@@ -198,24 +236,36 @@ def once(
 
     Raises `Failed` if a failure is stored under the key, as `tenure once` does for a command.
     """
-    if on_death not in ("ask", "retry", "skip"):
-        raise Invalid(f"on_death is `{on_death}`: use ask, retry or skip")
+    if on_unknown not in ("ask", "retry", "skip"):
+        raise Invalid(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
+    check_settle(settle, on_unknown)
     core, until = on._core, now() + wait
     body: Json = {
         "key": key_text(key),
         "note": process(),
         "attempt_ttl_ms": milliseconds(ttl, "ttl"),
-        "on_death": on_death.upper(),
+        "on_unknown": on_unknown.upper(),
     }
     if not allow_transaction:
         refuse_transaction("once", body["key"], "it would stay done after a rollback")
     if retention is not None:
         is_forever = retention * 1000 >= FOREVER_MS
         body["retention_ms"] = FOREVER_MS if is_forever else milliseconds(retention, "retention")
+
+    def ask(attempt: UnknownAttempt) -> Steps[object]:
+        return has_run((yield Do(lambda: settle and settle(attempt))))
+
+    may_settle = settle is not None
     while True:
         try:
             begun = yield from begin(core, body)
             break
+        except NeedsReconcile as error:
+            steps = run_settle(core, body, error, ask, lambda done: _encode(body, done.result))
+            if not may_settle or not (yield from steps):
+                raise
+            may_settle = False
+            continue
         except NotRetained as error:
             if error.facts.get("failed") == "true":
                 raise Failed(body["key"], error.number("status"), None) from None
@@ -231,24 +281,40 @@ def once(
         if begun["failed"]:
             raise Failed(body["key"], stored["status"], read_payload(stored, "body"))
         return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
-    attempt, outer = begun, sys.exc_info()[1]
+    attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
     try:
-        result = has_run((yield Do(lambda: work(attempt))))
+        result = yield Do(lambda: work(attempt))
+        has_run(result)
     except BaseException as error:
-        is_failure = attempt._lease.lost() is None and not may_have_happened(error, outer)
+        did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
+        outcome = {"retryable": True} if did_nothing else unknown(describe(error))
         with contextlib.suppress(Error):
-            yield from end(attempt, "fail", {"retryable" if is_failure else "unknown": True})
+            yield from end(attempt, "fail", outcome)
         raise
-    # The work is done, so record its completion even if the result cannot be stored.
+    stored = _encode(body, result)
+    try:
+        # Until the lease expires, no other attempt can begin.
+        retry_for = attempt._lease.left()
+        yield from end(attempt, "complete", {"result": stored}, retry_for)
+    except Error as error:
+        if not is_temporary(error):
+            raise
+        raise Unknown(f"`{body['key']}` is done, but this is not stored yet: {error}") from error
+    return Once(result if "not_retained" in stored else decode(stored), ran=True)
+
+
+def _is_unstarted(result: object, work: object) -> bool:
+    """Whether the result is the work's own coroutine or generator. Work that returns another one
+    may have done something first."""
+    codes = [getattr(result, name, None) for name in ("cr_code", "gi_code", "ag_code")]
+    return getattr(work, "__code__", work) in filter(None, codes)
+
+
+def _encode(body: Json, result: object) -> Json:
+    """The work is done, so its completion is recorded even if the result cannot be stored."""
     stored, reason = encode(result)
     if reason is not None:
         log.warning(
             "`%s` is done, but later callers will not get its result: %s", body["key"], reason
         )
-    try:
-        # Until the lease expires, no other attempt can begin.
-        retry_for = attempt._lease.left()
-        yield from end(attempt, "complete", {"result": stored}, retry_for)
-    except Unavailable as error:
-        raise Unknown(f"`{body['key']}` is done, but this is not stored yet: {error}") from error
-    return Once(result if reason else decode(stored), ran=True)
+    return stored

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import inspect
 import json
 import logging
@@ -25,7 +24,7 @@ from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
 
 from . import _databases
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
-from ._errors import Error, Invalid, Lost, RefusedError, TooMuch, Unavailable, Unknown
+from ._errors import Error, Invalid, Lost, RefusedError, TooMuch, Unavailable, Unknown, describe
 from ._keys import Id, id_text
 from ._lease import Lease, now
 from ._session import process
@@ -362,8 +361,7 @@ class WorkerBase(HasCore):
     def _report_later(self) -> None:
         """Passes the outcomes that no server has received to the background thread."""
         for path, body in list(self._unreported.values()):
-            report = functools.partial(self._core.retry_until_response, path, body)
-            self._core.background.finish(report, self._quiet_since)
+            self._core.deliver_later(path, body, self._quiet_since)
 
 
 def _log_failure(error: BaseException, job: Job) -> None:
@@ -373,13 +371,8 @@ def _log_failure(error: BaseException, job: Job) -> None:
 
 
 def _describe(error: Exception) -> str:
-    """Describes any error, even if its text cannot be created or encoded."""
-    try:
-        text = f"{type(error).__name__}: {error}"
-    except Exception:
-        text = type(error).__name__
     location = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
-    return (text[: 1000 - len(location)] + location).encode(errors="replace").decode()
+    return describe(error, 1000 - len(location)) + location.encode(errors="replace").decode()
 
 
 def _origin(error: Exception) -> str:

@@ -39,6 +39,7 @@ class Request:
         series.next += 1
         series.open.add(self._number)
         seq, oldest = str(self._number), str(series.oldest())
+        self.name = f"{series.id}-{seq}"
         self.meta: Dict[str, Any] = {
             "series": {"series": series.id, "seq": seq, "acked_below": oldest}
         }

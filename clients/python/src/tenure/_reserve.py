@@ -113,7 +113,7 @@ def reserve(
         request.done()
         raise
     except BaseException:
-        core.background.finish(lambda: _withdraw(core, body, request))
+        core.background.finish("the end of a reservation", lambda: _withdraw(core, body, request))
         raise
     request.done()
     return kind(core, response, sent + int(response["waited_ms"]) / 1000)

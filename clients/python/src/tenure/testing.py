@@ -54,7 +54,7 @@ class Server:
 
     def expire_attempt(self, key: Key) -> None:
         """Ends the running attempt of `once` or of a request, as if its process had died. The next
-        caller is handled according to `on_death`.
+        caller is handled according to `on_unknown`.
 
         The attempt cannot report any more: if its work returns, `once` raises `Fenced`. A second
         attempt is used to fence it, so the next one has the number 3.
@@ -68,14 +68,15 @@ class Server:
         else:
             raise Invalid(f"no attempt of `{text}` is running: call this during its work")
         name = {"scope": record["scope"], "key": record["key"]}
-        same = {it: record.get(it) for it in ("on_death", "retention_ms", "fingerprint", "note")}
+        same = {it: record.get(it) for it in ("on_unknown", "retention_ms", "fingerprint", "note")}
         replace = [
             {"idempotency_fail": {**name, "attempt": record["attempt"], "retryable": True}},
             {"idempotency_begin": {**name, **same}},
         ]
         _, begun = self.client.change("txn:run", {"then": replace})["replies"]
         attempt = begun["idempotency_begin"]["granted"]["attempt"]
-        self.client.change("idempotency:fail", {**name, "attempt": attempt, "unknown": True})
+        report = {"attempt": attempt, "unknown": True, "reason": "expired by a test"}
+        self.client.change("idempotency:fail", {**name, **report})
 
     def revoke_lock(self, name: str) -> None:
         """Takes a lock away from its holders. Guarded writes and the end of the block fail at once,

@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
 use tenure_client::{Client, ClientOptions, Code, Registration};
 use tenure_gate::config::{Pattern, Settings, normalize_path};
-use tenure_gate::{Gate, RESPONSE_CHECKPOINT, SCOPE_PREFIX, Upstream};
+use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record};
 use tenure_server::{DirectoryError, Server, StartError};
 use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
@@ -384,16 +384,16 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
             let matching =
                 list_requests(&client, &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() }, "")
                     .await?;
-            found(matching.iter().find(|(it, _)| is_request(it)), "a request with the key", key)?;
+            found(matching.iter().find(|(it, _)| !is_second_record(it)), "a request with the key", key)?;
             print_requests(&matching);
-            for (record, _) in matching.iter().filter(|(it, _)| is_request(it)) {
+            for (record, _) in matching.iter().filter(|(it, _)| !is_second_record(it)) {
                 out!("Tenure-Key: {}", record.effect_key);
             }
         }
         GateCommand::Delete { key, yes } => {
             let matching =
                 list_requests(&client, &RequestFilter { key: Some(key), ..RequestFilter::default() }, "").await?;
-            let count = matching.iter().filter(|(it, _)| is_request(it)).count();
+            let count = matching.iter().filter(|(it, _)| !is_second_record(it)).count();
             if count > 1 && !yes {
                 print_requests(&matching);
                 let reason = format!("{count} requests have this key, and nothing was deleted");
@@ -492,11 +492,7 @@ async fn list_requests(
     for record in find_records(client, state, is_match).await? {
         // The record may have expired since it was listed.
         let Some(full_record) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
-        let response_status = full_record
-            .checkpoints
-            .iter()
-            .rfind(|point| point.name == RESPONSE_CHECKPOINT)
-            .map(|point| point.data.clone());
+        let response_status = tenure_gate::response_status(&full_record.reason).map(str::to_owned);
         let response_status = full_record.result.map(|result| result.status.to_string()).or(response_status);
         let response_status = response_status.unwrap_or_else(|| "no response".to_owned());
         if filter.response_status.as_ref().is_none_or(|wanted| *wanted == response_status) {
@@ -506,14 +502,8 @@ async fn list_requests(
     Ok(open)
 }
 
-/// Whether a record represents a request. For many requests the gate stores a second record, to
-/// recognise a retry with other credentials. That record has no method and path.
-fn is_request(record: &IdempotencyRecord) -> bool {
-    !record.note.is_empty()
-}
-
 fn print_requests(open: &[(IdempotencyRecord, String)]) {
-    let rows = open.iter().filter(|(it, _)| is_request(it)).map(|(it, response_status)| {
+    let rows = open.iter().filter(|(it, _)| !is_second_record(it)).map(|(it, response_status)| {
         let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
         row![it.key, it.note, it.state, response_status, format_duration_ms(it.since_ms), caller]
     });

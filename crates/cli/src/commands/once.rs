@@ -2,7 +2,7 @@
 //!
 //! The command starts only if the server grants it an attempt. Its output and exit code are stored,
 //! with retries until a server has them, and later runs with the same key replay them. If the
-//! command or its machine dies, it is unknown whether the work was done, and `--on-death` decides
+//! command or its machine dies, it is unknown whether the work was done, and `--on-unknown` decides
 //! what the next run does. A command that could not start leaves no record.
 //!
 //! Without a command, `tenure once` shows the record. Marking a key as done needs a flag, because
@@ -21,9 +21,10 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use tenure_client::{
-    BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay,
-    StoredResult, check_once_key,
+    BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnUnknown,
+    Replay, StoredResult, check_once_key,
 };
+use tenure_gate::is_second_record;
 use tenure_wire::tenure::v1;
 
 use crate::arguments::zero::ZeroIsAValue;
@@ -40,6 +41,8 @@ use crate::supervise::{self, LeaseStatus, Signals};
 const WAIT_HINT: &str = "--wait 30s waits for its result";
 /// How many scopes an error suggests.
 const SCOPES_MAX: usize = 20;
+/// How long a run whose grant was lost stays alive to undo it.
+const UNDO_WAIT: Duration = Duration::from_secs(60);
 /// The exit code of timeout(1) for a command that it has stopped.
 const TIMED_OUT: u8 = 124;
 const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKPOINTS, NOTE";
@@ -50,7 +53,7 @@ const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKP
     subcommand_negates_reqs = true,
     group = ArgGroup::new("work").args(["command", "mark_done"]),
     group = ArgGroup::new("options").multiple(true).requires("work").args([
-        "retention", "wait", "quiet", "on_death", "by", "ttl", "retry_failures", "any_command",
+        "retention", "wait", "quiet", "on_unknown", "by", "ttl", "retry_failures", "any_command",
     ]),
     override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once get|list|reconcile|delete ...",
     after_help = format!("Examples:
@@ -64,7 +67,7 @@ const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKP
 With the third line in the crontab of every machine, only one of them runs the report.
 
 Exit code: the command's own, now or the first time; 128 + the signal that ended it; 14 another \
-run is doing it; 15 the key was used for another command; 16 the last attempt died, and someone \
+run is doing it; 15 the key was used for another command; 16 the last outcome is unknown, and someone \
 must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; 76 its \
 lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 the \
 key has no record; 69 no server; 64 invalid \
@@ -97,9 +100,9 @@ pub(crate) struct OnceArgs {
     /// work may never have been done
     #[arg(long, short = 'q')]
     quiet: bool,
-    /// What the next run does if this one dies before it can report its result
-    #[arg(long, value_parser = on_death(), default_value = "ask", value_name = "POLICY")]
-    on_death: OnDeath,
+    /// What the next run does if the outcome of this one is unknown, as after a crash
+    #[arg(long, value_parser = on_unknown(), default_value = "ask", value_name = "POLICY")]
+    on_unknown: OnUnknown,
     /// Who does it, for people who check later [default: host and process]
     #[arg(long, value_name = "NAME")]
     by: Option<String>,
@@ -108,7 +111,7 @@ pub(crate) struct OnceArgs {
     ttl: Duration,
     /// Store nothing if the command fails, so that the next run tries again
     ///
-    /// Exit code 124, which timeout(1) uses, is an unknown outcome: --on-death decides.
+    /// Exit code 124, which timeout(1) uses, is an unknown outcome: --on-unknown decides.
     #[arg(long)]
     retry_failures: bool,
     /// Accept a different command than the first one with this key
@@ -155,7 +158,7 @@ enum OnceCommand {
         #[arg(long, value_parser = state(), value_name = "STATE")]
         state: Option<String>,
     },
-    /// Decide about an attempt that died
+    /// Decide an unknown outcome
     Reconcile {
         key: String,
         /// What is known of its work
@@ -232,11 +235,11 @@ impl DecisionArg {
     }
 }
 
-fn on_death() -> impl TypedValueParser<Value = OnDeath> {
+fn on_unknown() -> impl TypedValueParser<Value = OnUnknown> {
     one_of([
-        ("ask", "nothing: someone must decide", OnDeath::Ask),
-        ("retry", "it runs the command again, perhaps for the second time", OnDeath::Retry),
-        ("skip", "it treats the work as done, though it may never have been", OnDeath::Skip),
+        ("ask", "nothing: someone must decide", OnUnknown::Ask),
+        ("retry", "it runs the command again, perhaps for the second time", OnUnknown::Retry),
+        ("skip", "it treats the work as done, though it may never have been", OnUnknown::Skip),
     ])
 }
 
@@ -245,9 +248,9 @@ fn state() -> impl TypedValueParser<Value = String> {
         ("running", "an attempt is running"),
         ("completed", "it is done"),
         ("failed", "it failed, and the failure is stored"),
-        ("needs-reconcile", "its attempt died, and someone must decide"),
-        ("skipped", "its attempt died, and it counts as done"),
-        ("abandoned", "its attempt died, and the next run tries again"),
+        ("needs-reconcile", "its outcome is unknown, and someone must decide"),
+        ("skipped", "its outcome is unknown, and it counts as done"),
+        ("abandoned", "its outcome is unknown, and the next run tries again"),
         ("released", "it failed, and the next run tries again"),
     ];
     one_of(states.map(|(word, meaning)| (word, meaning, word.to_owned())))
@@ -261,7 +264,17 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
     let Some(action) = args.action.take() else { return once(common, args).await };
     let client = common.client()?;
     match action {
-        OnceCommand::Get { key, scope } => show_record(&client.idempotent(scope.scope), &key).await,
+        OnceCommand::Get { key, scope } => {
+            let mut scope = scope.scope;
+            // An operator knows the key of a request that needs a decision, but not its scope.
+            if scope.is_empty()
+                && optional(client.idempotent("").get(&key).await)?.is_none()
+                && let [only] = &*find_records(&client, "needs-reconcile", |record| record.key == key).await?
+            {
+                scope.clone_from(&only.scope);
+            }
+            show_record(&client.idempotent(scope), &key).await
+        }
         OnceCommand::List { of, scope, all_scopes: _, state } => {
             // The server can search for a prefix only within one scope.
             let (all_scopes, omits_scopes) =
@@ -269,7 +282,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             let (scope, state) = (scope.unwrap_or_default(), state.unwrap_or_default());
             let listed = list!(client, IdempotencyListRequest {
                 scope: scope, prefix: of.prefix, all_scopes: all_scopes, state: state
-            } => records, of.limit, HEADINGS, row);
+            } => records if |it| !is_second_record(it), of.limit, HEADINGS, row);
             if omits_scopes {
                 err!("note: keys with a scope are left out: add --scope TEXT, or remove the prefix to list all scopes");
             }
@@ -310,7 +323,7 @@ async fn find_scope(client: &Client, key: &str, given: Option<String>) -> Result
         Err(error) => return Err(error.into()),
     };
     // Finished records count too, or repeating the command would decide for another caller.
-    let mut records = find_records(client, "", |record| record.key == key).await?;
+    let mut records = find_records(client, "", |record| record.key == key && !is_second_record(record)).await?;
     records.sort_by_key(|record| record.state != "needs-reconcile");
     let choices = records.iter().take(SCOPES_MAX).map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
     let hint = format!("use one of these:{}", choices.collect::<String>());
@@ -364,6 +377,12 @@ async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
 
 fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
+    if ["needs-reconcile", "abandoned", "skipped"].contains(&&*record.state) {
+        out!(
+            "outcome unknown: {}",
+            if record.reason.is_empty() { "its process died or lost contact" } else { &record.reason }
+        );
+    }
     for point in &record.checkpoints {
         out!("checkpoint {}: {}", point.name, preview(text_or_bytes(&point.data, &point.data_bytes)));
     }
@@ -397,7 +416,10 @@ fn reconcile_hint(key: &str, scope: &str) -> String {
 fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, quiet: bool) {
     let by = if note.is_empty() { String::new() } else { format!(" by `{note}`") };
     if unconfirmed {
-        err!("may already be done: it was started{by} {} ago, and that run died", format_duration_ms(since_ms));
+        err!(
+            "may already be done: it was started{by} {} ago, and its outcome is unknown",
+            format_duration_ms(since_ms)
+        );
     } else if !quiet {
         err!("already done{by} {} ago{}", format_duration_ms(since_ms), if failed { ", and it failed" } else { "" });
     }
@@ -501,7 +523,7 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
         .attempt_ttl(args.ttl)
         .with(args.retention, Idempotent::retention)
         .wait(args.wait)
-        .on_death(args.on_death)
+        .on_unknown(args.on_unknown)
         .note(args.by.clone().unwrap_or_else(default_holder_name));
     if args.mark_done {
         return mark_done(&records, key, &args).await;
@@ -537,6 +559,19 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
             return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}")).hint(WAIT_HINT));
         }
         Ok(BeginOutcome::Replay(first)) => return replay(&first, args.quiet),
+        Err(error @ Error::Unknown { .. }) => {
+            err!("warning: {error}; waiting for a server, to report that the command was not started");
+            let undone = signals.or_terminate(tokio::time::timeout(UNDO_WAIT, client.grants_undone())).await;
+            let hint = match undone {
+                Ok(Ok(())) => "run it again".to_owned(),
+                _ => format!("the next run may ask for a decision about this attempt; {}", reconcile_hint(key, scope)),
+            };
+            return Err(Failure::new(
+                exit::UNAVAILABLE,
+                "the command was not started, because no server responded in time",
+            )
+            .hint(hint));
+        }
         Err(error) => return finish_without_attempt(error, key, scope, !args.quiet),
     };
     let consequence = format!("the key may need a decision; {}", reconcile_hint(key, scope));
@@ -570,16 +605,16 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     }
     let has_timed_out = args.retry_failures && ended.code() == TIMED_OUT;
     if ended.stopped.is_some() || ended.was_killed() || has_timed_out {
-        supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon().await).await?;
         let reason = match &ended.stopped {
             Some(reason) => format!("the command was stopped: {reason}"),
             None if has_timed_out => format!("the command timed out (exit code {TIMED_OUT})"),
             None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
         };
-        let hint = match args.on_death {
-            OnDeath::Retry => "the next run does it again, because of --on-death retry".to_owned(),
-            OnDeath::Skip => "it counts as done, because of --on-death skip".to_owned(),
-            OnDeath::Ask => reconcile_hint(key, scope),
+        supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon(&reason).await).await?;
+        let hint = match args.on_unknown {
+            OnUnknown::Retry => "the next run does it again, because of --on-unknown retry".to_owned(),
+            OnUnknown::Skip => "it counts as done, because of --on-unknown skip".to_owned(),
+            OnUnknown::Ask => reconcile_hint(key, scope),
         };
         print_failure(&format!("{reason}; it is unknown whether its work was done"), Some(&hint));
         return if ended.stopped.is_some() { Ok(ExitCode::from(exit::LOST)) } else { ended.exit_result() };

@@ -165,7 +165,7 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
 /// Cancels the pending reservation request, then returns `stopped`. An abandoned request would
 /// block later waiters, and could be granted units that are never used.
 async fn cancel_wait(common: &CommonArgs, client: &Client, stopped: Failure) -> Failure {
-    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), client.reservations_returned()).await;
+    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), client.grants_undone()).await;
     stopped
 }
 

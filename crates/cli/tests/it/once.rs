@@ -9,7 +9,7 @@ use crate::common::{COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, js
 use crate::rust_client::{HOUR, SHORT_LEASE, connect, outlives_its_lease, until, within_limit};
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
-use tenure_client::{Attempt, BeginOutcome, Code, Failure, Fingerprint, OnDeath, RunError, StoredResult};
+use tenure_client::{Attempt, BeginOutcome, Code, Failure, Fingerprint, OnUnknown, RunError, StoredResult};
 use tokio::sync::watch;
 
 /// Runs a shell script under a key.
@@ -76,10 +76,10 @@ fn reconcile_finds_the_scope_of_a_key_but_never_guesses() {
 }
 
 #[test]
-fn with_on_death_skip_the_work_of_a_dead_run_counts_as_done() {
+fn with_on_unknown_skip_the_work_of_a_dead_run_counts_as_done() {
     let server = Server::start(&[]);
-    let died = once(&server, "report", &["--on-death", "skip", "--by", "me"], "kill -9 $$");
-    assert!(died.code == 137 && died.err.contains("--on-death skip"), "{died:?}");
+    let died = once(&server, "report", &["--on-unknown", "skip", "--by", "me"], "kill -9 $$");
+    assert!(died.code == 137 && died.err.contains("--on-unknown skip"), "{died:?}");
     let later = once(&server, "report", &["--any-command"], "echo again");
     assert_eq!((later.code, &*later.out), (0, ""));
     assert!(later.err.starts_with("may already be done: it was started by `me` "), "{later:?}");
@@ -258,7 +258,7 @@ fn work_whose_outcome_is_unknown_is_not_repeated() {
     drop(running(&server, &["pay", "--ttl", "1s"]));
     let refused = again("pay", &["--wait", "1h"]);
     assert!(refused.code == 16 && refused.err.contains("tenure once reconcile pay release"), "{refused:?}");
-    assert_eq!(again("pay", &["--on-death", "retry"]).code, 16, "the first run did not allow it");
+    assert_eq!(again("pay", &["--on-unknown", "retry"]).code, 16, "the first run did not allow it");
     assert_eq!(json(at, &["once", "list", "--state", "needs-reconcile"])["records"][0]["key"], "pay");
     assert_eq!(tenure(at, &["once", "reconcile", "pay", "release", "--token", "1"]).code, 12, "another attempt");
     ok(at, &["once", "reconcile", "pay", "release"]);
@@ -272,10 +272,10 @@ fn work_whose_outcome_is_unknown_is_not_repeated() {
     assert_eq!((replayed.code, &*replayed.out), (3, "receipt 12"));
 
     // After an attempt has died, the work is repeated only if both the dead attempt and the next
-    // run have `--on-death retry`.
-    assert_eq!(once(&server, "report", &["--on-death", "retry"], "kill -9 $$").code, 137);
+    // run have `--on-unknown retry`.
+    assert_eq!(once(&server, "report", &["--on-unknown", "retry"], "kill -9 $$").code, 137);
     assert_eq!(again("report", &[]).code, 16);
-    assert_eq!(again("report", &["--on-death", "retry"]).out, "again\n");
+    assert_eq!(again("report", &["--on-unknown", "retry"]).out, "again\n");
 }
 
 /// The printed commands must repeat the namespace and the scope, or they would reconcile another
@@ -343,7 +343,7 @@ fn bad_input_over_http_is_refused() {
         ("begin", json!({"key": "k", "attempt_ttl_ms": "10"}), 400),
         ("begin", json!({"key": "k", "retention_ms": "10"}), 400),
         ("begin", json!({"key": "k", "wait_ms": "86400001"}), 400),
-        ("begin", json!({"key": "k", "on_death": 9}), 400),
+        ("begin", json!({"key": "k", "on_unknown": 9}), 400),
         ("begin", json!({"key": "k", "fingerprint": {"algorithm": "a"}}), 400),
         ("begin", json!({"key": "k", "namespace": "other"}), 404),
         ("once", json!({"key": "k", "retention_ms": "3155760000001"}), 400),
@@ -440,17 +440,17 @@ async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_all
     let server = Server::start(&[]);
     let client = connect(&server);
     let asks = client.idempotent("orders");
-    let repeats = asks.clone().on_death(OnDeath::Retry);
+    let repeats = asks.clone().on_unknown(OnUnknown::Retry);
     let BeginOutcome::Granted(old) = repeats.begin("left").await.unwrap() else { panic!("the key is new") };
     assert!(old.deadline().is_some() && old.check().is_ok());
-    old.abandon().await.unwrap();
+    old.abandon("timed out").await.unwrap();
     let BeginOutcome::Granted(new) = repeats.begin("left").await.unwrap() else { panic!("both allow it") };
     assert!(new.token() > old.token() && new.number() == 2);
     assert_eq!(old.complete(&StoredResult::default()).await.unwrap_err().code(), Some(Code::Fenced));
 
     let BeginOutcome::Granted(sent) = asks.begin("sent").await.unwrap() else { panic!("the key is new") };
     assert!(sent.deadline().is_none(), "no other attempt follows automatically");
-    sent.abandon().await.unwrap();
+    sent.abandon("timed out").await.unwrap();
     assert_eq!(repeats.begin("sent").await.unwrap_err().code(), Some(Code::NeedsReconcile));
     // An old attempt can still report its result until another attempt replaces it.
     sent.complete(&StoredResult::new("late")).await.unwrap();

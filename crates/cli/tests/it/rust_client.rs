@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::common::{LIMIT, Server, metric};
-use tenure_client::{BeginOutcome, Client, ClientOptions, Code, Idempotent, NewJob, OnDeath, StoredResult, v1};
+use tenure_client::{BeginOutcome, Client, ClientOptions, Code, Idempotent, NewJob, OnUnknown, StoredResult, v1};
 use tokio::sync::{oneshot, watch};
 
 /// For leases and waits that must not end during a test.
@@ -336,7 +336,7 @@ async fn a_former_leader_writes_nothing() {
 async fn an_attempt_lives_as_long_as_its_work() {
     let server = Server::start(&[]);
     let client = connect(&server);
-    let mails = client.idempotent("").attempt_ttl(SHORT_LEASE).on_death(OnDeath::Retry);
+    let mails = client.idempotent("").attempt_ttl(SHORT_LEASE).on_unknown(OnUnknown::Retry);
     let run = mails.run("mail=welcome", async |_| {
         outlives_its_lease(&mails, "mail=welcome").await;
         Ok(StoredResult::new("sent"))

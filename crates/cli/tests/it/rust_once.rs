@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use tenure_client::testing::TestServer;
-use tenure_client::{Attempt, BeginOutcome, Code, Error, FOREVER, Failure, OnDeath, RunError, Step, StoredResult};
+use tenure_client::{Attempt, BeginOutcome, Code, Error, FOREVER, Failure, OnUnknown, RunError, Step, StoredResult};
 use tokio::io::AsyncReadExt as _;
 
 use crate::rust_client::within_limit;
@@ -30,13 +30,22 @@ async fn a_stored_failure_is_an_error() {
 #[tokio::test]
 async fn unconfirmed_work_has_no_result() {
     let server = TestServer::start().await;
-    let records = server.client().idempotent("mails").on_death(OnDeath::Skip);
+    let records = server.client().idempotent("mails").on_unknown(OnUnknown::Skip);
     assert!(matches!(records.begin("user=7,type=welcome").await, Ok(BeginOutcome::Granted(_))));
     let key = "type=welcome,user=7";
     server.expire_attempt(key).await;
     assert!(records.run(key, never).await.unwrap().unconfirmed);
     assert!(records.run_json::<(), _, _>(key, never).await.unwrap().unconfirmed);
     assert!(matches!(records.run_json::<String, _, _>(key, never).await, Err(RunError::Unconfirmed)));
+}
+
+#[tokio::test]
+async fn a_panic_leaves_the_outcome_unknown_at_once() {
+    let server = TestServer::start().await;
+    let (records, in_task) = (server.client().idempotent(""), server.client().idempotent(""));
+    assert!(tokio::spawn(async move { in_task.run("k", never).await }).await.unwrap_err().is_panic());
+    let record = records.get("k").await.unwrap();
+    assert_eq!((&*record.state, &*record.reason), ("needs-reconcile", "the work panicked"));
 }
 
 #[tokio::test]

@@ -605,7 +605,7 @@ fn v2_a_frozen_server_ends_the_command_with_its_lease() {
         &["lock", "l", "--ttl", SHORT_TTL],
         &["elect", "e", "--ttl", SHORT_TTL],
         &["reserve", "seats", "1", "--hold", SHORT_TTL],
-        &["once", "type=a", "--ttl", SHORT_TTL, "--on-death", "retry"],
+        &["once", "type=a", "--ttl", SHORT_TTL, "--on-unknown", "retry"],
     ];
     let runs = commands.map(|words| {
         let run = Run::new(&server);
@@ -698,12 +698,12 @@ fn a_result_waits_for_the_server() {
     assert_eq!(json(&at, &["reserve", "list"])["pools"][0]["confirmed"], "7");
 }
 
-/// With `--on-death skip` the work is never repeated, so an outage must not stop it.
+/// With `--on-unknown skip` the work is never repeated, so an outage must not stop it.
 #[test]
 fn a_command_that_is_never_retried_outlives_an_outage() {
     let mut server = Server::start(&[]);
     let run = Run::new(&server);
-    let mut supervisor = run.start(&["once", "type=d", "--ttl", "1s", "--on-death", "skip"], UNTIL_GO);
+    let mut supervisor = run.start(&["once", "type=d", "--ttl", "1s", "--on-unknown", "skip"], UNTIL_GO);
     run.await_file("up");
     let directory = run.directory;
     server.kill();

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument as _;
 
 use crate::client::retry_until_response;
-use crate::error::Code;
+use crate::error::Problem;
 use crate::http::{
     StatusPolicy, Verdict, call_status, leads_to_login, stored_headers, stored_trailers, take_outcome_header, verdict,
 };
@@ -106,7 +106,7 @@ pub(super) struct Recorder {
 enum AttemptEnd {
     NothingRan,
     Released,
-    Unknown,
+    Unknown(String),
     Stored(StoredResult),
 }
 
@@ -151,7 +151,7 @@ impl Recorder {
             };
             let read = tokio::select! {
                 read = async { tokio::try_join!(relay(body, length, &to_client), kept) } => read,
-                _ = self.attempt.fenced() => Err(SUPERSEDED.into()),
+                _ = self.attempt.superseded() => Err(SUPERSEDED.into()),
                 () = to_client.closed().then(|()| sleep(UNREAD_MAX)) => Err("the response never ended".into()),
             };
             let last = match read {
@@ -197,7 +197,7 @@ impl Recorder {
     async fn end_unless_stored(&self, stated: Option<Verdict>, status: StatusCode) -> bool {
         match stated.unwrap_or_else(|| verdict(self.status_policy, status, self.has_forgery_token)) {
             Verdict::Store => return false,
-            Verdict::Ambiguous => self.unknown(&format!("the status is {status}")).await,
+            Verdict::Ambiguous => self.unknown(&format!("status {}", status.as_u16())).await,
             // If the service released the key with a header, it may have done part of the work. If
             // only the status released it, assume that nothing was done.
             Verdict::Release => {
@@ -211,7 +211,7 @@ impl Recorder {
     pub(super) async fn unknown(&self, reason: &str) {
         let (scope, key) = (self.attempt.scope(), self.attempt.key());
         tracing::warn!(scope, key, reason, "the outcome of a request is unknown");
-        self.end(AttemptEnd::Unknown).await;
+        self.end(AttemptEnd::Unknown(reason.to_owned())).await;
     }
 
     /// Ends the attempt, and returns true if another attempt has replaced it. The call is retried
@@ -223,13 +223,13 @@ impl Recorder {
             let ended = match ending {
                 AttemptEnd::NothingRan => retry_until_response(|| attempt.nothing_ran()).await,
                 AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
-                AttemptEnd::Unknown => retry_until_response(|| attempt.abandon()).await,
+                AttemptEnd::Unknown(reason) => retry_until_response(|| attempt.abandon(&reason)).await,
                 AttemptEnd::Stored(result) => attempt.deliver(&result, false).await,
             };
             if let Err(error) = &ended {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
             }
-            ended.is_err_and(|error| error.code() == Some(Code::Fenced))
+            ended.is_err_and(|error| error.problem().is_some_and(Problem::is_superseded))
         };
         matches!(timeout(STORE_WAIT, tokio::spawn(storing.in_current_span())).await, Ok(Ok(true)))
     }

@@ -143,7 +143,7 @@ macro_rules! coded_message_enums {
     };
 }
 
-coded_message_enums!(v1::Health v1::OnDeath v1::hold::State);
+coded_message_enums!(v1::Health v1::OnUnknown v1::hold::State);
 
 /// Implements `Coded` for stored protobuf messages, which are written with a length prefix.
 macro_rules! coded_messages {

@@ -45,6 +45,7 @@ frozen! {
     RESIZED_TO = " to ";
     PERMITS = " permits";
     PREDICTABLE_KEY = "the key is short or regular: use a random one, such as a uuid";
+    NO_REASON = "no reason given";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -130,6 +131,6 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "f5afab23528e1ed2", "add a new text, and use it from a new behaviour version");
+        assert_eq!(&digest[..16], "42c1b1eab7cc3a0f", "add a new text, and use it from a new behaviour version");
     }
 }

@@ -411,7 +411,7 @@ impl RecordRef {
 
     /// Completes the message of a stub. If `records` lacks the record, the message says that the
     /// result is not retained, and has neither a fingerprint nor an effect key.
-    pub fn resolve(self, message: &mut v1::IdempotencyRecord, records: &[FinishedRecord], issuer: &[u8; 16]) {
+    pub fn resolve(self, message: &mut v1::IdempotencyRecord, records: &[FinishedRecord], machine: &Machine) {
         let Some(found @ FinishedRecord { key, record, .. }) = self.find(message.attempt, records) else {
             message.result.get_or_insert_default().not_retained = Some(Default::default());
             (message.fingerprint, message.effect_key) = (None, String::new());
@@ -422,7 +422,7 @@ impl RecordRef {
         message.fingerprint = record.fingerprint();
         message.note = record.note.to_string();
         message.decided_by = record.decided_by.as_deref().map(str::to_owned);
-        message.effect_key = record.effect_key(key, issuer);
+        message.effect_key = record.effect_key(key, machine);
     }
 
     /// Completes a reply, or fails if its result is lost.
@@ -430,7 +430,7 @@ impl RecordRef {
         self,
         reply: &mut CallReply,
         records: &[FinishedRecord],
-        issuer: &[u8; 16],
+        machine: &Machine,
     ) -> Result<(), RuleError> {
         let (result, failed, attempt) = match reply {
             CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
@@ -444,7 +444,7 @@ impl RecordRef {
                 (&it.result, it.failed, it.attempt)
             }
             CallReply::IdempotencyOnce(v1::IdempotencyOnceReply { record: Some(it), .. }) => {
-                self.resolve(it, records, issuer);
+                self.resolve(it, records, machine);
                 (&it.result, it.state == "failed", it.attempt)
             }
             _ => return Ok(()),
@@ -480,23 +480,23 @@ impl Reply {
     }
 
     /// Replaces all references. A record that is not among `records` counts as lost.
-    pub fn resolve(&mut self, records: &[FinishedRecord], issuer: &[u8; 16]) {
-        fn resolve(results: &mut [OpReply], records: &[FinishedRecord], issuer: &[u8; 16]) -> Option<RuleError> {
+    pub fn resolve(&mut self, records: &[FinishedRecord], machine: &Machine) {
+        fn resolve(results: &mut [OpReply], records: &[FinishedRecord], machine: &Machine) -> Option<RuleError> {
             let mut lost = None;
             for result in results {
                 if let OpReply::Txn(nested) = result {
-                    lost = resolve(&mut nested.results, records, issuer).or(lost);
+                    lost = resolve(&mut nested.results, records, machine).or(lost);
                 } else if let OpReply::Call(reply) = result
                     && let Some(reference) = RecordRef::of_call(reply)
                 {
-                    lost = reference.resolve_call(Arc::make_mut(reply), records, issuer).err().or(lost);
+                    lost = reference.resolve_call(Arc::make_mut(reply), records, machine).err().or(lost);
                 }
             }
             lost
         }
         let is_single = self.is_of_single_call();
         let Ok(reply) = &mut self.result else { return };
-        match resolve(&mut reply.results, records, issuer) {
+        match resolve(&mut reply.results, records, machine) {
             Some(lost) if is_single => self.result = Err(lost.into()),
             Some(_) => reply.results = vec![OpReply::ResultNotRetained],
             None => {}

@@ -18,12 +18,13 @@
 //! `Once` stores a finished record without an attempt. In a transaction it comes before the
 //! operations that belong to it, and they run only if the record is new.
 //!
-//! # An attempt that dies
+//! # An unknown outcome
 //!
-//! When the lease of an attempt expires, it is unknown whether the work was done. The attempt's
-//! `on_death` decides: `ASK` refuses later callers until the record is reconciled, `RETRY` gives
-//! the next caller that also sets `RETRY` a new attempt with the checkpoints, and `SKIP` counts the
-//! work as done. Until a new attempt or a result replaces the old attempt, it can still complete.
+//! When the lease of an attempt expires, or its worker reports `unknown` with a reason, the work
+//! may have been done. The attempt's `on_unknown` decides: `ASK` refuses later callers until the
+//! record is reconciled, `RETRY` gives the next caller that also sets `RETRY` a new attempt with
+//! the checkpoints, and `SKIP` counts the work as done. Until a new attempt or a result replaces
+//! the old attempt, it can still complete, or report that nothing ran.
 //!
 //! # Corrections
 //!
@@ -45,9 +46,10 @@
 //!
 //! # The effect key
 //!
-//! The effect key is a hash of the issuer, the record's name and its fingerprint. It needs no
-//! state, so it survives an undone attempt, a restore and the end of the retention. Only a deletion
-//! asks for the same work again: it leaves a tombstone, whose generation is hashed too.
+//! The effect key is a hash of the issuer, the names of the namespace and the record, and the
+//! fingerprint. It needs no state, so it survives an undone attempt, a restore and the end of the
+//! retention. Only a deletion asks for the same work again: it leaves a tombstone, whose generation
+//! is hashed too.
 //!
 //! # Limits
 //!
@@ -61,7 +63,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
-use tenure_wire::tenure::v1::{self, OnDeath};
+use tenure_wire::tenure::v1::{self, OnUnknown};
 use v1::IdempotencyBeginRequest as Begin;
 use v1::idempotency_begin_reply::Result as BeginResult;
 use v1::idempotency_fail_request::How;
@@ -154,7 +156,7 @@ impl Rule for Begin {
         ensure(in_range, "key_retention_ms", "a key can be remembered for at most 100 years")?;
         check_note(&self.note)?;
         ensure(self.wait_ms <= WAIT_MS, "wait_ms", "a wait can last at most a day")?;
-        check_on_death(self.on_death)?;
+        check_on_unknown(self.on_unknown)?;
         ensure(self.waiter.len() <= 64, "waiter", "the name of a waiter can have at most 64 bytes")?;
         let has_own = self.fingerprint.is_some() || self.older_fingerprints.is_empty();
         ensure(has_own, "fingerprint", "`older_fingerprints` also needs a `fingerprint`")?;
@@ -199,8 +201,9 @@ impl Rule for Begin {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
-        let has_one_name = commit.txn.request.is_none() || self.waiter.is_empty();
-        ensure(has_one_name, "waiter", "set a request id or a `waiter`, not both")?;
+        // A disconnect cancels a named wait, and a retry by id would then get the undone attempt.
+        let has_one_name = commit.txn.request.is_none() || self.waiter.is_empty() || !self.may_wait();
+        ensure(has_one_name, "waiter", "a call that waits can have a request id or a `waiter`, not both")?;
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let now = commit.m.stamp;
         commit.keeps_changes = commit.extend_retention(&key, self) && commit.alone;
@@ -351,20 +354,20 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         check_name(&self.scope, &self.key)?;
         check_attempt(self.attempt)?;
         check_lease(self.attempt_ttl_ms)?;
-        self.on_death.map_or(Ok(()), check_on_death)
+        self.on_unknown.map_or(Ok(()), check_on_unknown)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyHeartbeatReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
-        if open.given_up {
+        if open.given_up.is_some() {
             return Err(fenced(&self.key, self.attempt, Some(&record), commit.m.stamp));
         }
         // The heartbeat revives an attempt whose lease has expired, because no newer attempt has
         // replaced it.
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
-        open.on_death = self.on_death.and_then(|it| OnDeath::try_from(it).ok()).unwrap_or(open.on_death);
+        open.on_unknown = self.on_unknown.and_then(|it| OnUnknown::try_from(it).ok()).unwrap_or(open.on_unknown);
         open.until = commit.m.stamp.plus(open.lease_ms);
         let attempt_ttl_ms = open.lease_ms;
         commit.put_object(&key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record });
@@ -433,12 +436,15 @@ impl Rule for v1::IdempotencyFailRequest {
 
     fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
+        // A refusal would leave the attempt running, so any reason is accepted.
+        self.reason = self.reason[..self.reason.floor_char_boundary(NOTE_BYTES)].replace(char::is_control, " ");
         if let Some(How::Final(result)) = &mut self.how { normalize_result("final", result) } else { Ok(()) }
     }
 
     fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_attempt(self.attempt)?;
+        ensure(self.reason.len() <= NOTE_BYTES, "reason", "a reason can have at most 256 bytes")?;
         match &self.how {
             Some(How::Final(result)) => check_result("final", result),
             Some(How::Retryable(true) | How::NothingRan(true) | How::Unknown(true)) => Ok(()),
@@ -467,7 +473,7 @@ impl Rule for v1::IdempotencyFailRequest {
             return Ok(v1::IdempotencyFailReply::default());
         }
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
-        open.given_up = matches!(self.how, Some(How::Unknown(_)));
+        open.given_up = matches!(self.how, Some(How::Unknown(_))).then(|| self.reason.trim().into());
         match self.how {
             Some(How::NothingRan(_)) => commit.undo_attempt(&key, record, open)?,
             _ if is_retryable => commit.stop_attempt(&key, record, open, AttemptPhase::Released)?,
@@ -743,8 +749,8 @@ fn check_lease(lease_ms: Option<u64>) -> Result<(), RuleError> {
     ensure(in_range, "attempt_ttl_ms", "the lease of an attempt can last from a second to an hour")
 }
 
-fn check_on_death(on_death: i32) -> Result<(), RuleError> {
-    ensure(OnDeath::try_from(on_death).is_ok(), "on_death", "`on_death` must be ASK, RETRY or SKIP")
+fn check_on_unknown(on_unknown: i32) -> Result<(), RuleError> {
+    ensure(OnUnknown::try_from(on_unknown).is_ok(), "on_unknown", "`on_unknown` must be ASK, RETRY or SKIP")
 }
 
 fn check_result(field: &str, result: &v1::IdempotencyResult) -> Result<(), RuleError> {
@@ -806,7 +812,7 @@ fn fingerprints(begin: &Begin) -> impl Iterator<Item = &v1::Fingerprint> {
 }
 
 fn may_repeat(begin: &Begin) -> bool {
-    begin.on_death() == OnDeath::Retry
+    begin.on_unknown() == OnUnknown::Retry
 }
 
 // ---- Records ----
@@ -826,8 +832,8 @@ impl IdempotencyRecord {
             RecordState::Done(done) => Some(if done.failed { "failed" } else { "completed" }),
             RecordState::Open(open) => match open.phase {
                 AttemptPhase::Running if !is_over => Some("running"),
-                AttemptPhase::Running if open.on_death == OnDeath::Retry => Some("abandoned"),
-                AttemptPhase::Running if open.on_death == OnDeath::Skip => Some("skipped"),
+                AttemptPhase::Running if open.on_unknown == OnUnknown::Retry => Some("abandoned"),
+                AttemptPhase::Running if open.on_unknown == OnUnknown::Skip => Some("skipped"),
                 AttemptPhase::Running | AttemptPhase::NeedsReconcile => Some("needs-reconcile"),
                 AttemptPhase::Abandoned | AttemptPhase::Released | AttemptPhase::Skipped if is_over => None,
                 AttemptPhase::Skipped => Some("skipped"),
@@ -842,7 +848,7 @@ impl IdempotencyRecord {
         !matches!(self.state_at(now), None | Some("abandoned" | "released"))
     }
 
-    /// The reply for work that counts as done because its attempt died.
+    /// The reply for work that counts as done although its outcome is unknown.
     fn skipped(&self, now: LogTime) -> BeginResult {
         let since = if let RecordState::Open(open) = &self.state { open.began } else { self.first };
         BeginResult::Replay(v1::IdempotencyReplay {
@@ -871,10 +877,13 @@ impl IdempotencyRecord {
 
     /// The effect key: the idempotency key to pass to external systems. It is the same for all
     /// attempts.
-    pub(super) fn effect_key(&self, key: &ObjectKey, issuer: &[u8; 16]) -> String {
+    pub(super) fn effect_key(&self, key: &ObjectKey, machine: &Machine) -> String {
         let digest = self.fingerprint().filter(|_| self.began_with_fingerprint).unwrap_or_default().digest;
         let digest = &digest[..digest.len().min(EFFECT_DIGEST_BYTES)];
-        let parts = [&issuer[..], &self.generation.0.to_be_bytes(), &[digest.len() as u8], digest, key.as_bytes()];
+        // A namespace that is created again after a restore has the same name, but another id.
+        let (namespace, generation) = (machine.namespace_name(key.namespace()), self.generation.0.to_be_bytes());
+        let parts =
+            [&machine.issuer[..], &generation, &[digest.len() as u8], digest, namespace.as_bytes(), &[0], key.name()];
         format!("{:x}", Sha256::digest(parts.concat()))
     }
 
@@ -908,6 +917,12 @@ impl IdempotencyRecord {
     /// reconciled.
     pub fn remaining_ms(&self, now: LogTime) -> u64 {
         self.deadline().map_or(0, |deadline| deadline.0.saturating_sub(now.0))
+    }
+
+    /// Why the outcome is unknown, if the worker has reported that itself. It is never empty.
+    fn unknown_reason(&self) -> Option<&str> {
+        let RecordState::Open(open) = &self.state else { return None };
+        open.given_up.as_deref().map(|reason| if reason.is_empty() { texts::NO_REASON } else { reason })
     }
 
     fn phase(&self) -> Option<AttemptPhase> {
@@ -982,9 +997,9 @@ impl IdempotencyRecord {
 
     /// Converts the record to a message, without checkpoints and result.
     fn to_message(&self, scope: &str, key: &str, now: LogTime) -> v1::IdempotencyRecord {
-        let (since, on_death) = match &self.state {
-            RecordState::Open(open) => (open.began, open.on_death),
-            RecordState::Done(done) => (done.at, OnDeath::Ask),
+        let (since, on_unknown) = match &self.state {
+            RecordState::Open(open) => (open.began, open.on_unknown),
+            RecordState::Done(done) => (done.at, OnUnknown::Ask),
         };
         v1::IdempotencyRecord {
             scope: scope.to_owned(),
@@ -996,11 +1011,12 @@ impl IdempotencyRecord {
             since_ms: now.0.saturating_sub(since.0),
             remaining_ms: self.remaining_ms(now),
             retention_ms: self.retention_ms,
-            on_death: on_death.into(),
+            on_unknown: on_unknown.into(),
             fingerprint: self.fingerprint(),
             checkpoint_count: self.checkpoints().len() as u32,
             note: self.note.to_string(),
             decided_by: self.decided_by.as_deref().map(str::to_owned),
+            reason: self.unknown_reason().unwrap_or_default().to_owned(),
             ..Default::default()
         }
     }
@@ -1148,7 +1164,8 @@ impl Commit<'_> {
         };
         let followed = before.and_then(|record| {
             let had_fingerprint = !record.fingerprint.is_empty();
-            Some(PreviousAttempt { attempt: record.attempt, phase: record.phase()?, had_fingerprint })
+            let given_up = record.unknown_reason().map(Box::from);
+            Some(PreviousAttempt { attempt: record.attempt, phase: record.phase()?, had_fingerprint, given_up })
         });
         let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
         let record = IdempotencyRecord {
@@ -1167,8 +1184,8 @@ impl Commit<'_> {
                 began: now,
                 lease_ms,
                 until: now.plus(lease_ms),
-                on_death: begin.on_death(),
-                given_up: false,
+                on_unknown: begin.on_unknown(),
+                given_up: None,
                 checkpoints,
                 waiter: begin.waiter.as_str().into(),
                 before: followed,
@@ -1181,7 +1198,7 @@ impl Commit<'_> {
             let used = RecordTombstone { generation, until, unused_since: None };
             self.set_object_silently(&tombstone_key, Some(used.into_object()));
         }
-        let effect_key = record.effect_key(key, &self.m.issuer);
+        let effect_key = record.effect_key(key, self.m);
         self.put_object(key, record);
         Ok(v1::IdempotencyGranted { effect_key, ..granted })
     }
@@ -1286,6 +1303,9 @@ impl Commit<'_> {
     ) -> Result<(), Rejection> {
         let now = self.m.stamp;
         open.phase = phase;
+        if phase == AttemptPhase::Released {
+            (open.given_up, open.before) = (None, None);
+        }
         open.until = now.plus(record.retention_ms);
         let record = IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record };
         self.put_object(key, record.clone());
@@ -1326,10 +1346,11 @@ impl Commit<'_> {
             record.fingerprint = Box::default();
         }
         open.waiter = Box::default();
-        open.on_death = match before.phase {
-            AttemptPhase::Abandoned => OnDeath::Retry,
-            AttemptPhase::Skipped => OnDeath::Skip,
-            _ => OnDeath::Ask,
+        open.given_up = before.given_up;
+        open.on_unknown = match before.phase {
+            AttemptPhase::Abandoned => OnUnknown::Retry,
+            AttemptPhase::Skipped => OnUnknown::Skip,
+            _ => OnUnknown::Ask,
         };
         self.stop_attempt(key, record, open, before.phase)
     }
@@ -1358,10 +1379,10 @@ impl Commit<'_> {
 
     /// Ends an attempt whose outcome is unknown.
     fn end_unknown(&mut self, key: &ObjectKey, record: IdempotencyRecord, open: OpenRecord) -> Result<(), Rejection> {
-        let phase = match open.on_death {
-            OnDeath::Ask => AttemptPhase::NeedsReconcile,
-            OnDeath::Retry => AttemptPhase::Abandoned,
-            OnDeath::Skip => AttemptPhase::Skipped,
+        let phase = match open.on_unknown {
+            OnUnknown::Ask => AttemptPhase::NeedsReconcile,
+            OnUnknown::Retry => AttemptPhase::Abandoned,
+            OnUnknown::Skip => AttemptPhase::Skipped,
         };
         self.stop_attempt(key, record, open, phase)
     }
@@ -1501,11 +1522,15 @@ fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
 }
 
 fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
-    let reason = format!(
-        "attempt {} of `{key}` died and may have done its work: check whether it did, then decide with reconcile",
+    let cause = record.unknown_reason().map_or("died or lost contact,".to_owned(), |it| format!("failed ({it}),"));
+    let message = format!(
+        "attempt {} of `{key}` {cause} and may have done its work: check whether it did, then decide with reconcile",
         record.number
     );
-    let refusal = record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, reason), key, now);
+    let mut refusal = record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, message), key, now);
+    if let Some(reason) = record.unknown_reason() {
+        refusal = refusal.fact("reason", reason);
+    }
     match record.checkpoints().last() {
         Some(checkpoint) => refusal.fact("checkpoint", &checkpoint.name).into(),
         None => refusal.into(),
@@ -1552,7 +1577,7 @@ impl Machine {
         let message = record.to_message(scope, name, self.stamp);
         match record.archived() {
             Some(_) => v1::IdempotencyRecord { fingerprint: None, ..message },
-            None => v1::IdempotencyRecord { effect_key: record.effect_key(key, &self.issuer), ..message },
+            None => v1::IdempotencyRecord { effect_key: record.effect_key(key, self), ..message },
         }
     }
 

@@ -13,7 +13,7 @@ use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
 use prost::Message;
-use tenure_wire::tenure::v1::{self, OnDeath, service_check::Kind as CheckKind};
+use tenure_wire::tenure::v1::{self, OnUnknown, service_check::Kind as CheckKind};
 
 pub use v1::Health;
 
@@ -596,14 +596,15 @@ coded_struct! {
         /// While the attempt is running, the end of its lease. Afterwards, when the record expires.
         pub(crate) until: LogTime,
         /// The policy that applies if this attempt's lease expires without a result.
-        pub(crate) on_death: OnDeath,
-        /// Whether the worker abandoned this attempt by reporting an unknown outcome. The attempt
-        /// can then only report a result.
-        pub(crate) given_up: bool,
+        pub(crate) on_unknown: OnUnknown,
+        /// The worker's reason, if it has abandoned this attempt by reporting an unknown outcome.
+        /// The attempt can then only report a result. The text uses the memory that is reserved
+        /// for that result, so that a report always fits.
+        pub(crate) given_up: Option<Box<str>>,
         /// The saved checkpoints, oldest first, with at most one per name.
         pub(crate) checkpoints: Vec<Checkpoint>,
         /// The `waiter` name of the caller that was granted this attempt but may not have received
-        /// the reply yet. Empty if the reply has arrived, or if the caller has a request id.
+        /// the reply yet. Empty if the reply has arrived, or if the caller gave no name.
         pub(crate) waiter: Box<str>,
         /// The record's state before this attempt. `None` if there was no record.
         pub(crate) before: Option<PreviousAttempt>,
@@ -623,11 +624,11 @@ coded_struct! {
 
 coded_struct! {
     /// The state to restore if the newest attempt reports that no work was done.
-    #[derive(Copy, Eq)]
     pub(crate) struct PreviousAttempt as "an earlier state of a record" {
         pub(crate) attempt: Revision,
         pub(crate) phase: AttemptPhase,
         pub(crate) had_fingerprint: bool,
+        pub(crate) given_up: Option<Box<str>>,
     }
 }
 
@@ -788,8 +789,9 @@ impl Tracked for IdempotencyRecord {
                 let mut b = Vec::with_capacity(64);
                 (self.attempt, open.until).write(&mut b);
                 b.push(open.phase as u8);
-                b.push(open.on_death as u8);
-                (open.waiter.clone(), open.before).write(&mut b);
+                b.push(open.on_unknown as u8);
+                open.waiter.write(&mut b);
+                open.before.write(&mut b);
                 b.varint(open.corrects.as_ref().map_or(0, |first| first.attempt.0));
                 b.varint(open.checkpoints.iter().map(|c| 1 + c.data.len() as u64).sum());
                 codec::fold(self.retention_ms, &b)

@@ -1139,3 +1139,58 @@ fn users_of_older_directories_load() {
     let stored = Object::from_record(b"\x01\x16\x04$2a$\x00\x01\x03app\x03").unwrap();
     assert_eq!(User::of(&stored), Some(&user));
 }
+
+#[test]
+fn a_denial_names_only_what_the_caller_has_sent_or_may_read() {
+    use consul::{AgentOp, CatalogVerb, CheckSpec, ConsulOp, ConsulWrite, ServiceSpec};
+    let mut log = Log::with_users();
+    log.add_role("stranger", vec![may("all", "own", "read,write,manage")]);
+    log.add_role("reader", vec![may("all", "", "read")]);
+    ["stranger", "reader"].into_iter().for_each(|name| log.add_user(name, name));
+    let consul = |op| Op::Consul(ConsulWrite::of(op));
+    // They register the service `Web`, with the id `w` and the check `c`, on the node `n`.
+    let catalog = crate::consul::ops();
+    let leased = Op::Put(Put { session: SessionId(8), ..put("Web") });
+    for op in catalog[..3].iter().cloned().map(consul).chain([session_of(SessionApi::Etcd, 8, 5_000), leased]) {
+        log.call("root", op).unwrap();
+    }
+    let spec = ServiceSpec { id: "w".into(), name: "own".into(), ..Default::default() };
+    let service = |verb| consul(ConsulOp::Service { verb, node: "n".into(), spec: spec.clone() });
+    let agent = |request| consul(ConsulOp::Agent { node: "n".into(), request });
+    let ConsulOp::Agent { request: AgentOp::AddService { checks, .. }, .. } = &catalog[1] else { unreachable!() };
+    let writes = [
+        service(CatalogVerb::Set(None)),
+        service(CatalogVerb::Delete(None)),
+        agent(AgentOp::RemoveService("w".into())),
+        agent(AgentOp::RemoveCheck("c".into())),
+        agent(AgentOp::AddCheck((CheckSpec { id: "new".into(), ..checks[0].0.clone() }, checks[0].1.clone()))),
+        Op::SessionEnd { session: SessionId(8), token: None },
+    ];
+    for op in writes.iter().cloned().chain([service(CatalogVerb::Get), consul(catalog[3].clone())]) {
+        let refused = log.call("stranger", op.clone());
+        assert!(!format!("{refused:?}").contains("Web") && is_denied(refused), "{op:?}");
+    }
+    for op in writes {
+        assert!(format!("{:?}", log.call("reader", op.clone()).unwrap_err()).contains("Web"), "{op:?}");
+    }
+}
+
+#[test]
+fn the_effect_key_depends_on_the_name_of_a_namespace_and_not_on_its_id() {
+    let effect_keys = |names: [&str; 2]| {
+        let mut log = Log::with_users();
+        names.map(|name| {
+            log.call("root", v1::NamespaceCreateRequest { name: name.into(), ..Default::default() }).unwrap();
+            let namespace = log.machine.namespace(name).unwrap();
+            let begin = v1::IdempotencyBeginRequest { key: "k".into(), ..Default::default() };
+            log.apply("root", Txn { namespace, ..Txn::of(begin.into()) }).unwrap();
+            let get = Query::IdempotencyGet(v1::IdempotencyGetRequest { key: "k".into(), ..Default::default() });
+            let found = get.run(&QueryContext::new(&log.machine, namespace));
+            let Ok(QueryReply::IdempotencyGet(found)) = found else { panic!("no record") };
+            found.record.unwrap().effect_key
+        })
+    };
+    let [reports, shop] = effect_keys(["reports", "shop"]);
+    assert_ne!(reports, shop);
+    assert_eq!(effect_keys(["shop", "reports"]), [shop, reports]);
+}

@@ -44,7 +44,7 @@ impl Member {
         let mut replies: Vec<Reply> = out.replies.into_iter().map(|(_, reply)| reply).collect();
         for reply in &mut replies {
             let records: Vec<_> = reply.record_refs().iter().flat_map(|it| self.files[&it.file].clone()).collect();
-            reply.resolve(&records, &self.machine.issuer());
+            reply.resolve(&records, &self.machine);
         }
         for file in out.changed_files {
             let live = self.files[&file].iter().filter_map(|it| self.machine.record_file(file)?.live_part(it));
@@ -77,7 +77,7 @@ impl Member {
         let QueryReply::IdempotencyGet(found) = get.run(&QueryContext::new(&self.machine, NS)).ok()? else { panic!() };
         let mut record = found.record?;
         if let Some(reference) = RecordRef::of(record.result.as_ref()) {
-            reference.resolve(&mut record, &self.files[&reference.file], &self.machine.issuer());
+            reference.resolve(&mut record, &self.files[&reference.file], &self.machine);
         }
         Some(record)
     }
@@ -145,7 +145,7 @@ impl Member {
                 retention_ms,
                 key_retention_ms: if outlives { MINUTE * u64::from(choice % 5) } else { 0 },
                 wait_ms: u64::from(choice % 3) * MINUTE,
-                on_death: i32::from(minutes / 3 % 3),
+                on_unknown: i32::from(minutes / 3 % 3),
                 note,
                 ..Default::default()
             }),

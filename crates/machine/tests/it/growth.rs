@@ -308,7 +308,7 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
                 key: key(),
                 retention_ms: Some(60_000),
                 wait_ms: 60_000,
-                on_death: v1::OnDeath::Retry.into(),
+                on_unknown: v1::OnUnknown::Retry.into(),
                 waiter: waiter(i),
                 ..Default::default()
             };

@@ -133,7 +133,7 @@ impl<D: Disk> Member<D> {
         let completion = match read.reply {
             None => Completion::Records { records: [read.found, read.partial].concat(), is_final },
             Some(mut reply) if is_final => {
-                reply.resolve(&read.found, &self.machine.issuer());
+                reply.resolve(&read.found, &self.machine);
                 Completion::Done(reply)
             }
             Some(reply) => refusal(Some(&reply), AdmissionError::ResultUnavailable),

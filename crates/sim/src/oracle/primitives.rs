@@ -203,7 +203,7 @@ impl PrimitiveOracle {
                 self.grants.requested(instance(&register.instance), SessionId(register.session));
             }
             Call::ServiceDeregister(of) => self.may_end(instance(&of.instance), of.token()),
-            Call::IdempotencyBegin(begin) if begin.on_death() == v1::OnDeath::Ask => {
+            Call::IdempotencyBegin(begin) if begin.on_unknown() == v1::OnUnknown::Ask => {
                 self.no_retry.insert(begin.key.clone());
             }
             Call::IdempotencyFail(v1::IdempotencyFailRequest { key, attempt, .. })

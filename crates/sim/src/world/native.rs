@@ -499,16 +499,16 @@ fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn
 }
 
 /// Generates an `IdempotencyBegin`. If an attempt dies, some keys are retried automatically
-/// (`OnDeath::Retry`), and others need an explicit decision (`OnDeath::Ask`).
+/// (`OnUnknown::Retry`), and others need an explicit decision (`OnUnknown::Ask`).
 fn begin(random: &mut Random) -> Op {
-    let on_death = if random.chance(2, 3) { v1::OnDeath::Retry } else { v1::OnDeath::Ask };
-    let key = name(if on_death == v1::OnDeath::Retry { "i" } else { "n" }, random);
+    let on_unknown = if random.chance(2, 3) { v1::OnUnknown::Retry } else { v1::OnUnknown::Ask };
+    let key = name(if on_unknown == v1::OnUnknown::Retry { "i" } else { "n" }, random);
     v1::IdempotencyBeginRequest {
         scope: SCOPE.into(),
         attempt_ttl_ms: Some(random.between(1_000, 4_000)),
         retention_ms: Some(retention_ms(&key)),
         wait_ms: *random.pick(&[0, 0, 1_000]),
-        on_death: on_death.into(),
+        on_unknown: on_unknown.into(),
         key,
         ..Default::default()
     }

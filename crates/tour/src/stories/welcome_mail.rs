@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use tenure_client::{Attempt, BeginOutcome, Client, OnDeath, StoredResult};
+use tenure_client::{Attempt, BeginOutcome, Client, OnUnknown, StoredResult};
 
 use crate::{Ending, Lane, Stage, Tone};
 
@@ -66,7 +66,7 @@ impl Worker {
 /// Begins an idempotent attempt to send the mail. Waits for a dead worker's attempt to expire,
 /// which happens shortly after its job is redelivered.
 async fn begin(client: &Client, lease: Duration) -> Result<Attempt> {
-    let records = client.idempotent("").attempt_ttl(lease).on_death(OnDeath::Retry).wait(20 * LEASE);
+    let records = client.idempotent("").attempt_ttl(lease).on_unknown(OnUnknown::Retry).wait(20 * LEASE);
     match records.begin("mail=welcome,to=ada").await? {
         BeginOutcome::Granted(attempt) => Ok(attempt),
         other => bail!("this mail should not be done yet: {other:?}"),

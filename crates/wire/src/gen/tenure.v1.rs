@@ -128,10 +128,10 @@ pub struct RequireLock {
     #[prost(uint64, tag = "3")]
     pub session: u64,
 }
-/// What happens to work whose worker died, so that its outcome is unknown.
+/// What happens to work whose outcome is unknown, because its worker died or has reported that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum OnDeath {
+pub enum OnUnknown {
     /// The next attempt is refused with NEEDS_RECONCILE until someone has checked the outcome
     /// and decided.
     Ask = 0,
@@ -140,7 +140,7 @@ pub enum OnDeath {
     /// The work is treated as done, although it may never have happened.
     Skip = 2,
 }
-impl OnDeath {
+impl OnUnknown {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
@@ -1475,12 +1475,12 @@ pub struct IdempotencyBeginRequest {
     /// 86,400,000. The first waiter may get the next attempt.
     #[prost(uint64, tag = "7")]
     pub wait_ms: u64,
-    /// What the next caller gets if this attempt dies. With RETRY it gets a new attempt, if it
-    /// also sends RETRY. With SKIP it gets an empty result marked `unconfirmed`.
-    #[prost(enumeration = "OnDeath", tag = "8")]
-    pub on_death: i32,
-    /// Names the waiting caller for CancelWait: at most 64 bytes, random for each call. Optional
-    /// for callers that never cancel.
+    /// What the next caller gets if the outcome of this attempt stays unknown. With RETRY it gets a
+    /// new attempt, if it also sends RETRY. With SKIP it gets an empty result marked `unconfirmed`.
+    #[prost(enumeration = "OnUnknown", tag = "8")]
+    pub on_unknown: i32,
+    /// Names this call for CancelWait: at most 64 bytes, unique for each call. Optional for callers
+    /// that never cancel. A call that waits cannot have both this and a request id.
     #[prost(string, tag = "9")]
     pub waiter: ::prost::alloc::string::String,
     /// How long the key is remembered in total, from its completion, if that is longer than the
@@ -1584,7 +1584,7 @@ pub struct IdempotencyReplay {
     /// Time until the stored result expires.
     #[prost(uint64, tag = "7")]
     pub retention_remaining_ms: u64,
-    /// The attempt died, and its `on_death` was SKIP: the work may never have been done.
+    /// The outcome is unknown, and `on_unknown` was SKIP: the work may never have been done.
     #[prost(bool, tag = "8")]
     pub unconfirmed: bool,
     /// The `note` that the newest attempt set.
@@ -1621,7 +1621,7 @@ pub struct IdempotencyOnceReply {
     pub already_done: bool,
     #[prost(message, optional, tag = "3")]
     pub record: ::core::option::Option<IdempotencyRecord>,
-    /// Its attempt died, and its `on_death` was SKIP: the work may never have been done.
+    /// The outcome is unknown, and `on_unknown` was SKIP: the work may never have been done.
     #[prost(bool, tag = "4")]
     pub unconfirmed: bool,
 }
@@ -1637,8 +1637,8 @@ pub struct IdempotencyHeartbeatRequest {
     #[prost(uint64, optional, tag = "4")]
     pub attempt_ttl_ms: ::core::option::Option<u64>,
     /// Absent: unchanged.
-    #[prost(enumeration = "OnDeath", optional, tag = "5")]
-    pub on_death: ::core::option::Option<i32>,
+    #[prost(enumeration = "OnUnknown", optional, tag = "5")]
+    pub on_unknown: ::core::option::Option<i32>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1710,6 +1710,10 @@ pub struct IdempotencyFailRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub attempt: u64,
+    /// With `unknown`: the cause, for the person who decides, such as `TimeoutError: read timed out`
+    /// or `status 504`. It is shortened to one line of 256 bytes.
+    #[prost(string, tag = "8")]
+    pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1733,8 +1737,7 @@ pub mod idempotency_fail_request {
         /// free again. Must be `true` if set.
         #[prost(bool, tag = "6")]
         NothingRan(bool),
-        /// The outcome is unknown, as if the worker had died: `on_death` applies. Must be `true` if
-        /// set.
+        /// The outcome is unknown, so `on_unknown` applies. Must be `true` if set.
         #[prost(bool, tag = "7")]
         Unknown(bool),
     }
@@ -1842,10 +1845,9 @@ pub struct IdempotencyRecord {
     pub scope: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
-    /// `running`, `abandoned` (the worker died, and the next attempt may repeat the work),
-    /// `needs-reconcile` (the worker died, and Reconcile must be called), `skipped` (the worker
-    /// died, and the work is treated as done), `released` (the work failed and may be tried
-    /// again), `completed`, or `failed` (permanently).
+    /// `running`, `released` (the work failed and may be tried again), `completed`, or `failed`
+    /// (permanently). If the outcome is unknown: `abandoned` (the next attempt may repeat the work),
+    /// `needs-reconcile` (Reconcile must be called), or `skipped` (the work is treated as done).
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The newest attempt.
@@ -1866,8 +1868,8 @@ pub struct IdempotencyRecord {
     #[prost(uint64, tag = "9")]
     pub retention_ms: u64,
     /// The policy of the newest attempt, if it has no result.
-    #[prost(enumeration = "OnDeath", tag = "10")]
-    pub on_death: i32,
+    #[prost(enumeration = "OnUnknown", tag = "10")]
+    pub on_unknown: i32,
     #[prost(message, optional, tag = "11")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
     #[prost(uint32, tag = "12")]
@@ -1886,6 +1888,10 @@ pub struct IdempotencyRecord {
     /// if the record was never reconciled.
     #[prost(string, optional, tag = "17")]
     pub decided_by: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the outcome is unknown, as the worker has reported it. Empty if the lease has expired
+    /// instead, because the worker died or lost contact.
+    #[prost(string, tag = "18")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyGetRequest {

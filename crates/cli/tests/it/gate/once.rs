@@ -304,6 +304,52 @@ fn nothing_runs_after_the_records_were_lost() {
     assert_eq!(gate.post("/charge", "new", "{}"), "201 charge 31");
 }
 
+#[test]
+fn a_gate_continues_after_a_restore() {
+    let mut records = Server::start(&[]);
+    let app = App::charging();
+    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    assert_eq!(gate.post("/charge", "old", "{}"), "201 charge 1");
+    let backup = records.directory.path().join("backup").display().to_string();
+    ok(&records.address, &["snapshot", "save", &backup]);
+    records.stop();
+    std::fs::remove_dir_all(&records.data).unwrap();
+    ok(&records.address, &["restore", &backup, "--replace", "--name=n0", "--data-dir", records.data.to_str().unwrap()]);
+    records.start_again(&[]);
+    wait_for("the gate to reconnect", || gate.post("/charge", "old", "{}") == "201 charge 1, again");
+    assert_eq!(gate.post("/charge", "new", "{}"), "201 charge 2");
+}
+
+/// An error would make the caller retry, and that would charge again.
+#[test]
+fn a_request_whose_record_is_lost_while_it_runs_gets_its_response() {
+    let records = Server::start(&[]);
+    let address = records.address.clone();
+    let app = App::start(move |_, conn| {
+        let listed = crate::common::http(&address, "GET", "/v1/idempotency?all_scopes=true", "", b"").unwrap();
+        for record in serde_json::from_str::<serde_json::Value>(&listed.body)?["records"].as_array().unwrap() {
+            let [scope, token] = ["scope", "attempt"].map(|field| record[field].as_str().unwrap());
+            ok(&address, &["once", "delete", "k", "--scope", scope, "--token", token, "--reason", "as by a restore"]);
+        }
+        respond(conn, 201, "", "paid")
+    });
+    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    assert_eq!(gate.post("/charge", "k", "{}"), "201 paid");
+}
+
+#[test]
+fn a_request_with_an_unknown_outcome_is_one_row_with_its_reason() {
+    let records = Server::start(&[]);
+    let app = App::start(|_, conn| respond(conn, 504, "", "late"));
+    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    assert_eq!(gate.post("/charge", "order-7", "{}"), "504 late");
+    let retry = gate.keyed("/charge", "order-7", "", "{}");
+    assert!(retry.status() == 409 && !retry.text().contains("504"), "{retry:?}");
+    assert_eq!(ok(&records.address, &["once", "list"]).matches("order-7").count(), 1);
+    assert!(ok(&records.address, &["once", "get", "order-7"]).contains("outcome unknown: status 504"));
+    ok(&records.address, &["once", "reconcile", "order-7", "release"]);
+}
+
 /// The gate is killed while the application works, which may have charged the card.
 #[test]
 fn a_killed_gate_leaves_an_unknown_outcome() {

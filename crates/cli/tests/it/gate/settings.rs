@@ -149,7 +149,8 @@ fn a_route_can_run_again_after_an_unknown_outcome() {
         _ => charge(request, conn),
     });
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /mail'\non_unknown = 'retry'\n");
-    assert_eq!(gate.keyed("/mail", "k", "", "{}").status(), 502);
+    let first = gate.keyed("/mail", "k", "", "{}");
+    assert_eq!((first.status(), &*first.header("idempotency-retry")), (502, "same-key"));
     assert_eq!(gate.post("/mail", "k", "{}"), "500 sorry");
     assert_eq!(gate.post("/mail", "k", "{}"), "201 charge 3");
     assert_eq!(gate.post("/mail", "k", "{}"), "201 charge 3, again");
@@ -190,7 +191,8 @@ fn a_hook_settles_unknown_outcomes() {
     // A hook that does not respond decides nothing.
     drop(hook);
     assert_eq!(gate.keyed("/a", "release-2", "X-Fails: 1\r\n", "{}").summary(), "500 sorry");
-    assert_eq!(gate.post("/a", "release-2", "{}"), "409 needs-reconcile");
+    let retry = gate.keyed("/a", "release-2", "", "{}");
+    assert_eq!((&*retry.summary(), &*retry.header("idempotency-retry")), ("409 needs-reconcile", "same-key"));
 }
 
 /// Webhook providers put the attempt number into the body, and web pages put a new CSRF token into

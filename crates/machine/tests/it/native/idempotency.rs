@@ -24,8 +24,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let attempt = || line.plain(1).unwrap().parse().unwrap();
     let (scope, key) =
         (long(line.option("scope").unwrap_or_default()), long(line.option("key").or_else(|| line.plain(0)).unwrap()));
-    let policies = [("ask", v1::OnDeath::Ask), ("retry", v1::OnDeath::Retry), ("skip", v1::OnDeath::Skip)];
-    let on_death = policies.into_iter().find(|(word, _)| line.has(word)).map(|(_, policy)| policy);
+    let policies = [("ask", v1::OnUnknown::Ask), ("retry", v1::OnUnknown::Retry), ("skip", v1::OnUnknown::Skip)];
+    let on_unknown = policies.into_iter().find(|(word, _)| line.has(word)).map(|(_, policy)| policy);
     let attempt_ttl_ms = line.optional_ms("ttl");
     Some(match line.verb {
         "idem-begin" => {
@@ -38,7 +38,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 attempt_ttl_ms,
                 retention_ms: line.optional_ms("keep"),
                 wait_ms: line.ms("wait"),
-                on_death: on_death.unwrap_or_default().into(),
+                on_unknown: on_unknown.unwrap_or_default().into(),
                 waiter: line.option("waiter").unwrap_or_default().into(),
                 key_retention_ms: line.ms("known"),
                 note: line.option("note").map(long).unwrap_or_default(),
@@ -69,9 +69,9 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             v1::IdempotencyDeleteRequest { scope, key, attempt, ..Default::default() }.into()
         }
         "idem-beat" => {
-            let on_death = on_death.map(Into::into);
+            let on_unknown = on_unknown.map(Into::into);
             let attempt = attempt();
-            v1::IdempotencyHeartbeatRequest { scope, key, attempt, attempt_ttl_ms, on_death, ..Default::default() }
+            v1::IdempotencyHeartbeatRequest { scope, key, attempt, attempt_ttl_ms, on_unknown, ..Default::default() }
                 .into()
         }
         "idem-checkpoint" => {
@@ -90,7 +90,19 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 None if line.has("unknown") => How::Unknown(true),
                 None => How::Retryable(true),
             });
-            v1::IdempotencyFailRequest { scope, key, attempt: attempt(), how, ..Default::default() }.into()
+            let reason = line.option("reason").map(long).unwrap_or_default();
+            let mut call = Call::IdempotencyFail(v1::IdempotencyFailRequest {
+                scope,
+                key,
+                attempt: attempt(),
+                how,
+                reason,
+                ..Default::default()
+            });
+            if line.option("reason").is_some() {
+                call.prepare().unwrap();
+            }
+            call.into()
         }
         "idem-cancel-wait" => {
             let waiter = line.plain(1).unwrap().into();
@@ -214,8 +226,8 @@ fn begun(reply: CallReply) -> BeginResult {
 const SCOPE: &str = "shop";
 
 fn begin(key: &str) -> v1::IdempotencyBeginRequest {
-    let (scope, key, on_death) = (SCOPE.into(), key.into(), v1::OnDeath::Retry.into());
-    v1::IdempotencyBeginRequest { scope, key, retention_ms: Some(60_000), on_death, ..Default::default() }
+    let (scope, key, on_unknown) = (SCOPE.into(), key.into(), v1::OnUnknown::Retry.into());
+    v1::IdempotencyBeginRequest { scope, key, retention_ms: Some(60_000), on_unknown, ..Default::default() }
 }
 
 fn complete(key: &str, attempt: u64, said: &str) -> v1::IdempotencyCompleteRequest {
@@ -389,7 +401,7 @@ fn requests(key: &str, attempt: u64) -> Vec<Op> {
             scope: scope.clone(),
             key: key.clone(),
             fingerprint: Some(v1::Fingerprint { algorithm: "http-1".into(), digest: vec![1, 2].into() }),
-            on_death: v1::OnDeath::Retry.into(),
+            on_unknown: v1::OnUnknown::Retry.into(),
             ..Default::default()
         }
         .into(),
@@ -398,7 +410,7 @@ fn requests(key: &str, attempt: u64) -> Vec<Op> {
             key: key.clone(),
             attempt,
             attempt_ttl_ms: Some(5_000),
-            on_death: Some(v1::OnDeath::Ask.into()),
+            on_unknown: Some(v1::OnUnknown::Ask.into()),
             ..Default::default()
         }
         .into(),

@@ -1,0 +1,144 @@
+package tenure
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+	"time"
+)
+
+// Settle decides an unknown outcome without a person, by asking the provider or a ledger. Once and
+// Idempotent call it if they find such an outcome, at most once for each call or request. An error
+// or a panic is logged, and leaves the outcome undecided. Settle cannot be combined with Retry,
+// Skip or Webhook.
+//
+// A request that has timed out may still be under way at the provider. Return NotDone only if Age
+// is longer than that can take.
+type Settle func(context.Context, UnknownAttempt) (Verdict, error)
+
+func (s Settle) apply(o *options) error {
+	o.settle = s
+	return nil
+}
+
+func (Settle) forOnce()       {}
+func (Settle) forIdempotent() {}
+
+// UnknownAttempt is an attempt that may or may not have done its work.
+type UnknownAttempt struct {
+	Key       string        // the key of Once, or the Idempotency-Key
+	EffectKey string        // what the work got from Attempt.Key or EffectKey
+	Number    int           // 1 for the first attempt
+	Reason    string        // its error or status; empty if its process died or lost contact
+	Age       time.Duration // the time since it began
+	Request   *http.Request // with Idempotent, the retry of its request
+}
+
+// Verdict is the result of a Settle function. The zero value is undecided.
+type Verdict struct {
+	isDecided, wasDone bool
+	result             any
+}
+
+// WasDone stores a result, as if the work had returned it. It must have the type that the work
+// returns. With Idempotent, it must be a [Response].
+func WasDone(result any) Verdict { return Verdict{isDecided: true, wasDone: true, result: result} }
+
+// NotDone lets the work run again.
+func NotDone() Verdict { return Verdict{isDecided: true} }
+
+// Undecided leaves the outcome unknown, so the caller gets ErrNeedsReconcile, or the status 409.
+func Undecided() Verdict { return Verdict{} }
+
+// Response is what the retries of a settled request get.
+type Response struct {
+	Status int // 200 to 599; 0 means 200
+	Header http.Header
+	Body   string
+}
+
+// settle asks the Settle function about the attempt with this token, and stores its verdict. It
+// reports whether the record has changed, which another process may have done too.
+func (c *Client) settle(ctx context.Context, key Fields, token string, o options) (hasChanged bool, err error) {
+	defer func() {
+		if value := recover(); value != nil {
+			err = fmt.Errorf("panic: %v", value)
+		}
+	}()
+	var reply struct {
+		Record struct {
+			Key, State, Attempt, Reason string
+			EffectKey                   string `json:"effect_key"`
+			Number                      int    `json:"attempt_no"`
+			Age                         int64  `json:"since_ms,string"`
+		}
+	}
+	if err := c.Read(ctx, "idempotency:get", key, &reply); err != nil && !isAny(err, ErrNotFound) {
+		return false, err
+	}
+	r := reply.Record
+	if r.Attempt != token || r.State != "needs-reconcile" && r.State != "abandoned" {
+		return true, nil
+	}
+	verdict, err := o.settle(ctx, UnknownAttempt{
+		Key: r.Key, EffectKey: r.EffectKey, Number: r.Number, Reason: r.Reason, Age: millis(r.Age),
+	})
+	if err != nil || !verdict.isDecided {
+		return false, err
+	}
+	body := key.with(Fields{"attempt": token})
+	if !verdict.wasDone {
+		body["release"] = true
+	} else if body["complete"], err = o.encodeSettled(verdict.result); err != nil {
+		return false, err
+	}
+	err = c.Change(ctx, "idempotency:reconcile", body, nil)
+	if err != nil && !isAny(err, ErrConflict, ErrFenced, ErrNotFound, ErrInFlight) {
+		return false, err
+	}
+	return true, nil
+}
+
+// encodeSettledResult returns the stored form of the argument of WasDone, for Once.
+func encodeSettledResult[T any](value any) (Fields, error) {
+	result, ok := value.(T)
+	if !ok && value != nil {
+		return nil, invalid("WasDone got a %T, but the work returns a %T", value, result)
+	}
+	media, body, _, err := encodeResult(result)
+	if err != nil {
+		return notRetained(body), nil
+	}
+	return resultContent(media, body), nil
+}
+
+// encodeSettledResponse returns the stored form of the argument of WasDone, for Idempotent.
+func encodeSettledResponse(value any) (Fields, error) {
+	response, ok := value.(Response)
+	if !ok {
+		return nil, invalid("WasDone got a %T, but Idempotent needs a tenure.Response", value)
+	}
+	status := cmp.Or(response.Status, http.StatusOK)
+	if status < 200 || status > 599 {
+		return nil, invalid("WasDone got the status %d: it must be from 200 to 599", status)
+	}
+	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
+	if len(response.Body) > resultMax {
+		return result.with(notRetained([]byte(response.Body))), nil
+	}
+	headers := []Fields{}
+	for name, values := range response.Header {
+		for _, value := range values {
+			headers = append(headers, Fields{"name": name, "value": value})
+		}
+	}
+	result["headers"] = headers
+	return result.set("body", []byte(response.Body)), nil
+}
+
+func notRetained(body []byte) Fields {
+	digest := sha256.Sum256(body)
+	return Fields{"not_retained": Fields{"size": len(body), "sha256": digest[:]}}
+}

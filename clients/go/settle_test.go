@@ -1,0 +1,94 @@
+package tenure
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+func deciding(verdict Verdict, err error) Settle {
+	return func(context.Context, UnknownAttempt) (Verdict, error) { return verdict, err }
+}
+
+func TestOnlyAnExplicitVerdictSettlesAnOutcome(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	client.Once(ctx, "verdict", failing(io.EOF))
+	for _, settle := range []Settle{deciding(Verdict{}, nil), deciding(NotDone(), io.EOF),
+		deciding(WasDone("another type"), nil),
+		func(context.Context, UnknownAttempt) (Verdict, error) { panic("no ledger") }} {
+		_, err := OnceJSON(ctx, client, "verdict", returning(limits{1}), settle)
+		wants(t, err, ErrNeedsReconcile)
+	}
+	done, err := OnceJSON(ctx, client, "verdict", returning(limits{1}), deciding(WasDone(limits{7}), nil))
+	if err != nil || done != (Done[limits]{Result: limits{7}}) {
+		t.Fatal(done, err)
+	}
+	_, err = client.Once(ctx, "verdict", returning(""), deciding(NotDone(), nil), Retry)
+	wants(t, err, ErrInvalid)
+}
+
+func TestAVerdictDoesNotApplyToANewerAttempt(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	client.Once(ctx, "overtaken", failing(io.EOF))
+	slow := func(_ context.Context, attempt UnknownAttempt) (Verdict, error) {
+		if attempt.Key != "overtaken" || attempt.Number != 1 || attempt.Reason != "error: EOF" {
+			t.Fatal(attempt)
+		}
+		_, err := client.Once(ctx, "overtaken", failing(io.EOF), deciding(NotDone(), nil))
+		wants(t, err, io.EOF)
+		return NotDone(), nil
+	}
+	_, err := client.Once(ctx, "overtaken", returning(""), Settle(slow))
+	wants(t, err, ErrNeedsReconcile)
+}
+
+func TestSettleAndTheHandlerBothReadTheRequest(t *testing.T) {
+	t.Parallel()
+	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
+		w.WriteHeader(504)
+		io.Copy(w, r.Body)
+	}, Settle(func(_ context.Context, attempt UnknownAttempt) (Verdict, error) {
+		body, err := io.ReadAll(attempt.Request.Body)
+		if attempt.Number == 1 {
+			return NotDone(), err
+		}
+		return WasDone(Response{201, http.Header{"Location": {"/7"}}, string(body)}), err
+	}))
+	for _, want := range []int{504, 504, 201} {
+		status, body, header := s.ask(t, "/settled", "ann", "k", "30 EUR")
+		if status != want || body != "30 EUR" || want == 201 && header.Get("Location") != "/7" {
+			t.Fatal(status, body, header)
+		}
+	}
+}
+
+func TestASettledResultThatIsTooLargeCountsAsDone(t *testing.T) {
+	t.Parallel()
+	client, large := connect(t), WasDone(strings.Repeat("x", resultMax+1))
+	client.Once(t.Context(), "settled-large", failing(io.EOF))
+	_, err := client.Once(t.Context(), "settled-large", returning(""), deciding(large, nil))
+	wants(t, err, ErrResultNotRetained)
+}
+
+func TestASettledStatusIsTreatedLikeARealOne(t *testing.T) {
+	t.Parallel()
+	s := openShop(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(504) },
+		Settle(func(_ context.Context, attempt UnknownAttempt) (Verdict, error) {
+			status, err := strconv.Atoi(attempt.Key)
+			return WasDone(Response{Status: status}), err
+		}))
+	for key, statuses := range map[string][]int{"402": {504, 402, 504}, "600": {504, 409, 422}} {
+		for i, body := range []string{"visa", "visa", "amex"} {
+			status, _, header := s.ask(t, "/settled-status", "ann", key, body)
+			retry := header.Get("Idempotency-Retry") + " " + header.Get("Retry-After")
+			if status != statuses[i] || status == 409 && retry != "same-key 30" {
+				t.Fatal(key, i, status, retry)
+			}
+		}
+	}
+}

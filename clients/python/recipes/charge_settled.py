@@ -1,0 +1,22 @@
+import sys
+
+import tenure
+from shop import charge, find_receipt
+
+
+def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
+    if receipt := find_receipt(attempt.effect_key):
+        return tenure.Done(receipt)
+    # A recent charge may still be under way at the provider.
+    return tenure.NotDone() if attempt.age > 600 else tenure.Undecided()
+
+
+order = sys.argv[1]
+done = tenure.once(
+    f"charge={order}",
+    lambda attempt: charge(order, attempt.effect_key),
+    ttl=3,
+    wait=60,
+    settle=settle,
+)
+print(done.result)

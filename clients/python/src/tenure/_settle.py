@@ -1,0 +1,102 @@
+"""Settling an unknown outcome without a person: a function of the program asks the provider.
+
+Only an explicit `NotDone` lets the work run again, so a forgotten `return` cannot charge twice. The
+decision names the attempt that was checked, so it has no effect if someone else decided first.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from typing import Awaitable, Callable, Mapping, Union
+
+from ._core import Core, Json
+from ._errors import Conflict, Error, Fenced, InFlight, Invalid, NeedsReconcile, NotFound
+from ._steps import Steps
+
+log = logging.getLogger("tenure")
+
+
+@dataclass(frozen=True)
+class UnknownAttempt:
+    """What a `settle` function gets: the attempt whose outcome is unknown."""
+
+    key: str
+    effect_key: str
+    number: int
+    """1 for the first attempt."""
+    reason: str
+    """The error or status that ended the attempt. Empty if its process died or lost contact."""
+    age: float
+    """Seconds since the attempt began."""
+
+
+@dataclass(frozen=True)
+class Done:
+    """A decision of `settle`: the work was done, with this result. For a request, the result is the
+    response body: text, bytes or a JSON value. `once` ignores `status` and `headers`."""
+
+    result: object = None
+    status: int = 200
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class NotDone:
+    """A decision of `settle`: the work was not done, and runs again. A request that timed out may
+    still be under way at the provider, so return this only if the attempt's `age` rules that
+    out."""
+
+
+@dataclass(frozen=True)
+class Undecided:
+    """A decision of `settle`: the outcome stays unknown, and the next call asks again."""
+
+
+Decision = Union[Done, NotDone, Undecided]
+SettleResult = Union[Decision, Awaitable[Decision]]
+
+
+def check_settle(settle: object, on_unknown: str) -> None:
+    if settle is not None and not callable(settle):
+        raise Invalid(f"settle is a {type(settle).__name__}: pass a function")
+    if settle is not None and on_unknown != "ask":
+        raise Invalid(f"settle is never called if on_unknown is `{on_unknown}`: use only one")
+
+
+def run_settle(
+    core: Core,
+    begin: Json,
+    refusal: NeedsReconcile,
+    ask: Callable[[UnknownAttempt], Steps[object]],
+    encode: Callable[[Done], Json],
+) -> Steps[bool]:
+    """Asks for a decision and stores it. Returns whether the caller should begin again."""
+    key, token = begin["key"], refusal.number("attempt")
+    name = {"scope": begin.get("scope", ""), "key": key}
+    try:
+        record = (yield from core.read("/v1/idempotency:get", name))["record"]
+        is_unknown = record["state"] in ("needs-reconcile", "abandoned")
+        if int(record["attempt"]) != token or not is_unknown:
+            return True
+        number, age = record["attempt_no"], int(record["since_ms"]) / 1000
+        attempt = UnknownAttempt(key, record["effect_key"], number, record["reason"], age)
+        try:
+            decision = yield from ask(attempt)
+            if isinstance(decision, Undecided):
+                return False
+            if not isinstance(decision, (Done, NotDone)):
+                raise Invalid("settle must return Done(result), NotDone() or Undecided()")
+            how = (
+                {"complete": encode(decision)} if isinstance(decision, Done) else {"release": True}
+            )
+        except Exception:
+            log.exception("settle has failed, so the outcome of `%s` stays unknown", key)
+            return False
+        yield from core.change("/v1/idempotency:reconcile", {**name, "attempt": token, **how})
+    except (Conflict, Fenced, NotFound, InFlight):
+        pass  # Someone else has decided.
+    except Error as error:
+        log.warning("the outcome of `%s` could not be settled: %s", key, error)
+        return False
+    return True

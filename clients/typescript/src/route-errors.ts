@@ -1,0 +1,66 @@
+// The errors of a route, before its framework turns them into a response.
+//
+// Express and Fastify respond with the `status` of an error. If a route charges a card and then
+// throws the 401 of a mail service, its response looks like a refusal that frees the key.
+//
+// Neither framework shows later errors to middleware. Fastify passes them all to `reply.send`, so
+// we wrap that for one reply. Express passes them to the `next` of each handler, so we wrap the
+// method of its router that calls handlers. Requests without an attempt pass through unchanged.
+
+import type { Failure } from "./attempt.js";
+import { shared } from "./copies.js";
+import { describeError, isError, showsNothingDone } from "./outcome.js";
+
+type OnError = (error: unknown) => void;
+
+const express = shared("express", { wrapped: new WeakSet<object>(), listeners: new WeakMap<object, OnError>() });
+
+export function watchFastify(reply: any, onError: OnError): void {
+  const { send } = reply;
+  // This flag marks a thrown value that is not an `Error`.
+  const flag = Object.getOwnPropertySymbols(reply).find((it) => it.description === "fastify.reply.isError");
+  reply.send = (...args: unknown[]) => {
+    if (isError(args[0]) || (flag && reply[flag])) onError(args[0]);
+    return send.apply(reply, args);
+  };
+}
+
+/** Does nothing for a request of another framework. */
+export function watchExpress(request: any, onError: OnError): void {
+  express.listeners.set(request, onError);
+  // The route may come from another copy of Express than the application.
+  for (const owner of [request.route, request.app?._router ?? request.app?.router]) {
+    const layer = owner?.stack?.[0] && Object.getPrototypeOf(owner.stack[0]);
+    const name = ["handleRequest", "handle_request"].find((it) => typeof layer?.[it] === "function");
+    if (name === undefined || express.wrapped.has(layer)) continue;
+    express.wrapped.add(layer);
+    const handle = layer[name];
+    layer[name] = function (request: object, response: unknown, next: OnError) {
+      const listener = express.listeners.get(request);
+      if (!listener) return handle.call(this, request, response, next);
+      return handle.call(this, request, response, (error: unknown) => {
+        if (error && error !== "route" && error !== "router") listener(error);
+        return next(error);
+      });
+    };
+  }
+}
+
+/** How an error ends the attempt, or `undefined` if the response decides. */
+export function failureOf(error: unknown, run: number): Failure | undefined {
+  // A route often has several effects, so a 429 or a refused connection proves nothing here.
+  if (showsNothingDone(error, run, { markerOnly: true })) return { retryable: true };
+  return isOwnRefusal(error) ? undefined : { unknown: true, reason: describeError(error) };
+}
+
+/** Whether the application has chosen this 4xx, with `http-errors` or an error of Fastify. */
+function isOwnRefusal(error: any): boolean {
+  const isForeign = (it: any): boolean => Boolean(it && (it.response || it.$metadata || isForeign(it.cause)));
+  try {
+    const isOwn = typeof error.expose === "boolean" || error.name === "FastifyError" || error.validationContext;
+    return Boolean(isOwn) && (error.statusCode ?? error.status) < 500 && !isForeign(error);
+  } catch {
+    // The value is not an object, or its causes form a cycle.
+    return false;
+  }
+}
