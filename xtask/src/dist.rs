@@ -40,7 +40,7 @@ pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], ""
 
 /// Builds the documentation site in `target/site`.
 pub(crate) const SITE: Suite =
-    suite("site", &[PYTHON, GIT], "", |t, args| t.run(&tools::mkdocs(t)?, "-B site/build.py", args));
+    suite("site", &[PYTHON, GIT], "", |t, args| t.run(&tools::mkdocs(t)?, "site/build.py", args));
 
 /// Creates the packages in `target/dist`, from an existing binary or a new one.
 fn make(t: &Runner, args: &[&str]) -> Result {

@@ -148,6 +148,8 @@ impl Runner {
         }
         // The suites expect our programs in `target`, and colours would hide the results.
         command.env("CARGO_TARGET_DIR", path("target")).env_remove("FORCE_COLOR").env_remove("PY_COLORS");
+        // Packages are installed without bytecode, so Python must keep what it compiles.
+        command.env_remove("PYTHONDONTWRITEBYTECODE");
         command.env("PATH", search_path()).env("PYTHONUNBUFFERED", "1").envs(self.environment.iter().cloned());
         command
     }

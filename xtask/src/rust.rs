@@ -26,7 +26,7 @@ pub(crate) const GENERATED_CODE: Suite = suite("generated/code", &[], "", |t, _|
     t.deny_warnings("build --package tenure-codegen")
 });
 pub(crate) const GENERATED_PAGES: Suite =
-    suite("generated/pages", &[PYTHON], "", |t, _| with_member(t, "")?.run("python3", "-B site/generate.py", &[]));
+    suite("generated/pages", &[PYTHON], "", |t, _| with_member(t, "")?.run("python3", "site/generate.py", &[]));
 pub(crate) const DENY: Suite = suite("deny", &[GIT], "", deny);
 pub(crate) const TESTS: Suite = suite("rust", &[], "", tests).wanting(OF_RUST_TESTS);
 pub(crate) const SIM: Suite = suite("sim", &[], "all", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));

@@ -37,6 +37,9 @@ const SLOW_RUST_TESTS: &[&str] = &[
     "formats::every_response_is_printed",
     "h2_a_public_validator",
     "no_call_takes_more_steps",
+    "no_call_sees_whether_a_record_is_archived",
+    "no_request_takes_long",
+    "every_example_in_the_help_runs",
 ];
 
 /// The page's tests of the first tier.
