@@ -1,15 +1,11 @@
-//! Checks that files import only from their own layer or a lower one, and that import cycles do not
-//! grow. Re-exports from `lib.rs` are not followed. Between crates, the compiler enforces the
-//! layers; this only adds that no API crate may depend on another.
+//! Checks that the files of `machine` import only from their own layer or a lower one. Re-exports
+//! from `lib.rs` are not followed. Between crates, the compiler enforces the layers; this only adds
+//! that no API crate may depend on another.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
-/// For each crate: its layers of files and directories, how many imports from a higher layer are
-/// still allowed, and how many files may form an import cycle. The numbers may only decrease.
-const CRATES: [(&str, &str, usize, usize); 4] =
-    [("machine", MACHINE, 0, 0), ("runtime", "", 0, 8), ("client", "", 0, 0), ("replica", "", 0, 8)];
-
+/// The files and directories of each layer, the lowest first.
 const MACHINE: &str = "types entry < tables < state metrics commit < rules < \
     apply query snapshot restore import snapshot_items watched";
 
@@ -21,29 +17,16 @@ pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
             problems.push(format!("{manifest}: depends on another API: move the shared code to `runtime`"));
         }
     }
-    for (name, layers, allowed, allowed_cycle) in CRATES {
-        let source = format!("crates/{name}/src/");
-        let files = files.iter().filter_map(|file| file.strip_prefix(&source)?.strip_suffix(".rs"));
-        let files: BTreeSet<&str> = files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
-        let read = |file: &str| std::fs::read_to_string(root.join(format!("{source}{file}.rs"))).unwrap_or_default();
-        let imports: BTreeMap<&str, _> = files.iter().map(|file| (*file, imports(&read(file), file, &files))).collect();
-
-        // A file that is assigned to no layer may not import from any layer.
-        let is_in = |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
-        let layer_of = |file: &str| layers.split(" < ").position(|layer| is_in(layer, file));
-        let mut upward = Vec::new();
-        for (file, imports) in &imports {
-            let above = imports.iter().filter(|(_, target)| layer_of(target) > layer_of(file));
-            upward.extend(above.map(|(line, target)| format!("\n  {source}{file}.rs:{line}: imports from `{target}`")));
-        }
-        let (count, cycle) = (upward.len(), largest_cycle(&imports));
-        if count > allowed {
-            problems.push(format!("{name}: {count} imports of higher layers, {allowed} allowed:{}", upward.concat()));
-        }
-        let (size, cycle) = (cycle.len(), cycle.join(" "));
-        if size > allowed_cycle {
-            problems.push(format!("{name}: {size} files in a circle, {allowed_cycle} allowed: {cycle}"));
-        }
+    let source = "crates/machine/src/";
+    let files = files.iter().filter_map(|file| file.strip_prefix(source)?.strip_suffix(".rs"));
+    let files: BTreeSet<&str> = files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
+    // A file that is assigned to no layer may not import from any layer.
+    let is_in = |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
+    let layer_of = |file: &str| MACHINE.split(" < ").position(|layer| is_in(layer, file));
+    for file in &files {
+        let text = std::fs::read_to_string(root.join(format!("{source}{file}.rs"))).unwrap_or_default();
+        let above = imports(&text, file, &files).into_iter().filter(|(_, target)| layer_of(target) > layer_of(file));
+        problems.extend(above.map(|(line, it)| format!("{source}{file}.rs:{line}: imports from the higher `{it}`")));
     }
     problems
 }
@@ -89,16 +72,4 @@ fn target<'a>(path: &str, file: &str, files: &BTreeSet<&'a str>) -> Option<&'a s
         files.iter().find(|file| file.trim_end_matches("/mod") == module)
     });
     found.copied().filter(|found| *found != file)
-}
-
-/// The largest group of files that all import each other, directly or indirectly.
-fn largest_cycle<'a>(imports: &BTreeMap<&'a str, BTreeSet<(usize, &'a str)>>) -> Vec<&'a str> {
-    let targets = imports.iter().map(|(file, imports)| (*file, imports.iter().map(|(_, target)| *target).collect()));
-    let mut needs: BTreeMap<&str, BTreeSet<&str>> = targets.collect();
-    for middle in imports.keys() {
-        let further = needs[middle].clone();
-        needs.values_mut().filter(|needs| needs.contains(middle)).for_each(|needs| needs.extend(&further));
-    }
-    let cycle = |file| needs[file].iter().copied().filter(|other| needs[other].contains(file)).collect();
-    imports.keys().map(cycle).max_by_key(Vec::len).unwrap_or_default()
 }

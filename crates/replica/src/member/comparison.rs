@@ -15,7 +15,7 @@
 //!   and marks its directory as unusable (`rejoin.rs`). The majority is a quorum, and continues.
 //! - Voters differ, and no checksum has a majority: a stalemate. All stay up, because any state
 //!   may be the right one. Writes are refused until an absent voter returns and breaks the tie, or
-//!   an operator chooses a state (`votes.rs`).
+//!   an operator chooses a state (`removals_to_keep`).
 //!
 //! A voter that reports no checksum is absent, and disagrees with no one. A member that cannot hear
 //! the whole majority is still outvoted, because each peer reports how far a majority has confirmed
@@ -30,100 +30,143 @@
 //! affects a change, and reads return it until then. Between that change and the end of the next
 //! round, the member still serves.
 
-use super::timers::Timer;
-use super::votes::{Round, Votes, is_voter, majority};
-use super::{Member, SendFn};
-use crate::disk::Disk;
+use super::cluster_view::ClusterView;
 use crate::effects::Alarm;
-use crate::fault::Fault;
 use crate::health::ProblemKind;
-use crate::identity::{self, DIVERGED_FILE};
-use std::collections::BTreeSet;
-use tenure_machine::{Index, MemberId, Txn};
+use raft::eraftpb::ConfState;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tenure_machine::{Index, MemberId, Op, Txn};
 
 /// How long a round waits for connected voters that have not reported their checksum.
 const ROUND_MS: u64 = 2_000;
+/// How many rounds a member reports. A member that lags by more rounds counts as absent.
+const ROUNDS_KEPT: usize = 8;
 
-impl<D: Disk> Member<D> {
-    /// Takes part in the current round, and judges the rounds if `is_due` or something has changed.
-    /// Fails if this member is outvoted.
-    pub(super) fn compare_states(&mut self, is_due: bool, send: &mut SendFn<'_>) -> Result<(), Fault> {
-        self.join_rounds();
-        let has_news = std::mem::take(&mut self.comparison.has_news);
-        if !(has_news || is_due) || !self.raft.is_configured(self.config.member) {
-            return Ok(());
-        }
-        let Some(reason) = self.end_round() else { return Ok(()) };
-        // The others need this member's checksum to report why it has left.
-        self.timers.make_urgent(Timer::SendStats);
-        self.send_stats();
-        self.outbox.send(send);
-        // If the file cannot be written, the first round after a restart has the same result.
-        let _ = identity::write_atomically(&mut self.disk, DIVERGED_FILE, reason.as_bytes());
-        Err(Fault::Diverged { reason })
+/// The checksums that voters have reported for one log index.
+type Votes = BTreeMap<MemberId, u64>;
+
+/// This member's checksum at an index that a leader chose.
+#[derive(Clone, Copy)]
+struct Round {
+    index: u64,
+    checksum: u64,
+    /// When this member joined the round, on its own clock.
+    began_at: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Comparison {
+    /// The newest rounds, by rising index.
+    rounds: VecDeque<Round>,
+    /// The index of the newest round that has ended.
+    ended: u64,
+    /// The index of the newest round in which a majority had this member's checksum.
+    confirmed: u64,
+    /// The members whose checksum differs from this one's, with the index at which that was found.
+    /// Each checksum includes the previous one, so they also differ at all later indexes.
+    differing: BTreeMap<MemberId, u64>,
+    /// The votes of the newest round, while voters differ and no checksum has a majority.
+    stalemate: Option<Votes>,
+    /// The index of the round that has decided the stalemate, until a snapshot covers it.
+    decided: Option<u64>,
+    /// Whether a checksum has arrived since the rounds were last judged.
+    has_news: bool,
+}
+
+/// What the end of a round requires of the member.
+pub(super) enum Verdict {
+    /// This member's state has won a stalemate, which ends once a snapshot has that state.
+    NeedsSnapshot,
+    /// The majority has another state. The text describes both.
+    Outvoted(String),
+}
+
+impl Comparison {
+    /// The index and checksum of each round, for the other members.
+    pub(super) fn report(&self) -> Vec<(u64, u64)> {
+        self.rounds.iter().map(|round| (round.index, round.checksum)).collect()
     }
 
-    /// Begins a round as the leader, or joins the leader's rounds whose entries are applied here.
-    fn join_rounds(&mut self) {
-        let (now, applied) = (self.clock.elapsed, self.machine.position().index.0);
-        let begins = self.lead.is_some() && self.timers.fire_if_due(Timer::CompareStates, now);
-        let leader = self.raft.leader().and_then(|id| self.links.connected.get(&id)?.stats.as_ref());
+    pub(super) fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
+    /// Joins the leader's rounds whose entries are applied here, and begins one if `begins`.
+    /// Returns whether there is a new round to report.
+    pub(super) fn join_rounds(&mut self, view: ClusterView<'_>, begins: bool) -> bool {
+        let leader = view.raft().leader().and_then(|id| view.links().stats(id));
         let of_leader = leader.into_iter().flat_map(|stats| &stats.checksums).map(|(index, _)| *index);
-        for index in of_leader.chain(begins.then_some(applied)) {
-            if self.comparison.is_new(index)
-                && let Some(checksum) = self.machine.checksum_at(Index(index))
+        let mut has_joined = false;
+        for index in of_leader.chain(begins.then_some(view.machine().position().index.0)) {
+            if index > self.rounds.back().map_or(0, |round| round.index)
+                && let Some(checksum) = view.machine().checksum_at(Index(index))
             {
-                self.comparison.join(Round { index, checksum, began_at: now });
-                self.timers.make_urgent(Timer::SendStats);
+                if self.rounds.len() == ROUNDS_KEPT {
+                    self.rounds.pop_front();
+                }
+                self.rounds.push_back(Round { index, checksum, began_at: view.now() });
+                (self.has_news, has_joined) = (true, true);
             }
         }
+        has_joined
+    }
+
+    /// Handles a peer's stats as soon as they arrive, because an outvoted peer disconnects right
+    /// after sending them.
+    pub(super) fn handle_checksums(&mut self, view: ClusterView<'_>, from: MemberId) {
+        self.compare_with(view, from);
+        self.has_news = true;
     }
 
     /// Compares the newest checksum of a peer that can be compared with this member's.
-    fn compare_with(&mut self, peer: MemberId) {
-        let Some(stats) = self.links.connected.get(&peer).and_then(|link| link.stats.as_ref()) else { return };
+    fn compare_with(&mut self, view: ClusterView<'_>, peer: MemberId) {
+        let Some(stats) = view.links().stats(peer) else { return };
         let compare =
-            |(index, checksum): &(u64, u64)| Some((*index, self.machine.checksum_at(Index(*index))? == *checksum));
-        let differing = &mut self.comparison.differing;
+            |(index, checksum): &(u64, u64)| Some((*index, view.machine().checksum_at(Index(*index))? == *checksum));
         match stats.checksums.iter().rev().find_map(compare) {
-            Some((index, false)) => drop(differing.entry(peer).or_insert(index)),
+            Some((index, false)) => drop(self.differing.entry(peer).or_insert(index)),
             // A restart repairs a state that was wrong only in memory.
-            Some((index, true)) if differing.get(&peer).is_some_and(|since| *since <= index) => {
-                differing.remove(&peer);
+            Some((index, true)) if self.differing.get(&peer).is_some_and(|since| *since <= index) => {
+                self.differing.remove(&peer);
             }
             _ => {}
         }
     }
 
-    /// Handles a peer's stats as soon as they arrive, because an outvoted peer disconnects right
-    /// after sending them.
-    pub(super) fn handle_checksums(&mut self, from: MemberId) {
-        self.compare_with(from);
-        self.comparison.has_news = true;
-    }
-
-    /// Ends the newest round that can be judged. Returns the reason if this member is outvoted.
-    fn end_round(&mut self) -> Option<String> {
-        let peers: Vec<MemberId> = self.links.connected.keys().copied().collect();
-        peers.iter().for_each(|peer| self.compare_with(*peer));
-        self.comparison.differing.retain(|id, _| self.raft.is_configured(*id));
-        if let Some(reason) = self.loss_to_confirmed_peer() {
-            return Some(reason);
+    /// Ends the newest round that can be judged, if `is_due` or something has changed. `snapshot`
+    /// is the log index of this member's newest snapshot.
+    pub(super) fn end_round(&mut self, view: ClusterView<'_>, is_due: bool, snapshot: u64) -> Option<Verdict> {
+        if !(std::mem::take(&mut self.has_news) || is_due) || !view.raft().is_configured(view.own()) {
+            return None;
         }
-        let (now, conf) = (self.clock.elapsed, self.raft.conf());
-        let open = self.comparison.rounds.iter().rev().take_while(|round| round.index >= self.comparison.ended);
+        view.links().ids().for_each(|peer| self.compare_with(view, peer));
+        self.differing.retain(|id, _| view.raft().is_configured(*id));
+        if let Some(reason) = self.loss_to_confirmed_peer(view) {
+            return Some(Verdict::Outvoted(reason));
+        }
+        let open = self.rounds.iter().rev().take_while(|round| round.index >= self.ended);
         let (round, votes, winner) = open.copied().find_map(|round| {
-            let votes = self.votes(round);
-            let winner = majority(conf, &votes);
-            let is_complete = peers.iter().all(|peer| votes.contains_key(peer) || !is_voter(conf, *peer));
-            (winner.is_some() || is_complete || now >= round.began_at + ROUND_MS).then_some((round, votes, winner))
+            let votes = votes(view, round);
+            let winner = majority(view.raft().conf(), &votes);
+            let is_complete = view.links().ids().all(|peer| votes.contains_key(&peer) || !view.is_voter(peer));
+            let is_over = winner.is_some() || is_complete || view.now() >= round.began_at + ROUND_MS;
+            is_over.then_some((round, votes, winner))
         })?;
-        self.comparison.ended = round.index;
+        self.ended = round.index;
         match winner {
-            Some(winner) if winner != round.checksum => return Some(self.describe_loss(round, &votes, winner)),
-            Some(_) => self.win(round.index),
+            Some(winner) if winner != round.checksum => {
+                return Some(Verdict::Outvoted(describe_loss(view, round, &votes, winner)));
+            }
+            Some(_) => {
+                self.confirmed = round.index;
+                // Without a snapshot, a replay of the log may lead to the state that has lost.
+                if self.stalemate.is_some() && snapshot < *self.decided.get_or_insert(round.index) {
+                    return Some(Verdict::NeedsSnapshot);
+                }
+                (self.stalemate, self.decided) = (None, None);
+            }
             None if votes.values().min() != votes.values().max() => {
-                (self.comparison.stalemate, self.comparison.decided) = (Some(votes), None);
+                (self.stalemate, self.decided) = (Some(votes), None);
             }
             // Only a majority ends a stalemate. If the voter that differs has merely left, its
             // return would commit the writes that were accepted meanwhile.
@@ -132,89 +175,166 @@ impl<D: Disk> Member<D> {
         None
     }
 
-    /// Records that a majority has this member's checksum. That ends a stalemate only when the
-    /// state is in a snapshot: a replay of the log may lead to the state that has lost.
-    fn win(&mut self, index: u64) {
-        let comparison = &mut self.comparison;
-        comparison.confirmed = index;
-        if comparison.stalemate.is_some() && self.snapshots.newest().0 < *comparison.decided.get_or_insert(index) {
-            self.snapshots.wanted |= self.snapshots.writing.is_none();
-        } else {
-            (comparison.stalemate, comparison.decided) = (None, None);
-        }
-    }
-
     /// Returns the reason if this member differs from a peer whose checksum has won.
-    fn loss_to_confirmed_peer(&self) -> Option<String> {
-        let mut peers = self.links.connected.iter().filter(|(id, _)| self.raft.is_configured(**id));
+    fn loss_to_confirmed_peer(&self, view: ClusterView<'_>) -> Option<String> {
+        let mut peers = view.links().iter().filter(|(id, _)| view.raft().is_configured(*id));
         peers.find_map(|(_, link)| {
-            let stats = link.stats.as_ref()?;
+            let stats = link.stats()?;
             let &(index, winner) = stats.checksums.iter().find(|(index, _)| *index == stats.confirmed)?;
-            let round = *self.comparison.rounds.iter().find(|round| round.index == index)?;
-            (round.checksum != winner).then(|| self.describe_loss(round, &self.votes(round), winner))
+            let round = *self.rounds.iter().find(|round| round.index == index)?;
+            (round.checksum != winner).then(|| describe_loss(view, round, &votes(view, round), winner))
         })
     }
 
-    fn votes(&self, round: Round) -> Votes {
-        let reported = self.links.connected.iter().filter_map(|(id, link)| {
-            let (_, checksum) = link.stats.as_ref()?.checksums.iter().find(|(index, _)| *index == round.index)?;
-            Some((*id, *checksum))
-        });
-        let all = reported.chain([(self.config.member, round.checksum)]);
-        all.filter(|(id, _)| is_voter(self.raft.conf(), *id)).collect()
-    }
-
     /// Whether writes must be refused. A member that has just started takes the word of its peers.
-    pub(super) fn is_in_stalemate(&self) -> bool {
-        let voters = self.links.connected.iter().filter(|(id, _)| is_voter(self.raft.conf(), **id));
-        let mut alarms = voters.filter_map(|(_, link)| link.stats.as_ref()).flat_map(|stats| &stats.alarms);
-        self.comparison.stalemate.is_some()
-            || self.comparison.confirmed == 0 && alarms.any(|(kind, _)| *kind == ProblemKind::StatesDiffer)
+    pub(super) fn is_in_stalemate(&self, view: ClusterView<'_>) -> bool {
+        let voters = view.links().iter().filter(|(id, _)| view.is_voter(*id));
+        let mut alarms = voters.filter_map(|(_, link)| link.stats()).flat_map(|stats| &stats.alarms);
+        self.stalemate.is_some() || self.confirmed == 0 && alarms.any(|(kind, _)| *kind == ProblemKind::StatesDiffer)
     }
 
-    /// Whether the state of a connected voter differs from this member's.
-    fn is_disputed(&self) -> bool {
-        let is_present = |id: &MemberId| self.links.connected.contains_key(id) && is_voter(self.raft.conf(), *id);
-        self.comparison.differing.keys().any(is_present)
+    /// The checksum of a voter, while no majority has the same one.
+    pub(super) fn disputed_checksum(&self, voter: MemberId) -> Option<u64> {
+        self.stalemate.as_ref()?.get(&voter).copied()
     }
 
     /// Whether the snapshot of this log index may be sent. It need not be confirmed by a majority,
     /// because there may be none until the receiver has caught up.
-    pub(super) fn may_send_snapshot(&self, index: u64) -> bool {
-        index <= self.comparison.confirmed || (index <= self.comparison.ended && !self.is_disputed())
+    pub(super) fn may_send_snapshot(&self, view: ClusterView<'_>, index: u64) -> bool {
+        let is_disputed = self.differing.keys().any(|id| view.links().contains(*id) && view.is_voter(*id));
+        index <= self.confirmed || (index <= self.ended && !is_disputed)
     }
 
-    fn describe_loss(&self, round: Round, votes: &Votes, winner: u64) -> String {
-        let (Round { index, checksum, .. }, name) = (round, &self.config.name);
-        format!(
-            "the state of member `{name}` differs from that of the majority ({}): after entry {index} its checksum is \
+    /// An alarm for a stalemate, and one for each peer that a majority has outvoted.
+    pub(super) fn alarms(&self, view: ClusterView<'_>) -> impl Iterator<Item = Alarm> {
+        let stalemate = self.stalemate.as_ref().map(|votes| {
+            let groups: BTreeSet<_> = votes.values().map(|checksum| names_with(view, votes, *checksum)).collect();
+            Alarm::StatesDiffer { groups: groups.into_iter().collect() }
+        });
+        let outvoted = self.differing.iter().filter(|(_, since)| **since <= self.confirmed);
+        stalemate.into_iter().chain(outvoted.map(move |(id, _)| Alarm::Diverged { member: view.name_of(*id) }))
+    }
+}
+
+fn votes(view: ClusterView<'_>, round: Round) -> Votes {
+    let reported = view.links().iter().filter_map(|(id, link)| {
+        let (_, checksum) = link.stats()?.checksums.iter().find(|(index, _)| *index == round.index)?;
+        Some((id, *checksum))
+    });
+    reported.chain([(view.own(), round.checksum)]).filter(|(id, _)| view.is_voter(*id)).collect()
+}
+
+fn describe_loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> String {
+    let (Round { index, checksum, .. }, name) = (round, &view.config().name);
+    format!(
+        "the state of member `{name}` differs from that of the majority ({}): after entry {index} its checksum is \
              {checksum:016x}, and theirs is {winner:016x}. The cause is faulty memory or a bug. The other members \
              continue. Keep this member's files for a bug report",
-            self.names_with(votes, winner).join(", ")
+        names_with(view, votes, winner).join(", ")
+    )
+}
+
+/// The sorted names of the voters that have reported this checksum.
+fn names_with(view: ClusterView<'_>, votes: &Votes, checksum: u64) -> Vec<String> {
+    let ids = votes.iter().filter(|(_, reported)| **reported == checksum);
+    ids.map(|(id, _)| view.name_of(*id)).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Whether a transaction is accepted in a stalemate: it reads, lets a client or a member reconnect,
+/// or is needed by an operator to log in and choose a state.
+pub(super) fn allowed_in_stalemate(txn: &Txn) -> bool {
+    txn.then.iter().chain(&txn.otherwise).all(|op| {
+        matches!(
+            op,
+            Op::Range(_)
+                | Op::TreeConnect { .. }
+                | Op::MemberRegister { .. }
+                | Op::SetTokenKey { .. }
+                | Op::MemberRemove { .. }
         )
+    })
+}
+
+/// The checksum that a majority of all voters has reported. A joint configuration needs both of its
+/// majorities, so that the winners are always a quorum.
+fn majority(conf: &ConfState, votes: &Votes) -> Option<u64> {
+    let wins = |checksum: &u64, voters: &[u64]| {
+        voters.iter().filter(|id| votes.get(&MemberId(**id)) == Some(checksum)).count() > voters.len() / 2
+    };
+    let outgoing = &conf.voters_outgoing;
+    votes.values().copied().find(|it| wins(it, &conf.voters) && (outgoing.is_empty() || wins(it, outgoing)))
+}
+
+/// The voters to remove, in this order and one at a time, to end a stalemate in favour of the state
+/// with the checksum `keep`. `voters` lists each voter with its checksum, or `None` if it is
+/// absent. Of equal candidates, the later one is removed first.
+///
+/// After each removal the members that are present are still a quorum, and no other state has a
+/// majority. After the last one `keep` has a majority, which outvotes any voter that still differs.
+pub fn removals_to_keep(mut voters: Vec<(MemberId, Option<u64>)>, keep: u64) -> Vec<MemberId> {
+    let mut removals = Vec::new();
+    loop {
+        let count = |checksum: Option<u64>| voters.iter().filter(|(_, it)| *it == checksum).count();
+        let present = voters.len() - count(None);
+        if present == 0 || count(Some(keep)) > voters.len() / 2 {
+            return removals;
+        }
+        let may_lose_one = present - 1 > (voters.len() - 1) / 2;
+        let is_candidate = |it: Option<u64>| it != Some(keep) && it.is_some() == may_lose_one;
+        let candidates = (0..voters.len()).filter(|at| is_candidate(voters[*at].1));
+        let Some(at) = candidates.max_by_key(|at| count(voters[*at].1)) else { return removals };
+        removals.push(voters.remove(at).0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Voters with ids from 1. A letter is a checksum, and `-` an absent voter.
+    fn voters(states: &str) -> Vec<(MemberId, Option<u64>)> {
+        (1..).zip(states.bytes()).map(|(id, state)| (MemberId(id), (state != b'-').then_some(state.into()))).collect()
     }
 
-    /// The sorted names of the voters that have reported this checksum.
-    fn names_with(&self, votes: &Votes, checksum: u64) -> Vec<String> {
-        let ids = votes.iter().filter(|(_, reported)| **reported == checksum);
-        ids.map(|(id, _)| self.name_of(*id)).collect::<BTreeSet<_>>().into_iter().collect()
+    fn winner(voters: &[(MemberId, Option<u64>)], outgoing: &[u64]) -> Option<u64> {
+        let ids = voters.iter().map(|(id, _)| id.0).collect();
+        let conf = ConfState { voters: ids, voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
+        majority(&conf, &voters.iter().filter_map(|(id, checksum)| Some((*id, (*checksum)?))).collect())
     }
 
-    pub(super) fn stalemate_alarm(&self) -> Option<Alarm> {
-        let votes = self.comparison.stalemate.as_ref()?;
-        let groups: BTreeSet<_> = votes.values().map(|checksum| self.names_with(votes, *checksum)).collect();
-        Some(Alarm::StatesDiffer { groups: groups.into_iter().collect() })
+    #[test]
+    fn a_majority_is_one_of_all_voters() {
+        let a = Some(u64::from(b'a'));
+        for states in ["a", "aa", "baa", "aa-", "aaab", "bacaa", "a-aba"] {
+            assert_eq!(winner(&voters(states), &[]), a, "{states}");
+        }
+        for states in ["ab", "a-", "ab-", "abc", "a--", "aabb", "aab-", "aab--"] {
+            assert_eq!(winner(&voters(states), &[]), None, "{states}");
+        }
+        assert_eq!(winner(&voters("aab"), &[1, 2, 9]), a);
+        assert_eq!(winner(&voters("aab"), &[1, 3, 9]), None, "the outgoing voters have no majority");
     }
 
-    /// An alarm for each peer that a majority has outvoted.
-    pub(super) fn diverged_alarms(&self) -> impl Iterator<Item = Alarm> {
-        let outvoted = self.comparison.differing.iter().filter(|(_, since)| **since <= self.comparison.confirmed);
-        outvoted.map(|(id, _)| Alarm::Diverged { member: self.name_of(*id) })
-    }
-
-    /// Changes the state without a log entry, as faulty memory would. Only for tests.
-    #[doc(hidden)]
-    pub fn corrupt(&mut self, txn: &Txn) {
-        self.machine.apply_unlogged(txn);
+    #[test]
+    fn any_state_can_be_kept_without_losing_the_quorum_or_the_vote() {
+        let keep = u64::from(b'a');
+        let has_quorum = |voters: &[(MemberId, Option<u64>)]| {
+            voters.iter().filter(|(_, checksum)| checksum.is_some()).count() > voters.len() / 2
+        };
+        for (others, number) in (1..7).flat_map(|others| (0..4_usize.pow(others)).map(move |n| (others, n))) {
+            let rest = (0..others).map(|at| ['a', 'b', 'c', '-'][(number >> (2 * at)) & 3]);
+            let states: String = std::iter::once('a').chain(rest).collect();
+            let mut left = voters(&states);
+            if !has_quorum(&left) || winner(&left, &[]).is_some() {
+                continue;
+            }
+            for id in removals_to_keep(left.clone(), keep) {
+                assert_eq!(winner(&left, &[]), None, "{states}: {left:?}");
+                assert!(!left.contains(&(id, Some(keep))), "{states}");
+                left.retain(|(other, _)| *other != id);
+                assert!(has_quorum(&left), "{states}: {left:?}");
+            }
+            assert_eq!(winner(&left, &[]), Some(keep), "{states}");
+        }
     }
 }

@@ -8,8 +8,7 @@
 //! role overwrites the library's timeout immediately.
 //!
 //! The wrapper also has accessors for the Raft state that the rest of the crate needs: the leader,
-//! the voters and the commit index. Only `guard.rs` and the loop in `Member::handle_ready` use the
-//! library directly.
+//! the voters and the commit index. Only `guard.rs` reads the library's state directly.
 //!
 //! # Limits
 //!
@@ -21,15 +20,17 @@ use crate::fault::{Fault, OpenError};
 use crate::store::{Store, all_members};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message};
-use raft::{Progress, ProgressState, Raft, RawNode, SnapshotStatus, StateRole};
+use raft::{GetEntriesContext, LightReady, Progress, ProgressState, Raft, RawNode, Ready, SnapshotStatus, StateRole};
 use raft_proto::ConfChangeI;
 use tenure_machine::MemberId;
 
 pub(super) struct Consensus {
-    pub(super) node: RawNode<Store>,
+    node: RawNode<Store>,
     own: MemberId,
     seed: u64,
     election_ticks: usize,
+    /// The latest term that this process has led.
+    led_term: Option<u64>,
 }
 
 impl Consensus {
@@ -52,7 +53,7 @@ impl Consensus {
         let node =
             RawNode::new(&options, store, &logger).map_err(|e| OpenError::Consensus { reason: e.to_string() })?;
         let (own, seed, election_ticks) = (config.member, config.seed, config.election_ticks);
-        let mut consensus = Self { node, own, seed, election_ticks };
+        let mut consensus = Self { node, own, seed, election_ticks, led_term: None };
         // Replace the random election timeout that the library drew in its constructor.
         consensus.node.raft.set_randomized_election_timeout(election_ticks);
         Ok(consensus)
@@ -84,6 +85,14 @@ impl Consensus {
     /// afterwards.
     pub(super) fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader
+    }
+
+    pub(super) fn led_term(&self) -> Option<u64> {
+        self.led_term
+    }
+
+    pub(super) fn record_leadership(&mut self) {
+        self.led_term = Some(self.term());
     }
 
     pub(super) fn committed(&self) -> u64 {
@@ -136,6 +145,31 @@ impl Consensus {
     pub(super) fn offered_snapshots(&self) -> Vec<(MemberId, u64)> {
         let offered = self.node.raft.prs().iter().filter(|(_, p)| p.state == ProgressState::Snapshot);
         offered.map(|(id, p)| (MemberId(*id), p.pending_snapshot)).collect()
+    }
+
+    // The library's output.
+
+    pub(super) fn take_ready(&mut self) -> Option<Ready> {
+        self.node.has_ready().then(|| self.node.ready())
+    }
+
+    /// Reports that the entries of `ready` are on disk.
+    pub(super) fn advance_append(&mut self, ready: Ready) -> LightReady {
+        self.node.advance_append(ready)
+    }
+
+    pub(super) fn advance_apply_to(&mut self, applied: u64) {
+        self.node.advance_apply_to(applied);
+    }
+
+    pub(super) fn entries_fetched(&mut self, entries: Vec<Entry>, context: GetEntriesContext) {
+        self.mut_store().put_fetched(entries);
+        self.node.on_entries_fetched(context);
+    }
+
+    /// Whether the library has accepted a snapshot that is not installed yet.
+    pub(super) fn has_pending_snapshot(&self) -> bool {
+        self.node.snap().is_some()
     }
 
     // Calls that may change the member's Raft role.
@@ -217,6 +251,11 @@ impl Consensus {
             Err(raft::Error::ProposalDropped) => Ok(None),
             Err(error) => Err(fault(error)),
         }
+    }
+
+    /// Begins a round of heartbeats that confirms the leadership for the reads of round `number`.
+    pub(super) fn read_index(&mut self, number: u64) {
+        self.node.read_index(number.to_le_bytes().to_vec());
     }
 
     pub(super) fn propose_change(&mut self, change: ConfChangeV2) -> Result<(), Fault> {

@@ -12,13 +12,13 @@
 //! The identity file is written last, so a directory that a crash left without one is created
 //! again. A file that contains a log entry is never deleted.
 
-use super::record_store::RecordStore;
+use super::records::RecordStore;
 use super::snapshots::Snapshots;
 use crate::backup::write_snapshot;
 use crate::config::Config;
-use crate::disk::{Disk, read_if_exists, remove_if_exists, rename_synced};
+use crate::disk::{Disk, remove_if_exists, rename_synced};
 use crate::effects::Alarm;
-use crate::fault::{DiskError, IoContext, OpenError};
+use crate::fault::{IoContext, OpenError};
 use crate::identity::{self, Identity};
 use crate::job::PREPARE_TEMPORARY;
 use crate::log::{self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes};
@@ -26,7 +26,7 @@ use crate::peer::RejoinRequest;
 use crate::record_file;
 use crate::skipped_entries::{self, ApplyObserver, SkippedEntries};
 use crate::snapshot::{self, INCOMING, LoadError, fetched_file, fetched_index};
-use crate::store::{SnapshotOffer, Store};
+use crate::store::SnapshotOffer;
 use raft::eraftpb::{ConfState, EntryType};
 use std::collections::BTreeMap;
 use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};
@@ -110,39 +110,15 @@ impl DataDirectory {
                         observer.on_idle();
                         return Err(OpenError::Machine(fault));
                     }
-                    // A file with its final name is synced.
-                    applied.archived.retain(|(file, _)| !records.stored.contains_key(file));
-                    records.applied(&mut applied);
+                    records.replayed(&mut applied);
                 }
                 _ if entry.index > recovered.conf.0 => break,
                 _ => machine.skip(at),
             }
         }
         observer.on_idle();
-        records.unwritten.retain(|file, _| machine.record_file(*file).is_some());
-        records.fetch_missing(machine);
+        records.replay_ended(machine);
         Ok(machine.position().index.0)
-    }
-}
-
-/// The state of a member that may lack acknowledged entries. `torn_log.rs` explains the rules.
-pub(super) struct TornLog {
-    /// No lost entry has a later term than this.
-    pub(super) term: u64,
-    /// The lowest (term, index) with which a log is known to contain all committed entries that
-    /// this member may have lost.
-    pub(super) safe_end: (u64, u64),
-    /// Whether an operator has given up the entries that only absent voters have.
-    pub(super) is_loss_accepted: bool,
-}
-
-impl TornLog {
-    /// Returns `None` unless this start has cut the log, or an earlier one without recovering.
-    pub(super) fn read(disk: &mut dyn Disk, store: &Store) -> Result<Option<Self>, DiskError> {
-        let is_torn =
-            read_if_exists(disk, TORN_LOG_FILE)?.is_some() || read_if_exists(disk, LOSS_ACCEPTED_FILE)?.is_some();
-        let term = store.hard_state.term;
-        Ok(is_torn.then_some(Self { term, safe_end: (term + 1, 0), is_loss_accepted: false }))
     }
 }
 

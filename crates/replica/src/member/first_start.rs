@@ -28,7 +28,7 @@ const PATIENCE_MS: u64 = 1_500;
 /// Whether a connected peer accepts this member. A peer that has dialled may still refuse the
 /// `Hello` that it got back, unless it has no log and therefore knows no directory.
 fn has_accepted(link: &Link) -> bool {
-    link.log_end == (0, 0) || link.stats.is_some()
+    link.log_end() == (0, 0) || link.stats().is_some()
 }
 
 impl<D: Disk> Member<D> {
@@ -66,7 +66,7 @@ impl<D: Disk> Member<D> {
             ),
             Some(theirs) => {
                 if (theirs, hello.member) > (own, self.config.member) {
-                    self.registration.superseded = Some(format!(
+                    self.registration.supersede(format!(
                         "member `{name}` has a copy up to revision {theirs}, and this member up to {own}"
                     ));
                 }
@@ -79,7 +79,7 @@ impl<D: Disk> Member<D> {
     /// The initial members that have not accepted this one.
     fn absent_founders(&self) -> impl Iterator<Item = MemberId> {
         let others = self.raft.conf().voters.iter().map(|id| MemberId(*id)).filter(|id| *id != self.config.member);
-        others.filter(|id| !self.links.connected.get(id).is_some_and(has_accepted))
+        others.filter(|id| !self.links.get(*id).is_some_and(has_accepted))
     }
 
     /// Whether a message may reach the Raft library, which assumes that no directory is ever wiped.
@@ -88,8 +88,7 @@ impl<D: Disk> Member<D> {
             return true;
         }
         let is_complete = self.absent_founders().next().is_none();
-        let links = || self.links.connected.values();
-        let may_elect = |end| is_complete && links().all(|link| link.log_end <= end);
+        let may_elect = |end| is_complete && self.links.iter().all(|(_, link)| link.log_end() <= end);
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
                 may_elect((message.log_term, message.index))
@@ -99,8 +98,8 @@ impl<D: Disk> Member<D> {
             _ => {
                 // An initial member may have rejoined under another id.
                 let has_data = |name: &String| {
-                    let ids = self.links.reported_addresses.iter().filter(|(_, reported)| reported.0 == *name);
-                    ids.filter_map(|(id, _)| self.links.connected.get(id)?.stats.as_ref()).any(|it| it.last_index > 0)
+                    let ids = self.links.reported_addresses().iter().filter(|(_, reported)| reported.0 == *name);
+                    ids.filter_map(|(id, _)| self.links.stats(*id)).any(|it| it.last_index > 0)
                 };
                 let with_data = self.config.peers.iter().filter(|(_, name, _)| has_data(name));
                 is_complete || with_data.count() >= self.raft.conf().voters.len().div_ceil(2)
@@ -112,7 +111,7 @@ impl<D: Disk> Member<D> {
         if !self.is_first_start() || self.clock.elapsed < PATIENCE_MS {
             return None;
         }
-        let mut absent: Vec<_> = self.absent_founders().map(|id| self.name_of(id)).collect();
+        let mut absent: Vec<_> = self.absent_founders().map(|id| view!(self).name_of(id)).collect();
         absent.sort();
         (!absent.is_empty()).then_some(Alarm::FirstStart { absent })
     }

@@ -26,19 +26,17 @@ const LEADER_LOST_TIMEOUTS: u64 = 2;
 pub(super) struct LeaderTracker {
     /// The leader and term that requests are sent to.
     followed: (Option<MemberId>, u64),
-    pub(super) changes: u64,
-    /// The latest term that this process has led.
-    pub(super) led_term: Option<u64>,
+    changes: u64,
     /// When this member last lost its leader. `None` while it has one.
     leaderless_since: Option<u64>,
-    pub(super) last_message_at: u64,
+    last_message_at: u64,
     /// When the leader last refused a read or renewal because it had lost its majority.
-    pub(super) leader_refused_at: Option<u64>,
+    leader_refused_at: Option<u64>,
     /// The latest leader, and the last log index that it is known to have on disk.
-    pub(super) leader_end: (MemberId, u64),
+    leader_end: (MemberId, u64),
     /// The time of this member's last contact with the cluster, on the driver's clock and on the
     /// member's clock.
-    pub(super) contact: Option<(Millis, u64)>,
+    contact: Option<(Millis, u64)>,
 }
 
 impl LeaderTracker {
@@ -65,6 +63,23 @@ impl LeaderTracker {
         true
     }
 
+    /// How often this member has begun to follow a different leader.
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    pub(super) fn last_message_at(&self) -> u64 {
+        self.last_message_at
+    }
+
+    pub(super) fn record_message(&mut self, now: u64) {
+        self.last_message_at = now;
+    }
+
+    pub(super) fn record_refused_read(&mut self, now: u64) {
+        self.leader_refused_at = Some(now);
+    }
+
     /// Whether there has been no leader for `timeout`. Until then requests wait for a leader;
     /// afterwards they are refused immediately.
     pub(super) fn is_leaderless(&self, now: u64, timeout: u64) -> bool {
@@ -89,7 +104,16 @@ impl LeaderTracker {
         self.leader_end = (leader, commit.max(known));
     }
 
+    pub(super) fn leader_end(&self) -> (MemberId, u64) {
+        self.leader_end
+    }
+
     // Contact with the cluster.
+
+    /// The last contact, on the driver's clock. `None` if there was none since the start.
+    pub(super) fn contact_at(&self) -> Option<Millis> {
+        self.contact.map(|(at, _)| at)
+    }
 
     /// Records a contact with the cluster. The time is also stored on the driver's clock, because
     /// the member's clock omits periods in which the process was frozen.
@@ -103,7 +127,7 @@ impl LeaderTracker {
 
 #[derive(Default)]
 pub(super) struct EarlyVote {
-    pub(super) at: Option<u64>,
+    at: Option<u64>,
     /// The delay before this member campaigns, which staggers the candidates. `tries` counts the
     /// remaining attempts.
     step: u64,
@@ -117,6 +141,14 @@ impl EarlyVote {
         self.step = STEP_MS * before as u64;
         self.tries = VOTES_MAX;
         self.at = Some(now + self.step);
+    }
+
+    pub(super) fn cancel(&mut self) {
+        self.at = None;
+    }
+
+    pub(super) fn due_at(&self) -> Option<u64> {
+        self.at
     }
 
     /// Whether this member should campaign now. `is_leader_gone` checks that there is still no
@@ -135,15 +167,4 @@ impl EarlyVote {
         }
         votes
     }
-}
-
-/// How long this leader's disk has been slower than another (`slow_leader.rs`). Times are on the
-/// driver's clock, because the member's clock omits long syncs.
-#[derive(Default)]
-pub(super) struct SlowLeader {
-    pub(super) checked_at: u64,
-    /// The time with a faster voter, less the time without one.
-    pub(super) slower_for_ms: u64,
-    /// The term and the time of the latest attempt to hand over.
-    pub(super) attempt: Option<(u64, u64)>,
 }

@@ -137,10 +137,7 @@ impl Group {
                 }
                 self.routes.insert((from, to));
                 let known = self.nodes[b].member.as_ref().is_some_and(|m| {
-                    m.links
-                        .connected
-                        .get(&from)
-                        .is_some_and(|l| l.boot == self.nodes[a].config.boot && l.found_at == *at)
+                    m.links.get(from).is_some_and(|l| l.hello().boot == self.nodes[a].config.boot && l.found_at() == at)
                 });
                 if known {
                     continue;
@@ -400,7 +397,7 @@ fn forwarded_requests_count_against_the_limits_until_applied() {
     assert_eq!(taken, 9);
     group.cut.clear();
     group.until("they have completed", |g| g.member(follower).status().waiting == 0);
-    assert_eq!((group.member(follower).requests.sent_bytes, group.member(follower).requests.queue_bytes), (0, 0));
+    assert_eq!(group.member(follower).requests.load(), (0, 0));
 }
 
 /// A leader is re-elected, and its proposals from the earlier term have higher log indexes than its
@@ -985,7 +982,7 @@ fn a_member_that_is_silent_is_not_connected() {
     assert!(is_connected(&mut group));
     group.cut.insert(frozen);
     group.pass(6_000);
-    assert!(group.member(leader).links.connected.contains_key(&MemberId(frozen)) && !is_connected(&mut group));
+    assert!(group.member(leader).links.contains(MemberId(frozen)) && !is_connected(&mut group));
     group.cut.remove(&frozen);
     group.pass(2_000);
     assert!(is_connected(&mut group));
@@ -1321,9 +1318,8 @@ fn an_unknown_peer_is_accepted_only_while_no_leader_is_known() {
     group.member(alone).config.peers_authenticated = true;
     let taken = (600..700).filter(|id| group.member(alone).handle_hello(&stranger(*id), 0).is_ok()).count();
     assert_eq!(taken, handshake::UNKNOWN_MAX);
-    let before = group.member(alone).outbox.messages.len();
     group.member(alone).receive(MemberId(600), &PeerMessage::GetPiece { index: 1, offset: 0, len: 9 }.encode());
-    assert_eq!(group.member(alone).outbox.messages.len(), before, "only members may fetch the state");
+    group.member(alone).outbox.send(&mut |_, _, _| panic!("only members may fetch the state"));
 }
 
 impl Group {
@@ -1749,7 +1745,7 @@ impl Group {
     }
 
     fn await_repairs(&mut self, id: u64, count: u64) {
-        self.until("it is repaired", |g| g.member(id).scrubber.repaired_files >= count);
+        self.until("it is repaired", |g| g.member(id).scrubber.repaired_files() >= count);
         self.pass(2_000);
         let status = self.member(id).status();
         assert_eq!((status.repaired_files, status.alarms), (count, Vec::new()));
@@ -1780,7 +1776,7 @@ fn an_idle_single_member_repairs_any_damage_to_any_of_its_files() {
     ];
     let mut intact = filled();
     let mut names: Vec<_> = intact.member(1).log.scrub_jobs().map(|job| job.file).collect();
-    names.extend(intact.member(1).snapshots.files.iter().map(|(index, _)| snapshot::file(*index)));
+    names.extend(intact.member(1).snapshots.indexes().map(snapshot::file));
     assert!(names.len() >= 4, "{names:?}");
     let cases = names.iter().flat_map(|name| damages.map(|damage| (name.as_str(), damage)));
     for (name, damage) in cases.chain([0, 2, 3].map(|at| (identity::FILE, damages[at]))) {
@@ -1800,10 +1796,10 @@ fn scrubbing_keeps_its_rate_and_then_pauses() {
     group.leader();
     (0..8).for_each(|n| drop(group.done(1, put(&format!("k{n}"), &vec![n; 1_000_000]))));
     group.member(1).request_snapshot();
-    group.until("a pass begins", |g| g.member(1).scrubber.scrubbed_bytes > 0);
+    group.until("a pass begins", |g| g.member(1).scrubber.scrubbed_bytes() > 0);
     let megabytes = [1_000, 2_000, 15_000, 6_000].map(|ms| {
         group.pass(ms);
-        group.member(1).scrubber.scrubbed_bytes / 1_000_000
+        group.member(1).scrubber.scrubbed_bytes() / 1_000_000
     });
     assert!(matches!(megabytes, [6..=9, 16, 16, 32]), "{megabytes:?}");
     group.await_repairs(1, 0);

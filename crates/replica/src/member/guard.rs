@@ -118,7 +118,7 @@ pub(super) struct Inbox {
     messages: VecDeque<(MemberId, Message)>,
     bytes: usize,
     /// The number of invalid messages received.
-    pub(super) invalid: u64,
+    invalid: u64,
     reports: BTreeMap<MemberId, &'static str>,
 }
 
@@ -143,6 +143,10 @@ impl Inbox {
     pub(super) fn refuse(&mut self, from: MemberId, reason: &'static str) {
         self.invalid += 1;
         self.reports.entry(from).or_insert(reason);
+    }
+
+    pub(super) fn invalid_count(&self) -> u64 {
+        self.invalid
     }
 
     pub(super) fn take_reports(&mut self) -> BTreeMap<MemberId, &'static str> {

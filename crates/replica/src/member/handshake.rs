@@ -20,8 +20,8 @@
 //! registered (`first_start.rs`). The other is an old copy of a directory from when its member was
 //! the only voter, because that copy has no peer to check with.
 
-use super::links::Link;
 use super::registration::is_conflicting_start;
+use super::torn_log::TornLog;
 use super::{Member, join_digest, removed};
 use crate::config::Sabotage;
 use crate::disk::Disk;
@@ -60,7 +60,7 @@ impl<D: Disk> Member<D> {
             name: self.config.name.clone(),
             boot: self.config.boot,
             storage: self.identity.storage,
-            boots: self.registration.boots,
+            boots: self.registration.boots(),
             last_term,
             last_index,
             behaviour: self.config.behaviour,
@@ -74,7 +74,7 @@ impl<D: Disk> Member<D> {
             copy_revision: self.copy_revision(),
             skipped_entries: self.skipped_entries.0.iter().map(|(index, term)| (*index, *term)).collect(),
             applied: (self.machine.position().term.0, self.machine.position().index.0),
-            torn_term: self.torn_log.as_ref().map(|torn| torn.term),
+            torn_term: self.torn_log.as_ref().map(TornLog::term),
         }
     }
 
@@ -90,8 +90,8 @@ impl<D: Disk> Member<D> {
         if let Err(refusal) = checked.and_then(|()| self.compare_skipped_entries(hello)) {
             // Refusing a copy of a peer's data directory raises no alarm while the real peer is
             // connected.
-            if !self.links.connected.contains_key(&hello.member) {
-                let is_known = self.is_known(hello.member);
+            if !self.links.contains(hello.member) {
+                let is_known = view!(self).is_known(hello.member);
                 self.links.record_problem(
                     hello.member,
                     format!("refused here: {}", refusal.reason),
@@ -103,22 +103,22 @@ impl<D: Disk> Member<D> {
         }
         // If the address cache is full, a known member may evict an unknown peer's entry. Unknown
         // peers evict nothing.
-        let may_replace = self.links.is_full() && self.is_known(hello.member);
-        let unknown_peer = self.links.reported_addresses.keys().copied().find(|id| may_replace && !self.is_known(*id));
+        let may_replace = self.links.is_full() && view!(self).is_known(hello.member);
+        let unknown_peer =
+            self.links.reported_addresses().keys().copied().find(|id| may_replace && !view!(self).is_known(*id));
         self.links.remember_addresses(hello, unknown_peer);
         self.links.connect(hello, self.clock.elapsed, wall_ms);
         if Some(hello.member) == self.raft.leader() {
-            self.early_vote.at = None;
+            self.early_vote.cancel();
         }
         Ok(())
     }
 
     /// Call this when all message connections to one incarnation of a peer have closed.
     pub fn handle_disconnect(&mut self, peer: MemberId, boot: u64) {
-        if self.links.connected.get(&peer).is_none_or(|link| link.boot != boot) {
+        if !self.links.disconnect(peer, boot) {
             return;
         }
-        self.links.connected.remove(&peer);
         if self.lead.is_some() {
             let index = Index(self.raft.matched(peer).min(self.raft.committed()));
             let has_advanced = self.machine.member(peer).is_some_and(|r| r.is_live() && r.seen < index);
@@ -147,12 +147,12 @@ impl<D: Disk> Member<D> {
 
     /// Records that a peer refused this member's `Hello`.
     pub fn handle_refusal(&mut self, by: MemberId, refusal: &PeerRefusal) {
-        if !self.is_known(by) {
+        if !view!(self).is_known(by) {
             return;
         }
         self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), true, self.clock.elapsed);
         if refusal.fatal {
-            self.registration.refusals.insert(by, (self.clock.elapsed, refusal.reason.clone()));
+            self.registration.record_refusal(by, &refusal.reason, self.clock.elapsed);
         }
     }
 
@@ -181,7 +181,7 @@ impl<D: Disk> Member<D> {
         }
         match self.machine.member(hello.member) {
             Some(record) => self.check_record(hello, record),
-            None if self.is_known(hello.member) || self.may_be_added_since(hello) => {
+            None if view!(self).is_known(hello.member) || self.may_be_added_since(hello) => {
                 self.check_directory(hello, self.known_directory(hello.member))
             }
             // The peer was started as an initial member of a new cluster, and would create a second
@@ -199,9 +199,9 @@ impl<D: Disk> Member<D> {
     fn may_be_added_since(&self, hello: &Hello) -> bool {
         let (last_index, last_term) = self.raft.store().last();
         let own = self.machine.cluster();
-        let unknown = self.links.connected.keys().filter(|id| !self.is_known(**id));
+        let unknown = self.links.ids().filter(|id| !view!(self).is_known(*id));
         let knows_more = (hello.last_term, hello.last_index) >= (last_term, last_index);
-        let is_one_of_few = self.links.connected.contains_key(&hello.member) || unknown.count() < UNKNOWN_MAX;
+        let is_one_of_few = self.links.contains(hello.member) || unknown.count() < UNKNOWN_MAX;
         // Without TLS any process could claim to be a new member, so a known member must have
         // listed it.
         let is_trusted = self.config.peers_authenticated || self.raft.conf().voters.is_empty();
@@ -307,7 +307,7 @@ impl<D: Disk> Member<D> {
                 self.config.name
             ));
         }
-        if applied > 0 || self.config.join.is_none() || !self.is_known(hello.member) {
+        if applied > 0 || self.config.join.is_none() || !view!(self).is_known(hello.member) {
             return refusal(format!(
                 "member {name} leaves out entry {index} of the log: stop member {} and run `tenure log skip {index} \
                  --term {term}` with its --data-dir",
@@ -321,23 +321,6 @@ impl<D: Disk> Member<D> {
             Err(error) => return refusal(error.to_string()),
         }
         Ok(())
-    }
-
-    // Checks for whether a peer is a known member.
-
-    /// Whether `id` is a current or pending member, according to this member or a connected one.
-    pub(super) fn is_known(&self, id: MemberId) -> bool {
-        let names = |link: &Link| link.stats.as_ref().is_some_and(|f| f.members.contains(&id.0));
-        self.is_listed(id) || self.links.connected.iter().any(|(by, link)| names(link) && self.is_listed(*by))
-    }
-
-    pub(super) fn is_listed(&self, id: MemberId) -> bool {
-        let joined = self.config.join.iter().flat_map(|join| &join.peers);
-        // The flags list the initial members, and are ignored once the cluster exists.
-        let founders = self.config.peers.iter().filter(|_| self.machine.cluster() == 0);
-        self.raft.is_configured(id)
-            || self.machine.member(id).is_some_and(MemberRecord::is_live)
-            || founders.chain(joined).any(|(known, ..)| *known == id)
     }
 
     /// Whether this member has found no leader among its known peers, so that the leader may be an

@@ -41,7 +41,7 @@ const STAMP_FAR_MS: u64 = 300_000;
 const NEAR_MS: u64 = 3_600_000;
 
 pub(super) struct LeaderState {
-    pub(super) term: u64,
+    term: u64,
     /// The log time at which this member became leader. `since` is the same moment on its own
     /// clock.
     base: LogTime,
@@ -55,17 +55,17 @@ pub(super) struct LeaderState {
     /// The newest timestamp that this leader has proposed.
     stamped: LogTime,
     /// Whether an entry of this term has been applied, which means that the state is current.
-    pub(super) serving: bool,
+    serving: bool,
     /// Whether this leader has proposed the genesis entry, which sets the cluster's identity.
-    pub(super) genesis: bool,
+    genesis: bool,
     /// Data directories whose registration is in the log but not applied yet. They already count as
     /// registered; otherwise a member could not connect to cast the vote that commits its own
     /// registration.
     registered: BTreeMap<MemberId, [u8; 16]>,
     /// The index of this leader's newest entry that adds or removes a member.
-    pub(super) member_change: u64,
+    member_change: u64,
     /// When this leader last let a member rejoin, or else when it became leader.
-    pub(super) rejoined_at: u64,
+    rejoined_at: u64,
 }
 
 impl LeaderState {
@@ -84,6 +84,27 @@ impl LeaderState {
             member_change: 0,
             rejoined_at: clock.elapsed,
         }
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.serving
+    }
+
+    /// Records that an entry of `term` was applied. Returns whether this leader serves from now on.
+    pub(super) fn record_applied(&mut self, term: u64) -> bool {
+        term == self.term && !std::mem::replace(&mut self.serving, true)
+    }
+
+    pub(super) fn member_change(&self) -> u64 {
+        self.member_change
+    }
+
+    pub(super) fn rejoined_at(&self) -> u64 {
+        self.rejoined_at
+    }
+
+    pub(super) fn record_rejoin(&mut self, now: u64) {
+        self.rejoined_at = now;
     }
 
     fn time(&self, clock: &Clock) -> LogTime {
@@ -164,10 +185,10 @@ impl<D: Disk> Member<D> {
         let mut lead = LeaderState::new(term, stamp, away_ms, self.requests.next_origin().first, &self.clock);
         batches.iter().for_each(|batch| lead.record_registrations(batch));
         self.lead = Some(lead);
-        self.leader_tracker.led_term = Some(term);
+        self.raft.record_leadership();
         // Record how far the previous leader's log reached; all those entries will be committed. If
         // that member reconnects with a shorter log, its data directory was rolled back.
-        let (old, index) = self.leader_tracker.leader_end;
+        let (old, index) = self.leader_tracker.leader_end();
         let last = self.raft.store().last_index();
         if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {
             self.propose_soon(Op::MemberSeen { id: old, index: Index(index) });
@@ -207,7 +228,7 @@ impl<D: Disk> Member<D> {
         let origin = Origin { member: self.config.member, boot: self.config.boot, first: 0 };
         // Use the newest behaviour version that all connected members support. A member that
         // connects later with an older release is refused, with the advice to upgrade.
-        let behaviour = self.links.connected.values().map(|link| link.behaviour).fold(self.config.behaviour, u16::min);
+        let behaviour = self.links.iter().map(|(_, link)| link.hello().behaviour).fold(self.config.behaviour, u16::min);
         let genesis = Op::Genesis { cluster, issuer, behaviour };
         self.propose_batch(origin, vec![Txn::of(genesis)], self.clock.elapsed).map(|_| ())
     }
@@ -255,7 +276,7 @@ impl<D: Disk> Member<D> {
             self.genesis()?;
         }
         let now = self.clock.elapsed;
-        if self.requests.queue.is_empty() && self.stamp_is_due() {
+        if self.requests.queued() == 0 && self.stamp_is_due() {
             self.propose_batch(self.requests.next_origin(), Vec::new(), now)?;
         }
         if self.requests.hold_back(now, &self.machine, self.stopping) {
@@ -293,7 +314,7 @@ impl<D: Disk> Member<D> {
     /// one is needed when a wait expires, at a date that a caller specified, and periodically.
     fn next_stamp_at(&self) -> Option<u64> {
         let lead = self.lead.as_ref().filter(|l| l.serving)?;
-        let is_idle = self.requests.proposed.is_empty();
+        let is_idle = self.requests.proposed() == 0;
         let stamp = lead.next_stamp_at(&self.clock, &self.machine, is_idle);
         // Ignore wall-clock deadlines while an entry is in flight, because its timestamp may
         // already be past them.

@@ -29,54 +29,116 @@ const PROBLEMS_MAX: usize = 32;
 const REPORTS_MAX: usize = 64;
 const ADDRESSES_MAX: usize = 8;
 /// A larger difference between the clocks of two members is reported.
-pub(super) const SKEW_MS: u64 = 10_000;
+const SKEW_MS: u64 = 10_000;
 /// Members exchange stats every second. A peer that is silent for this long is frozen, or the
 /// network drops its messages; the operating system keeps the connection open in both cases.
-pub(super) const SILENT_MS: u64 = 5_000;
+const SILENT_MS: u64 = 5_000;
+/// How long after its last attempt to connect a refused stranger is reported.
+const STRANGER_ALARM_MS: u64 = 60_000;
 
 /// One incarnation of a connected peer.
 pub(super) struct Link {
-    pub(super) boot: u64,
-    pub(super) storage: [u8; 16],
-    pub(super) behaviour: u16,
-    /// The term and index of the peer's last entry when it connected.
-    pub(super) log_end: (u64, u64),
+    /// The first `Hello` of this incarnation.
+    hello: Hello,
     /// The address at which the peer reached this member. Empty if this member opened the
     /// connection.
-    pub(super) found_at: String,
-    pub(super) last_message_at: u64,
+    found_at: String,
+    last_message_at: u64,
     /// When the peer last responded to a heartbeat or append from this member.
-    pub(super) last_response_at: Option<u64>,
-    pub(super) stats: Option<PeerStats>,
+    last_response_at: Option<u64>,
+    stats: Option<PeerStats>,
     /// Only requested while this member recovers from a torn log.
-    pub(super) log_report: Option<LogReport>,
-    pub(super) skew_ms: i64,
+    log_report: Option<LogReport>,
+    skew_ms: i64,
+}
+
+impl Link {
+    pub(super) fn hello(&self) -> &Hello {
+        &self.hello
+    }
+
+    pub(super) fn found_at(&self) -> &str {
+        &self.found_at
+    }
+
+    pub(super) fn last_message_at(&self) -> u64 {
+        self.last_message_at
+    }
+
+    pub(super) fn last_response_at(&self) -> Option<u64> {
+        self.last_response_at
+    }
+
+    pub(super) fn stats(&self) -> Option<&PeerStats> {
+        self.stats.as_ref()
+    }
+
+    pub(super) fn log_report(&self) -> Option<&LogReport> {
+        self.log_report.as_ref()
+    }
+
+    pub(super) fn skew_ms(&self) -> i64 {
+        self.skew_ms
+    }
+
+    pub(super) fn is_skewed(&self) -> bool {
+        self.skew_ms.unsigned_abs() > SKEW_MS
+    }
+
+    /// The term and index of the peer's last entry when it connected.
+    pub(super) fn log_end(&self) -> (u64, u64) {
+        (self.hello.last_term, self.hello.last_index)
+    }
+
+    pub(super) fn is_active(&self, now: u64) -> bool {
+        now < self.last_message_at + SILENT_MS
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Links {
-    pub(super) connected: BTreeMap<MemberId, Link>,
+    connected: BTreeMap<MemberId, Link>,
     /// Problems with peers that an operator should know about, and when each last occurred.
-    pub(super) problems: BTreeMap<MemberId, (String, u64)>,
+    problems: BTreeMap<MemberId, (String, u64)>,
     /// The members that have lost their data and may not rejoin, with the reason.
-    pub(super) refused_rejoins: BTreeMap<MemberId, String>,
+    refused_rejoins: BTreeMap<MemberId, String>,
     /// The names and addresses that peers report for themselves. The membership table may lack a
     /// peer, or have an outdated address for it.
-    pub(super) reported_addresses: BTreeMap<MemberId, (String, Vec<String>)>,
+    reported_addresses: BTreeMap<MemberId, (String, Vec<String>)>,
     /// A counter that changes whenever the peers to connect to, or their addresses, may have
     /// changed.
-    pub(super) version: u64,
+    version: u64,
 }
 
 impl Links {
     // Connections.
+
+    pub(super) fn get(&self, id: MemberId) -> Option<&Link> {
+        self.connected.get(&id)
+    }
+
+    pub(super) fn contains(&self, id: MemberId) -> bool {
+        self.connected.contains_key(&id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (MemberId, &Link)> {
+        self.connected.iter().map(|(id, link)| (*id, link))
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = MemberId> {
+        self.connected.keys().copied()
+    }
+
+    pub(super) fn stats(&self, id: MemberId) -> Option<&PeerStats> {
+        self.get(id)?.stats()
+    }
 
     /// Marks this incarnation of the peer as connected.
     pub(super) fn connect(&mut self, hello: &Hello, now: u64, wall_ms: u64) {
         self.problems.remove(&hello.member);
         self.refused_rejoins.remove(&hello.member);
         let skew_ms = i64::try_from(hello.wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(wall_ms);
-        if let Some(known) = self.connected.get_mut(&hello.member).filter(|known| known.boot == hello.boot) {
+        if let Some(known) = self.connected.get_mut(&hello.member).filter(|known| known.hello.boot == hello.boot) {
             known.skew_ms = skew_ms;
             if !hello.found_at.is_empty() {
                 known.found_at.clone_from(&hello.found_at);
@@ -84,10 +146,7 @@ impl Links {
             return;
         }
         let link = Link {
-            boot: hello.boot,
-            storage: hello.storage,
-            behaviour: hello.behaviour,
-            log_end: (hello.last_term, hello.last_index),
+            hello: hello.clone(),
             found_at: hello.found_at.clone(),
             last_message_at: now,
             last_response_at: None,
@@ -96,6 +155,30 @@ impl Links {
             skew_ms,
         };
         self.connected.insert(hello.member, link);
+    }
+
+    /// Forgets this incarnation of the peer. Returns whether it was connected.
+    pub(super) fn disconnect(&mut self, peer: MemberId, boot: u64) -> bool {
+        self.get(peer).is_some_and(|link| link.hello.boot == boot) && self.connected.remove(&peer).is_some()
+    }
+
+    /// Records that a message has arrived. Returns the peer's boot id, if it is connected.
+    pub(super) fn record_message(&mut self, from: MemberId, now: u64) -> Option<u64> {
+        let link = self.connected.get_mut(&from)?;
+        link.last_message_at = now;
+        Some(link.hello.boot)
+    }
+
+    pub(super) fn record_response(&mut self, from: MemberId, now: u64) {
+        self.connected.entry(from).and_modify(|link| link.last_response_at = Some(now));
+    }
+
+    pub(super) fn set_stats(&mut self, from: MemberId, stats: PeerStats) {
+        self.connected.entry(from).and_modify(|link| link.stats = Some(stats));
+    }
+
+    pub(super) fn set_log_report(&mut self, from: MemberId, report: LogReport) {
+        self.connected.entry(from).and_modify(|link| link.log_report = Some(report));
     }
 
     /// The latest time since which a majority of voters has sent a message. A joint configuration
@@ -112,6 +195,21 @@ impl Links {
         };
         let incoming = of(&conf.voters);
         if conf.voters_outgoing.is_empty() { incoming } else { incoming.min(of(&conf.voters_outgoing)) }
+    }
+
+    // Addresses.
+
+    pub(super) fn reported_addresses(&self) -> &BTreeMap<MemberId, (String, Vec<String>)> {
+        &self.reported_addresses
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Call this when the Raft configuration has changed, and with it the peers to connect to.
+    pub(super) fn members_changed(&mut self) {
+        self.version += 1;
     }
 
     /// Whether the cache of self-reported addresses is full, so that a new peer needs an eviction.
@@ -147,5 +245,22 @@ impl Links {
             None if has_space => drop(self.problems.insert(peer, (problem, now))),
             None => {}
         }
+    }
+
+    pub(super) fn problems(&self) -> impl Iterator<Item = (MemberId, &str)> {
+        self.problems.iter().map(|(id, (problem, _))| (*id, problem.as_str()))
+    }
+
+    /// Forgets the problems with these unknown peers, if they have stopped trying to connect.
+    pub(super) fn expire_problems(&mut self, strangers: &[MemberId], now: u64) {
+        self.problems.retain(|id, (_, at)| !strangers.contains(id) || now < *at + STRANGER_ALARM_MS);
+    }
+
+    pub(super) fn record_refused_rejoin(&mut self, member: MemberId, reason: String) {
+        self.refused_rejoins.insert(member, reason);
+    }
+
+    pub(super) fn refused_rejoins(&self) -> impl Iterator<Item = (MemberId, &str)> {
+        self.refused_rejoins.iter().map(|(id, reason)| (*id, reason.as_str()))
     }
 }

@@ -20,6 +20,7 @@
 //! directories are registered, others count too, because the entry that registers them needs a
 //! majority.
 
+use super::leading::LeaderState;
 use super::links::Link;
 use super::requests::Requester;
 use super::timers::Timer;
@@ -34,7 +35,7 @@ use crate::store::all_members;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2};
 use raft_proto::new_conf_change_single;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Txn};
 
 /// A learner has caught up when it is at most this many entries behind.
@@ -43,46 +44,14 @@ const CAUGHT_UP_LAG_MAX: u64 = 256;
 impl<D: Disk> Member<D> {
     // Addresses of members.
 
-    /// The members to connect to: id, name, and candidate addresses. The address from the
-    /// membership table comes first, then the addresses that the peer reported, and last the
-    /// addresses from this start's flags or join token, which may be outdated.
+    /// The members to connect to: id, name, and candidate addresses, best first.
     pub fn peers(&self) -> Vec<(MemberId, String, Vec<String>)> {
-        let mut peers: BTreeMap<MemberId, (String, Vec<String>)> = BTreeMap::new();
-        let mut add = |id: MemberId, name: &str, address: &str| {
-            let (_, addresses) = peers.entry(id).or_insert_with(|| (name.to_owned(), Vec::new()));
-            if !address.is_empty() && !addresses.iter().any(|known| known == address) {
-                addresses.push(address.to_owned());
-            }
-        };
-        self.machine.members().for_each(|record| add(record.id, &record.name, &record.peer));
-        for (id, (name, addresses)) in &self.links.reported_addresses {
-            addresses.iter().for_each(|address| add(*id, name, address));
-        }
-        let joined = self.config.join.iter().flat_map(|j| &j.peers);
-        // The flags of a restored or imported member may list initial members that its cluster
-        // never had.
-        let founders = self.config.peers.iter().filter(|(id, ..)| self.is_listed(*id));
-        founders.chain(joined).for_each(|(id, name, address)| add(*id, name, address));
-        // A member that has rejoined has another id than the flags imply.
-        for record in self.machine.members().filter(|record| record.join == [0; 32]) {
-            let named = self.config.peers.iter().filter(|(_, name, _)| **name == *record.name);
-            named.for_each(|(_, name, address)| add(record.id, name, address));
-        }
-        // A member that is to be removed stays connected until the configuration no longer contains
-        // it, so that it receives the change.
-        let has_left = |id: MemberId| self.is_removed(id) && !self.raft.is_configured(id);
-        peers.retain(|id, _| *id != self.config.member && !has_left(*id));
-        peers.into_iter().map(|(id, (name, addresses))| (id, name, addresses)).collect()
+        view!(self).peers()
     }
 
     /// A counter that changes whenever the result of `peers` may have changed.
     pub fn peers_version(&self) -> u64 {
-        self.machine.members_version() + self.links.version
-    }
-
-    /// Whether the table lists the member as removed.
-    pub(super) fn is_removed(&self, id: MemberId) -> bool {
-        self.machine.member(id).is_some_and(|record| !record.is_live())
+        self.machine.members_version() + self.links.version()
     }
 
     /// The correct address for this member, if the membership table has a wrong one. The address
@@ -90,11 +59,11 @@ impl<D: Disk> Member<D> {
     fn corrected_address(&mut self, record: &MemberRecord) -> Option<Box<str>> {
         let configured = self.config.address();
         if !self.machine.members().any(|other| other.is_live() && other.id != record.id) {
-            let is_new_start = record.boots != self.registration.boots;
+            let is_new_start = record.boots != self.registration.boots();
             return configured.filter(|configured| is_new_start && **configured != *record.peer).map(Into::into);
         }
-        let members = self.links.connected.iter().filter(|(id, _)| self.raft.is_configured(**id));
-        let found: BTreeSet<&str> = members.map(|(_, link)| &*link.found_at).filter(|at| !at.is_empty()).collect();
+        let members = self.links.iter().filter(|(id, _)| self.raft.is_configured(*id));
+        let found: BTreeSet<&str> = members.map(|(_, link)| link.found_at()).filter(|at| !at.is_empty()).collect();
         self.registration.corrected_address(&record.peer, configured, &found, self.clock.elapsed)
     }
 
@@ -112,14 +81,14 @@ impl<D: Disk> Member<D> {
     pub(super) fn register(&mut self) {
         let now = self.clock.elapsed;
         let can_propose = match &self.lead {
-            Some(lead) => lead.serving,
+            Some(lead) => lead.is_serving(),
             None => self.raft.leader().is_some(),
         };
         if !self.timers.is_due(Timer::Register, now) || self.stopping || !can_propose {
             return;
         }
         let Some(record) = self.machine.member(self.config.member).filter(|r| r.is_live()).cloned() else { return };
-        let (boots, clients) = (self.registration.boots, self.client_urls());
+        let (boots, clients) = (self.registration.boots(), self.client_urls());
         let peer = self.corrected_address(&record);
         let same = record.storage == self.identity.storage
             && record.boots == boots
@@ -143,21 +112,7 @@ impl<D: Disk> Member<D> {
             release: self.config.release.as_str().into(),
         };
         let number = self.requests.push(Txn::of_member(op), 256, now, Requester::Member);
-        self.registration.registering = Some(number);
-    }
-
-    /// Stops this member if peers refuse its data directory and it has no contact with the cluster.
-    pub(super) fn stop_if_refused(&mut self) {
-        let Some(reason) = self.registration.refusal(self.clock.elapsed) else { return };
-        if self.raft.is_alone() || self.has_quorum_contact() {
-            return;
-        }
-        let others: BTreeSet<u64> = all_members(self.raft.conf()).filter(|id| *id != self.config.member.0).collect();
-        let is_other = |id: &&MemberId| others.is_empty() || others.contains(&id.0);
-        let is_majority = 2 * self.registration.refusals.keys().filter(is_other).count() > others.len();
-        if is_majority || self.leader_tracker.contact.is_none() {
-            self.registration.expelled = Some(reason);
-        }
+        self.registration.await_reply(number);
     }
 
     /// Stops this member once it has been removed from both the Raft configuration and the
@@ -168,7 +123,7 @@ impl<D: Disk> Member<D> {
             && let Some(record) = self.machine.member(own)
             && self.machine.desired_role(own, |id| conf.voters.contains(&id.0)) == MemberRole::Removed
         {
-            self.registration.expelled = Some(removed(&record.name));
+            self.registration.expel(removed(&record.name));
         }
     }
 
@@ -200,7 +155,7 @@ impl<D: Disk> Member<D> {
 
     /// Whether a change of the table, the configuration or the leader is in progress.
     pub(super) fn is_changing_members(&self) -> bool {
-        let of_table = self.lead.as_ref().map_or(0, |lead| lead.member_change);
+        let of_table = self.lead.as_ref().map_or(0, LeaderState::member_change);
         of_table.max(self.raft.raft().pending_conf_index) > self.machine.position().index.0
             || self.raft.is_transferring_leadership()
     }
@@ -231,7 +186,7 @@ impl<D: Disk> Member<D> {
     fn raise_behaviour(&mut self) {
         let eligible = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
             let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.behaviour);
-            registered.or_else(|| self.links.connected.get(&id).map(|link| link.behaviour))
+            registered.or_else(|| self.links.get(id).map(|link| link.hello().behaviour))
         });
         let to = eligible.fold(self.config.behaviour, u16::min);
         if to > self.machine.behaviour() && self.timers.fire_if_due(Timer::RaiseBehaviour, self.clock.elapsed) {
@@ -296,7 +251,7 @@ impl<D: Disk> Member<D> {
     /// member that can send but not receive could cost the cluster its quorum.
     fn has_caught_up(&self, id: MemberId) -> bool {
         let registered = self.machine.member(id).is_some_and(MemberRecord::has_registered);
-        let last_response_at = self.links.connected.get(&id).and_then(|link| link.last_response_at);
+        let last_response_at = self.links.get(id).and_then(Link::last_response_at);
         registered
             && last_response_at.is_some_and(|at| self.clock.elapsed < at + self.config.election_ms())
             && self.raft.progress(id).is_some_and(|p| {
@@ -309,13 +264,13 @@ impl<D: Disk> Member<D> {
     /// Whether a peer's acknowledgement may count towards a quorum. It must come from the peer's
     /// registered data directory, unless too few directories are registered to form a majority.
     pub(super) fn counts_toward_quorum(&self, from: MemberId) -> bool {
-        let (Some(link), Some(lead)) = (self.links.connected.get(&from), &self.lead) else { return false };
+        let (Some(link), Some(lead)) = (self.links.get(from), &self.lead) else { return false };
         if self.config.sabotage == Some(Sabotage::ForgetStorage) {
             return true;
         }
         let registered = |id: MemberId| lead.registered(&self.machine, id);
         match registered(from) {
-            Some(storage) => storage == link.storage,
+            Some(storage) => storage == link.hello().storage,
             None => {
                 let voters = &self.raft.conf().voters;
                 let others = voters.iter().filter(|id| registered(MemberId(**id)).is_some()).count();
@@ -334,12 +289,10 @@ impl<D: Disk> Member<D> {
         }
         let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
         let best = voters
-            .filter(|id| *id != self.config.member && to.is_none_or(|to| to == *id) && !self.is_removed(*id))
+            .filter(|id| *id != self.config.member && to.is_none_or(|to| to == *id) && !view!(self).is_removed(*id))
             // In an idle cluster, a frozen voter has a complete log too, but it has stopped
             // responding.
-            .filter_map(|id| {
-                Some((self.raft.progress(id)?.matched, self.links.connected.get(&id)?.last_response_at, id))
-            })
+            .filter_map(|id| Some((self.raft.progress(id)?.matched, self.links.get(id)?.last_response_at(), id)))
             .max();
         let Some((.., id)) = best else { return Err(AdmissionError::NoQuorum) };
         self.raft.transfer_to(id);
@@ -351,7 +304,7 @@ impl<D: Disk> Member<D> {
     pub fn request_leadership_transfer(&mut self, to: Option<MemberId>) -> Result<(), AdmissionError> {
         let Some((leader, _)) = self.connected_leader() else { return self.transfer_leadership(to).map(drop) };
         // The leader does not reply, so refuse here what it could not do.
-        let is_reachable = |id| id == self.config.member || self.links.connected.contains_key(&id);
+        let is_reachable = |id| id == self.config.member || self.links.contains(id);
         let mut voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
         if !voters.any(|id| id != leader && to.is_none_or(|to| to == id) && is_reachable(id)) {
             return Err(AdmissionError::NoQuorum);
@@ -371,9 +324,9 @@ impl<D: Disk> Member<D> {
             return;
         }
         let voters = &self.raft.conf().voters;
-        let has_space = |link: &Link| link.stats.as_ref().is_some_and(|f| !f.disk_full);
-        let target = self.links.connected.iter().find(|(id, link)| voters.contains(&id.0) && has_space(link));
-        let target = target.map(|(id, _)| *id);
+        let has_space = |link: &Link| link.stats().is_some_and(|f| !f.disk_full);
+        let target = self.links.iter().find(|(id, link)| voters.contains(&id.0) && has_space(link));
+        let target = target.map(|(id, _)| id);
         if target.is_some() && self.timers.fire_if_due(Timer::TransferOnFullDisk, self.clock.elapsed) {
             let _ = self.transfer_leadership(target);
         }

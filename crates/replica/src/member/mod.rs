@@ -43,11 +43,13 @@
 //! | `links`, `registration` | the other members, and whether they accept this one |
 //! | `synced` | which members keep up with the leader |
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
-//! | `records` (`record_store.rs`) | the files of finished idempotency records |
+//! | `records` | the files of finished idempotency records |
 //! | `scrubber` (`repair.rs`) | rereading the files, and replacing damaged ones |
 //! | `torn_log` | the restrictions after the end of the log was cut off |
-//! | `comparison` (`votes.rs`) | whether the members have the same state |
+//! | `comparison` | whether the members have the same state |
 //! | `timers`, `alarms` | periodic work, and problems to report |
+//!
+//! Each part keeps its fields private, and reads the rest through a `ClusterView`.
 //!
 //! `directory.rs` opens the data directory. `leading.rs` has the leader's work, `handshake.rs`
 //! decides who may connect, and `membership.rs` who is a member. `first_start.rs` and `rejoin.rs`
@@ -67,34 +69,53 @@ use crate::sessions::SessionDeadlines;
 use crate::skipped_entries::SkippedEntries;
 use crate::snapshot;
 use crate::store::{SnapshotOffer, Store};
+use comparison::{Comparison, Verdict, allowed_in_stalemate};
 use consensus::Consensus;
-use directory::{DataDirectory, TornLog};
-use following::{EarlyVote, LeaderTracker, SlowLeader};
+use directory::DataDirectory;
+use following::{EarlyVote, LeaderTracker};
 use guard::{DecodedEntries, DiscardReason, Inbox, MessageChecker};
 use leading::LeaderState;
 use links::Links;
 use outbox::Outbox;
+use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata};
 use reads::Reads;
-use record_store::RecordStore;
+use records::RecordStore;
 use registration::Registration;
+use repair::Scrubber;
 use requests::{Requests, allowed_on_full_disk, weight};
-use scrubber::Scrubber;
 use sha2::Digest as _;
+use slow_leader::SlowLeader;
 use snapshot_fetch::SnapshotFetch;
 use snapshot_sender::SnapshotSender;
 use snapshots::Snapshots;
+use std::sync::Arc;
 use synced::SyncedMembers;
 use tenure_machine::{
-    ApplyOutput, Batch, Index, Machine, MemberId, Origin, Position, Rejection, SessionId, SessionToken, Term, Ticket,
-    Txn, WallTime,
+    ApplyOutput, Batch, Index, Machine, MemberId, NameHash, Origin, Position, Rejection, SessionId, SessionToken, Term,
+    Ticket, Txn, WallTime,
 };
 use timers::{Timer, Timers};
-use votes::{Comparison, allowed_in_stalemate};
+use torn_log::TornLog;
 
+pub use comparison::removals_to_keep;
 pub use directory::{is_member_file, is_unused};
-pub use votes::removals_to_keep;
 
+/// Makes a `ClusterView`. Unlike a method, it leaves the member's other parts free to change.
+macro_rules! view {
+    ($member:expr) => {
+        crate::member::cluster_view::ClusterView::new(
+            &$member.config,
+            &$member.raft,
+            &$member.links,
+            &$member.synced,
+            &$member.machine,
+            $member.clock.elapsed,
+        )
+    };
+}
+
+mod cluster_view;
 mod comparison;
 mod consensus;
 mod directory;
@@ -108,13 +129,11 @@ mod membership;
 mod memory_trend;
 mod outbox;
 mod reads;
-mod record_store;
 mod records;
 mod registration;
 mod rejoin;
 mod repair;
 mod requests;
-mod scrubber;
 mod slow_leader;
 mod snapshot_fetch;
 mod snapshot_sender;
@@ -123,7 +142,6 @@ mod status;
 mod synced;
 mod timers;
 mod torn_log;
-mod votes;
 
 /// Ticket numbers of reads and renewals start at this value, so that the ticket numbers of
 /// transactions have no gaps.
@@ -333,7 +351,7 @@ impl<D: Disk> Member<D> {
 
     fn check_request(&self, txn: &Txn, size: usize) -> Result<(), AdmissionError> {
         self.check_available()?;
-        if self.is_in_stalemate() && !allowed_in_stalemate(txn) {
+        if self.comparison.is_in_stalemate(view!(self)) && !allowed_in_stalemate(txn) {
             return Err(AdmissionError::StatesDiffer);
         }
         if size > self.config.max_request_bytes {
@@ -346,11 +364,8 @@ impl<D: Disk> Member<D> {
             let is_bootstrapping = self.machine.cluster() == 0;
             return Err(if is_bootstrapping { AdmissionError::NoQuorum } else { AdmissionError::NotYet { behaviour } });
         }
-        // Requests forwarded to the leader count against the queue limits until they are applied.
-        let Requests { queue, sent, queue_bytes, sent_bytes, .. } = &self.requests;
-        let is_overloaded = queue.len() + sent.len() >= self.config.max_queued
-            || queue_bytes + sent_bytes + size > self.config.max_queued_bytes;
-        if is_overloaded {
+        let (count, bytes) = self.requests.load();
+        if count >= self.config.max_queued || bytes + size > self.config.max_queued_bytes {
             return Err(AdmissionError::Overloaded);
         }
         self.machine.admit(txn).map_err(AdmissionError::Memory)?;
@@ -358,11 +373,11 @@ impl<D: Disk> Member<D> {
         // Only the leader refuses requests because of a full disk. A follower forwards them, since
         // it has to write the resulting entries in any case.
         let decides = self.lead.is_some() || self.raft.is_alone();
-        let queued = self.requests.queue_bytes as u64;
+        let queued = self.requests.queued_bytes() as u64;
         if decides && self.disk_full() && !(allowed_on_full_disk(txn) && self.has_space_for(2 * queued)) {
             return Err(AdmissionError::DiskFull);
         }
-        if decides { self.admit_records(txn) } else { Ok(()) }
+        if decides { self.records.admit(view!(self), txn, self.space.free()) } else { Ok(()) }
     }
 
     fn check_available(&self) -> Result<(), AdmissionError> {
@@ -407,19 +422,35 @@ impl<D: Disk> Member<D> {
         ticket
     }
 
+    /// Starts to read one record of a file, or all. The ticket completes with `Records`, or with
+    /// `Refused` if too many reads are pending.
+    pub fn read_records(&mut self, file: u64, only: Option<NameHash>) -> Ticket {
+        let number = self.reads.next_number();
+        self.records.read(view!(self), number, file, only, &mut self.outbox);
+        self.outbox.ticket(number)
+    }
+
+    /// Keeps all records on disk, even dead ones, until the result is dropped.
+    pub fn pin_record_files(&self) -> Arc<()> {
+        self.records.pin()
+    }
+
+    /// The ids of the record files that this member has or should have.
+    pub fn record_file_ids(&self) -> std::collections::BTreeSet<u64> {
+        self.machine.record_files().map(|(id, _)| id).chain(self.records.stored_files()).collect()
+    }
+
     // Messages from other members.
 
     /// Receives a message of another member, on either lane. Drops it if it cannot be decoded, or
     /// if the sender is not connected.
     pub fn receive(&mut self, from: MemberId, message: &[u8]) {
         let (own, now) = (self.config.boot, self.clock.elapsed);
-        let Some(link) = self.links.connected.get_mut(&from).filter(|_| !self.faulty) else { return };
-        let Some(message) = PeerMessage::decode(message) else { return };
-        link.last_message_at = now;
-        let boot = link.boot;
+        let Some(message) = PeerMessage::decode(message).filter(|_| !self.faulty) else { return };
+        let Some(boot) = self.links.record_message(from, now) else { return };
         let is_leader = self.raft.leader() == Some(from);
         if is_leader {
-            self.leader_tracker.last_message_at = now;
+            self.leader_tracker.record_message(now);
         }
         match message {
             PeerMessage::Raft { bytes } => self.inbox.put(from, self.config.member, bytes),
@@ -451,8 +482,8 @@ impl<D: Disk> Member<D> {
             PeerMessage::GetPiece { index, offset, len } => self.send_piece(from, index, offset, len),
             PeerMessage::Piece { index, offset, bytes } => self.fetch.piece(from, index, offset, bytes, now),
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
-            PeerMessage::GetRecordFile { file } => self.send_record_file(from, file),
-            PeerMessage::RecordFile { file, bytes } => self.merge_record_file(from, file, bytes),
+            PeerMessage::GetRecordFile { file } => self.records.send_file(view!(self), from, file),
+            PeerMessage::RecordFile { file, bytes } => self.records.merge_file(view!(self), from, file, bytes),
             PeerMessage::RecordFileUnreadable { file } => self.records.set_unreadable(file, from),
             PeerMessage::CannotFetch { index } => {
                 if index == self.snapshots.newest().0 {
@@ -461,13 +492,13 @@ impl<D: Disk> Member<D> {
                 self.raft.report_snapshot(from, raft::SnapshotStatus::Failure);
             }
             PeerMessage::GetLogReport { end } => self.send_log_report(from, boot, end),
-            PeerMessage::LogReport { to_boot, report } if to_boot == own => link.log_report = Some(report),
+            PeerMessage::LogReport { to_boot, report } if to_boot == own => self.links.set_log_report(from, report),
             PeerMessage::Stats { stats } => {
                 if is_leader && !stats.synced.is_empty() {
                     self.synced.adopt(&stats.synced, now + self.config.synced_window_ms());
                 }
-                link.stats = Some(stats);
-                self.handle_checksums(from);
+                self.links.set_stats(from, stats);
+                self.comparison.handle_checksums(view!(self), from);
             }
             // Errors are ignored: the sender detects a failed leadership transfer by seeing that
             // the leader has not changed.
@@ -492,7 +523,7 @@ impl<D: Disk> Member<D> {
             return self.inbox.refuse(from, "what it forwards cannot be read");
         };
         let Origin { member, boot, first } = batch.origin;
-        if to_boot != self.config.boot || !self.is_known(from) {
+        if to_boot != self.config.boot || !view!(self).is_known(from) {
             return;
         }
         if member != from || first >= READ_NUMBERS || batch.txns.iter().any(|txn| guard::is_leader_only(from, txn)) {
@@ -546,6 +577,16 @@ impl<D: Disk> Member<D> {
         self.requests.handle_forward_refused(from, number, refusal, &mut self.outbox);
     }
 
+    /// Responds to a peer whose log was cut, and now ends at (`term`, `index`).
+    fn send_log_report(&mut self, to: MemberId, to_boot: u64, (term, index): (u64, u64)) {
+        let matched = self.raft.matched(to);
+        if self.lead.is_some() && matched > 0 && (index < matched || self.raft.store().term_of(index) != Some(term)) {
+            self.raft.forget_acknowledgements(to);
+        }
+        let report = torn_log::own_report(view!(self));
+        self.outbox.enqueue(to, Lane::Messages, &PeerMessage::LogReport { to_boot, report });
+    }
+
     /// Whether this member can ask a majority to confirm that it leads.
     fn can_confirm(&self) -> bool {
         self.lead.is_some() && self.check_available().is_ok()
@@ -556,10 +597,10 @@ impl<D: Disk> Member<D> {
         if !self.raft.is_configured(from) || len == 0 {
             return;
         }
-        let is_damaged = self.scrubber.damaged.contains_key(&snapshot::file(index));
-        if is_damaged || !self.snapshots.files.iter().any(|(kept, _)| *kept == index) {
+        let is_damaged = self.scrubber.is_damaged(&snapshot::file(index));
+        if is_damaged || !self.snapshots.indexes().any(|kept| kept == index) {
             self.outbox.enqueue(from, Lane::Bulk, &PeerMessage::NoPiece { index });
-        } else if self.may_send_snapshot(index) {
+        } else if self.comparison.may_send_snapshot(view!(self), index) {
             // Otherwise the peer asks again after a while.
             self.sender.request_piece(from, index, offset, len, self.clock.elapsed);
         }
@@ -592,7 +633,7 @@ impl<D: Disk> Member<D> {
             Job::FinishSnapshot { number, offset, bytes, .. } => {
                 let len = offset + bytes.len() as u64;
                 if let Some(offer) = self.snapshots.finished(number, len, is_done, &mut self.machine) {
-                    self.snapshot_stored(offer.meta.index);
+                    self.scrubber.snapshot_stored(offer.meta.index);
                     self.raft.mut_store().newest = Some(offer);
                     // A peer may be waiting for this snapshot, which is sent only after a round.
                     self.timers.make_urgent(Timer::CompareStates);
@@ -614,17 +655,20 @@ impl<D: Disk> Member<D> {
                 "reading a snapshot for another member"
             }
             Job::Remove { name } => {
-                self.file_replaced(&name, is_done);
+                self.scrubber.file_replaced(&name, is_done);
                 "removing an old file"
             }
             Job::Scrub(job) => {
                 let Ok(JobOutput::Scrubbed(result)) = result else { unreachable!("a scrub returns its errors") };
-                return self.scrub_done(&job, result);
+                return self.scrub_done(job, result);
             }
             Job::Records { file, job } => {
-                let output = if let Ok(JobOutput::Records(output)) = result { Some(output) } else { None };
-                let name = self.record_file_job_done(file, job, output);
-                self.records.repairs.entry(file).and_modify(|repair| repair.error.clone_from(&failure));
+                let result = result.map(|output| match output {
+                    JobOutput::Records(output) => output,
+                    _ => unreachable!("a job on a record file returns records"),
+                });
+                let name = self.records.job_done(view!(self), file, job, result, &mut self.outbox);
+                self.records.take_repaired().iter().for_each(|text| self.scrubber.report_repair(text));
                 let Some(name) = name else { return };
                 name
             }
@@ -646,7 +690,7 @@ impl<D: Disk> Member<D> {
     pub fn request_snapshot(&mut self) -> u64 {
         let applied = self.machine.position().index.0;
         if self.snapshots.newest().0 < applied {
-            self.snapshots.wanted = true;
+            self.snapshots.request();
         }
         applied
     }
@@ -708,17 +752,18 @@ impl<D: Disk> Member<D> {
             self.timers.make_urgent(Timer::SendStats);
         }
         self.work_in_poll = 0;
-        if self.reads.is_paused {
-            self.leader_tracker.leader_refused_at = Some(self.clock.elapsed);
+        if self.reads.is_paused() {
+            self.leader_tracker.record_refused_read(self.clock.elapsed);
         }
-        if let Some(reason) = self.registration.superseded.take() {
-            return Err(Fault::Superseded { reason });
+        if !self.raft.is_alone() && !self.has_quorum_contact() {
+            self.registration.count_refusals(view!(self), self.leader_tracker.contact_at().is_some());
         }
-        self.stop_if_refused();
-        if let Some(reason) = self.registration.must_stop(&mut self.disk) {
-            return Err(Fault::Expelled { reason });
+        self.registration.check(&mut self.disk)?;
+        if let Some(torn) = &mut self.torn_log
+            && torn.recover(view!(self), ticks > 0, &mut self.disk, &mut self.outbox)?
+        {
+            self.torn_log = None;
         }
-        self.recover_torn_log(ticks > 0)?;
         (0..ticks).for_each(|_| self.raft.tick());
         self.deliver_messages();
         self.deliver_snapshot();
@@ -728,7 +773,7 @@ impl<D: Disk> Member<D> {
         self.run_consensus(out, send)?;
         self.record_contact();
         self.complete_reads();
-        self.resolve_replies();
+        self.records.resolve_replies(view!(self), &mut self.outbox);
         self.outbox.drain_completions(out);
         self.outbox.send(send);
         Ok(PollToken { at: now, ticks })
@@ -758,27 +803,61 @@ impl<D: Disk> Member<D> {
             self.report_snapshot_offers();
         }
         self.transfer_leadership_if_disk_slow();
-        if self.track_synced() || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
+        let has_news =
+            self.lead.is_some() && self.synced.track(&self.config, &self.raft, &self.links, self.clock.elapsed);
+        if has_news || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
             self.send_stats();
         }
-        self.resolve_replies();
+        self.records.resolve_replies(view!(self), &mut self.outbox);
         let more = self.housekeeping(out)?;
+        out.notices.append(&mut self.scrubber.take_notices());
         out.notices.append(&mut self.notices);
         self.outbox.drain_completions(out);
         self.outbox.send(send);
         // This poll may have written a lot, so update the free space before admitting more
         // requests.
         self.refresh_free_space();
-        self.reads.is_paused = false;
+        self.reads.resume();
         out.wake_at = Some(if more { token.at } else { self.wake_at() });
         Ok(())
+    }
+
+    /// Takes part in the comparison of states. Fails if this member is outvoted.
+    fn compare_states(&mut self, is_due: bool, send: &mut SendFn<'_>) -> Result<(), Fault> {
+        let begins = self.lead.is_some() && self.timers.fire_if_due(Timer::CompareStates, self.clock.elapsed);
+        if self.comparison.join_rounds(view!(self), begins) {
+            self.timers.make_urgent(Timer::SendStats);
+        }
+        match self.comparison.end_round(view!(self), is_due, self.snapshots.newest().0) {
+            Some(Verdict::NeedsSnapshot) if !self.snapshots.is_writing() => self.snapshots.request(),
+            Some(Verdict::NeedsSnapshot) | None => {}
+            Some(Verdict::Outvoted(reason)) => {
+                // The others need this member's checksum to report why it has left.
+                self.timers.make_urgent(Timer::SendStats);
+                self.send_stats();
+                self.outbox.send(send);
+                // If the file cannot be written, the first round after a restart has the same
+                // result.
+                let _ = identity::write_atomically(&mut self.disk, identity::DIVERGED_FILE, reason.as_bytes());
+                return Err(Fault::Diverged { reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the state without a log entry, as faulty memory would. Only for tests.
+    #[doc(hidden)]
+    pub fn corrupt(&mut self, txn: &Txn) {
+        self.machine.apply_unlogged(txn);
     }
 
     // Incoming Raft messages.
 
     fn deliver_messages(&mut self) {
         for (from, mut message) in self.inbox.take() {
-            if !self.admit_at_first_start(&message) || !self.admit_despite_torn_log(&mut message) {
+            let is_admitted = self.admit_at_first_start(&message)
+                && self.torn_log.as_ref().is_none_or(|torn| torn.admit(&mut message, self.config.sabotage));
+            if !is_admitted {
                 continue;
             }
             match self.check_message(&message) {
@@ -793,7 +872,7 @@ impl<D: Disk> Member<D> {
     /// message's decoded entries.
     fn check_message(&self, message: &Message) -> Result<Vec<guard::DecodedEntry>, DiscardReason> {
         let from = MemberId(message.from);
-        if !self.is_known(from) && Some(from) != self.raft.leader() && !self.may_not_know_leader() {
+        if !view!(self).is_known(from) && Some(from) != self.raft.leader() && !self.may_not_know_leader() {
             return Err(DiscardReason::Stale);
         }
         let checker = MessageChecker::new(&self.raft, self.clock.wall);
@@ -807,10 +886,8 @@ impl<D: Disk> Member<D> {
     fn deliver(&mut self, from: MemberId, mut message: Message, entries: Vec<guard::DecodedEntry>) {
         let now = self.clock.elapsed;
         let kind = message.get_msg_type();
-        if matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse)
-            && let Some(link) = self.links.connected.get_mut(&from)
-        {
-            link.last_response_at = Some(now);
+        if matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {
+            self.links.record_response(from, now);
         }
         match kind {
             MessageType::MsgAppendResponse => {
@@ -869,7 +946,7 @@ impl<D: Disk> Member<D> {
         }
         // The library ignores the snapshot if this member's log has caught up meanwhile, or the
         // leader has changed.
-        if self.raft.node.snap().is_none() {
+        if !self.raft.has_pending_snapshot() {
             self.fetch.discard();
         }
     }
@@ -882,8 +959,7 @@ impl<D: Disk> Member<D> {
             self.raft.campaign()?;
         }
         let (raft, links) = (&self.raft, &self.links);
-        let is_leader_gone =
-            || !raft.leads() && raft.leader().is_none_or(|leader| !links.connected.contains_key(&leader));
+        let is_leader_gone = || !raft.leads() && raft.leader().is_none_or(|leader| !links.contains(leader));
         if self.early_vote.is_due(self.clock.elapsed, is_leader_gone) {
             self.raft.campaign()?;
         }
@@ -896,17 +972,14 @@ impl<D: Disk> Member<D> {
         loop {
             self.sync_role()?;
             self.fetch_wanted()?;
-            if !self.raft.node.has_ready() {
-                return Ok(());
-            }
-            self.handle_ready(out, send)?;
+            let Some(ready) = self.raft.take_ready() else { return Ok(()) };
+            self.handle_ready(ready, out, send)?;
         }
     }
 
     /// Processes one `Ready` from the Raft library, in the order that makes it safe: write, sync,
     /// send, apply.
-    fn handle_ready(&mut self, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
-        let mut ready = self.raft.node.ready();
+    fn handle_ready(&mut self, mut ready: Ready, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         let installed = match ready.snapshot() {
             snapshot if snapshot.is_empty() => None,
             snapshot => Some(self.install(snapshot.get_metadata())?),
@@ -943,7 +1016,7 @@ impl<D: Disk> Member<D> {
             self.finish_install(offer, out)?;
         }
         self.apply(ready.take_committed_entries(), out)?;
-        let mut light = self.raft.node.advance_append(ready);
+        let mut light = self.raft.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raft.mut_store().hard_state.commit = commit;
             self.log.commit(commit);
@@ -956,7 +1029,7 @@ impl<D: Disk> Member<D> {
             applied <= committed && committed <= last,
             "entries are applied to {applied}, committed to {committed} and written to {last}"
         );
-        self.raft.node.advance_apply_to(applied);
+        self.raft.advance_apply_to(applied);
         let keep = if self.raft.is_alone() { 0 } else { CACHE_BYTES };
         self.raft.mut_store().trim(applied, keep);
         self.outbox.send(send);
@@ -971,7 +1044,7 @@ impl<D: Disk> Member<D> {
             self.log.commit(hard_state.commit);
         }
         self.log.entries(&entries);
-        self.snapshots.log_bytes += entries.iter().map(log_bytes).sum::<u64>();
+        self.snapshots.record_log_bytes(entries.iter().map(log_bytes).sum());
         self.raft.mut_store().append(entries);
     }
 
@@ -1044,8 +1117,7 @@ impl<D: Disk> Member<D> {
                         return Err(Fault::Damaged { file: "the log".to_owned(), offset: 0, reason });
                     }
                     Ok(entries) => {
-                        self.raft.mut_store().put_fetched(entries);
-                        self.raft.node.on_entries_fetched(wanted.context);
+                        self.raft.entries_fetched(entries, wanted.context);
                         continue;
                     }
                     // A snapshot can replace only entries that are applied.
@@ -1078,7 +1150,7 @@ impl<D: Disk> Member<D> {
         let conf = metadata.get_conf_state().clone();
         self.log.reset(meta.index, meta.term, &conf);
         self.raft.mut_store().reset(meta.index, meta.term, conf);
-        self.links.version += 1;
+        self.links.members_changed();
         self.machine = machine;
         self.records.state_replaced();
         self.applied_at = self.clock.elapsed;
@@ -1093,7 +1165,7 @@ impl<D: Disk> Member<D> {
         let file = snapshot::fetched_file(index);
         rename_synced(&mut self.disk, &file, &snapshot::file(index)).during("rename", &file)?;
         self.snapshots.installed(index, offer.bytes);
-        self.snapshot_stored(index);
+        self.scrubber.snapshot_stored(index);
         self.raft.mut_store().newest = Some(offer);
         out.restored = true;
         self.requests.after_restore(&self.machine, &mut self.outbox);
@@ -1138,8 +1210,7 @@ impl<D: Disk> Member<D> {
                 self.machine.skip(at);
             }
         }
-        if let Some(lead) = self.lead.as_mut().filter(|l| !l.serving && l.term == entry.term) {
-            lead.serving = true;
+        if self.lead.as_mut().is_some_and(|lead| lead.record_applied(entry.term)) {
             self.start_serving();
         }
         Ok(())
@@ -1218,7 +1289,7 @@ impl<D: Disk> Member<D> {
             self.flush()?;
         }
         self.raft.mut_store().conf = (entry.index, conf);
-        self.links.version += 1;
+        self.links.members_changed();
         self.timers.make_urgent(Timer::Reconcile);
         self.stop_if_removed();
         Ok(())
@@ -1236,12 +1307,12 @@ impl<D: Disk> Member<D> {
                     self.reads.send_to_leader(leader, self.clock.elapsed, &mut self.outbox);
                 }
             }
-            Some(lead) if lead.serving => {
+            Some(lead) if lead.is_serving() => {
                 let number = self.reads.start_round();
                 if self.config.sabotage == Some(Sabotage::SkipReadIndex) {
                     self.reads.confirm(self.raft.committed(), number);
                 } else {
-                    self.raft.node.read_index(number.to_le_bytes().to_vec());
+                    self.raft.read_index(number);
                 }
             }
             Some(_) => {}
@@ -1250,8 +1321,7 @@ impl<D: Disk> Member<D> {
 
     fn complete_reads(&mut self) {
         for (index, round) in self.reads.take_confirmed(self.machine.position().index.0) {
-            round.reads.into_iter().for_each(|ticket| self.outbox.complete_read(ticket, Some(index)));
-            for (session, token, ticket) in round.renewals {
+            for (session, token, ticket) in round.complete(index, &mut self.outbox) {
                 if let Some(reply) = self.renew_confirmed(session, token, ticket) {
                     self.outbox.complete_renewal(ticket, session, reply);
                 }
@@ -1278,7 +1348,7 @@ impl<D: Disk> Member<D> {
     /// The id and boot id of the current leader, if this member is connected to it.
     fn connected_leader(&self) -> Option<(MemberId, u64)> {
         let leader = self.raft.leader()?;
-        self.links.connected.get(&leader).map(|link| (leader, link.boot))
+        self.links.get(leader).map(|link| (leader, link.hello().boot))
     }
 
     fn quorum_contact_at(&self) -> Option<u64> {
@@ -1298,7 +1368,7 @@ impl<D: Disk> Member<D> {
     fn record_contact(&mut self) {
         let contact_at = match self.lead {
             Some(_) => self.quorum_contact_at(),
-            None => self.raft.leader().map(|_| self.leader_tracker.last_message_at),
+            None => self.raft.leader().map(|_| self.leader_tracker.last_message_at()),
         };
         if let Some(at) = contact_at {
             self.leader_tracker.record_contact(at, &self.clock);
@@ -1308,7 +1378,7 @@ impl<D: Disk> Member<D> {
     /// Fails requests that have waited for a quorum for longer than an election timeout.
     fn fail_overdue(&mut self) {
         // A member that has just become the only one may still wait for a former leader.
-        if self.raft.is_alone() && self.requests.sent.is_empty() {
+        if self.raft.is_alone() && !self.requests.has_forwarded() {
             return;
         }
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
@@ -1331,7 +1401,9 @@ impl<D: Disk> Member<D> {
         let compacting = self.machine.maintain(MAINTAIN_BUDGET);
         let jobs_before = out.jobs.len();
         let may_write = self.timers.is_due(Timer::RetryJobs, now);
-        let is_cleaning = self.maintain_record_files(may_write, &mut out.jobs);
+        let (is_full, fetched) = (self.disk_full(), self.fetch.loaded_state());
+        let is_cleaning =
+            self.records.maintain(view!(self), may_write, is_full, fetched, &mut out.jobs, &mut self.outbox);
         if may_write {
             out.jobs.extend(self.log.prepare());
             self.repair(out);
@@ -1343,9 +1415,6 @@ impl<D: Disk> Member<D> {
         }
         self.remove_old(out);
         let space = (self.space.free(), self.config.disk_reserve_bytes);
-        // Queue the snapshot download's pending jobs first, because an abandoned download's file
-        // must be removed before a new download's file is renamed.
-        out.jobs.append(&mut self.fetch.writes);
         self.fetch.advance(now, space, &mut self.outbox, &mut out.jobs);
         self.sender.send(now, &mut out.jobs);
         out.jobs.iter().skip(jobs_before).for_each(|job| self.space.job_started(job));
@@ -1360,13 +1429,13 @@ impl<D: Disk> Member<D> {
         // Without leadership, or during a leadership transfer, polling again would not drain the
         // queue.
         let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
-        Ok(compacting || is_cleaning || (can_propose && !self.requests.queue.is_empty()) || deadlines_are_due)
+        Ok(compacting || is_cleaning || (can_propose && self.requests.queued() > 0) || deadlines_are_due)
     }
 
     fn start_snapshot(&mut self) {
         // The Raft library requests a newer snapshot when a lagging member needs one.
         if self.raft.store().wants_snapshot.take() {
-            self.snapshots.wanted = true;
+            self.snapshots.request();
         }
         let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
         let (interval, more_bytes) = self.snapshots.interval(configured, self.machine.memory().used, free);
@@ -1401,9 +1470,7 @@ impl<D: Disk> Member<D> {
         }
         let offered = self.raft.offered_snapshots();
         let links = &self.links;
-        let has = |peer: MemberId, index: u64| {
-            links.connected.get(&peer).and_then(|l| l.stats.as_ref()).is_some_and(|f| f.last_index >= index)
-        };
+        let has = |peer: MemberId, index: u64| links.stats(peer).is_some_and(|f| f.last_index >= index);
         for (peer, status) in self.sender.check_offers(&offered, self.clock.elapsed, has) {
             self.raft.report_snapshot(peer, status);
         }
@@ -1419,9 +1486,9 @@ impl<D: Disk> Member<D> {
             self.next_due_at(),
             self.log.needs_sync_marker().then_some(self.wrote_at + QUIET_MS),
             self.requests.held_back_until(),
-            self.early_vote.at,
+            self.early_vote.due_at(),
             self.scrubber.wake_at(),
-            (!self.sender.queue.is_empty()).then_some(now + 1),
+            self.sender.has_queued().then_some(now + 1),
         ];
         self.clock.driver_time_at(deadlines.into_iter().flatten().min().unwrap_or(now).max(now + 1))
     }
@@ -1432,7 +1499,7 @@ impl<D: Disk> Member<D> {
     }
 
     fn disk_full(&self) -> bool {
-        self.space.is_full(self.requests.queue_bytes, self.log.spare_capacity())
+        self.space.is_full(self.requests.queued_bytes(), self.log.spare_capacity())
     }
 
     /// Whether this many bytes fit on the disk, counting the free-space reserve as available.

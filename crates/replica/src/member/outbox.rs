@@ -19,7 +19,7 @@ use tenure_machine::{MemberId, Rejection, Reply, SessionId, Ticket};
 pub(super) struct Outbox {
     /// This member's id and boot id.
     own: (MemberId, u64),
-    pub(super) messages: Vec<(MemberId, Lane, Vec<u8>)>,
+    messages: Vec<(MemberId, Lane, Vec<u8>)>,
     /// Replies to renewals that other members forwarded, batched per member and boot id.
     renewals: BTreeMap<(MemberId, u64), Vec<(u64, RenewalReply)>>,
     completions: Vec<(Ticket, Completion)>,

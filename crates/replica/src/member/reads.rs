@@ -35,8 +35,8 @@ const RENEWALS_PER_READ: usize = 8;
 #[derive(Default)]
 pub(super) struct ReadRound {
     /// Reads from local callers, and read index requests from other members.
-    pub(super) reads: Vec<Ticket>,
-    pub(super) renewals: Vec<(SessionId, SessionToken, Ticket)>,
+    reads: Vec<Ticket>,
+    renewals: Vec<(SessionId, SessionToken, Ticket)>,
     /// When the round's first call arrived. `requested_at` is when the read index was last
     /// requested from the leader.
     since: u64,
@@ -58,6 +58,12 @@ impl ReadRound {
         self.record_arrival(other.since);
         self.reads.append(&mut other.reads);
         self.renewals.append(&mut other.renewals);
+    }
+
+    /// Serves the reads at the confirmed `index`, and returns the renewals.
+    pub(super) fn complete(self, index: u64, outbox: &mut Outbox) -> Vec<(SessionId, SessionToken, Ticket)> {
+        self.reads.into_iter().for_each(|ticket| outbox.complete_read(ticket, Some(index)));
+        self.renewals
     }
 
     /// Refuses all calls in the round, because this member cannot confirm them.
@@ -88,7 +94,7 @@ pub(super) struct Reads {
     sent_renewals: BTreeMap<u64, SentRenewal>,
     /// Whether sending is paused because the leader refused a read or renewal. The next poll
     /// retries with the then-current leader.
-    pub(super) is_paused: bool,
+    is_paused: bool,
 }
 
 impl Reads {
@@ -102,6 +108,14 @@ impl Reads {
             sent_renewals: BTreeMap::new(),
             is_paused: false,
         }
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.is_paused = false;
     }
 
     /// Returns the next number from the sequence that tickets and heartbeat rounds share.

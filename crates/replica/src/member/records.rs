@@ -19,16 +19,16 @@
 //! is dead. Older snapshots do not hold it back, because the log leads from them to this state.
 //! Only a running backup does.
 
-use super::Member;
-use super::record_store::{Fetch, PendingRead};
+use super::cluster_view::ClusterView;
+use super::outbox::Outbox;
 use crate::config::Sabotage;
-use crate::disk::Disk;
 use crate::effects::{AdmissionError, Alarm, Completion};
 use crate::job::Job;
 use crate::peer::{Lane, PeerMessage};
 use crate::record_file::{FILE_BYTES_MAX, RecordJob, RecordJobOutput};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use tenure_machine::{FinishedRecord, MemberId, NameHash, Reply, Ticket, Txn};
+use tenure_machine::{ApplyOutput, FinishedRecord, Machine, MemberId, NameHash, RecordFile, Reply, Revision, Txn};
 
 /// How many files are fetched at a time, and how long a peer may take for one.
 const FETCHES_MAX: usize = 4;
@@ -45,298 +45,572 @@ const RETRY_MS: u64 = 2_000;
 const ASK_AGAIN_MS: u64 = 600_000;
 /// How many changed files one poll examines, and how many of their jobs may be queued.
 const CLEANUPS_MAX: usize = 8;
+/// With this many unwritten files in memory, the member accepts no more records.
+const UNWRITTEN_MAX: usize = 64;
 
-impl<D: Disk> Member<D> {
-    // Reads.
+#[derive(Default)]
+pub(super) struct RecordStore {
+    stored: BTreeMap<u64, StoredFile>,
+    /// The sum of the lengths in `stored`.
+    stored_bytes: u64,
+    /// The encoded records of the files that are not synced yet.
+    unwritten: BTreeMap<u64, Arc<[Vec<u8>]>>,
+    writing: BTreeSet<u64>,
+    /// Files whose index has changed since they were last examined.
+    changed: BTreeSet<u64>,
+    /// The number of running jobs that compact or remove a file.
+    cleanups: usize,
+    /// Each running backup has a clone.
+    pin: Arc<()>,
 
-    /// Starts to read one record of a file, or all. The ticket completes with `Records`, or with
-    /// `Refused` if too many reads are pending.
-    pub fn read_records(&mut self, file: u64, only: Option<NameHash>) -> Ticket {
-        let number = self.reads.next_number();
-        self.start_record_read(number, None, vec![(file, only)]);
-        self.outbox.ticket(number)
+    repairs: BTreeMap<u64, Repair>,
+    /// The order in which files are fetched. It is refilled from `repairs` at `retry_at`.
+    queue: VecDeque<u64>,
+    retry_at: u64,
+    fetches: BTreeMap<u64, Fetch>,
+    /// The number of copies merged so far.
+    merges: u64,
+    /// The number of running jobs that read a file for a peer.
+    sends: usize,
+
+    /// The reads that wait for a job, and for a repair, by ticket number.
+    reading: BTreeMap<u64, PendingRead>,
+    blocked: BTreeMap<u64, PendingRead>,
+    /// The sum of their `bytes`.
+    read_bytes: u64,
+    /// Jobs for the end of this poll.
+    jobs: Vec<Job>,
+    /// A line about each file that was repaired, for the log of the process.
+    repaired: Vec<String>,
+}
+
+struct StoredFile {
+    len: u64,
+    /// The file is compacted when it has fewer live bytes than this.
+    compact_below: u64,
+}
+
+/// A file that is missing or lacks records.
+struct Repair {
+    index: Arc<RecordFile>,
+    /// The peers whose copies have not completed it, and when the last one arrived.
+    merged: BTreeSet<MemberId>,
+    merged_at: u64,
+    /// After each failed fetch, the next peer is asked.
+    failures: usize,
+    /// The peers that could not read their copies.
+    unreadable_at: BTreeSet<MemberId>,
+    /// Why the latest job on the local file has failed.
+    error: Option<String>,
+}
+
+#[derive(PartialEq)]
+enum Fetch {
+    Requested { at: u64 },
+    Merging,
+}
+
+/// A caller that waits for archived records.
+#[derive(Default)]
+struct PendingRead {
+    /// The reply that refers to them. `None` for `Member::read_records`.
+    reply: Option<Reply>,
+    /// The files that remain to be read, the last one first, each with the name of one record.
+    wanted: Vec<(u64, Option<NameHash>)>,
+    /// About how large the named records are.
+    bytes: u64,
+    found: Vec<FinishedRecord>,
+    /// What was intact in the file that is being repaired.
+    partial: Vec<FinishedRecord>,
+    /// `RecordStore::merges` when the running job was issued.
+    merges: u64,
+    /// When the caller stops waiting for repairs.
+    deadline: Option<u64>,
+}
+
+impl RecordStore {
+    pub(super) fn set_stored(&mut self, file: u64, len: u64) {
+        let old = self.stored.insert(file, StoredFile { len, compact_below: len / 2 });
+        self.stored_bytes = self.stored_bytes + len - old.map_or(0, |old| old.len);
+        self.changed.insert(file);
+    }
+
+    /// Takes the new and the changed files of an applied entry.
+    pub(super) fn applied(&mut self, output: &mut ApplyOutput) {
+        self.unwritten.extend(output.archived.drain(..).map(|(file, encoded)| (file, encoded.into())));
+        for file in output.changed_files.drain(..) {
+            self.changed.insert(file);
+            // The missing records may no longer be needed.
+            self.repairs.entry(file).and_modify(|repair| repair.merged.clear());
+        }
+    }
+
+    /// Like `applied`, at a start. A file with its final name is synced.
+    pub(super) fn replayed(&mut self, output: &mut ApplyOutput) {
+        output.archived.retain(|(file, _)| !self.stored.contains_key(file));
+        self.applied(output);
+    }
+
+    pub(super) fn replay_ended(&mut self, machine: &Machine) {
+        self.unwritten.retain(|file, _| machine.record_file(*file).is_some());
+        self.fetch_missing(machine);
+    }
+
+    pub(super) fn stored_files(&self) -> impl Iterator<Item = u64> {
+        self.stored.keys().copied()
+    }
+
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
+    }
+
+    pub(super) fn is_repairing(&self, file: u64) -> bool {
+        self.repairs.contains_key(&file)
+    }
+
+    pub(super) fn take_repaired(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.repaired)
     }
 
     /// Keeps all records on disk, even dead ones, until the result is dropped.
-    pub fn pin_record_files(&self) -> Arc<()> {
-        self.records.pin.clone()
+    pub(super) fn pin(&self) -> Arc<()> {
+        self.pin.clone()
     }
 
-    /// The ids of the record files that this member has or should have.
-    pub fn record_file_ids(&self) -> std::collections::BTreeSet<u64> {
-        self.machine.record_files().map(|(id, _)| id).chain(self.records.stored.keys().copied()).collect()
+    /// Starts to fetch the files that a state refers to and that this member lacks.
+    pub(super) fn fetch_missing(&mut self, machine: &Machine) {
+        self.state_replaced();
+        for (file, index) in machine.record_files() {
+            if !self.stored.contains_key(&file) && !self.unwritten.contains_key(&file) {
+                self.add_repair(file, index);
+            }
+        }
+    }
+
+    /// Examines all files again, because a snapshot replaces the state.
+    pub(super) fn state_replaced(&mut self) {
+        self.changed.extend(self.stored.keys().chain(self.repairs.keys()));
+    }
+
+    pub(super) fn add_repair(&mut self, file: u64, index: &Arc<RecordFile>) {
+        self.repairs.entry(file).or_insert_with(|| {
+            self.queue.push_back(file);
+            Repair {
+                index: index.clone(),
+                merged: BTreeSet::new(),
+                merged_at: 0,
+                failures: 0,
+                unreadable_at: BTreeSet::new(),
+                error: None,
+            }
+        });
+    }
+
+    /// Fetches a file before all others.
+    fn hurry(&mut self, file: u64) {
+        self.queue.retain(|queued| *queued != file);
+        self.queue.push_front(file);
+    }
+
+    pub(super) fn set_unreadable(&mut self, file: u64, peer: MemberId) {
+        if let Some(repair) = self.repairs.get_mut(&file) {
+            repair.unreadable_at.insert(peer);
+        }
+    }
+
+    /// Whether this member has synced every record that it needs and that `peer` can read.
+    pub(super) fn has_all_of(&self, peer: MemberId) -> bool {
+        self.unwritten.is_empty()
+            && self.repairs.values().all(|it| it.merged.contains(&peer) || it.unreadable_at.contains(&peer))
+    }
+
+    /// The revision that created the oldest file that is not synced yet.
+    pub(super) fn unsynced_from(&self) -> Option<Revision> {
+        self.unwritten.keys().next().copied().map(Revision)
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.unwritten.len() >= UNWRITTEN_MAX
+    }
+
+    fn write(&mut self, syncs: bool) {
+        for (&file, encoded) in &self.unwritten {
+            if self.writing.insert(file) {
+                self.jobs.push(Job::Records { file, job: RecordJob::Write { encoded: encoded.clone(), syncs } });
+            }
+        }
+    }
+
+    fn write_done(&mut self, file: u64, len: Option<u64>) {
+        self.writing.remove(&file);
+        if let Some(len) = len {
+            self.unwritten.remove(&file);
+            self.repairs.remove(&file);
+            self.set_stored(file, len);
+        }
+    }
+
+    /// Examines up to `max` changed files, and removes or compacts them. Returns whether it should
+    /// be called again at once.
+    fn clean_up(&mut self, machine: &Machine, max: usize) -> bool {
+        for _ in 0..max {
+            if self.cleanups >= max || Arc::strong_count(&self.pin) > 1 {
+                return false;
+            }
+            let Some(file) = self.changed.pop_first() else { return false };
+            // The state has not reached this file yet.
+            if file > machine.revision().0 {
+                continue;
+            }
+            let job = match (machine.record_file(file), self.stored.get_mut(&file)) {
+                (None, _) => {
+                    self.repairs.remove(&file);
+                    RecordJob::Remove
+                }
+                (Some(index), Some(stored)) if index.live_bytes() < stored.compact_below => {
+                    stored.compact_below = index.live_bytes() / 2;
+                    RecordJob::Compact { index: index.clone() }
+                }
+                (Some(_), _) => continue,
+            };
+            self.cleanups += 1;
+            self.jobs.push(Job::Records { file, job });
+        }
+        true
+    }
+
+    fn compaction_done(&mut self, file: u64, index: &Arc<RecordFile>, output: Option<RecordJobOutput>) {
+        self.cleanups -= 1;
+        let Some(stored) = self.stored.get_mut(&file) else { return };
+        match &output {
+            Some(output) => {
+                self.stored_bytes = self.stored_bytes + output.len - stored.len;
+                stored.len = output.len;
+            }
+            None => stored.compact_below = stored.len / 2,
+        }
+        if output.is_some_and(|it| index.count_missing(&it.records, None) > 0) {
+            self.add_repair(file, index);
+        }
+        self.changed.insert(file);
+    }
+
+    fn removal_done(&mut self, file: u64, is_done: bool) {
+        self.cleanups -= 1;
+        if is_done {
+            self.stored_bytes -= self.stored.remove(&file).map_or(0, |old| old.len);
+        } else {
+            self.changed.insert(file);
+        }
+    }
+
+    // Reads.
+
+    /// Starts to read one record of a file, or all, for the caller with this ticket number.
+    pub(super) fn read(
+        &mut self,
+        view: ClusterView<'_>,
+        ticket: u64,
+        file: u64,
+        only: Option<NameHash>,
+        outbox: &mut Outbox,
+    ) {
+        self.start_read(view, ticket, None, vec![(file, only)], outbox);
     }
 
     /// Holds back the replies that refer to archived records.
-    pub(super) fn resolve_replies(&mut self) {
-        for (number, reply) in self.outbox.take_replies_if(|reply| !reply.record_refs().is_empty()) {
+    pub(super) fn resolve_replies(&mut self, view: ClusterView<'_>, outbox: &mut Outbox) {
+        for (number, reply) in outbox.take_replies_if(|reply| !reply.record_refs().is_empty()) {
             let wanted = reply.record_refs().iter().map(|it| (it.file, Some(it.name))).collect();
-            self.start_record_read(number, Some(reply), wanted);
+            self.start_read(view, number, Some(reply), wanted, outbox);
         }
     }
 
-    fn start_record_read(&mut self, number: u64, reply: Option<Reply>, wanted: Vec<(u64, Option<NameHash>)>) {
+    fn start_read(
+        &mut self,
+        view: ClusterView<'_>,
+        number: u64,
+        reply: Option<Reply>,
+        wanted: Vec<(u64, Option<NameHash>)>,
+        outbox: &mut Outbox,
+    ) {
         let bytes =
-            wanted.iter().filter_map(|&(file, only)| Some(self.machine.record_file(file)?.bytes_of(&only?))).sum();
-        let store = &mut self.records;
-        if store.reading.len() + store.blocked.len() >= self.config.max_queued || store.read_bytes > READ_BYTES_MAX {
-            return self.outbox.complete(number, refusal(reply.as_ref(), AdmissionError::Overloaded));
+            wanted.iter().filter_map(|&(file, only)| Some(view.machine().record_file(file)?.bytes_of(&only?))).sum();
+        if self.reading.len() + self.blocked.len() >= view.config().max_queued || self.read_bytes > READ_BYTES_MAX {
+            return outbox.complete(number, refusal(reply.as_ref(), AdmissionError::Overloaded));
         }
-        store.read_bytes += bytes;
-        self.continue_record_read(number, PendingRead { reply, wanted, bytes, ..PendingRead::default() });
+        self.read_bytes += bytes;
+        self.continue_read(view, number, PendingRead { reply, wanted, bytes, ..PendingRead::default() }, outbox);
     }
 
-    fn continue_record_read(&mut self, ticket: u64, mut read: PendingRead) {
-        let Some(&(file, only)) = read.wanted.last() else { return self.finish_record_read(ticket, read) };
-        let unwritten = self.records.unwritten.get(&file).cloned();
-        read.merges = self.records.merges;
-        self.records.reading.insert(ticket, read);
-        self.records.jobs.push(Job::Records { file, job: RecordJob::Read { ticket, only, unwritten } });
+    fn continue_read(&mut self, view: ClusterView<'_>, ticket: u64, mut read: PendingRead, outbox: &mut Outbox) {
+        let Some(&(file, only)) = read.wanted.last() else { return self.finish_read(view, ticket, read, outbox) };
+        let unwritten = self.unwritten.get(&file).cloned();
+        read.merges = self.merges;
+        self.reading.insert(ticket, read);
+        self.jobs.push(Job::Records { file, job: RecordJob::Read { ticket, only, unwritten } });
     }
 
     /// Handles the result of a read job. It is `None` after an IO error, which proves no loss.
-    fn record_read_done(&mut self, ticket: u64, result: Option<Vec<FinishedRecord>>) {
-        let mut read = self.records.reading.remove(&ticket).expect("a read stays until its job is done");
+    fn read_done(
+        &mut self,
+        view: ClusterView<'_>,
+        ticket: u64,
+        result: Option<Vec<FinishedRecord>>,
+        outbox: &mut Outbox,
+    ) {
+        let mut read = self.reading.remove(&ticket).expect("a read stays until its job is done");
         let &(file, only) = read.wanted.last().expect("the job was for it");
         let is_readable = result.is_some();
         read.partial = result.unwrap_or_default();
-        let lacking = self.machine.record_file(file).filter(|it| it.count_missing(&read.partial, only) > 0);
+        let lacking = view.machine().record_file(file).filter(|it| it.count_missing(&read.partial, only) > 0);
         if let Some(index) = lacking {
             // The file may be a copy from another cluster.
             read.partial.retain(|record| index.live_part(record).is_some());
-            self.records.add_repair(file, index);
-            if self.source_of(file).is_some() {
-                self.records.hurry(file);
-                read.deadline.get_or_insert(self.clock.elapsed + REPAIR_WAIT_MS);
-                self.records.blocked.insert(ticket, read);
+            self.add_repair(file, index);
+            if self.source_of(view, file).is_some() {
+                self.hurry(file);
+                read.deadline.get_or_insert(view.now() + REPAIR_WAIT_MS);
+                self.blocked.insert(ticket, read);
                 return;
             }
-            if read.merges != self.records.merges {
+            if read.merges != self.merges {
                 // A repair may have added the record after the job ran.
-                return self.continue_record_read(ticket, read);
+                return self.continue_read(view, ticket, read, outbox);
             }
-            if !self.have_all_voters_responded(file) {
-                return self.finish_record_read(ticket, read);
+            if !self.have_all_voters_responded(view, file) {
+                return self.finish_read(view, ticket, read, outbox);
             }
         }
         if !is_readable {
-            return self.finish_record_read(ticket, read);
+            return self.finish_read(view, ticket, read, outbox);
         }
         read.wanted.pop();
         read.found.append(&mut read.partial);
-        self.continue_record_read(ticket, read);
+        self.continue_read(view, ticket, read, outbox);
     }
 
-    fn finish_record_read(&mut self, number: u64, read: PendingRead) {
-        self.records.read_bytes -= read.bytes;
+    fn finish_read(&mut self, view: ClusterView<'_>, number: u64, read: PendingRead, outbox: &mut Outbox) {
+        self.read_bytes -= read.bytes;
         let is_final = read.wanted.is_empty();
         let completion = match read.reply {
             None => Completion::Records { records: [read.found, read.partial].concat(), is_final },
             Some(mut reply) if is_final => {
-                reply.resolve(&read.found, &self.machine);
+                reply.resolve(&read.found, view.machine());
                 Completion::Done(reply)
             }
             Some(reply) => refusal(Some(&reply), AdmissionError::ResultUnavailable),
         };
-        self.outbox.complete(number, completion);
+        outbox.complete(number, completion);
     }
 
     // Repairs.
 
-    fn may_supply_records(&self, peer: MemberId) -> bool {
-        // A member that joins knows only the leader.
-        self.raft.is_configured(peer) || self.raft.leader() == Some(peer)
-    }
-
     /// The next peer to ask for a file. The leader comes first, because others may be behind.
-    fn source_of(&self, file: u64) -> Option<MemberId> {
-        let repair = self.records.repairs.get(&file)?;
-        let is_useful = |peer: &MemberId| self.may_supply_records(*peer) && !repair.merged.contains(peer);
-        let mut peers: Vec<MemberId> = self.links.connected.keys().copied().filter(is_useful).collect();
-        peers.sort_by_key(|peer| self.raft.leader() != Some(*peer));
+    fn source_of(&self, view: ClusterView<'_>, file: u64) -> Option<MemberId> {
+        let repair = self.repairs.get(&file)?;
+        let is_useful = |peer: &MemberId| may_supply_records(view, *peer) && !repair.merged.contains(peer);
+        let mut peers: Vec<MemberId> = view.links().ids().filter(is_useful).collect();
+        peers.sort_by_key(|peer| view.raft().leader() != Some(*peer));
         peers.get(repair.failures.checked_rem(peers.len())?).copied()
     }
 
-    fn have_all_voters_responded(&self, file: u64) -> bool {
-        let conf = self.raft.conf();
+    fn have_all_voters_responded(&self, view: ClusterView<'_>, file: u64) -> bool {
+        let conf = view.raft().conf();
         let mut voters = conf.voters.iter().chain(&conf.voters_outgoing).copied().map(MemberId);
-        voters.all(|voter| voter == self.config.member || self.records.repairs[&file].merged.contains(&voter))
+        voters.all(|voter| voter == view.own() || self.repairs[&file].merged.contains(&voter))
     }
 
-    fn fetch_record_files(&mut self) {
-        let (now, store) = (self.clock.elapsed, &mut self.records);
+    fn fetch_files(&mut self, view: ClusterView<'_>, is_disk_full: bool, outbox: &mut Outbox) {
+        let now = view.now();
         let is_late = |_: &u64, fetch: &mut Fetch| matches!(fetch, Fetch::Requested { at } if now >= *at + FETCH_MS);
-        for (file, _) in store.fetches.extract_if(.., is_late) {
-            store.repairs.entry(file).and_modify(|repair| repair.failures += 1);
-            store.queue.push_back(file);
+        for (file, _) in self.fetches.extract_if(.., is_late) {
+            self.repairs.entry(file).and_modify(|repair| repair.failures += 1);
+            self.queue.push_back(file);
         }
-        if store.queue.is_empty() && now >= store.retry_at {
-            store.retry_at = now + RETRY_MS;
-            store.queue.extend(store.repairs.keys());
-            store.repairs.values_mut().filter(|it| now >= it.merged_at + ASK_AGAIN_MS).for_each(|it| it.merged.clear());
+        if self.queue.is_empty() && now >= self.retry_at {
+            self.retry_at = now + RETRY_MS;
+            self.queue.extend(self.repairs.keys());
+            self.repairs.values_mut().filter(|it| now >= it.merged_at + ASK_AGAIN_MS).for_each(|it| it.merged.clear());
         }
-        while self.records.fetches.len() < FETCHES_MAX
-            && !self.disk_full()
-            && let Some(file) = self.records.queue.pop_front()
+        while self.fetches.len() < FETCHES_MAX
+            && !is_disk_full
+            && let Some(file) = self.queue.pop_front()
         {
-            if self.records.fetches.contains_key(&file) {
+            if self.fetches.contains_key(&file) {
                 continue;
             }
-            let own = self.config.member;
-            if let Some(peer) = self.source_of(file) {
-                self.records.fetches.insert(file, Fetch::Requested { at: now });
-                self.outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
-            } else if self.records.repairs.get(&file).is_some_and(|repair| !repair.merged.contains(&own)) {
+            let own = view.own();
+            if let Some(peer) = self.source_of(view, file) {
+                self.fetches.insert(file, Fetch::Requested { at: now });
+                outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
+            } else if self.repairs.get(&file).is_some_and(|repair| !repair.merged.contains(&own)) {
                 // A read error may have passed, or an operator may have put a copy back.
-                self.merge_record_file(own, file, &[]);
+                self.merge_file(view, own, file, &[]);
             }
         }
     }
 
     /// Handles a peer's request. A member that is yet to write the file stays silent, because an
     /// empty response means that the records are lost.
-    pub(super) fn send_record_file(&mut self, to: MemberId, file: u64) {
-        let store = &mut self.records;
-        let is_settled = !store.unwritten.contains_key(&file) && file <= self.machine.revision().0;
-        if self.raft.is_configured(to) && is_settled && store.sends < SENDS_MAX {
-            store.sends += 1;
-            store.jobs.push(Job::Records { file, job: RecordJob::Send { to } });
+    pub(super) fn send_file(&mut self, view: ClusterView<'_>, to: MemberId, file: u64) {
+        let is_settled = !self.unwritten.contains_key(&file) && file <= view.machine().revision().0;
+        if view.raft().is_configured(to) && is_settled && self.sends < SENDS_MAX {
+            self.sends += 1;
+            self.jobs.push(Job::Records { file, job: RecordJob::Send { to } });
         }
     }
 
     /// Handles a peer's response, even a late one.
-    pub(super) fn merge_record_file(&mut self, from: MemberId, file: u64, bytes: &[u8]) {
-        let is_valid = self.may_supply_records(from) && bytes.len() <= FILE_BYTES_MAX;
-        let store = &mut self.records;
-        if let Some(repair) = store.repairs.get(&file).filter(|_| is_valid && store.fetches.len() < SENDS_MAX)
-            && store.fetches.insert(file, Fetch::Merging) != Some(Fetch::Merging)
+    pub(super) fn merge_file(&mut self, view: ClusterView<'_>, from: MemberId, file: u64, bytes: &[u8]) {
+        let is_valid = may_supply_records(view, from) && bytes.len() <= FILE_BYTES_MAX;
+        if let Some(repair) = self.repairs.get(&file).filter(|_| is_valid && self.fetches.len() < SENDS_MAX)
+            && self.fetches.insert(file, Fetch::Merging) != Some(Fetch::Merging)
         {
             let job = RecordJob::Merge { from, bytes: bytes.to_vec(), index: repair.index.clone() };
-            store.jobs.push(Job::Records { file, job });
+            self.jobs.push(Job::Records { file, job });
         }
     }
 
-    fn merge_done(&mut self, from: MemberId, file: u64, merged: &RecordJobOutput) {
-        let store = &mut self.records;
-        store.merges += 1;
+    fn merge_done(
+        &mut self,
+        view: ClusterView<'_>,
+        from: MemberId,
+        file: u64,
+        merged: &RecordJobOutput,
+        outbox: &mut Outbox,
+    ) {
+        self.merges += 1;
         if merged.len > 0 {
-            store.set_stored(file, merged.len);
+            self.set_stored(file, merged.len);
         }
-        if let Some(repair) = store.repairs.get_mut(&file) {
+        if let Some(repair) = self.repairs.get_mut(&file) {
             repair.merged.insert(from);
-            repair.merged_at = self.clock.elapsed;
-            if self.machine.record_file(file).unwrap_or(&repair.index).count_missing(&merged.records, None) == 0 {
-                store.repairs.remove(&file);
+            repair.merged_at = view.now();
+            if view.machine().record_file(file).unwrap_or(&repair.index).count_missing(&merged.records, None) == 0 {
+                self.repairs.remove(&file);
                 // Later files are not damaged: they belong to a snapshot that is being fetched.
-                if from != self.config.member && file <= self.machine.revision().0 {
-                    let (file, peer) = (crate::record_file::name(file), self.name_of(from));
-                    self.report_repair(format!("{file} was damaged or missing, and is repaired from member {peer}"));
+                if from != view.own() && file <= view.machine().revision().0 {
+                    let (file, peer) = (crate::record_file::name(file), view.name_of(from));
+                    self.repaired.push(format!("{file} was damaged or missing, and is repaired from member {peer}"));
                 }
             } else {
-                store.hurry(file);
+                self.hurry(file);
             }
         }
         let is_for_file = |_: &u64, read: &mut PendingRead| read.wanted.last().is_some_and(|it| it.0 == file);
-        for (ticket, read) in self.records.blocked.extract_if(.., is_for_file).collect::<Vec<_>>() {
-            self.continue_record_read(ticket, read);
+        for (ticket, read) in self.blocked.extract_if(.., is_for_file).collect::<Vec<_>>() {
+            self.continue_read(view, ticket, read, outbox);
         }
     }
 
     // Jobs.
 
     /// Issues the jobs that are due. `may_write` is false for a while after a job has failed.
-    /// Returns whether more work is due at once.
-    pub(super) fn maintain_record_files(&mut self, may_write: bool, jobs: &mut Vec<Job>) -> bool {
-        let now = self.clock.elapsed;
+    /// `fetched` is the state of a snapshot that is about to be installed. Returns whether more work
+    /// is due at once.
+    pub(super) fn maintain(
+        &mut self,
+        view: ClusterView<'_>,
+        may_write: bool,
+        is_disk_full: bool,
+        fetched: Option<&Machine>,
+        jobs: &mut Vec<Job>,
+        outbox: &mut Outbox,
+    ) -> bool {
+        let now = view.now();
         let is_late = |_: &u64, read: &mut PendingRead| read.deadline <= Some(now);
-        for (ticket, read) in self.records.blocked.extract_if(.., is_late).collect::<Vec<_>>() {
-            self.finish_record_read(ticket, read);
+        for (ticket, read) in self.blocked.extract_if(.., is_late).collect::<Vec<_>>() {
+            self.finish_read(view, ticket, read, outbox);
         }
-        self.fetch_record_files();
-        let store = &mut self.records;
+        self.fetch_files(view, is_disk_full, outbox);
         if may_write {
-            store.write(self.config.sabotage != Some(Sabotage::SkipRecordSync));
+            self.write(view.config().sabotage != Some(Sabotage::SkipRecordSync));
         }
         // A fetched snapshot is committed, and its files may need the space of the dead ones.
-        let newer = self.fetch.loaded_state().filter(|state| state.revision() > self.machine.revision());
-        let has_more = may_write && store.clean_up(newer.unwrap_or(&self.machine), CLEANUPS_MAX);
-        jobs.append(&mut store.jobs);
+        let newer = fetched.filter(|state| state.revision() > view.machine().revision());
+        let has_more = may_write && self.clean_up(newer.unwrap_or(view.machine()), CLEANUPS_MAX);
+        jobs.append(&mut self.jobs);
         has_more
     }
 
-    /// Handles a finished job. `output` is `None` if it has failed. Returns the job's name for an
-    /// alarm, unless a repair reports the failure.
-    pub(super) fn record_file_job_done(
+    /// Handles a finished job. Returns the job's name for an alarm, unless a repair reports the
+    /// failure.
+    pub(super) fn job_done(
         &mut self,
+        view: ClusterView<'_>,
+        file: u64,
+        job: RecordJob,
+        result: Result<RecordJobOutput, String>,
+        outbox: &mut Outbox,
+    ) -> Option<&'static str> {
+        let error = result.as_ref().err().cloned();
+        let name = self.handle_output(view, file, job, result.ok(), outbox);
+        self.repairs.entry(file).and_modify(|repair| repair.error = error);
+        name
+    }
+
+    fn handle_output(
+        &mut self,
+        view: ClusterView<'_>,
         file: u64,
         job: RecordJob,
         output: Option<RecordJobOutput>,
+        outbox: &mut Outbox,
     ) -> Option<&'static str> {
-        let store = &mut self.records;
         match job {
             RecordJob::Read { ticket, .. } => {
-                self.record_read_done(ticket, output.map(|it| it.records));
+                self.read_done(view, ticket, output.map(|it| it.records), outbox);
                 return None;
             }
             RecordJob::Send { to } => {
-                store.sends -= 1;
+                self.sends -= 1;
                 match output {
-                    Some(it) => {
-                        self.outbox.enqueue(to, Lane::Bulk, &PeerMessage::RecordFile { file, bytes: &it.bytes })
-                    }
+                    Some(it) => outbox.enqueue(to, Lane::Bulk, &PeerMessage::RecordFile { file, bytes: &it.bytes }),
                     None => {
-                        self.outbox.enqueue(to, Lane::Messages, &PeerMessage::RecordFileUnreadable { file });
-                        store.add_repair(file, self.machine.record_file(file)?);
+                        outbox.enqueue(to, Lane::Messages, &PeerMessage::RecordFileUnreadable { file });
+                        self.add_repair(file, view.machine().record_file(file)?);
                     }
                 }
                 return None;
             }
             RecordJob::Merge { from, .. } => {
-                store.fetches.remove(&file);
+                self.fetches.remove(&file);
                 match output {
-                    Some(merged) => self.merge_done(from, file, &merged),
+                    Some(merged) => self.merge_done(view, from, file, &merged, outbox),
                     None => {
-                        store.repairs.get_mut(&file)?.failures += 1;
+                        self.repairs.get_mut(&file)?.failures += 1;
                         // A failed job delays all others, which one unreadable file must not do.
-                        if file <= self.machine.revision().0 {
+                        if file <= view.machine().revision().0 {
                             return None;
                         }
                     }
                 }
             }
-            RecordJob::Write { .. } => store.write_done(file, output.map(|it| it.len)),
-            RecordJob::Compact { index } => store.compaction_done(file, &index, output),
-            RecordJob::Remove => store.removal_done(file, output.is_some()),
+            RecordJob::Write { .. } => self.write_done(file, output.map(|it| it.len)),
+            RecordJob::Compact { index } => self.compaction_done(file, &index, output),
+            RecordJob::Remove => self.removal_done(file, output.is_some()),
         }
         Some("writing a record file")
     }
 
     // Space.
 
-    /// With less free space than this, new records are refused. The rest is for other data, for the
-    /// next snapshot, and for the log until then.
-    pub(super) fn record_reserve(&self) -> u64 {
-        if self.machine.archived_records() == 0 {
-            return 0;
-        }
-        self.config.disk_reserve_bytes.saturating_add(self.machine.memory().used).saturating_mul(2)
-    }
-
-    /// Refuses a new record if its result might not reach the disk.
-    pub(super) fn admit_records(&self, txn: &Txn) -> Result<(), AdmissionError> {
-        let refusal = if self.space.free() < self.record_reserve() {
+    /// Refuses a new record if its result might not reach the disk, which has `free` bytes.
+    pub(super) fn admit(&self, view: ClusterView<'_>, txn: &Txn, free: u64) -> Result<(), AdmissionError> {
+        let refusal = if free < reserve(view) {
             AdmissionError::DiskFullForRecords
-        } else if self.records.has_backlog() {
+        } else if self.has_backlog() {
             AdmissionError::Overloaded
         } else {
             return Ok(());
         };
-        if self.machine.adds_record(txn) { Err(refusal) } else { Ok(()) }
+        if view.machine().adds_record(txn) { Err(refusal) } else { Ok(()) }
     }
 
-    pub(super) fn record_alarm(&self) -> Option<Alarm> {
+    pub(super) fn alarm(&self, machine: &Machine) -> Option<Alarm> {
         // Later files belong to a snapshot that is being fetched.
-        let mut files = self.records.repairs.range(..=self.machine.revision().0);
+        let mut files = self.repairs.range(..=machine.revision().0);
         let (first, repair) = files.next()?;
         Some(Alarm::ResultsMissing {
             file: crate::record_file::name(*first),
@@ -344,6 +618,20 @@ impl<D: Disk> Member<D> {
             error: repair.error.clone(),
         })
     }
+}
+
+/// With less free space than this, new records are refused. The rest is for other data, for the
+/// next snapshot, and for the log until then.
+pub(super) fn reserve(view: ClusterView<'_>) -> u64 {
+    if view.machine().archived_records() == 0 {
+        return 0;
+    }
+    view.config().disk_reserve_bytes.saturating_add(view.machine().memory().used).saturating_mul(2)
+}
+
+fn may_supply_records(view: ClusterView<'_>, peer: MemberId) -> bool {
+    // A member that joins knows only the leader.
+    view.raft().is_configured(peer) || view.raft().leader() == Some(peer)
 }
 
 /// Ends a read without its records. A transaction with several operations may have made changes.

@@ -16,8 +16,11 @@
 //! At startup one refusal is enough, and the operator sees its reason. Later, a majority of the
 //! other members must refuse it.
 
+use super::cluster_view::ClusterView;
 use crate::disk::Disk;
+use crate::fault::Fault;
 use crate::identity;
+use crate::store::all_members;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{MemberId, Rejection, TxnReply};
 
@@ -36,18 +39,18 @@ pub(super) fn is_conflicting_start(boots: u64, other: u64) -> bool {
 
 pub(super) struct Registration {
     /// The start number of this process, which increases with each start of the data directory.
-    pub(super) boots: u64,
+    boots: u64,
     /// Whether the cluster refused this data directory at an earlier start, whose start number is
     /// therefore reused.
     was_refused: bool,
     /// Why this directory can no longer be a member.
-    pub(super) expelled: Option<String>,
+    expelled: Option<String>,
     /// Set if this directory is a copy, and a peer has a newer one. Describes both.
-    pub(super) superseded: Option<String>,
+    superseded: Option<String>,
     /// The peers that recently refused this directory, with the time and reason.
-    pub(super) refusals: BTreeMap<MemberId, (u64, String)>,
+    refusals: BTreeMap<MemberId, (u64, String)>,
     /// The ticket number of the pending request that registers this process start with the cluster.
-    pub(super) registering: Option<u64>,
+    registering: Option<u64>,
     /// This member's address in the membership table, and when it first appeared there.
     listed: (Box<str>, u64),
 }
@@ -67,24 +70,54 @@ impl Registration {
         }
     }
 
+    pub(super) fn boots(&self) -> u64 {
+        self.boots
+    }
+
     // Stopping a refused or removed member.
 
-    /// Returns the reason if this member must stop, after recording the refused start on disk.
-    pub(super) fn must_stop(&mut self, disk: &mut dyn Disk) -> Option<String> {
-        let reason = self.expelled.clone()?;
+    pub(super) fn expel(&mut self, reason: String) {
+        self.expelled = Some(reason);
+    }
+
+    pub(super) fn supersede(&mut self, reason: String) {
+        self.superseded = Some(reason);
+    }
+
+    pub(super) fn record_refusal(&mut self, by: MemberId, reason: &str, now: u64) {
+        self.refusals.insert(by, (now, reason.to_owned()));
+    }
+
+    /// Expels this member if enough peers refuse its directory. Call this only while it has no
+    /// contact with the cluster. `had_contact` is false if it has had none since its start.
+    pub(super) fn count_refusals(&mut self, view: ClusterView<'_>, had_contact: bool) {
+        self.refusals.retain(|_, (at, _)| view.now() < *at + REFUSED_MS);
+        let Some((_, reason)) = self.refusals.values().next() else { return };
+        let others: BTreeSet<u64> = all_members(view.raft().conf()).filter(|id| *id != view.own().0).collect();
+        let is_other = |id: &&MemberId| others.is_empty() || others.contains(&id.0);
+        if !had_contact || 2 * self.refusals.keys().filter(is_other).count() > others.len() {
+            self.expelled = Some(reason.clone());
+        }
+    }
+
+    /// Fails if this member must stop, after recording a refused start on disk.
+    pub(super) fn check(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
+        if let Some(reason) = self.superseded.take() {
+            return Err(Fault::Superseded { reason });
+        }
+        let Some(reason) = self.expelled.clone() else { return Ok(()) };
         if !self.was_refused {
             self.was_refused = identity::record_refused_start(disk, self.boots).is_ok();
         }
-        Some(reason)
-    }
-
-    /// The reason for a recent refusal of this data directory by a peer, if any.
-    pub(super) fn refusal(&mut self, now: u64) -> Option<String> {
-        self.refusals.retain(|_, (at, _)| now < *at + REFUSED_MS);
-        self.refusals.values().next().map(|(_, reason)| reason.clone())
+        Err(Fault::Expelled { reason })
     }
 
     // This member's row in the membership table.
+
+    /// Records the ticket number of the request that registers this start.
+    pub(super) fn await_reply(&mut self, number: u64) {
+        self.registering = Some(number);
+    }
 
     /// Handles the result of an applied request, if it is this member's own registration.
     pub(super) fn applied(&mut self, number: u64, result: &Result<TxnReply, Rejection>, disk: &mut dyn Disk) {

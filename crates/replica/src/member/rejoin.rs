@@ -8,7 +8,6 @@
 //!
 //! The caller must have checked that the process knows the cluster secret.
 
-use super::votes::is_voter;
 use super::{Member, READ_NUMBERS, removed};
 use crate::config::{Join, Sabotage};
 use crate::disk::Disk;
@@ -43,7 +42,7 @@ impl<D: Disk> Member<D> {
         if let Err(fault) = self.propose_member_changes(changes) {
             return RejoinResponse::Wait(fault.to_string());
         }
-        self.lead.iter_mut().for_each(|lead| lead.rejoined_at = self.clock.elapsed);
+        self.lead.iter_mut().for_each(|lead| lead.record_rejoin(self.clock.elapsed));
         self.notices.push(format!("member `{}` has lost its data, and rejoins under a new id", request.name));
         RejoinResponse::Wait("the leader has proposed it".to_owned())
     }
@@ -60,13 +59,13 @@ impl<D: Disk> Member<D> {
         }
         let old = self.find_rejoining(request)?.clone();
         // If an earlier replacement has not become a voter yet, this one takes over its task.
-        let predecessor = old.replaces.filter(|id| !self.is_removed(*id));
+        let predecessor = old.replaces.filter(|id| !view!(self).is_removed(*id));
         let is_connected = [old.id].into_iter().chain(predecessor).any(|id| self.is_connected_to_any(id));
         if is_connected && self.config.sabotage != Some(Sabotage::ReplaceConnected) {
             return Err(RejoinResponse::Connected);
         }
         if let Some(reason) = self.obstacle(request, &old) {
-            self.links.refused_rejoins.insert(old.id, reason.clone());
+            self.links.record_refused_rejoin(old.id, reason.clone());
             // A follower may be behind. But one of two voters never has a leader.
             let decides = self.is_leader() || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
             return if decides { Err(RejoinResponse::Refused(reason)) } else { wait(&reason) };
@@ -74,7 +73,7 @@ impl<D: Disk> Member<D> {
         self.check_ready_for_rejoin()?;
         let (id, name, peer) = (request.id, old.name.clone(), request.peer.as_str().into());
         let add = |role, replaces| Op::MemberAdd { id, name, peer, role, replaces, join: [0; 32] };
-        match is_voter(self.raft.conf(), old.id) {
+        match view!(self).is_voter(old.id) {
             true if predecessor.is_some() => wait("its last replacement is not complete"),
             true => Ok(vec![add(MemberRole::Voter, Some(old.id))]),
             false if predecessor != old.replaces => Err(RejoinResponse::Refused(removed(&old.name))),
@@ -98,7 +97,7 @@ impl<D: Disk> Member<D> {
             };
         };
         let has_token = record.join != [0; 32];
-        let is_founder = request.loss == DataLoss::Empty && is_voter(self.raft.conf(), record.id);
+        let is_founder = request.loss == DataLoss::Empty && view!(self).is_voter(record.id);
         if !record.has_registered() && (has_token || is_founder) {
             return never_started();
         }
@@ -120,10 +119,11 @@ impl<D: Disk> Member<D> {
 
     /// Whether a member is connected to this one, or is a voter from which a peer gets messages.
     fn is_connected_to_any(&self, id: MemberId) -> bool {
-        let peers = self.links.connected.iter().filter(|(peer, _)| self.is_synced(**peer) && self.is_connected(**peer));
-        let mut stats = peers.filter_map(|(_, link)| link.stats.as_ref());
+        let peers =
+            self.links.iter().filter(|(peer, _)| view!(self).is_synced(*peer) && view!(self).is_connected(*peer));
+        let mut stats = peers.filter_map(|(_, link)| link.stats());
         id == self.config.member
-            || self.links.connected.contains_key(&id)
+            || self.links.contains(id)
             || (self.raft.conf().voters.contains(&id.0) && stats.any(|it| !it.unheard.contains(&id.0)))
     }
 
@@ -153,17 +153,17 @@ impl<D: Disk> Member<D> {
         let now = self.clock.elapsed;
         let lead = match &self.lead {
             _ if !self.raft.is_alone() && !self.has_quorum_contact() => return wait("it has no majority"),
-            _ if self.is_in_stalemate() => return wait("the members have different states"),
-            Some(lead) if lead.serving && !self.stopping => lead,
+            _ if self.comparison.is_in_stalemate(view!(self)) => return wait("the members have different states"),
+            Some(lead) if lead.is_serving() && !self.stopping => lead,
             _ => return wait("it does not lead"),
         };
         if self.is_changing_members() || !self.raft.conf().voters_outgoing.is_empty() {
             return wait("a change of the members is under way");
         }
         let is_joining = |it: &&MemberRecord| {
-            let is_replacing = it.replaces.is_some_and(|old| !self.is_removed(old));
-            let is_expected = now < lead.rejoined_at + CONNECT_MS;
-            it.is_live() && (is_replacing || !it.has_registered()) && (is_expected || self.is_connected(it.id))
+            let is_replacing = it.replaces.is_some_and(|old| !view!(self).is_removed(old));
+            let is_expected = now < lead.rejoined_at() + CONNECT_MS;
+            it.is_live() && (is_replacing || !it.has_registered()) && (is_expected || view!(self).is_connected(it.id))
         };
         match self.machine.members().find(is_joining) {
             Some(other) => wait(&format!("member `{}` joins first", other.name)),
@@ -191,16 +191,17 @@ impl<D: Disk> Member<D> {
         let is_obsolete = |new: &&MemberRecord| {
             let Some(old) = new.replaces.and_then(|id| self.machine.member(id)) else { return false };
             let is_rejoining = new.is_live() && new.name == old.name && new.join == [0; 32];
-            let is_back = old.id == self.config.member || self.is_synced(old.id) && self.is_connected(old.id);
-            is_rejoining && !is_voter(self.raft.conf(), new.id) && (is_back || !old.is_live())
+            let is_back =
+                old.id == self.config.member || view!(self).is_synced(old.id) && view!(self).is_connected(old.id);
+            is_rejoining && !view!(self).is_voter(new.id) && (is_back || !old.is_live())
         };
         let Some(id) = self.machine.members().find(is_obsolete).map(|new| new.id) else { return Ok(false) };
         self.propose_member_changes(vec![Op::MemberRemove { id }]).map(|()| true)
     }
 
     pub(super) fn rejoin_alarms(&self) -> impl Iterator<Item = Alarm> {
-        let refused = self.links.refused_rejoins.iter();
-        let open = refused.filter(|(id, _)| !self.is_removed(**id) && self.successor_of(**id).is_none());
-        open.map(|(id, reason)| Alarm::RejoinRefused { member: self.name_of(*id), reason: reason.clone() })
+        let refused = self.links.refused_rejoins();
+        let open = refused.filter(|(id, _)| !view!(self).is_removed(*id) && self.successor_of(*id).is_none());
+        open.map(|(id, reason)| Alarm::RejoinRefused { member: view!(self).name_of(id), reason: reason.to_owned() })
     }
 }

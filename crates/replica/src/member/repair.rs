@@ -18,7 +18,6 @@
 //! why any read error counts as damage. Record files are repaired from peers (`records.rs`).
 
 use super::Member;
-use super::scrubber::{Scrubber, snapshot_job};
 use super::timers::Timer;
 use crate::disk::Disk;
 use crate::effects::{Alarm, Effects};
@@ -26,6 +25,7 @@ use crate::job::Job;
 use crate::scrub::{Contents, ScrubJob, ScrubOutput};
 use crate::snapshot::{self, LoadError};
 use crate::{identity, record_file, skipped_entries};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The rate of a pass: 8 MB a second. A small read counts as `READ_BYTES_MIN`.
 const BYTES_PER_MS: u64 = 8_000;
@@ -33,87 +33,207 @@ const READ_BYTES_MIN: u64 = 64_000;
 /// The pause after a pass is at least this many times as long as the pass takes at that rate.
 const PAUSE_FACTOR: u64 = 9;
 
-impl<D: Disk> Member<D> {
+#[derive(Default)]
+pub(super) struct Scrubber {
+    /// The rest of this pass. A job stays here while it runs.
+    queue: VecDeque<ScrubJob>,
+    is_reading: bool,
+    /// When the rate allows the next job.
+    next_at: u64,
+    /// How long the jobs of this pass take at the capped rate.
+    pass_ms: u64,
+    /// The snapshot that was last verified ahead of its time, which happens once for each pass.
+    suspect: Option<u64>,
+    /// The alarm about each damaged file, other than record files.
+    damaged: BTreeMap<String, Alarm>,
+    /// The damaged files for which a job is queued.
+    removing: BTreeSet<String>,
+    /// The index of the newest snapshot, if it was written after the latest damage was found.
+    replacement: Option<u64>,
+    scrubbed_bytes: u64,
+    repaired_files: u64,
+    notices: Vec<String>,
+}
+
+impl Scrubber {
+    pub(super) fn new(damaged: BTreeMap<String, Alarm>) -> Self {
+        Self { damaged, ..Self::default() }
+    }
+
     // Scrubbing.
 
+    pub(super) fn wake_at(&self) -> Option<u64> {
+        (!self.is_reading && !self.queue.is_empty()).then_some(self.next_at)
+    }
+
+    pub(super) fn scrubbed_bytes(&self) -> u64 {
+        self.scrubbed_bytes
+    }
+
+    /// Verifies a snapshot first, because a peer could not use it.
+    pub(super) fn suspect_snapshot(&mut self, index: u64) {
+        if self.suspect.replace(index) != Some(index) {
+            self.queue.push_front(snapshot_job(index));
+        }
+    }
+
+    fn is_pass_due(&self, now: u64, pause_ms: u64) -> bool {
+        !self.is_reading && self.queue.is_empty() && now >= self.next_at + pause_ms.max(PAUSE_FACTOR * self.pass_ms)
+    }
+
+    fn begin_pass(&mut self, jobs: VecDeque<ScrubJob>) {
+        (self.queue, self.pass_ms, self.suspect) = (jobs, 0, None);
+    }
+
+    /// The next job, if the rate allows it. Follow it with `start` or `skip`.
+    fn due_job(&self, now: u64) -> Option<ScrubJob> {
+        self.queue.front().filter(|_| !self.is_reading && now >= self.next_at).cloned()
+    }
+
+    fn start(&mut self) {
+        self.is_reading = true;
+    }
+
+    fn skip(&mut self) {
+        self.queue.pop_front();
+    }
+
+    /// Returns the offset and the reason if the job has found damage.
+    fn job_done(&mut self, job: &ScrubJob, result: Result<ScrubOutput, LoadError>, now: u64) -> Option<(u64, String)> {
+        let bytes = result.as_ref().map_or(0, |it| it.bytes);
+        let ms = bytes.max(READ_BYTES_MIN).div_ceil(BYTES_PER_MS);
+        (self.is_reading, self.next_at) = (false, now + ms);
+        self.pass_ms += ms;
+        self.scrubbed_bytes += bytes;
+        // The job is gone if its file was replaced meanwhile.
+        let at = self.queue.iter().position(|it| it.file == job.file && it.offset == job.offset)?;
+        self.queue.remove(at);
+        match result {
+            Ok(output) => {
+                self.queue.insert(at, output.next?);
+                None
+            }
+            Err(LoadError::Damaged { offset, reason }) => Some((offset, reason)),
+            Err(error) => Some((job.offset, error.to_string())),
+        }
+    }
+
+    // Repair.
+
+    pub(super) fn is_damaged(&self, file: &str) -> bool {
+        self.damaged.contains_key(file)
+    }
+
+    pub(super) fn alarms(&self) -> impl Iterator<Item = Alarm> {
+        self.damaged.values().cloned()
+    }
+
+    fn add_damage(&mut self, file: String, offset: u64, reason: String) {
+        self.replacement = None;
+        self.damaged.insert(file.clone(), Alarm::FileDamaged { file, offset, reason });
+    }
+
+    /// Whether a snapshot that reaches `index` was written after the latest damage was found.
+    fn has_replacement(&self, index: u64) -> bool {
+        self.replacement >= Some(index)
+    }
+
+    /// The damaged files for which no removal is queued yet.
+    fn begin_removals(&mut self) -> Vec<String> {
+        self.damaged.keys().filter(|file| self.removing.insert((*file).clone())).cloned().collect()
+    }
+
+    /// Records that a snapshot is on disk. It may have overwritten one with the same index.
+    pub(super) fn snapshot_stored(&mut self, index: u64) {
+        let file = snapshot::file(index);
+        self.replacement = Some(index);
+        self.queue.retain(|job| job.file != file);
+        self.file_replaced(&file, true);
+    }
+
+    /// Handles an attempt to remove or overwrite a file, which ends its repair if it was damaged.
+    pub(super) fn file_replaced(&mut self, file: &str, is_done: bool) {
+        self.removing.remove(file);
+        if is_done && let Some(Alarm::FileDamaged { offset, reason, .. }) = self.damaged.remove(file) {
+            self.report_repair(&format!("{file} was damaged at byte {offset} ({reason}), and is repaired from memory"));
+        }
+    }
+
+    pub(super) fn report_repair(&mut self, text: &str) {
+        self.repaired_files += 1;
+        let advice = "Nothing was lost; unless another program has changed the file, check the disk";
+        self.notices.push(format!("{text}. {advice}"));
+    }
+
+    pub(super) fn repaired_files(&self) -> u64 {
+        self.repaired_files
+    }
+
+    pub(super) fn take_notices(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.notices)
+    }
+}
+
+fn snapshot_job(index: u64) -> ScrubJob {
+    ScrubJob::new(snapshot::file(index), Contents::Snapshot(snapshot::Totals::default()))
+}
+
+/// Connects the scrubber with the parts that own the files.
+impl<D: Disk> Member<D> {
     /// Issues the next job, if the rate allows it.
     pub(super) fn scrub(&mut self, jobs: &mut Vec<Job>) {
-        if self.timers.fire_if_due(Timer::CheckOpenFiles, self.clock.elapsed)
+        let now = self.clock.elapsed;
+        if self.timers.fire_if_due(Timer::CheckOpenFiles, now)
             && let Err((file, error)) = self.log.check_open_files(&mut self.disk)
-            && !self.scrubber.damaged.contains_key(&file)
+            && !self.scrubber.is_damaged(&file)
         {
             self.report_damage(file, 0, error.to_string());
         }
-        let (now, scrubber) = (self.clock.elapsed, &self.scrubber);
-        if scrubber.is_reading || now < scrubber.next_at {
-            return;
+        if self.scrubber.is_pass_due(now, self.config.scrub_pause_ms) {
+            let texts = [Some(identity::FILE), (!self.skipped_entries.0.is_empty()).then_some(skipped_entries::FILE)];
+            let texts = texts.into_iter().flatten().map(|file| ScrubJob::new(file.to_owned(), Contents::Text));
+            let snapshots = self.snapshots.indexes().rev().map(snapshot_job);
+            let records = self.records.stored_files().map(record_file::name);
+            let records = records.map(|file| ScrubJob::new(file, Contents::Records(None)));
+            self.scrubber.begin_pass(texts.chain(snapshots).chain(self.log.scrub_jobs()).chain(records).collect());
         }
-        let pause = self.config.scrub_pause_ms.max(PAUSE_FACTOR * scrubber.pass_ms);
-        if scrubber.queue.is_empty() && now >= scrubber.next_at + pause {
-            self.begin_pass();
-        }
-        while let Some(mut job) = self.scrubber.queue.front().cloned() {
+        while let Some(mut job) = self.scrubber.due_job(now) {
             if self.should_be_intact(&job) {
                 if let Some(file) = record_file::id_of(&job.file) {
                     job.contents = Contents::Records(self.machine.record_file(file).cloned());
                 }
-                self.scrubber.is_reading = true;
+                self.scrubber.start();
                 return jobs.push(Job::Scrub(job));
             }
-            self.scrubber.queue.pop_front();
+            self.scrubber.skip();
         }
-    }
-
-    fn begin_pass(&mut self) {
-        let Scrubber { queue, pass_ms, suspect, .. } = &mut self.scrubber;
-        (*pass_ms, *suspect) = (0, None);
-        let texts = [Some(identity::FILE), (!self.skipped_entries.0.is_empty()).then_some(skipped_entries::FILE)];
-        queue.extend(texts.into_iter().flatten().map(|file| ScrubJob::new(file.to_owned(), Contents::Text)));
-        queue.extend(self.snapshots.files.iter().rev().map(|(index, _)| snapshot_job(*index)));
-        queue.extend(self.log.scrub_jobs());
-        let records = self.records.stored.keys();
-        queue.extend(records.map(|file| ScrubJob::new(record_file::name(*file), Contents::Records(None))));
     }
 
     /// Whether the member still needs a file, and knows of no damage to it.
     fn should_be_intact(&self, job: &ScrubJob) -> bool {
         let is_needed = match job.contents {
             Contents::Segment { id, .. } => self.log.has_segment(id),
-            Contents::Snapshot(_) => self.snapshots.files.iter().any(|(index, _)| snapshot::file(*index) == job.file),
+            Contents::Snapshot(_) => self.snapshots.indexes().any(|index| snapshot::file(index) == job.file),
             // While a snapshot is being installed, the files follow its state.
             Contents::Records(_) if self.fetch.loaded_state().is_some() => false,
-            Contents::Records(_) => record_file::id_of(&job.file).is_some_and(|file| {
-                self.machine.record_file(file).is_some() && !self.records.repairs.contains_key(&file)
-            }),
+            Contents::Records(_) => record_file::id_of(&job.file)
+                .is_some_and(|file| self.machine.record_file(file).is_some() && !self.records.is_repairing(file)),
             Contents::Text => true,
         };
-        is_needed && !self.scrubber.damaged.contains_key(&job.file)
+        is_needed && !self.scrubber.is_damaged(&job.file)
     }
 
-    pub(super) fn scrub_done(&mut self, job: &ScrubJob, result: Result<ScrubOutput, LoadError>) {
-        let (scrubber, bytes) = (&mut self.scrubber, result.as_ref().map_or(0, |it| it.bytes));
-        let ms = bytes.max(READ_BYTES_MIN).div_ceil(BYTES_PER_MS);
-        (scrubber.is_reading, scrubber.next_at) = (false, self.clock.elapsed + ms);
-        scrubber.pass_ms += ms;
-        scrubber.scrubbed_bytes += bytes;
-        // The job is gone if its file was replaced meanwhile.
-        let Some(at) = scrubber.queue.iter().position(|it| it.file == job.file && it.offset == job.offset) else {
-            return;
-        };
-        scrubber.queue.remove(at);
-        match result {
-            Ok(output) => output.next.into_iter().for_each(|next| scrubber.queue.insert(at, next)),
-            Err(_) if !self.should_be_intact(job) => {}
-            Err(LoadError::Damaged { offset, reason }) => self.report_damage(job.file.clone(), offset, reason),
-            Err(error) => self.report_damage(job.file.clone(), job.offset, error.to_string()),
+    pub(super) fn scrub_done(&mut self, job: ScrubJob, result: Result<ScrubOutput, LoadError>) {
+        if let Some((offset, reason)) = self.scrubber.job_done(&job, result, self.clock.elapsed)
+            && self.should_be_intact(&job)
+        {
+            self.report_damage(job.file, offset, reason);
         }
     }
 
-    // Repair.
-
     /// Whether a file is known to be damaged, so that the member might not start again.
     pub fn is_repairing(&self) -> bool {
-        !self.scrubber.damaged.is_empty()
+        self.scrubber.alarms().next().is_some()
     }
 
     /// Begins the repair of a file.
@@ -123,60 +243,32 @@ impl<D: Disk> Member<D> {
         }
         self.log.set_damaged(&file);
         self.raft.mut_store().newest.take_if(|offer| snapshot::file(offer.meta.index) == file);
-        self.scrubber.replacement = None;
-        self.scrubber.damaged.insert(file.clone(), Alarm::FileDamaged { file, offset, reason });
+        self.scrubber.add_damage(file, offset, reason);
     }
 
     /// Takes the next step of the repairs.
     pub(super) fn repair(&mut self, out: &mut Effects) {
-        self.snapshots.is_repair_due = false;
-        if self.scrubber.damaged.is_empty() || self.snapshots.writing.is_some() {
+        self.snapshots.set_repair_due(false);
+        if !self.is_repairing() || self.snapshots.is_writing() {
             return;
         }
-        let text =
-            [identity::FILE, skipped_entries::FILE].into_iter().find(|it| self.scrubber.damaged.contains_key(*it));
+        let text = [identity::FILE, skipped_entries::FILE].into_iter().find(|it| self.scrubber.is_damaged(it));
         if let Some(file) = text {
             let bytes = if file == identity::FILE { self.identity.encode() } else { self.skipped_entries.encode() };
             let written = identity::write_atomically(&mut self.disk, file, &bytes).map_err(crate::Fault::from);
-            self.file_replaced(file, written.is_ok());
+            self.scrubber.file_replaced(file, written.is_ok());
             return self.record_job_result("rewriting a damaged file", written.err().map(|it| it.to_string()));
         }
         let Some(end) = self.log.end_of_damage().filter(|end| *end <= self.machine.position().index.0) else {
             // Those entries may be committed only after a follower has received a snapshot.
-            self.snapshots.is_repair_due = self.raft.store().newest.is_none() && self.snapshots.wanted;
-            return;
+            return self.snapshots.set_repair_due(self.raft.store().newest.is_none() && self.snapshots.is_requested());
         };
-        if self.scrubber.replacement.is_none_or(|index| index < end) {
-            self.snapshots.is_repair_due = true;
-            return;
+        if !self.scrubber.has_replacement(end) {
+            return self.snapshots.set_repair_due(true);
         }
-        let Scrubber { damaged, removing, .. } = &mut self.scrubber;
-        let mut files: Vec<_> = damaged.keys().filter(|file| removing.insert((*file).clone())).cloned().collect();
-        self.snapshots.files.retain(|(index, _)| !damaged.contains_key(&snapshot::file(*index)));
-        files.extend(self.snapshots.files.extract_if(.., |it| it.0 < end).map(|(index, _)| snapshot::file(index)));
+        let mut files = self.scrubber.begin_removals();
+        files.extend(self.snapshots.discard(|file| self.scrubber.is_damaged(file), end));
         self.compact_log(end, out);
         out.jobs.extend(files.into_iter().map(|name| Job::Remove { name }));
-    }
-
-    /// Records that a snapshot is on disk. It may have overwritten one with the same index.
-    pub(super) fn snapshot_stored(&mut self, index: u64) {
-        let file = snapshot::file(index);
-        self.scrubber.replacement = Some(index);
-        self.scrubber.queue.retain(|job| job.file != file);
-        self.file_replaced(&file, true);
-    }
-
-    /// Handles an attempt to remove or overwrite a file, which ends its repair if it was damaged.
-    pub(super) fn file_replaced(&mut self, file: &str, is_done: bool) {
-        self.scrubber.removing.remove(file);
-        if is_done && let Some(Alarm::FileDamaged { offset, reason, .. }) = self.scrubber.damaged.remove(file) {
-            self.report_repair(format!("{file} was damaged at byte {offset} ({reason}), and is repaired from memory"));
-        }
-    }
-
-    pub(super) fn report_repair(&mut self, mut text: String) {
-        self.scrubber.repaired_files += 1;
-        text.push_str(". Nothing was lost; unless another program has changed the file, check the disk");
-        self.notices.push(text);
     }
 }

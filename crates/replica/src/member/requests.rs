@@ -90,18 +90,18 @@ pub(super) struct Requests {
     /// This member's id and boot id.
     own: (MemberId, u64),
     next_number: u64,
-    pub(super) queue: VecDeque<QueuedTxn>,
-    pub(super) queue_bytes: usize,
+    queue: VecDeque<QueuedTxn>,
+    queue_bytes: usize,
     /// Since when the queue has been delayed for batching, because it contains only acquires of
     /// locks that are already held.
     held_back_since: Option<u64>,
-    pub(super) sent: BTreeMap<u64, ForwardedTxn>,
-    pub(super) sent_bytes: usize,
+    sent: BTreeMap<u64, ForwardedTxn>,
+    sent_bytes: usize,
     /// Entries that this member proposed and has not applied yet, in log order.
-    pub(super) proposed: VecDeque<ProposedEntry>,
+    proposed: VecDeque<ProposedEntry>,
     /// Callers that have no reply yet, each with the data needed to recover its reply if a snapshot
     /// skips the entry.
-    pub(super) waiting: BTreeMap<u64, Option<Box<ReplyLookup>>>,
+    waiting: BTreeMap<u64, Option<Box<ReplyLookup>>>,
     /// For each peer: its boot id, and the highest ticket number accepted from that incarnation.
     accepted_numbers: BTreeMap<MemberId, (u64, u64)>,
 }
@@ -126,6 +126,35 @@ impl Requests {
     /// request arrives.
     pub(super) fn held_back_until(&self) -> Option<u64> {
         self.held_back_since.map(|since| since + HOLD_BACK_MS)
+    }
+
+    /// The number of transactions that wait for the next entry or for a leader.
+    pub(super) fn queued(&self) -> usize {
+        self.queue.len()
+    }
+
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queue_bytes
+    }
+
+    pub(super) fn has_forwarded(&self) -> bool {
+        !self.sent.is_empty()
+    }
+
+    /// The number and the size of the transactions that count against the limits of the queue.
+    /// Forwarded ones do until they are applied.
+    pub(super) fn load(&self) -> (usize, usize) {
+        (self.queue.len() + self.sent.len(), self.queue_bytes + self.sent_bytes)
+    }
+
+    /// The number of entries that are proposed and not applied yet.
+    pub(super) fn proposed(&self) -> usize {
+        self.proposed.len()
+    }
+
+    /// The number of callers without a reply.
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting.len()
     }
 
     // Queueing requests.
@@ -563,9 +592,11 @@ mod tests {
         requests.forward((MemberId(2), 1), 1, (1, 1 << 20), &mut outbox);
         requests.push_caller(txn(), 64, 0, false);
         requests.handle_forward_refused(MemberId(2), refused, |_| None, &mut outbox);
-        outbox.messages.clear();
+        outbox.send(&mut |_, _, _| {});
         requests.forward((MemberId(3), 1), 2, (1, 1 << 20), &mut outbox);
-        let [(_, _, message)] = &outbox.messages[..] else { panic!("their numbers have no gap: one batch") };
+        let mut messages = Vec::new();
+        outbox.send(&mut |_, _, message| messages.push(message));
+        let [message] = &messages[..] else { panic!("their numbers have no gap: one batch") };
         let Some(PeerMessage::Forward { batch, .. }) = PeerMessage::decode(message) else { panic!() };
         assert_eq!(Batch::decode(batch).unwrap().origin.first, refused);
     }

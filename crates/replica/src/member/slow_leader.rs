@@ -5,7 +5,6 @@
 //! voters', so nothing moves if all disks are slow.
 
 use super::Member;
-use super::following::SlowLeader;
 use crate::disk::Disk;
 use crate::health::ProblemKind;
 use tenure_machine::MemberId;
@@ -17,6 +16,13 @@ const SLOWER_FOR_MS: u64 = 10_000;
 const STEP_MAX_MS: u64 = 3_000;
 /// How often a member may hand over. Each new leader gives sessions more time to expire.
 const INTERVAL_MS: u64 = 60_000;
+
+#[derive(Default)]
+pub(super) struct SlowLeader {
+    checked_at: u64,
+    slower_for_ms: u64,
+    attempt: Option<(u64, u64)>,
+}
 
 impl<D: Disk> Member<D> {
     pub(super) fn transfer_leadership_if_disk_slow(&mut self) {
@@ -39,7 +45,7 @@ impl<D: Disk> Member<D> {
         }
         (*slower_for_ms, *attempt) = (SLOWER_FOR_MS / 2, Some((term, now)));
         if self.transfer_leadership(Some(to)).is_ok() {
-            let name = self.name_of(to);
+            let name = view!(self).name_of(to);
             self.notices.push(format!(
                 "the disk of this member is slow, so it hands the leadership to member {name}: a sync takes {own_ms} ms \
                  here, and {ms} ms there"
@@ -50,9 +56,9 @@ impl<D: Disk> Member<D> {
     /// The duration of a sync at the fastest other voter that could lead, and that voter.
     fn fastest_voter(&self) -> Option<(u64, MemberId)> {
         let voters = self.raft.conf().voters.iter().copied().map(MemberId);
-        let candidates = voters.filter(|id| self.synced.contains(*id) && !self.is_removed(*id));
+        let candidates = voters.filter(|id| self.synced.contains(*id) && !view!(self).is_removed(*id));
         let sync_ms = |id| {
-            let stats = self.links.connected.get(&id)?.stats.as_ref()?;
+            let stats = self.links.stats(id)?;
             let refuses_writes = stats.alarms.iter().any(|(kind, _)| {
                 matches!(kind, ProblemKind::DiskFull | ProblemKind::DiskFullForRecords | ProblemKind::MemoryFull)
             });

@@ -71,10 +71,10 @@ impl IncomingSnapshot {
 
 #[derive(Default)]
 pub(super) struct SnapshotFetch {
-    pub(super) incoming: Option<IncomingSnapshot>,
+    incoming: Option<IncomingSnapshot>,
     number: u64,
     /// Write jobs for the snapshot chunks that arrived since the last poll.
-    pub(super) writes: Vec<Job>,
+    writes: Vec<Job>,
 }
 
 impl SnapshotFetch {
@@ -120,6 +120,9 @@ impl SnapshotFetch {
     /// Requests missing snapshot chunks, and loads the file once it is complete. Needs enough free
     /// disk space for the rest of the file plus the reserve.
     pub(super) fn advance(&mut self, now: u64, (free, reserve): (u64, u64), outbox: &mut Outbox, jobs: &mut Vec<Job>) {
+        // These come first: the file of an abandoned fetch must be removed before the file of a new
+        // one is renamed.
+        jobs.append(&mut self.writes);
         let Some(i) = self.incoming.as_mut().filter(|i| i.is_fetching()) else { return };
         if i.jobs == 0 && now >= i.last_piece_at + GIVE_UP_MS {
             if i.received > 0 {

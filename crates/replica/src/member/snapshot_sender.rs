@@ -40,7 +40,7 @@ pub(super) struct PieceRequest {
 pub(super) struct SnapshotSender {
     /// When a piece of each snapshot, by its index, was last requested.
     fetched: BTreeMap<u64, u64>,
-    pub(super) queue: VecDeque<PieceRequest>,
+    queue: VecDeque<PieceRequest>,
     allowance: u64,
     filled_at: u64,
     /// When each peer last requested a piece of the snapshot that it was offered.
@@ -50,6 +50,10 @@ pub(super) struct SnapshotSender {
 impl SnapshotSender {
     pub(super) fn is_fetched(&self, index: u64, now: u64) -> bool {
         self.fetched.get(&index).is_some_and(|at| now < at + FETCH_MS)
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
     }
 
     /// Queues a member's request for a piece of a local snapshot.

@@ -32,15 +32,15 @@ const LARGE_BYTES: u64 = 64 << 20;
 
 pub(super) struct Snapshots {
     /// The index and size of each snapshot file, oldest first.
-    pub(super) files: Vec<(u64, u64)>,
-    pub(super) writing: Option<SnapshotWrite>,
+    files: Vec<(u64, u64)>,
+    writing: Option<SnapshotWrite>,
     /// Whether a snapshot was requested, regardless of the log's size.
-    pub(super) wanted: bool,
+    wanted: bool,
     /// Whether a repair needs a snapshot, even if the newest one has the same state.
-    pub(super) is_repair_due: bool,
+    is_repair_due: bool,
     number: u64,
     /// Bytes of log since the newest snapshot began.
-    pub(super) log_bytes: u64,
+    log_bytes: u64,
 }
 
 pub(super) struct SnapshotWrite {
@@ -62,6 +62,38 @@ impl Snapshots {
     /// The log index and file size of the newest snapshot; zeros if there is none.
     pub(super) fn newest(&self) -> (u64, u64) {
         self.files.last().copied().unwrap_or_default()
+    }
+
+    /// The log index of each snapshot file, oldest first.
+    pub(super) fn indexes(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.files.iter().map(|(index, _)| *index)
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.writing.is_some()
+    }
+
+    /// Requests a snapshot, regardless of the log's size.
+    pub(super) fn request(&mut self) {
+        self.wanted = true;
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        self.wanted
+    }
+
+    pub(super) fn set_repair_due(&mut self, is_due: bool) {
+        self.is_repair_due = is_due;
+    }
+
+    /// Forgets the files that are damaged or end before `index`. Returns the names of the latter.
+    pub(super) fn discard(&mut self, is_damaged: impl Fn(&str) -> bool, index: u64) -> Vec<String> {
+        self.files.retain(|(index, _)| !is_damaged(&snapshot::file(*index)));
+        self.files.extract_if(.., |it| it.0 < index).map(|(index, _)| snapshot::file(index)).collect()
+    }
+
+    pub(super) fn record_log_bytes(&mut self, bytes: u64) {
+        self.log_bytes += bytes;
     }
 
     /// After how many bytes of log the next snapshot is due, and how many bytes of segments the log

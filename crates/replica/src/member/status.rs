@@ -1,9 +1,9 @@
 //! The status of a member, for its callers, for operators and for the other members.
 
-use super::Member;
-use super::links::{SILENT_MS, SKEW_MS};
-use super::synced::Follower;
+use super::leading::LeaderState;
+use super::links::Link;
 use super::timers::Timer;
+use super::{Member, records};
 use crate::clock::Millis;
 use crate::disk::Disk;
 use crate::effects::{Alarm, PeerStatus, Role, Status};
@@ -17,8 +17,6 @@ use tenure_machine::{Machine, MemberId, MemoryLevel, SessionId, WallTime};
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
 /// itself, or the cluster would never be healthy again.
 const TORN_TAIL_ALARM_MS: u64 = 600_000;
-/// How long after its last attempt to connect a refused stranger is an alarm.
-const STRANGER_ALARM_MS: u64 = 60_000;
 /// A disk is nearly full if it has less space than this many reserves and another snapshot.
 const DISK_LOW_RESERVES: u64 = 4;
 
@@ -44,7 +42,7 @@ impl<D: Disk> Member<D> {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.lead.as_ref().is_some_and(|l| l.serving)
+        self.lead.as_ref().is_some_and(LeaderState::is_serving)
     }
 
     /// The current leader, if known, and the current term.
@@ -56,11 +54,7 @@ impl<D: Disk> Member<D> {
     /// the staleness of local reads. `None` if there was no contact since startup. A single-member
     /// cluster is always in contact, and returns the maximum time.
     pub fn contact_at(&self) -> Option<Millis> {
-        if self.raft.is_alone() {
-            Some(Millis(u64::MAX))
-        } else {
-            self.leader_tracker.contact.map(|(moment, _)| moment)
-        }
+        if self.raft.is_alone() { Some(Millis(u64::MAX)) } else { self.leader_tracker.contact_at() }
     }
 
     /// Members that have sent invalid messages since the last call, with the reason.
@@ -78,12 +72,13 @@ impl<D: Disk> Member<D> {
         let mut alarms = [&self.alarms[..], &self.server_alarms, &self.peer_alarms()].concat();
         alarms.retain(|alarm| !matches!(alarm, Alarm::TornTail { .. }) || self.clock.elapsed < TORN_TAIL_ALARM_MS);
         let (free, reserve) = (self.space.free(), self.config.disk_reserve_bytes);
+        let record_reserve = records::reserve(view!(self));
         if self.disk_full() {
             alarms.push(Alarm::DiskFull { free, reserve });
-        } else if free < self.record_reserve() {
-            alarms.push(Alarm::DiskFullForRecords { free, reserve: self.record_reserve() });
-        } else if free / 2 < self.record_reserve() {
-            alarms.push(Alarm::DiskLow { free, reserve: self.record_reserve() });
+        } else if free < record_reserve {
+            alarms.push(Alarm::DiskFullForRecords { free, reserve: record_reserve });
+        } else if free / 2 < record_reserve {
+            alarms.push(Alarm::DiskLow { free, reserve: record_reserve });
         } else if free.saturating_sub(self.snapshots.newest().1) < reserve.saturating_mul(DISK_LOW_RESERVES) {
             alarms.push(Alarm::DiskLow { free, reserve });
         }
@@ -94,9 +89,10 @@ impl<D: Disk> Member<D> {
             alarms.push(Alarm::Memory { level, used: memory.used, limit: memory.hard, largest, full_in_s });
         }
         alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
-        alarms.extend(self.stalemate_alarm().into_iter().chain(self.diverged_alarms()));
-        alarms.extend(self.torn_log_alarm().into_iter().chain(self.first_start_alarm()).chain(self.rejoin_alarms()));
-        alarms.extend(self.scrubber.damaged.values().cloned().chain(self.record_alarm()));
+        alarms.extend(self.comparison.alarms(view!(self)));
+        alarms.extend(self.torn_log.as_ref().and_then(|torn| torn.alarm(view!(self))));
+        alarms.extend(self.first_start_alarm().into_iter().chain(self.rejoin_alarms()));
+        alarms.extend(self.scrubber.alarms().chain(self.records.alarm(&self.machine)));
         alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
     }
@@ -136,17 +132,17 @@ impl<D: Disk> Member<D> {
             log_file_bytes: self.log.file_bytes(),
             log_segments: self.log.segments(),
             archived_records: self.machine.archived_records(),
-            record_file_bytes: self.records.stored_bytes,
-            scrubbed_bytes: self.scrubber.scrubbed_bytes,
-            repaired_files: self.scrubber.repaired_files,
+            record_file_bytes: self.records.stored_bytes(),
+            scrubbed_bytes: self.scrubber.scrubbed_bytes(),
+            repaired_files: self.scrubber.repaired_files(),
             snapshot_index,
             snapshot_bytes,
-            snapshot_running: self.snapshots.writing.is_some(),
-            queued: self.requests.queue.len(),
-            proposed: self.requests.proposed.len(),
-            waiting: self.requests.waiting.len(),
-            leader_changes: self.leader_tracker.changes,
-            refused_messages: self.inbox.invalid,
+            snapshot_running: self.snapshots.is_writing(),
+            queued: self.requests.queued(),
+            proposed: self.requests.proposed(),
+            waiting: self.requests.waiting(),
+            leader_changes: self.leader_tracker.changes(),
+            refused_messages: self.inbox.invalid_count(),
             memory_full_in_s: self.memory_full_in_s(),
             alarms: self.all_alarms(),
         }
@@ -158,56 +154,17 @@ impl<D: Disk> Member<D> {
         let live = self.machine.members().filter(|record| record.is_live()).map(|record| record.id.0);
         let ids: BTreeSet<u64> = conf.voters.iter().copied().chain(live).chain([own.0]).collect();
         let view = |id: MemberId| {
-            let is_connected = self.is_connected(id);
-            let (unheard, alarms) = match self.links.connected.get(&id).and_then(|link| link.stats.as_ref()) {
-                _ if id == own => (self.unheard_voters(), self.alarm_texts()),
+            let is_connected = view!(self).is_connected(id);
+            let (unheard, alarms) = match self.links.stats(id) {
+                _ if id == own => (view!(self).unheard_voters(), self.alarm_texts()),
                 Some(stats) if is_connected => (stats.unheard.clone(), stats.alarms.clone()),
                 _ => Default::default(),
             };
-            let (name, is_voter) = (self.name_of(id), conf.voters.contains(&id.0));
-            MemberView { id, name, is_voter, is_connected, is_synced: self.is_synced(id), unheard, alarms }
+            let (name, is_voter) = (view!(self).name_of(id), conf.voters.contains(&id.0));
+            MemberView { id, name, is_voter, is_connected, is_synced: view!(self).is_synced(id), unheard, alarms }
         };
         let leader = self.raft.leader().filter(|_| self.raft.is_alone() || self.has_quorum_contact());
         assess(leader, ids.into_iter().map(MemberId).map(view).collect())
-    }
-
-    /// On the leader, updates which members are synced. Returns whether that has changed.
-    pub(super) fn track_synced(&mut self) -> bool {
-        if self.lead.is_none() {
-            return false;
-        }
-        let (now, window_ms) = (self.clock.elapsed, self.config.synced_window_ms());
-        let (links, last_index) = (&self.links.connected, self.raft.store().last_index());
-        let own = Follower { id: self.config.member, matched: last_index, last_response_at: now };
-        let mut has_changed = self.synced.record(&own, last_index, now, window_ms);
-        has_changed |= self.synced.expire(now, |id| id == own.id || links.contains_key(&id));
-        for (&id, link) in links {
-            if let Some(last_response_at) = link.last_response_at {
-                let follower = Follower { id, matched: self.raft.matched(id), last_response_at };
-                has_changed |= self.synced.record(&follower, last_index, now, window_ms);
-            }
-        }
-        has_changed
-    }
-
-    pub(super) fn is_synced(&self, id: MemberId) -> bool {
-        match self.raft.leader() {
-            None => false,
-            Some(leader) if leader == id => true,
-            // The leader's first list is on its way.
-            Some(_) if self.lead.is_none() && self.synced.is_empty() => self.is_connected(id),
-            Some(_) => self.synced.contains(id),
-        }
-    }
-
-    pub(super) fn is_connected(&self, id: MemberId) -> bool {
-        let last_message_at = self.links.connected.get(&id).map(|link| link.last_message_at);
-        id == self.config.member || last_message_at.is_some_and(|at| self.clock.elapsed < at + SILENT_MS)
-    }
-
-    fn unheard_voters(&self) -> Vec<u64> {
-        let voters = self.raft.conf().voters.iter().copied();
-        voters.filter(|id| !self.is_connected(MemberId(*id))).take(MEMBERS_MAX).collect()
     }
 
     /// The kind and the text of the worst alarms, within the limits of a peer message.
@@ -225,15 +182,15 @@ impl<D: Disk> Member<D> {
     pub(super) fn send_stats(&mut self) {
         let now = self.clock.elapsed;
         let synced = self.synced.ids().filter(|_| self.lead.is_some());
-        let lists = [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), self.unheard_voters()];
+        let lists = [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), view!(self).unheard_voters()];
         if !self.timers.fire_if_due(Timer::SendStats, now) && lists == self.sent_lists {
             return;
         }
         self.sent_lists.clone_from(&lists);
         let [synced, unheard] = lists;
-        let mut problems = std::mem::take(&mut self.links.problems);
-        problems.retain(|id, (_, at)| self.is_known(*id) || now < *at + STRANGER_ALARM_MS);
-        self.links.problems = problems;
+        let strangers: Vec<_> =
+            self.links.problems().map(|(id, _)| id).filter(|id| !view!(self).is_known(*id)).collect();
+        self.links.expire_problems(&strangers, now);
         let live = self.machine.members().filter(|r| r.is_live()).map(|r| r.id.0);
         let members: BTreeSet<u64> = all_members(self.raft.conf()).chain(live).collect();
         let stats = PeerStats {
@@ -248,28 +205,21 @@ impl<D: Disk> Member<D> {
             synced,
             unheard,
             checksums: self.comparison.report(),
-            confirmed: self.comparison.confirmed,
+            confirmed: self.comparison.confirmed(),
             sync_ms: self.disk.sync_ms(),
         };
-        for peer in self.links.connected.keys() {
-            self.outbox.enqueue(*peer, Lane::Messages, &PeerMessage::Stats { stats: stats.clone() });
+        for peer in self.links.ids() {
+            self.outbox.enqueue(peer, Lane::Messages, &PeerMessage::Stats { stats: stats.clone() });
         }
     }
 
-    pub(super) fn name_of(&self, id: MemberId) -> String {
-        let known = self.machine.member(id).map(|r| r.name.to_string());
-        let configured = || self.config.peers.iter().find(|(p, ..)| *p == id).map(|p| p.1.clone());
-        known.or_else(configured).unwrap_or_else(|| id.to_string())
-    }
-
     fn peer_alarms(&self) -> Vec<Alarm> {
-        let name = |id: MemberId| self.name_of(id);
-        let skewed = self.links.connected.iter().filter(|(_, link)| link.skew_ms.unsigned_abs() > SKEW_MS);
-        let skewed = skewed.map(|(id, link)| Alarm::ClockSkew { member: name(*id), ms: link.skew_ms });
-        let problems = self.links.problems.iter().filter(|(id, _)| !self.is_removed(**id));
-        skewed
-            .chain(problems.map(|(id, (reason, _))| Alarm::Peer { member: name(*id), reason: reason.clone() }))
-            .collect()
+        let view = view!(self);
+        let skewed = self.links.iter().filter(|(_, link)| link.is_skewed());
+        let skewed = skewed.map(|(id, link)| Alarm::ClockSkew { member: view.name_of(id), ms: link.skew_ms() });
+        let problems = self.links.problems().filter(|(id, _)| !view.is_removed(*id));
+        let problems = problems.map(|(id, reason)| Alarm::Peer { member: view.name_of(id), reason: reason.to_owned() });
+        skewed.chain(problems).collect()
     }
 
     /// The status of every member in the table, as this member sees it.
@@ -280,17 +230,17 @@ impl<D: Disk> Member<D> {
             .members()
             .filter(|r| r.is_live() || conf.voters.contains(&r.id.0) || conf.learners.contains(&r.id.0))
             .map(|r| {
-                let link = self.links.connected.get(&r.id);
-                let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at));
+                let link = self.links.get(r.id);
+                let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at()));
                 PeerStatus {
                     record: r.clone(),
-                    is_connected: self.is_connected(r.id),
-                    is_synced: self.is_synced(r.id),
+                    is_connected: view!(self).is_connected(r.id),
+                    is_synced: view!(self).is_synced(r.id),
                     last_contact_ms,
                     matched: self.lead.as_ref().and_then(|_| self.raft.progress(r.id)).map(|p| p.matched),
-                    stats: link.and_then(|l| l.stats.clone()),
-                    skew_ms: link.map_or(0, |l| l.skew_ms),
-                    checksum: self.comparison.stalemate.as_ref().and_then(|votes| votes.get(&r.id).copied()),
+                    stats: link.and_then(Link::stats).cloned(),
+                    skew_ms: link.map_or(0, Link::skew_ms),
+                    checksum: self.comparison.disputed_checksum(r.id),
                 }
             })
             .collect()

@@ -8,6 +8,9 @@
 //! Only the leader knows how far each log matches its own, so followers take the list from its
 //! stats. A new leader starts with that list, so an election makes no member seem behind.
 
+use super::consensus::Consensus;
+use super::links::Links;
+use crate::config::Config;
 use std::collections::BTreeMap;
 use tenure_machine::MemberId;
 
@@ -20,11 +23,11 @@ pub(super) struct SyncedMembers {
 }
 
 /// What the leader knows about a follower.
-pub(super) struct Follower {
-    pub(super) id: MemberId,
+struct Follower {
+    id: MemberId,
     /// The highest index up to which its log matches the leader's.
-    pub(super) matched: u64,
-    pub(super) last_response_at: u64,
+    matched: u64,
+    last_response_at: u64,
 }
 
 impl SyncedMembers {
@@ -47,9 +50,24 @@ impl SyncedMembers {
         self.targets.clear();
     }
 
+    /// Updates the list on the leader. Returns whether it has changed.
+    pub(super) fn track(&mut self, config: &Config, raft: &Consensus, links: &Links, now: u64) -> bool {
+        let (last_index, window_ms) = (raft.store().last_index(), config.synced_window_ms());
+        let own = Follower { id: config.member, matched: last_index, last_response_at: now };
+        let mut has_changed = self.record(&own, last_index, now, window_ms);
+        has_changed |= self.expire(now, |id| id == own.id || links.contains(id));
+        for (id, link) in links.iter() {
+            if let Some(last_response_at) = link.last_response_at() {
+                let follower = Follower { id, matched: raft.matched(id), last_response_at };
+                has_changed |= self.record(&follower, last_index, now, window_ms);
+            }
+        }
+        has_changed
+    }
+
     /// Records a follower's progress towards `last_index`, the end of the leader's log. Returns
     /// whether that made it synced.
-    pub(super) fn record(&mut self, follower: &Follower, last_index: u64, now: u64, window_ms: u64) -> bool {
+    fn record(&mut self, follower: &Follower, last_index: u64, now: u64, window_ms: u64) -> bool {
         let target = self.targets.entry(follower.id).or_insert((last_index, now));
         let complete_at = match *target {
             _ if follower.matched >= last_index => now,
@@ -64,7 +82,7 @@ impl SyncedMembers {
 
     /// Removes the members whose time is up or whose connection has closed. Returns whether there
     /// were any.
-    pub(super) fn expire(&mut self, now: u64, has_link: impl Fn(MemberId) -> bool) -> bool {
+    fn expire(&mut self, now: u64, has_link: impl Fn(MemberId) -> bool) -> bool {
         let before = self.until.len();
         self.until.retain(|id, until| now < *until && has_link(*id));
         self.targets.retain(|id, _| has_link(*id));
