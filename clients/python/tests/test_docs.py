@@ -1,4 +1,4 @@
-"""The Python in the repository's README and in docs/testing.md, run as a reader would run it."""
+"""The Python in the repository's README and guides, run as a reader would run it."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import List
 
 import pytest
 from conftest import HERE, Programs
+from patience import SOON
 from tenure import testing
 
 
@@ -38,6 +39,22 @@ def test_the_report_is_written(programs: Programs) -> None:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         assert programs.run("nightly.py") == ""
         assert server.client.get("report")
+
+
+def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Programs) -> None:
+    [program] = blocks("docs/outages.md", "python")
+    with testing.serve() as server:
+        programs.environment["TENURE_ENDPOINTS"] = server.endpoint
+        assert programs.run("-c", program) == "refreshed\n"
+        with server.client.lock("cache/refresh", ttl=600):
+            assert programs.run("-c", program) == ""
+
+
+def test_the_cache_is_refreshed_during_an_outage(programs: Programs, reserved: str) -> None:
+    [program] = blocks("docs/outages.md", "python")
+    programs.environment["TENURE_ENDPOINTS"] = reserved
+    output, _ = programs.start("-c", program, role="impatient").communicate(timeout=SOON)
+    assert output == "refreshed\n"
 
 
 def test_the_tests_of_the_endpoint_pass(programs: Programs) -> None:

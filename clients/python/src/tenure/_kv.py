@@ -148,7 +148,7 @@ class Txn:
         booked = client.run(Txn().if_absent("seat/12").put("seat/12", "ann").add("sold", max=200))
 
     Its methods return the transaction itself. `require`, `compare`, `then` and `otherwise` accept
-    everything else that the HTTP API has (docs/http.md, "Transactions").
+    everything else that the HTTP API has (docs/http/transactions.md).
     """
 
     def __init__(self) -> None:
