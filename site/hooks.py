@@ -27,6 +27,10 @@ HOME = "docs/README.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
 # These pages mention nearly every term, so the search would rank them above the guides.
 DEMOTED = ("docs/record.md", "CHANGELOG.md", "docs/reference/")
+# Most searches come from users, so pages for contributors rank lower too.
+INTERNAL = ("ARCHITECTURE.md", "crates/", "tests/", "docs/adding-", "docs/design/", "docs/formats", "docs/naming")
+# Words that readers search for, and that the headings of the right page lack.
+KEYWORDS = {"docs/operating/backup.md": ["backup"], "docs/access.md": ["users", "permissions"]}
 
 
 def parser():
@@ -109,8 +113,17 @@ def on_files(files, config):
 
 def on_page_markdown(_, page, **__):
     COMMONMARK.page = page.file.src_uri
+    if page.file.src_uri in KEYWORDS:
+        page.meta["tags"] = KEYWORDS[page.file.src_uri]
     if page.file.src_uri.startswith(DEMOTED):
         page.meta.setdefault("search", {})["boost"] = 0.01
+    elif page.file.src_uri.startswith(INTERNAL):
+        page.meta.setdefault("search", {})["boost"] = 0.2
+
+
+def on_post_build(config):
+    [worker] = pathlib.Path(config.site_dir).glob("assets/javascripts/workers/search.*.js")
+    worker.write_text((ROOT / "site/search.js").read_text() + worker.read_text())
 
 
 def highlight(token):

@@ -34,7 +34,10 @@ theme:
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
 
 plugins:
-  - search: {separator: '[\s\-_,.:/()"]+'}
+  - search:
+      separator: '[\s\-_,.:/()"]+'
+      pipeline: [stopWordFilter, stemmer] # search.js does the same to queries.
+      fields: {title: {boost: 10}, tags: {boost: 10}}
 
 markdown_extensions:
   - toc:
