@@ -37,7 +37,11 @@ fn is_from_caller(op: &Op) -> bool {
     match op {
         Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).all(is_from_caller),
         Op::Genesis { .. } | Op::RaiseBehaviour { .. } | Op::SetLimit { .. } => false,
-        Op::MemberAdd { .. } | Op::MemberRemove { .. } | Op::MemberRegister { .. } | Op::MemberSeen { .. } => false,
+        Op::MemberAdd { .. }
+        | Op::MemberRemove { .. }
+        | Op::MemberRegister { .. }
+        | Op::MemberFork { .. }
+        | Op::MemberSeen { .. } => false,
         _ => true,
     }
 }

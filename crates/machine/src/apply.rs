@@ -546,6 +546,7 @@ impl Commit<'_> {
             | Op::MemberUpdate { .. }
             | Op::MemberInvite { .. }
             | Op::MemberRegister { .. }
+            | Op::MemberFork { .. }
             | Op::MemberSeen { .. } => self.member(op),
             Op::Txn(_) => Err(Rejection::invalid("a nested transaction cannot run as a plain operation")),
         }

@@ -491,6 +491,12 @@ coded_enum! {
             id: MemberId,
             index: Index,
         } = 229,
+        /// Records that the member may have applied entries that this cluster lacks. An accepted
+        /// loss stays accepted until the member registers again.
+        MemberFork {
+            id: MemberId,
+            fork: ForkState,
+        } = 231,
     }
 }
 
@@ -767,6 +773,19 @@ coded_enum! {
         Voter = 2,
         /// Removed for good. The record only keeps the id from being used again.
         Removed = 3,
+    }
+}
+
+coded_enum! {
+    /// Whether a member has applied entries that its cluster has lost. The numbers are stored and
+    /// never change.
+    #[derive(Copy, Eq, PartialOrd, Ord)]
+    pub enum ForkState as "the state of a fork" {
+        None = 0,
+        /// It has, and no operator has decided yet. Its directory must be kept.
+        Open = 1,
+        /// If it has, an operator has given them up.
+        Accepted = 2,
     }
 }
 

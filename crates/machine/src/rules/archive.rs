@@ -130,7 +130,8 @@ impl RecordSlot {
     }
 }
 
-/// Recognises a repeated `complete`. Only the attempt's own worker could exploit a collision.
+/// Recognises a repeated `complete`, and a file with a wrong result. Only the attempt's own worker
+/// could exploit a collision.
 fn result_digest(encoded: &[u8]) -> u32 {
     codec::fold(0, encoded) as u32
 }
@@ -186,6 +187,18 @@ impl Machine {
     /// Whether the transaction may create an idempotency record.
     pub fn adds_record(&self, txn: &Txn) -> bool {
         txn.then.iter().chain(&txn.otherwise).any(|op| self.op_adds_record(txn.namespace, op))
+    }
+
+    /// Whether the operation only replays the result of a finished record.
+    pub fn is_replay(&self, namespace: NamespaceId, op: &Op) -> bool {
+        let Op::Call(logged) = op else { return false };
+        let (Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
+        | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. })) = &logged.call
+        else {
+            return false;
+        };
+        let record = self.idempotency_record(namespace, &RecordName::new(scope, key));
+        record.is_some_and(|record| matches!(record.state, RecordState::Done(_)))
     }
 
     fn op_adds_record(&self, namespace: NamespaceId, op: &Op) -> bool {
@@ -338,8 +351,12 @@ impl FinishedRecord {
 }
 
 impl RecordFile {
+    /// The slot of a record, unless the record is from another history or has another result.
     fn slot_of(&self, record: &FinishedRecord) -> Option<&RecordSlot> {
-        self.slot(&record.name).filter(|slot| (slot.attempt, slot.at) == (record.record.attempt, record.done().at))
+        let (slot, done) = (self.slot(&record.name)?, record.done());
+        let is_same = (slot.attempt, slot.at) == (record.record.attempt, done.at)
+            && (slot.result_digest == result_digest(&done.result) || done.stored_result().not_retained.is_some());
+        is_same.then_some(slot)
     }
 
     /// About how many bytes of the file are still needed.
@@ -366,8 +383,15 @@ impl RecordFile {
 
     /// What the file must keep of a record: nothing, all of it, or all but its result.
     pub fn live_part(&self, record: &FinishedRecord) -> Option<FinishedRecord> {
+        self.live_part_at(record, LogTime(0))
+    }
+
+    /// Like [`Self::live_part`], but also drops a result that has expired by `now`, even if its
+    /// slot has not been swept yet.
+    pub fn live_part_at(&self, record: &FinishedRecord, now: LogTime) -> Option<FinishedRecord> {
+        let is_retained = self.slot_of(record)?.as_of(now).is_some_and(|slot| slot.has(HAS_RESULT));
         let mut kept = record.clone();
-        if !self.slot_of(record)?.has(HAS_RESULT) && record.done().stored_result().not_retained.is_none() {
+        if !is_retained && record.done().stored_result().not_retained.is_none() {
             Arc::make_mut(&mut kept.record).state = RecordState::Done(record.done().without_body());
         }
         Some(kept)

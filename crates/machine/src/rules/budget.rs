@@ -106,6 +106,7 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
         | Op::MemberUpdate { .. }
         | Op::MemberInvite { .. }
         | Op::MemberRegister { .. }
+        | Op::MemberFork { .. }
         | Op::MemberSeen { .. } => true,
     };
     if is_exempt { BudgetClass::NeverRefused } else { BudgetClass::Limited }

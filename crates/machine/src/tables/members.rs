@@ -28,7 +28,7 @@
 
 use crate::entry::codec::{DecodeError, Reader, Write};
 use crate::entry::coded::Coded;
-use crate::entry::command::{MemberRole, Op};
+use crate::entry::command::{ForkState, MemberRole, Op};
 use crate::entry::reply::{MemberRecord, Rejection, name};
 use crate::tables::counts::subtract;
 use crate::types::*;
@@ -97,6 +97,7 @@ impl Members {
                 behaviour: 0,
                 release: "".into(),
                 join: *join,
+                fork: ForkState::None,
             })?,
             Op::MemberPromote { id } => self.promoted(*id)?,
             Op::MemberRemove { id } => self.removed(*id)?,
@@ -112,6 +113,7 @@ impl Members {
                     ports: ports.clone(),
                     behaviour: *supported,
                     release: release.clone(),
+                    fork: ForkState::None,
                     ..before.clone()
                 };
                 self.check_registration(before, &new, behaviour)?;
@@ -120,6 +122,10 @@ impl Members {
             Op::MemberSeen { id, index } => {
                 let record = self.live(*id)?;
                 MemberRecord { seen: record.seen.max(*index), ..record.clone() }
+            }
+            Op::MemberFork { id, fork } => {
+                let record = self.live(*id)?;
+                MemberRecord { fork: record.fork.max(*fork), ..record.clone() }
             }
             _ => return Err(Rejection::invalid("not an operation on members")),
         };

@@ -17,7 +17,7 @@ use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
 
 /// The operations that only members and operators propose. They cannot be undone, or are small.
 const OF_MEMBERS: &str = "Compact Genesis RaiseBehaviour SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
-    MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen \
+    MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen MemberFork \
     SessionCheckpoint";
 
 /// The commands that end, delete or renew something. Alone, they may exceed the work budget.
@@ -296,6 +296,7 @@ fn members(w: &mut Walk) {
     }
     let id = MemberId(2);
     w.run(Op::MemberSeen { id, index: Index(1) });
+    w.run(Op::MemberFork { id, fork: ForkState::Open });
     w.run(Op::MemberUpdate { id, peer: "h:3".into() });
     w.run(Op::MemberPromote { id });
     w.run(Op::MemberRemove { id });

@@ -113,6 +113,7 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("member update", Op::MemberUpdate { id: MemberId(300), peer: "h9:1".into() }),
         ("member register", member_register(1)),
         ("member seen", Op::MemberSeen { id: MemberId(300), index: Index(301) }),
+        ("member fork", Op::MemberFork { id: MemberId(300), fork: ForkState::Open }),
     ]
 }
 
@@ -161,6 +162,7 @@ fn member() -> MemberRecord {
         ports: vec![2],
         role: MemberRole::Removed,
         replaces: Some(MemberId(7)),
+        fork: ForkState::Accepted,
         storage: [5; 16],
         boots: 3,
         seen: Index(301),

@@ -899,6 +899,7 @@ mod secret {
 
     fn record(id: u64, join: [u8; 32]) -> MemberRecord {
         MemberRecord {
+            fork: tenure_machine::ForkState::None,
             id: MemberId(id),
             name: format!("n{id}").into(),
             peer: "h:1".into(),

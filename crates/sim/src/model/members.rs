@@ -93,6 +93,7 @@ impl Members {
             behaviour: 0,
             release: "".into(),
             join: *join,
+            fork: ForkState::None,
         })
     }
 

@@ -563,6 +563,7 @@ impl<'a> Caller<'a> {
             | Op::ReclaimMemory { .. }
             | Op::EndLogin { .. }
             | Op::MemberRegister { .. }
+            | Op::MemberFork { .. }
             | Op::MemberSeen { .. } => self.is_root(),
         }
     }
