@@ -115,6 +115,7 @@ mod tests {
         capacity: u64,
         fail_syncs: bool,
         unreadable: Option<String>,
+        pages_left: Option<usize>,
         slow_sync_ms: Option<u64>,
         syncs: u64,
         writes: u64,
@@ -127,6 +128,7 @@ mod tests {
                 capacity: u64::MAX,
                 fail_syncs: false,
                 unreadable: None,
+                pages_left: None,
                 slow_sync_ms: None,
                 syncs: 0,
                 writes: 0,
@@ -213,6 +215,11 @@ mod tests {
             self.directory().unreadable = name;
         }
 
+        /// Makes writes fail after this many more pages, as if the process was killed there.
+        pub(crate) fn kill_after_pages(&self, pages: Option<usize>) {
+            self.directory().pages_left = pages;
+        }
+
         pub(crate) fn set_slow(&self, sync_ms: Option<u64>) {
             self.directory().slow_sync_ms = sync_ms;
         }
@@ -267,6 +274,15 @@ mod tests {
 
         fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
             let mut directory = self.directory();
+            if let Some(left) = directory.pages_left {
+                let skipped = offset as usize % 4096;
+                let pages = (skipped + data.len()).div_ceil(4096);
+                directory.pages_left = Some(left.saturating_sub(pages));
+                if pages > left {
+                    directory.file(name)?.write(offset as usize, &data[..(left * 4096).saturating_sub(skipped)]);
+                    return Err(io::Error::other("killed"));
+                }
+            }
             let end = offset + data.len() as u64;
             let grows = end.saturating_sub(directory.file(name)?.data.len() as u64);
             if grows > 0 {

@@ -7,8 +7,13 @@ use std::io;
 /// an interrupted start.
 #[derive(Debug)]
 pub enum OpenError {
-    /// The directory holds a format that this release does not read.
+    /// The directory holds a format that this release does not read. Another release may.
     OtherFormat {
+        file: String,
+        reason: String,
+    },
+    /// A file does not belong to the directory's identity, or there is no identity.
+    Foreign {
         file: String,
         reason: String,
     },
@@ -49,15 +54,10 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Whether the files are unusable, as opposed to the settings, the release or the whole disk.
+    /// Whether the files are unusable, as opposed to the settings or the release. An IO error
+    /// proves nothing about them, because it may pass.
     pub fn is_data_loss(&self) -> bool {
-        /// The error of an unreadable sector, on Linux and macOS.
-        const EIO: i32 = 5;
-        match self {
-            Self::Damaged { .. } | Self::Diverged { .. } | Self::OtherFormat { .. } => true,
-            Self::Io { operation: "read", error, .. } => error.raw_os_error() == Some(EIO),
-            _ => false,
-        }
+        matches!(self, Self::Damaged { .. } | Self::Diverged { .. } | Self::Foreign { .. })
     }
 }
 
@@ -67,6 +67,7 @@ impl fmt::Display for OpenError {
             Self::OtherFormat { file, reason } => {
                 write!(f, "the data directory is of another format: {file}: {reason}")
             }
+            Self::Foreign { file, reason } => write!(f, "the data directory cannot be used: {file}: {reason}"),
             Self::OtherCluster { found, wanted } => {
                 write!(f, "the data directory belongs to the cluster `{found}`, this member was started for `{wanted}`")
             }

@@ -23,6 +23,17 @@ pub(crate) const REFRESH_MS: u64 = 1_000;
 /// Space on the disk or in the log files that always stays free for the member's own writes.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
+/// What a member's disk has space for, from least to most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SpaceLevel {
+    /// Only for requests that free space.
+    Full,
+    /// For everything but new idempotency records.
+    NoRecords,
+    #[default]
+    Enough,
+}
+
 #[derive(Debug)]
 pub(crate) struct FreeSpace {
     /// With less free space than this, only requests that free space are accepted.

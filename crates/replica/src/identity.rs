@@ -10,6 +10,7 @@
 
 use crate::disk::{Disk, read_if_exists, remove_if_exists, rename_synced};
 use crate::fault::{DiskError, IoContext, OpenError};
+use std::fmt::Display;
 use tenure_machine::MemberId;
 
 /// The name of the identity file.
@@ -55,14 +56,12 @@ impl Identity {
     /// Parses an identity file without checking which member it belongs to. Strings stay escaped,
     /// as in the file.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, OpenError> {
-        let other = |reason: &str| OpenError::OtherFormat { file: FILE.to_owned(), reason: reason.to_owned() };
-        let text = std::str::from_utf8(bytes).map_err(|_| other("it is not text"))?;
-        let format = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
-        let format = format.ok_or_else(|| other("its first line is wrong"))?;
-        if format != FORMAT.to_string() {
-            return Err(other(&format!("format {format}, this release reads format {FORMAT}")));
+        let text = String::from_utf8_lossy(bytes);
+        let format = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE)?.parse::<u32>().ok());
+        if let Some(format) = format.filter(|format| *format != FORMAT) {
+            return Err(other_format(FILE, format, FORMAT));
         }
-        Self::parse(text).ok_or_else(|| damaged(FILE))
+        Self::parse(&text).ok_or_else(|| damaged(FILE))
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -136,6 +135,11 @@ pub(crate) fn without_checksum(text: &str) -> Option<&str> {
 /// The error for a checksummed text file whose contents or checksum are invalid.
 pub(crate) fn damaged(file: &str) -> OpenError {
     OpenError::Damaged { file: file.to_owned(), offset: 0, reason: "its lines or its checksum are wrong".to_owned() }
+}
+
+pub(crate) fn other_format(file: &str, found: impl Display, known: impl Display) -> OpenError {
+    let reason = format!("format {found}, this release reads format {known}");
+    OpenError::OtherFormat { file: file.to_owned(), reason }
 }
 
 /// Writes a small file atomically.

@@ -1,8 +1,8 @@
 //! The on-disk Raft log: committed and uncommitted entries, the hard state and the configuration.
 //!
-//! # One write and one sync
+//! # One sync
 //!
-//! All pending records are written with one write and one sync. The log files, called segments, are
+//! All pending records are written together, with one sync. The log files, called segments, are
 //! preallocated with zeros or reused, so a write never extends a file, and the sync only has to
 //! flush the data. Background jobs create and rename the files ahead of time. If the next segment
 //! is not ready, the current one grows in three steps: first the file, then a record of the new
@@ -35,6 +35,12 @@
 //! - Each write ends with a terminator. Anything else after the last valid record is a torn write.
 //! - A new term or vote is written twice, in different sectors, and recovery uses either copy.
 //! - Before it truncates anything, recovery leaves a file for `member/torn_log.rs`.
+//!
+//! # A killed process
+//!
+//! The kernel may stop a write between two pages when it kills a process. So a write that spans
+//! pages replaces the previous terminator last, with a system call of its own. Recovery then finds
+//! either the whole write, or that terminator, which proves that the write was never synced.
 
 use crate::disk::{Disk, parse_file_number, remove_if_exists};
 use crate::fault::{DiskError, Fault, IoContext, OpenError};
@@ -68,6 +74,8 @@ const GROWN_BYTES: u64 = (RECORD_HEADER + 8) as u64;
 const TERMINATOR: [u8; ALIGN] = *b"LOG ENDS";
 /// The distance between the two copies of a term and vote: the largest common sector.
 const COPY_DISTANCE: usize = 4096;
+/// The smallest page of any supported system.
+const PAGE_BYTES: usize = 4096;
 
 /// An empty file that exists while the log may lack entries that this member has acknowledged.
 pub const TORN_LOG_FILE: &str = "torn";
@@ -531,8 +539,8 @@ impl Log {
         self.pending_records.push(PendingRecord { kind, start, first_entry });
     }
 
-    /// Writes and syncs all pending records with one write and one sync. After an error the member
-    /// must stop, because the contents of the disk are unknown.
+    /// Writes all pending records, and syncs once. After an error the member must stop, because the
+    /// contents of the disk are unknown.
     pub(crate) fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
         if self.pending_records.is_empty() {
             return Ok(());
@@ -544,12 +552,18 @@ impl Log {
             None => self.grow_if_needed(disk)?,
         }
         let &Segment { id, end: first_record, .. } = self.newest();
-        // The header of a new segment is written together with its first records.
+        // The header of a new segment is synced together with its first records.
         let (start, skipped) = if is_new { (0, 0) } else { (first_record, HEADER_BYTES) };
         self.seal_pending(id, first_record, start);
         let len = self.pending.len() - skipped;
         self.pending.extend_from_slice(&TERMINATOR);
-        write_synced(disk, &segment_file(id), u64::from(start), &self.pending[skipped..])?;
+        let (file, (header, records)) = (segment_file(id), self.pending.split_at(HEADER_BYTES));
+        if is_new {
+            // In this order, a kill leaves a segment that is either unused or empty.
+            disk.write(&file, HEADER_BYTES as u64, &TERMINATOR).during("write", &file)?;
+            disk.write(&file, 0, header).during("write", &file)?;
+        }
+        append_synced(disk, &file, first_record, records)?;
         self.bytes_written += len as u64;
         let end = start + len as u32;
         // A sync marker carries no data, so no later record needs to prove that it was synced.
@@ -613,7 +627,7 @@ impl Log {
         let mut record = Vec::new();
         record::put_record(&mut record, RecordKind::Grown, |out| record::put_numbers(out, &[grown]));
         record::seal(&mut record, self.identity.seed(), id, end, end);
-        write_synced(disk, &file, u64::from(end), &[&record[..], &TERMINATOR].concat())?;
+        append_synced(disk, &file, end, &[&record[..], &TERMINATOR].concat())?;
         self.bytes_written += record.len() as u64;
         self.proven = end;
         let segment = self.newest_mut();
@@ -832,6 +846,16 @@ fn write_synced(disk: &mut dyn Disk, file: &str, offset: u64, bytes: &[u8]) -> R
     disk.sync(file).during("sync", file)
 }
 
+/// Writes `bytes` over the terminator at `offset`, in such a way that a kill cannot tear them.
+fn append_synced(disk: &mut dyn Disk, file: &str, offset: u32, mut bytes: &[u8]) -> Result<(), DiskError> {
+    if offset as usize % PAGE_BYTES + bytes.len() > PAGE_BYTES {
+        let (first, rest) = bytes.split_at(TERMINATOR.len());
+        disk.write(file, u64::from(offset) + first.len() as u64, rest).during("write", file)?;
+        bytes = first;
+    }
+    write_synced(disk, file, offset.into(), bytes)
+}
+
 /// The index of the first entry in the body of a record, if it has any.
 fn first_entry(kind: RecordKind, body: &[u8]) -> Option<u64> {
     (kind == RecordKind::Entries).then(|| (&body[8..]).get_u64_le()).filter(|index| *index > 0)
@@ -971,14 +995,13 @@ impl LogFiles {
 fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Option<SegmentHeader>, OpenError> {
     let file = segment_file(id);
     let bytes = disk.read(&file, 0, HEADER_BYTES).during("read", &file)?;
-    let other = |reason: String| Err(OpenError::OtherFormat { file: segment_file(id), reason });
     match SegmentHeader::decode(&bytes) {
         Ok(Some(header)) if header.segment != id => Ok(None),
         Ok(Some(header)) if header.storage != identity.storage || header.member != identity.member => {
-            other("it belongs to the directory of another member".to_owned())
+            Err(OpenError::Foreign { file, reason: "it belongs to the directory of another member".to_owned() })
         }
         Ok(header) => Ok(header),
-        Err(found) => other(format!("format {found}, this release reads format {}", record::FORMAT)),
+        Err(found) => Err(crate::identity::other_format(&file, found, record::FORMAT)),
     }
 }
 
@@ -1068,6 +1091,10 @@ fn read_segment(
         }
         at = next;
     }
+    if let Some(kind) = record::unknown_kind_at(&data, at, identity.seed(), id) {
+        let reason = format!("the record at byte {at} has the kind {kind}, which this release does not know");
+        return Err(OpenError::OtherFormat { file: segment_file(id), reason });
+    }
     match closed {
         Some(end) if at != end as usize => return Err(damaged(at, "a record that was synced is missing")),
         Some(_) => {}
@@ -1077,7 +1104,10 @@ fn read_segment(
             if later_proof > Some(at) {
                 return Err(damaged(at, "a record is missing that was synced, according to a later one"));
             }
-            if later_proof.is_some() || data.get(at..at + TERMINATOR.len()) != Some(&TERMINATOR) {
+            // A sector that the disk has dropped also brings the terminator back, but without the
+            // rest of the header.
+            let is_terminated = data.get(at..at + TERMINATOR.len()) == Some(&TERMINATOR);
+            if !is_terminated || (later_proof.is_some() && !record::has_position(&data, at, id)) {
                 recovered.restore_vote(vote_after(&data, at, identity, id));
                 recovered.torn = Some((segment_file(id), at as u64));
             }
@@ -1149,6 +1179,51 @@ mod tests {
 
     fn terms(recovered: &RecoveredLog) -> Vec<(u64, u64)> {
         recovered.entries.iter().map(|e| (e.index, e.term)).collect()
+    }
+
+    #[test]
+    fn a_kill_between_any_two_pages_of_a_write_tears_nothing() {
+        // The write extends the first segment, makes it grow, or begins the second one.
+        for (first_len, len, is_prepared) in [(9, 9, false), (9, 40_000, false), (3_000, 40_000, true)] {
+            for pages in 0.. {
+                let mut disk = MemoryDisk::new();
+                let mut log = new_log(&mut disk);
+                write(&mut log, &mut disk, &[entry(1, 1, first_len)]);
+                log.prepared.take_if(|_| !is_prepared);
+                log.entries(&[entry(2, 2, len)]);
+                log.hard_state(&HardState { term: 2, vote: 3, commit: 1 });
+                disk.kill_after_pages(Some(pages));
+                let is_written = log.flush(&mut disk).is_ok();
+                disk.kill_after_pages(None);
+                let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap();
+                assert_eq!((recovered.last().0, recovered.torn), (1 + u64::from(is_written), None), "{pages} pages");
+                if is_written {
+                    break;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_sector_that_the_disk_has_dropped_is_not_taken_for_a_kill() {
+        let mut disk = MemoryDisk::new();
+        let mut log = new_log(&mut disk);
+        let old = disk.read(&segment_file(1), HEADER_BYTES as u64, 512).unwrap();
+        log.entries(&[entry(1, 1, 900)]);
+        write(&mut log, &mut disk, &[entry(2, 1, 9)]);
+        disk.write(&segment_file(1), HEADER_BYTES as u64, &old).unwrap();
+        assert!(Log::open(&mut disk, &identity(), SIZES, (0, 0)).unwrap().1.torn.is_some());
+    }
+
+    #[test]
+    fn an_intact_record_of_an_unknown_kind_is_another_format() {
+        let mut disk = MemoryDisk::new();
+        let mut log = new_log(&mut disk);
+        log.append_sync_marker();
+        log.pending[HEADER_BYTES + 28] = 99;
+        log.flush(&mut disk).unwrap();
+        let error = Log::open(&mut disk, &identity(), SIZES, (0, 0)).err().unwrap();
+        assert!(matches!(error, OpenError::OtherFormat { .. }) && !error.is_data_loss(), "{error}");
     }
 
     #[test]

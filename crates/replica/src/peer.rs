@@ -12,6 +12,7 @@
 //! or `None`.
 
 use crate::config::Join;
+use crate::free_space::SpaceLevel;
 use crate::health::ProblemKind;
 use raft_proto::{put_varint, take_varint};
 use std::fmt;
@@ -258,6 +259,20 @@ pub struct PeerStats {
     pub confirmed: u64,
     /// See `Disk::sync_ms`.
     pub sync_ms: Option<u64>,
+}
+
+impl PeerStats {
+    pub(crate) fn has_alarm(&self, kind: ProblemKind) -> bool {
+        self.alarms.iter().any(|(own, _)| *own == kind)
+    }
+
+    pub(crate) fn space(&self) -> SpaceLevel {
+        match self.disk_full {
+            true => SpaceLevel::Full,
+            false if self.has_alarm(ProblemKind::DiskFullForRecords) => SpaceLevel::NoRecords,
+            false => SpaceLevel::Enough,
+        }
+    }
 }
 
 /// What a member whose log was cut needs to know about the log of a peer.

@@ -102,6 +102,22 @@ pub(crate) fn record_at(segment: &Bytes, offset: usize, seed: u32, id: u64) -> O
 
 /// Like `record_at`, for the part of a segment from `base` on. `offset` is relative to that part.
 pub(crate) fn record_in(segment: &Bytes, base: usize, offset: usize, seed: u32, id: u64) -> Option<Record> {
+    decode(segment, base, offset, seed, id)?.ok()
+}
+
+/// The kind of the record at `offset`, if it is intact but this release does not know that kind.
+pub(crate) fn unknown_kind_at(segment: &Bytes, offset: usize, seed: u32, id: u64) -> Option<u8> {
+    decode(segment, 0, offset, seed, id)?.err()
+}
+
+/// Whether the bytes at `offset` name this position, as a record's header does after its first
+/// `ALIGN` bytes.
+pub(crate) fn has_position(segment: &[u8], offset: usize, id: u64) -> bool {
+    let position = segment.get(offset + ALIGN..offset + RECORD_HEADER);
+    position.is_some_and(|mut it| it.get_u64_le() == id && it.get_u32_le() as usize == offset)
+}
+
+fn decode(segment: &Bytes, base: usize, offset: usize, seed: u32, id: u64) -> Option<Result<Record, u8>> {
     let body = offset + RECORD_HEADER;
     let mut header = segment.get(offset..body)?;
     let (len, crc) = (header.get_u32_le() as usize, header.get_u32_le());
@@ -113,7 +129,7 @@ pub(crate) fn record_in(segment: &Bytes, base: usize, offset: usize, seed: u32, 
     if checksum(segment.get(offset..end)?, len, seed) != crc || group != GROUP {
         return None;
     }
-    Some(Record { kind: RecordKind::of(kind)?, synced, body: segment.slice(body..end) })
+    Some(RecordKind::of(kind).map(|kind| Record { kind, synced, body: segment.slice(body..end) }).ok_or(kind))
 }
 
 pub(crate) fn put_entries(out: &mut Vec<u8>, commit: u64, entries: &[Entry]) {

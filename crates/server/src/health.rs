@@ -19,7 +19,7 @@ use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, Membe
 use tenure_replica::{Alarm, ProblemKind};
 use tenure_runtime::call::RequestMetadata;
 use tenure_runtime::clock::unix_ms;
-use tenure_runtime::driver::handle::MemberStats;
+use tenure_runtime::driver::handle::{MemberStats, View};
 use tenure_runtime::metrics::{Exposition, HistogramSnapshot};
 use tenure_runtime::peers::{LaneStats, PeerStats};
 use tenure_runtime::{Config, Consistency, Context};
@@ -59,11 +59,15 @@ pub(crate) async fn watch_files(context: Context, config: Config) {
     }
 }
 
-async fn read(context: &Context, consistency: Consistency) -> Result<(), String> {
-    match tokio::time::timeout(CHECK_TIMEOUT, context.query(consistency, |_| ())).await {
+async fn check(context: &Context, consistency: Consistency, holds: fn(&View<'_>) -> bool) -> Result<bool, String> {
+    match tokio::time::timeout(CHECK_TIMEOUT, context.query(consistency, holds)).await {
         Ok(read) => read.map_err(|failure| tenure_api_etcd::errors::from_request_error(&failure).message),
         Err(_) => Err("the member did not respond in time".to_owned()),
     }
+}
+
+async fn read(context: &Context, consistency: Consistency) -> Result<(), String> {
+    check(context, consistency, |_| true).await.map(drop)
 }
 
 /// Fails until the cluster has chosen its behaviour version (the version of the state machine's
@@ -109,10 +113,11 @@ impl Health for MemberHealth {
                     read(self, Consistency::Linearizable).await?;
                     behaviour(self).await
                 }
-                "non_learner" => {
-                    let is_learner = self.stats().status.is_some_and(|s| s.learners.contains(&s.member));
-                    if is_learner { Err("this member is a learner: it has no vote yet".to_owned()) } else { Ok(()) }
-                }
+                // The published stats would be a second old, and a rolling replacement is faster.
+                "non_learner" => match check(self, Consistency::Stale, |view| view.member.has_vote()).await? {
+                    true => Ok(()),
+                    false => Err("this member is a learner or still catching up: it has no vote yet".to_owned()),
+                },
                 // `data_corruption` always passes, because a member with corrupt data does not run.
                 _ => Ok(()),
             }

@@ -5,10 +5,12 @@
 //! other members. Then the old files move into a subdirectory, and the member starts as if it had
 //! been given a join token.
 //!
+//! While it waits, it tries its own directory again every few seconds.
+//!
 //! After a crash at any point, the directory has no entries or no identity, so the next start asks
 //! again, with another id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -30,7 +32,9 @@ use tokio::time::Instant;
 use crate::startup::static_members;
 
 const PAUSE: Duration = Duration::from_millis(250);
-/// How long the old member may seem connected. The connections of a dead machine close sooner. A
+/// How long a member asks before it tries its own directory again.
+const ROUND: Duration = Duration::from_secs(3);
+/// How long the old member may keep sending messages. A dead or frozen one falls silent sooner. A
 /// second process with the same name must not wait for the first one to restart.
 const CONNECTED_TIMEOUT: Duration = Duration::from_secs(15);
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(2);
@@ -58,6 +62,18 @@ pub(crate) struct Rejoin {
     peers: BTreeMap<String, String>,
     /// Whether the data directory has belonged to a member with peers.
     had_peers: bool,
+    /// When the wait is logged next. `None` before the first request.
+    warn_at: Option<Instant>,
+    /// Since when the members have responded that the old member is connected.
+    connected_since: Option<Instant>,
+}
+
+/// The result of a round of requests.
+enum Outcome {
+    Granted(Join, ClientRestrictions),
+    /// The member has never started, or it may be new and no other member knows it.
+    NeverStarted,
+    Undecided,
 }
 
 /// The combined responses of all members to one request.
@@ -110,7 +126,8 @@ impl Rejoin {
             loss: DataLoss::Empty,
         };
         let credentials = PeerCredentials::of(config)?;
-        Ok(credentials.is_secure().then_some(Self { credentials, request, peers, had_peers: !stored.is_empty() }))
+        let (had_peers, is_secure) = (!stored.is_empty(), credentials.is_secure());
+        Ok(is_secure.then_some(Self { credentials, request, peers, had_peers, warn_at: None, connected_since: None }))
     }
 
     /// Whether the data directory has belonged to a member. If not, its files must stay.
@@ -121,7 +138,7 @@ impl Rejoin {
     /// If the data directory is empty although the cluster knows an earlier one, rejoins: puts a
     /// join token into `config`.
     pub(crate) async fn run_if_wiped(mut self, config: &mut Config) -> Result<(), StartError> {
-        if config.data_dir.exists() && !is_unused(&mut FsDisk::open(&config.data_dir, config.fsync)?) {
+        if !is_empty(config)? {
             return Ok(());
         }
         let may_be_new = !self.had_peers || config.join.is_some();
@@ -131,18 +148,34 @@ impl Rejoin {
             advertise::listen(advertise::resolve(&config.peer_listen)?, "--peer-listen")?;
         }
         let cause = "the data directory is empty";
-        let Some(grant) = self.await_grant(cause, may_be_new).await? else {
-            let reason = "its cluster has no member with this name that has started".to_owned();
-            return if may_be_new { Ok(()) } else { Err(StartError::Rejoin { cause: cause.to_owned(), reason }) };
-        };
-        let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
-        self.accept(config, grant)
+        loop {
+            let outcome = self.ask(cause, may_be_new).await?;
+            // The volume may have been mounted meanwhile.
+            if !is_empty(config)? {
+                return Ok(());
+            }
+            match outcome {
+                Outcome::Granted(join, restrictions) => {
+                    let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
+                    return self.accept(config, join, &restrictions);
+                }
+                Outcome::NeverStarted if may_be_new => return Ok(()),
+                Outcome::NeverStarted => {
+                    let reason = "its cluster has no member with this name that has started".to_owned();
+                    return Err(StartError::Rejoin { cause: cause.to_owned(), reason });
+                }
+                Outcome::Undecided => {}
+            }
+        }
     }
 
     /// Rejoins, because the data directory is unusable for the reason `cause`: clears it, and puts
-    /// a join token into `config`. Without a majority, it waits as long as any member does.
-    pub(crate) async fn run(mut self, config: &mut Config, loss: DataLoss, cause: &str) -> Result<(), StartError> {
-        tracing::warn!("{cause}. Asking the other members to let this one rejoin");
+    /// a join token into `config`. Returns false, and changes nothing, if the members have not
+    /// decided within a few seconds.
+    pub(crate) async fn run(&mut self, config: &mut Config, loss: DataLoss, cause: &str) -> Result<bool, StartError> {
+        if self.warn_at.is_none() {
+            tracing::warn!("{cause}. Asking the other members to let this one rejoin");
+        }
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
         if let Ok(Some((_, token))) = tenure_replica::owner_of(&mut disk, &config.name)
             && self.request.cluster_token == DEFAULT_CLUSTER_TOKEN
@@ -152,9 +185,13 @@ impl Rejoin {
         let now_s = (config.clock)() / 1_000;
         let is_repeated = loss == DataLoss::Damaged && is_repeated(&set_aside_times(&config.data_dir), now_s);
         self.request.loss = if is_repeated { DataLoss::DamagedAgain } else { loss };
-        let Some(grant) = self.await_grant(cause, false).await? else { return Err(StartError::Lost(cause.to_owned())) };
+        let (join, restrictions) = match self.ask(cause, false).await? {
+            Outcome::Granted(join, restrictions) => (join, restrictions),
+            Outcome::NeverStarted => return Err(StartError::Lost(cause.to_owned())),
+            Outcome::Undecided => return Ok(false),
+        };
         // Without this file, a crash could leave what looks like the directory of a new cluster.
-        let peers: Vec<_> = grant.0.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
+        let peers: Vec<_> = join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
         store_peers(config, &peers);
         let cleared = match loss {
             DataLoss::Empty => remove_empty_log(&mut disk),
@@ -167,14 +204,14 @@ impl Rejoin {
             reason: format!("its files cannot be set aside: {error}"),
         };
         cleared.map_err(failed)?;
-        self.accept(config, grant)
+        self.accept(config, join, &restrictions).map(|()| true)
     }
 
-    fn accept(self, config: &mut Config, (join, restrictions): (Join, ClientRestrictions)) -> Result<(), StartError> {
+    fn accept(&self, config: &mut Config, join: Join, restrictions: &ClientRestrictions) -> Result<(), StartError> {
         restrictions
             .inherit(config)
             .map_err(|error| StartError::Fault(format!("cannot write to the data directory: {error}")))?;
-        let RejoinRequest { cluster_token, name, peer, id: member, .. } = self.request;
+        let RejoinRequest { cluster_token, name, peer, id: member, .. } = self.request.clone();
         tracing::warn!(
             "this member has lost its data. A majority has agreed that it rejoins, with the new id {:016x}",
             member.0
@@ -186,23 +223,19 @@ impl Rejoin {
         Ok(())
     }
 
-    /// Repeats the request until it is decided. Returns `None` if the member has never started, or
-    /// if it `may_be_new` and no other member knows it.
-    async fn await_grant(
-        &mut self,
-        cause: &str,
-        may_be_new: bool,
-    ) -> Result<Option<(Join, ClientRestrictions)>, StartError> {
+    /// Repeats the request until it is decided, or for one `ROUND`.
+    async fn ask(&mut self, cause: &str, may_be_new: bool) -> Result<Outcome, StartError> {
         let refused = |reason| Err(StartError::Rejoin { cause: cause.to_owned(), reason });
-        let (mut warn_at, mut connected_since) = (Instant::now() + FIRST_WARNING_AFTER, None);
-        loop {
+        let end = Instant::now() + ROUND;
+        self.warn_at.get_or_insert(Instant::now() + FIRST_WARNING_AFTER);
+        while Instant::now() < end {
             let reasons = match self.request_all().await {
-                Verdict::Granted(join, restrictions) => return Ok(Some((join, restrictions))),
+                Verdict::Granted(join, restrictions) => return Ok(Outcome::Granted(join, restrictions)),
                 Verdict::Refused(reason) => return refused(reason),
-                Verdict::NeverStarted => return Ok(None),
-                Verdict::Open { is_known: false, .. } if may_be_new => return Ok(None),
+                Verdict::NeverStarted => return Ok(Outcome::NeverStarted),
+                Verdict::Open { is_known: false, .. } if may_be_new => return Ok(Outcome::NeverStarted),
                 Verdict::Open { reasons, .. } => {
-                    connected_since = None;
+                    self.connected_since = None;
                     format!(
                         "it needs a majority of the voters. {}. If that majority is gone for good, see `tenure restore --help`",
                         reasons.join("; ")
@@ -210,19 +243,20 @@ impl Rejoin {
                 }
                 Verdict::Connected => {
                     let reason = format!("another process is connected as member `{}`", self.request.name);
-                    if connected_since.get_or_insert_with(Instant::now).elapsed() >= CONNECTED_TIMEOUT {
+                    if self.connected_since.get_or_insert_with(Instant::now).elapsed() >= CONNECTED_TIMEOUT {
                         // A supervisor does not restart a process whose settings are wrong.
                         return Err(StartError::Setting(format!("{reason}: give each member its own --name")));
                     }
                     reason
                 }
             };
-            if Instant::now() >= warn_at {
+            if Some(Instant::now()) >= self.warn_at {
                 tracing::warn!("this member has lost its data, and waits to rejoin: {reasons}");
-                warn_at = Instant::now() + WARNING_INTERVAL;
+                self.warn_at = Some(Instant::now() + WARNING_INTERVAL);
             }
             tokio::time::sleep(PAUSE).await;
         }
+        Ok(Outcome::Undecided)
     }
 
     async fn request_all(&mut self) -> Verdict {
@@ -267,6 +301,16 @@ impl Rejoin {
     }
 }
 
+fn is_empty(config: &Config) -> Result<bool, StartError> {
+    Ok(!config.data_dir.exists() || is_unused(&mut FsDisk::open(&config.data_dir, config.fsync)?))
+}
+
+/// The names in a directory, or none if it cannot be read.
+pub(crate) fn file_names(directory: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
 /// Sets aside a copy of migrated data, and makes `config` name the same member in an empty
 /// directory.
 pub(crate) fn set_copy_aside(config: &mut Config, reason: &str) -> Result<(), StartError> {
@@ -288,8 +332,7 @@ pub(crate) fn had_copy(data_dir: &Path) -> bool {
 }
 
 fn set_aside_labels(data_dir: &Path) -> impl Iterator<Item = String> {
-    let names = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names.filter_map(|name| Some(name.to_str()?.strip_prefix(SET_ASIDE_PREFIX)?.to_owned()))
+    file_names(data_dir).into_iter().filter_map(|name| Some(name.strip_prefix(SET_ASIDE_PREFIX)?.to_owned()))
 }
 
 /// When damaged files were set aside in this data directory, in seconds since 1970.

@@ -35,7 +35,7 @@ use tokio::task::JoinHandle;
 use crate::as_etcd;
 use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
-use crate::rejoin::{Rejoin, had_copy, set_copy_aside, store_peers};
+use crate::rejoin::{Rejoin, file_names, had_copy, set_copy_aside, store_peers};
 use crate::startup::{check, max_client_connections, member_config, peer_listen_address};
 
 /// The delay before retrying a failed proposal of the transaction limits.
@@ -75,14 +75,20 @@ impl Server {
         cause: String,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            let Some(rejoin) = Rejoin::of(&config)? else { return Err(StartError::Lost(cause)) };
+            let Some(mut rejoin) = Rejoin::of(&config)? else { return Err(StartError::Lost(cause)) };
             // Disconnect first, so that the others elect a leader at once.
             if let Some(peers) = self.peers.get() {
                 peers.stop().await;
             }
             self.stop().await;
             drop(self);
-            rejoin.run(&mut config, loss, &cause).await?;
+            // The same files must not run again: two refused directories would elect a leader.
+            let refused = file_names(&config.data_dir);
+            while !rejoin.run(&mut config, loss, &cause).await? {
+                if file_names(&config.data_dir) != refused {
+                    return Self::launch_or_rejoin(config).await;
+                }
+            }
             Self::launch(config).await
         })
     }
@@ -102,18 +108,25 @@ impl Server {
     async fn launch_or_rejoin(mut config: Config) -> Result<Self, StartError> {
         check(&config, TrustSource::of(&config)?.is_secure())?;
         ports::check(&config)?;
-        if let Some(rejoin) = Rejoin::of(&config)? {
-            rejoin.run_if_wiped(&mut config).await?;
+        let mut waiting = None;
+        // Each round tries the directory again: the fault may have passed, or been repaired.
+        loop {
+            if let Some(rejoin) = Rejoin::of(&config)? {
+                rejoin.run_if_wiped(&mut config).await?;
+            }
+            let (loss, error) = match Self::launch(config.clone()).await {
+                Err(StartError::Member(error)) if error.is_data_loss() => (DataLoss::Damaged, error.into()),
+                Err(error @ StartError::JoinInterrupted) => (DataLoss::Empty, error),
+                started => return started,
+            };
+            if waiting.is_none() {
+                waiting = Rejoin::of(&config)?.filter(|it| loss == DataLoss::Empty || it.owns_directory(&config));
+            }
+            let Some(rejoin) = &mut waiting else { return Err(error) };
+            if rejoin.run(&mut config, loss, &error.to_string()).await? {
+                return Self::launch(config).await;
+            }
         }
-        let (loss, error) = match Self::launch(config.clone()).await {
-            Err(StartError::Member(error)) if error.is_data_loss() => (DataLoss::Damaged, StartError::Member(error)),
-            Err(error @ StartError::JoinInterrupted) => (DataLoss::Empty, error),
-            started => return started,
-        };
-        let rejoin = Rejoin::of(&config)?.filter(|it| loss == DataLoss::Empty || it.owns_directory(&config));
-        let Some(rejoin) = rejoin else { return Err(error) };
-        rejoin.run(&mut config, loss, &error.to_string()).await?;
-        Self::launch(config).await
     }
 
     async fn launch(mut config: Config) -> Result<Self, StartError> {
@@ -175,7 +188,7 @@ impl Server {
     }
 
     /// Waits until this member has joined, follows a leader, and uses the same behaviour version as
-    /// all others: the same condition as for `/readyz`.
+    /// all others. Unlike `/readyz`, this does not wait for its vote.
     pub async fn ready(&self) {
         let settled = |view: &View<'_>| !view.machine.awaits_behaviour(MemberId(view.identity.member()));
         while !matches!(self.driver.handle.query(Consistency::Linearizable, settled).await, Ok(true)) {

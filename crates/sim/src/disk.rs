@@ -27,6 +27,8 @@ use tenure_replica::Disk;
 
 /// The unit that a disk writes atomically.
 const SECTOR: u64 = 512;
+/// The error of a failing device, on Linux and macOS.
+const EIO: i32 = 5;
 
 /// A shared simulated directory.
 #[derive(Clone, Default)]
@@ -280,10 +282,10 @@ impl Directory {
     }
 
     /// Injects an IO error with a probability of `chance` in 10,000.
-    fn fault(&mut self, operation: &str, chance: u64) -> io::Result<()> {
+    fn fault(&mut self, chance: u64) -> io::Result<()> {
         if chance > 0 && self.random.chance(chance, 10_000) {
             self.counts.add("disk errors", 1);
-            return Err(io::Error::other(format!("injected {operation} error")));
+            return Err(io::Error::from_raw_os_error(EIO));
         }
         Ok(())
     }
@@ -480,10 +482,10 @@ impl SimDisk {
     }
 
     /// Runs a disk call that creates, renames or removes a file.
-    fn change(&self, operation: &str, change: impl FnOnce(&mut Directory) -> io::Result<()>) -> io::Result<()> {
+    fn change(&self, change: impl FnOnce(&mut Directory) -> io::Result<()>) -> io::Result<()> {
         let directory = &mut *self.directory();
         let last = directory.step()?;
-        directory.fault(operation, directory.faults.names)?;
+        directory.fault(directory.faults.names)?;
         change(directory)?;
         if last { Err(power_lost_error()) } else { Ok(()) }
     }
@@ -500,7 +502,7 @@ impl Disk for SimDisk {
 
     fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         self.access(|directory| {
-            directory.fault("read", directory.faults.read)?;
+            directory.fault(directory.faults.read)?;
             let File { current: data, rot, .. } = directory.file(name)?;
             let start = data.len().min(offset as usize);
             let mut read = data[start..data.len().min(start.saturating_add(len))].to_vec();
@@ -512,7 +514,7 @@ impl Disk for SimDisk {
     }
 
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
-        self.change("create", |directory| {
+        self.change(|directory| {
             if directory.names.contains_key(name) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
             }
@@ -529,7 +531,7 @@ impl Disk for SimDisk {
         let end = offset + data.len() as u64;
         let grows = end.saturating_sub(directory.file(name)?.current.len() as u64);
         directory.check_capacity(grows)?;
-        if let Err(error) = directory.fault("write", directory.faults.write) {
+        if let Err(error) = directory.fault(directory.faults.write) {
             // A failed write may still have written part of its data.
             let part = directory.random.index(data.len() + 1);
             directory.file(name)?.write(offset, &data[..part]);
@@ -537,16 +539,19 @@ impl Disk for SimDisk {
         }
         directory.file(name)?.write(offset, data);
         if name.starts_with("log-") {
-            directory.unsynced_from.entry(name.to_owned()).or_insert(offset);
-            directory.last_write = Some((name.to_owned(), offset));
-            directory.last_write_len = data.len() as u64;
+            // The calls between two syncs count as one write.
+            let earlier = directory.unsynced_from.get(name).map(|start| (*start, start + directory.last_write_len));
+            let (start, end) = earlier.map_or((offset, end), |it| (it.0.min(offset), it.1.max(end)));
+            directory.unsynced_from.insert(name.to_owned(), start);
+            directory.last_write = Some((name.to_owned(), start));
+            directory.last_write_len = end - start;
         }
         if last { Err(power_lost_error()) } else { Ok(()) }
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         self.access(|directory| {
-            if let Err(error) = directory.fault("sync", directory.faults.sync) {
+            if let Err(error) = directory.fault(directory.faults.sync) {
                 // After a failed sync, the kernel drops the pages that it could not write. They
                 // stay readable until they are evicted, and a later sync succeeds without them.
                 let id = directory.id(name)?;
@@ -565,7 +570,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.change("rename", |directory| {
+        self.change(|directory| {
             let file = directory.id(from)?;
             for name in [from, to] {
                 directory.unsynced_from.remove(name);
@@ -577,7 +582,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        self.change("remove", |directory| {
+        self.change(|directory| {
             directory.id(name)?;
             directory.change_name(NameChange::Unlink { name: name.to_owned() });
             Ok(())
@@ -586,7 +591,7 @@ impl Disk for SimDisk {
 
     fn sync_directory(&mut self) -> io::Result<()> {
         self.access(|directory| {
-            directory.fault("sync of the directory", directory.faults.sync)?;
+            directory.fault(directory.faults.sync)?;
             if directory.bug != Some(DiskBug::SyncDirectory) {
                 directory.durable_names = directory.names.clone();
                 directory.pending_names.clear();

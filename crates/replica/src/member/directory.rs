@@ -274,7 +274,7 @@ pub fn is_unused<D: Disk>(disk: &mut D) -> bool {
 /// Checks that a file in a directory without an identity file is only a leftover from an
 /// interrupted first start. A file that contains a log entry is never deleted.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
-    let foreign = |reason: &str| Err(OpenError::OtherFormat { file: name.to_owned(), reason: reason.to_owned() });
+    let foreign = |reason: &str| Err(OpenError::Foreign { file: name.to_owned(), reason: reason.to_owned() });
     // The lock file and the admin token contain no data that could be lost.
     let is_harmless = ["lock", "admin.token", "lost+found"].contains(&name);
     if is_temporary(name) || is_harmless || name.starts_with('.') {

@@ -23,6 +23,7 @@
 use super::leading::LeaderState;
 use super::links::Link;
 use super::requests::Requester;
+use super::successor::{self, TransferReason};
 use super::timers::Timer;
 use super::{Member, removed};
 use crate::address::is_loopback;
@@ -281,22 +282,10 @@ impl<D: Disk> Member<D> {
 
     // Leadership transfer.
 
-    /// Transfers leadership to `to`, or to the voter with the longest log. Returns the chosen
-    /// member.
+    /// Transfers leadership to `to`, or to the best voter. Returns the chosen member.
     pub fn transfer_leadership(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
-        if self.lead.is_none() {
-            return Err(AdmissionError::NoQuorum);
-        }
-        let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
-        let best = voters
-            .filter(|id| *id != self.config.member && to.is_none_or(|to| to == *id) && !view!(self).is_removed(*id))
-            // In an idle cluster, a frozen voter has a complete log too, but it has stopped
-            // responding.
-            .filter_map(|id| Some((self.raft.progress(id)?.matched, self.links.get(id)?.last_response_at(), id)))
-            .max();
-        let Some((.., id)) = best else { return Err(AdmissionError::NoQuorum) };
-        self.raft.transfer_to(id);
-        Ok(id)
+        let best = self.lead.as_ref().and_then(|_| successor::choose(view!(self), TransferReason::Requested(to)));
+        best.inspect(|id| self.raft.transfer_to(*id)).ok_or(AdmissionError::NoQuorum)
     }
 
     /// Like [`Self::transfer_leadership`], but works on any member: a follower forwards the request
@@ -318,17 +307,25 @@ impl<D: Disk> Member<D> {
         self.lead.is_some() && self.raft.is_transferring_leadership()
     }
 
-    /// If the leader's disk is full, transfers leadership to a voter that has free space.
+    /// Transfers leadership to a voter that has more disk space, if the leader is short of it.
     pub(super) fn transfer_leadership_if_disk_full(&mut self) {
-        if self.lead.is_none() || !self.disk_full() || self.raft.is_alone() {
-            return;
+        if self.lead.is_some()
+            && let Some(to) = successor::choose(view!(self), TransferReason::DiskSpace(self.space_level()))
+            && self.timers.fire_if_due(Timer::TransferOnFullDisk, self.clock.elapsed)
+        {
+            self.raft.transfer_to(to);
         }
-        let voters = &self.raft.conf().voters;
-        let has_space = |link: &Link| link.stats().is_some_and(|f| !f.disk_full);
-        let target = self.links.iter().find(|(id, link)| voters.contains(&id.0) && has_space(link));
-        let target = target.map(|(id, _)| id);
-        if target.is_some() && self.timers.fire_if_due(Timer::TransferOnFullDisk, self.clock.elapsed) {
-            let _ = self.transfer_leadership(target);
-        }
+    }
+
+    pub(super) fn transfer_leadership_if_disk_slow(&mut self) {
+        let own_ms = self.lead.as_ref().and_then(|_| self.disk.slow_sync_ms());
+        let Some(to) = self.slow_leader.successor(view!(self), own_ms, self.clock.last.0) else { return };
+        self.raft.transfer_to(to);
+        let [own_ms, ms] = [own_ms, self.links.stats(to).and_then(|it| it.sync_ms)].map(Option::unwrap_or_default);
+        let name = view!(self).name_of(to);
+        self.notices.push(format!(
+            "the disk of this member is slow, so it hands the leadership to member {name}: a sync takes {own_ms} ms \
+             here, and {ms} ms there"
+        ));
     }
 }

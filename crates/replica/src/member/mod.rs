@@ -39,7 +39,8 @@
 //! |---|---|
 //! | `requests`, `reads` | the waiting callers and their requests |
 //! | `inbox` and `decoded` (`guard.rs`), `outbox` | messages |
-//! | `raft` (`consensus.rs`), `lead`, `leader_tracker`, `early_vote`, `slow_leader` | who leads |
+//! | `raft` (`consensus.rs`), `lead`, `leader_tracker`, `early_vote` | who leads |
+//! | `slow_leader` (`successor.rs`) | who leads next |
 //! | `links`, `registration` | the other members, and whether they accept this one |
 //! | `synced` | which members keep up with the leader |
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
@@ -60,7 +61,7 @@ use crate::config::{Config, Sabotage};
 use crate::disk::{Disk, rename_synced};
 use crate::effects::{AdmissionError, Alarm, Completion, Effects, PollToken};
 use crate::fault::{Fault, IoContext, OpenError};
-use crate::free_space::FreeSpace;
+use crate::free_space::{FreeSpace, SpaceLevel};
 use crate::identity::{self, Identity};
 use crate::job::{Job, JobOutput, JobResult};
 use crate::log::{Log, log_bytes};
@@ -85,11 +86,11 @@ use registration::Registration;
 use repair::Scrubber;
 use requests::{Requests, allowed_on_full_disk, weight};
 use sha2::Digest as _;
-use slow_leader::SlowLeader;
 use snapshot_fetch::SnapshotFetch;
 use snapshot_sender::SnapshotSender;
 use snapshots::Snapshots;
 use std::sync::Arc;
+use successor::SlowLeader;
 use synced::SyncedMembers;
 use tenure_machine::{
     ApplyOutput, Batch, Index, Machine, MemberId, NameHash, Origin, Position, Rejection, SessionId, SessionToken, Term,
@@ -134,11 +135,11 @@ mod registration;
 mod rejoin;
 mod repair;
 mod requests;
-mod slow_leader;
 mod snapshot_fetch;
 mod snapshot_sender;
 mod snapshots;
 mod status;
+mod successor;
 mod synced;
 mod timers;
 mod torn_log;
@@ -1500,6 +1501,14 @@ impl<D: Disk> Member<D> {
 
     fn disk_full(&self) -> bool {
         self.space.is_full(self.requests.queued_bytes(), self.log.spare_capacity())
+    }
+
+    fn space_level(&self) -> SpaceLevel {
+        match self.disk_full() {
+            true => SpaceLevel::Full,
+            false if self.space.free() < records::reserve(view!(self)) => SpaceLevel::NoRecords,
+            false => SpaceLevel::Enough,
+        }
     }
 
     /// Whether this many bytes fit on the disk, counting the free-space reserve as available.

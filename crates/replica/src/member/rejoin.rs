@@ -117,13 +117,13 @@ impl<D: Disk> Member<D> {
         self.machine.members().find(|record| record.is_live() && record.replaces == Some(id))
     }
 
-    /// Whether a member is connected to this one, or is a voter from which a peer gets messages.
+    /// Whether this member gets messages from a member, or a peer does. A frozen process keeps its
+    /// connections open, perhaps for good.
     fn is_connected_to_any(&self, id: MemberId) -> bool {
         let peers =
             self.links.iter().filter(|(peer, _)| view!(self).is_synced(*peer) && view!(self).is_connected(*peer));
         let mut stats = peers.filter_map(|(_, link)| link.stats());
-        id == self.config.member
-            || self.links.contains(id)
+        view!(self).is_connected(id)
             || (self.raft.conf().voters.contains(&id.0) && stats.any(|it| !it.unheard.contains(&id.0)))
     }
 

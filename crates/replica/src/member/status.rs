@@ -45,6 +45,14 @@ impl<D: Disk> Member<D> {
         self.lead.as_ref().is_some_and(LeaderState::is_serving)
     }
 
+    /// Whether this member's vote counts in full, so that the cluster can do without another voter.
+    /// It does not while its promotion is under way, or while its log may lack entries.
+    pub fn has_vote(&self) -> bool {
+        let (own, conf) = (self.config.member.0, self.raft.conf());
+        let is_promoted = conf.voters_outgoing.is_empty() || conf.voters_outgoing.contains(&own);
+        conf.voters.contains(&own) && is_promoted && self.torn_log.is_none()
+    }
+
     /// The current leader, if known, and the current term.
     pub fn leader(&self) -> (Option<MemberId>, u64) {
         (self.raft.leader(), self.raft.term())

@@ -308,7 +308,7 @@ fn a_flip_in_synced_data_is_reported_with_its_offset() {
         let flipped = disk.copy();
         flipped.edit(&name, |d| d[byte] ^= 1);
         let error = Member::open(flipped, config(2), Millis(0)).err().unwrap();
-        assert!(matches!(error, OpenError::Damaged { .. } | OpenError::OtherFormat { .. }), "{error}");
+        assert!(matches!(error, OpenError::Damaged { .. } | OpenError::Foreign { .. }), "{error}");
     }
 }
 
@@ -480,10 +480,7 @@ fn directories_of_others_are_refused_by_name() {
     let mut strange = MemoryDisk::new();
     strange.create("db", 10).unwrap();
     let error = Member::open(strange, config(1), Millis(0)).err().unwrap().to_string();
-    assert_eq!(
-        error,
-        "the data directory is of another format: db: the identity file is missing; choose an empty directory"
-    );
+    assert_eq!(error, "the data directory cannot be used: db: the identity file is missing; choose an empty directory");
 
     let mut lost = rig.disk.copy();
     lost.remove("identity").unwrap();

@@ -207,7 +207,7 @@ pub enum DriverExit {
     Stopped,
     /// The driver hit a fatal error. The message describes what failed, and where.
     Fault(String),
-    /// The cluster refuses the data directory, or it is damaged. The member may be able to rejoin.
+    /// The cluster refuses the data directory or its state. The member may be able to rejoin.
     Lost { loss: DataLoss, reason: String },
     /// Another member has a newer copy of the migrated data.
     Superseded(String),
@@ -482,9 +482,7 @@ impl DriverLoop {
             let own = self.member.machine().member(MemberId(self.handle.identity.member()));
             let is_removed = own.is_some_and(|own| !own.is_live());
             return match fault {
-                Fault::Expelled { .. } | Fault::Diverged { .. } | Fault::Damaged { .. } if !is_removed => {
-                    DriverExit::Lost { loss, reason }
-                }
+                Fault::Expelled { .. } | Fault::Diverged { .. } if !is_removed => DriverExit::Lost { loss, reason },
                 _ => DriverExit::Fault(reason),
             };
         }

@@ -48,7 +48,7 @@ impl World {
 
     /// The lowest boot count and the lowest log index that the other voters have recorded for a
     /// member.
-    fn known_elsewhere(&self, node: usize) -> Option<(u64, u64)> {
+    pub(super) fn known_elsewhere(&self, node: usize) -> Option<(u64, u64)> {
         let id = self.nodes[node].id;
         let voters = self.voters();
         let others = self.nodes.iter().filter(|n| n.id != id && voters.contains(&n.id));
@@ -117,7 +117,8 @@ impl World {
         let directory = self.nodes[other].disk.copy();
         let config = self.config(node);
         match Member::open(directory, config, Millis(0)) {
-            Err(OpenError::OtherMember { .. } | OpenError::Damaged { .. } | OpenError::OtherFormat { .. }) => Ok(()),
+            Err(OpenError::OtherMember { .. } | OpenError::OtherFormat { .. }) => Ok(()),
+            Err(error) if error.is_data_loss() => Ok(()),
             // The other member crashed before writing its identity file, so its directory is still
             // empty.
             Ok(member) if member.status().last_index == 0 => Ok(()),

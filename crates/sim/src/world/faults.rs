@@ -214,7 +214,8 @@ impl World {
     pub(super) fn handle_open_error(&mut self, node: usize, reason: &OpenError) -> Result<(), String> {
         self.trace.log(|| format!("{} us: n{node} is not opened: {reason}", self.now));
         let n = &mut self.nodes[node];
-        let is_damage = matches!(reason, OpenError::Damaged { .. } | OpenError::OtherFormat { .. });
+        // A flipped format number needs a person, who empties the directory.
+        let is_damage = reason.is_data_loss() || matches!(reason, OpenError::OtherFormat { .. });
         let is_expected =
             is_damage && n.flipped && matches!(n.condition, NodeCondition::Removed | NodeCondition::Healthy);
         if !is_expected {

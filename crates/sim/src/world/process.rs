@@ -242,7 +242,7 @@ impl World {
                 self.schedule(1_000, move |w| w.dial(node, boot));
                 Ok(())
             }
-            Err(OpenError::Io { .. }) => {
+            Err(error @ OpenError::Io { .. }) if !error.is_data_loss() => {
                 self.counts.add("stops because of the disk", 1);
                 n.disk.set_free_space(None);
                 let how = if n.disk.is_dead() { ExitKind::Power } else { ExitKind::Killed };

@@ -3,10 +3,12 @@
 //! A minority loses its data for good. A majority only starts with empty directories for a while,
 //! as if its volumes were not mounted, and must not found a second cluster. A member that has
 //! rejoined is a new node with the name and the address of the old one.
+//!
+//! The storage of any number of members also fails for some seconds, which must cost no data.
 
 use super::process::{Node, NodeCondition};
 use super::{ExitKind, SECOND, World};
-use crate::disk::SimDisk;
+use crate::disk::{FaultRates, SimDisk};
 use std::collections::BTreeSet;
 use tenure_machine::{BEHAVIOUR, MemberId};
 use tenure_replica::{DataLoss, RejoinRequest, RejoinResponse};
@@ -20,9 +22,11 @@ impl World {
         let healthy: Vec<_> = (0..self.nodes.len()).filter(|node| !self.nodes[*node].is_lost()).collect();
         let any = *self.random.pick(&healthy);
         let node = self.leader().filter(|it| healthy.contains(it) && self.random.chance(1, 3)).unwrap_or(any);
-        match self.random.below(8) {
+        match self.random.below(11) {
             0 => self.unmount_all_but(node),
             1 => self.impersonate(node),
+            2 => self.fail_storage(),
+            3 | 4 => self.return_from_old_copy(node),
             _ => self.wipe(node),
         }
     }
@@ -39,22 +43,54 @@ impl World {
         if !self.may_lose_name(node) {
             return Ok(());
         }
+        self.counts.add("wiped members", 1);
+        let empty = SimDisk::new(self.random.fork());
+        self.lose_directory(node, empty, DataLoss::Empty)
+    }
+
+    fn lose_directory(&mut self, node: usize, instead: SimDisk, loss: DataLoss) -> Result<(), String> {
         self.nodes[node].condition = NodeCondition::Damaged;
         self.end_if_running(node, ExitKind::Power)?;
-        self.trace.log(|| format!("{} us: n{node} is wiped", self.now));
-        self.counts.add("wiped members", 1);
+        self.trace.log(|| format!("{} us: n{node} loses its directory: {loss:?}", self.now));
         // A process that reaches no other member starts with its old id, until one refuses it.
         let starts = self.random.coin() && self.known_voters.voters.contains(&self.nodes[node].id);
         let n = &mut self.nodes[node];
-        n.disk = SimDisk::new(self.random.fork());
+        n.disk = instead;
         n.condition = if starts { NodeCondition::Impostor } else { NodeCondition::Damaged };
         self.start(node)?;
         self.schedule_within(3 * SECOND, move |w| {
             w.nodes[node].condition = NodeCondition::Damaged;
             w.end_if_running(node, ExitKind::Killed)?;
-            w.rejoin(node, DataLoss::Empty)
+            w.rejoin(node, loss)
         });
         Ok(())
+    }
+
+    /// Makes every read, write and sync fail for a while, at all members or at some.
+    fn fail_storage(&mut self) -> Result<(), String> {
+        self.counts.add("storage outages", 1);
+        let is_shared = self.random.coin();
+        let disks: Vec<_> =
+            self.nodes.iter().filter(|_| is_shared || self.random.coin()).map(|n| n.disk.clone()).collect();
+        let always = FaultRates { write: 10_000, sync: 10_000, read: 10_000, names: 0 };
+        disks.iter().for_each(|disk| disk.set_faults(always));
+        self.schedule_within(5 * SECOND, move |_| {
+            disks.iter().for_each(|disk| disk.set_faults(FaultRates::default()));
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// Puts an old copy in place of a directory for good, if the others know of a later start.
+    fn return_from_old_copy(&mut self, node: usize) -> Result<(), String> {
+        let registered = self.known_elsewhere(node).map_or(0, |(boots, _)| boots);
+        match self.nodes[node].copy.as_ref().filter(|copy| copy.boots < registered) {
+            Some(copy) if self.may_lose_name(node) => {
+                self.counts.add("old copies", 1);
+                self.lose_directory(node, copy.disk.copy(), DataLoss::Damaged)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Starts all other members with empty directories, where this one cannot reach them.

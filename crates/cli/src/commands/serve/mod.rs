@@ -690,6 +690,14 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::Member(OpenError::Io { error, .. }) if error.kind() == std::io::ErrorKind::StorageFull => {
             Some("free some space on that disk: each start writes a new piece of the log before it deletes an old one")
         }
+        StartError::Member(OpenError::Io { .. }) => Some(
+            "the error may pass, so the files are kept: start it again. If the disk has failed for good and other \
+             members have the data, start this one with an empty directory, --cluster and --cluster-secret-file",
+        ),
+        StartError::Member(OpenError::OtherFormat { .. }) => Some(
+            "the files are kept: start the release that wrote them. If this is that release, the format number is \
+             damaged: treat the directory as lost",
+        ),
         StartError::CrashLoop(_) => {
             Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
         }
