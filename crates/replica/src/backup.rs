@@ -82,6 +82,9 @@ fn read_parts(disk: &mut dyn Disk, name: &str, mut offset: u64) -> Result<BTreeM
         if bytes.len() != len || crc32c::crc32c_append(crc32c::crc32c(&head[4..]), &bytes) != crc {
             return damaged("the checksum of this part is wrong");
         }
+        if let Some(format) = record_file::other_format(&bytes) {
+            return Err(LoadError::Format(format));
+        }
         offset = start + len as u64;
         match file {
             0 if offset == end => return Ok(files),
@@ -177,7 +180,9 @@ fn from_load_error(file: &str, error: LoadError) -> BackupError {
     match error {
         LoadError::Io(error) => BackupError::Unreadable { file, error },
         LoadError::Format(format) => BackupError::OtherFormat { file, format },
-        LoadError::Damaged { offset, reason } => BackupError::Damaged { file, offset, reason },
+        LoadError::Damaged { offset, reason } | LoadError::Unknown { offset, reason } => {
+            BackupError::Damaged { file, offset, reason }
+        }
     }
 }
 
@@ -266,7 +271,13 @@ fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &Re
     write_snapshot(
         directory,
         machine,
-        SnapshotMeta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) },
+        SnapshotMeta {
+            cluster: machine.cluster(),
+            index,
+            term,
+            conf: (index, conf.clone()),
+            ..SnapshotMeta::default()
+        },
     )?;
     Log::create(directory, &identity, SIZES, conf, (index, term))?;
     identity.store(directory)

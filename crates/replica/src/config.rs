@@ -35,6 +35,9 @@ pub struct Config {
     /// Whether members use TLS, so that every connected peer has proved that it belongs to the
     /// cluster.
     pub peers_authenticated: bool,
+    /// Whether this member's authenticated peer port is open even while it has no peers. It may
+    /// then be the wiped founder of a cluster that keeps dialling it.
+    pub listens_alone: bool,
     /// The URLs that are published to clients.
     pub clients: Vec<String>,
     /// All TCP ports on which this member listens, which are published to the other members.
@@ -152,6 +155,7 @@ impl Config {
             peer_port: 0,
             join: None,
             peers_authenticated: true,
+            listens_alone: false,
             clients: Vec::new(),
             ports: Vec::new(),
             behaviour: tenure_machine::BEHAVIOUR,

@@ -179,6 +179,14 @@ pub enum Alarm {
     FirstStart { absent: Vec<String> },
     /// A peer has lost its data, and cannot rejoin without a person.
     RejoinRefused { member: String, reason: String },
+    /// A peer has applied entries that this member's cluster lacks.
+    Fork { member: String },
+    /// This member has no majority, and has applied entries that the `others` lack.
+    OwnFork { others: Vec<String>, data_dir: String },
+    /// Two running processes have copies of one data directory.
+    Duplicate { member: String },
+    /// This single member refuses requests, because a member of another cluster dials it by name.
+    SecondCluster { caller: String },
 }
 
 impl fmt::Display for Alarm {
@@ -308,6 +316,24 @@ impl fmt::Display for Alarm {
             Self::RejoinRefused { member, reason } => {
                 write!(f, "member `{member}` has lost its data, and cannot rejoin, because {reason}")
             }
+            Self::Fork { member } => write!(
+                f,
+                "member `{member}` has applied writes that the other members lack, for example because they were started from old copies of their disks. Finished work may run again, and fencing tokens may repeat. To go back to its state, save it with `tenure snapshot save --stale FILE` at `{member}`, and `tenure restore` it. To give up its writes, run `tenure log accept-loss --data-dir DIR` on its machine"
+            ),
+            Self::OwnFork { others, data_dir } => write!(
+                f,
+                "this member has applied writes that {} lack, and they have applied others, so it keeps its files until you choose. To go back to its state, save it with `tenure snapshot save --stale FILE`, and `tenure restore` it. To give up its writes, run this on its machine: `tenure log accept-loss --data-dir {}`",
+                others.join(" and "),
+                shell_word(data_dir)
+            ),
+            Self::Duplicate { member } => write!(
+                f,
+                "two processes run as member `{member}`, with copies of one data directory. The one that started later is refused: stop it, and delete its directory"
+            ),
+            Self::SecondCluster { caller } => write!(
+                f,
+                "requests are refused, because member `{caller}` of another cluster expects this member at its address, so this may be a second cluster by mistake. If this member had lost its directory, stop it, move the new directory away, and start it with --cluster. Otherwise correct its address in the other cluster"
+            ),
             Self::Peer { member, reason } => write!(f, "no connection with member `{member}`: {reason}"),
         }
     }

@@ -102,6 +102,9 @@ problem_kinds! {
     27 LogIncomplete "LOG_INCOMPLETE" Degraded "possibly incomplete log at {}"
     28 FirstStart "FIRST_START" Warning "first start at {}"
     29 RejoinRefused "REJOIN_REFUSED" Degraded "a member that lost its data cannot rejoin"
+    30 Forked "FORKED" Degraded "acknowledged writes may be lost"
+    31 Duplicate "DUPLICATE_MEMBER" Degraded "two processes run as one member"
+    32 SecondCluster "SECOND_CLUSTER" Unavailable "another cluster expects this member"
 }
 
 impl ProblemKind {
@@ -138,6 +141,9 @@ impl Alarm {
             Self::Diverged { .. } => ProblemKind::Diverged,
             Self::FirstStart { .. } => ProblemKind::FirstStart,
             Self::RejoinRefused { .. } => ProblemKind::RejoinRefused,
+            Self::Fork { .. } | Self::OwnFork { .. } => ProblemKind::Forked,
+            Self::Duplicate { .. } => ProblemKind::Duplicate,
+            Self::SecondCluster { .. } => ProblemKind::SecondCluster,
         }
     }
 }
@@ -306,7 +312,10 @@ fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
     for member in members {
         for (kind, text) in &member.alarms {
             // These texts name a member, and there may be several. In others, only figures vary.
-            let names_member = matches!(kind, ProblemKind::Diverged | ProblemKind::RejoinRefused);
+            let names_member = matches!(
+                kind,
+                ProblemKind::Diverged | ProblemKind::RejoinRefused | ProblemKind::Forked | ProblemKind::Duplicate
+            );
             let is_same = |known: &Problem| known.kind == *kind && (!names_member || known.text == *text);
             if kind.is_shared() && problems.iter().any(is_same) {
                 continue;

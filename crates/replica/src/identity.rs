@@ -21,6 +21,13 @@ pub(crate) const REFUSED_START_FILE: &str = "turned-away";
 /// The file that marks the data directory of a member whose state differed from the majority's. It
 /// contains the reason.
 pub(crate) const DIVERGED_FILE: &str = "diverged";
+/// An empty file that exists while this member has applied entries that its peers lack.
+pub const FORKED_FILE: &str = "forked";
+/// Renaming [`FORKED_FILE`] to this name gives up those entries, so that the member rejoins.
+pub const FORK_ACCEPTED_FILE: &str = "fork-accepted";
+/// The file that exists while another cluster dials this single member as one of its own. It
+/// contains the name of the caller.
+pub const CALLED_FILE: &str = "called";
 /// The start of the identity file. These are stored bytes, so they keep their old wording.
 const FIRST_LINE: &str = "tenure member folder, format ";
 const FORMAT: u32 = 1;

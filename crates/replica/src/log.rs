@@ -173,6 +173,8 @@ pub(crate) struct Log {
     hard_state: HardState,
     /// The commit index on disk.
     durable_commit: u64,
+    /// The highest commit index that a record states.
+    logged_commit: u64,
     conf: (u64, ConfState),
     /// The index and term of the last entry on disk. `pending_last` also covers unwritten entries.
     last: (u64, u64),
@@ -248,7 +250,11 @@ impl RecoveredLog {
                 self.compact(index, term);
             }
             RecordKind::ConfState => self.conf = record::take_conf_state(&record.body)?,
-            RecordKind::Synced | RecordKind::Grown => {}
+            RecordKind::Synced => {
+                let commit = record.body.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
+                self.hard_state.commit = self.hard_state.commit.max(commit);
+            }
+            RecordKind::Grown => {}
         }
         Some(())
     }
@@ -357,6 +363,7 @@ impl Log {
             pending_records: Vec::new(),
             hard_state: contents.hard_state.clone(),
             durable_commit: contents.hard_state.commit,
+            logged_commit: contents.hard_state.commit,
             conf: contents.conf.clone(),
             last: contents.last(),
             pending_last: contents.last(),
@@ -482,21 +489,21 @@ impl Log {
         );
         let commit = self.hard_state.commit;
         self.put(RecordKind::Entries, |out| record::put_entries(out, commit, entries));
-        self.pending_last = (last.index, last.term);
+        (self.pending_last, self.logged_commit) = ((last.index, last.term), commit);
     }
 
     pub(crate) fn hard_state(&mut self, hard_state: &HardState) {
         let (old, new) = (self.hard_state.term, hard_state.term);
         assert!(new >= old, "the term would go back on disk from {old} to {new}");
-        self.hard_state = hard_state.clone();
+        (self.hard_state, self.logged_commit) = (hard_state.clone(), hard_state.commit);
         let body = |out: &mut Vec<u8>| record::put_numbers(out, &[hard_state.term, hard_state.vote, hard_state.commit]);
         self.put(RecordKind::HardState, body);
         self.put(RecordKind::Synced, |out| out.extend_from_slice(&[0; COPY_DISTANCE]));
         self.put(RecordKind::HardState, body);
     }
 
-    /// Records the commit index, which is written with the next entries record. Losing it in a
-    /// crash before then is harmless.
+    /// Records the commit index, which is written with the next entries record or sync marker. Raft
+    /// does not need it after a crash, but without it a fork would go unnoticed.
     pub(crate) fn commit(&mut self, index: u64) {
         self.hard_state.commit = self.hard_state.commit.max(index);
     }
@@ -522,15 +529,19 @@ impl Log {
     }
 
     /// Whether a sync marker should be written: no record proves yet that the last batch was
-    /// synced, other records are pending, or a write would leave a damaged segment behind.
+    /// synced or committed, other records are pending, or a write would leave a damaged segment
+    /// behind.
     pub(crate) fn needs_sync_marker(&self) -> bool {
         self.proven < self.newest().end
+            || self.logged_commit < self.hard_state.commit
             || !self.pending_records.is_empty()
             || (self.must_rotate() && self.prepared.is_some())
     }
 
     pub(crate) fn append_sync_marker(&mut self) {
-        self.put(RecordKind::Synced, |_| {});
+        let commit = self.hard_state.commit;
+        self.put(RecordKind::Synced, |out| record::put_numbers(out, &[commit]));
+        self.logged_commit = commit;
     }
 
     fn put(&mut self, kind: RecordKind, body: impl FnOnce(&mut Vec<u8>)) {

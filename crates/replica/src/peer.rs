@@ -14,6 +14,7 @@
 use crate::config::Join;
 use crate::free_space::SpaceLevel;
 use crate::health::ProblemKind;
+use crate::history::{EPOCHS_MAX, Epoch};
 use raft_proto::{put_varint, take_varint};
 use std::fmt;
 use tenure_machine::{MemberId, SessionId, SessionToken};
@@ -67,6 +68,10 @@ pub struct Hello {
     pub dialled: MemberId,
     /// The revision of the sender's state, if that is migrated data that has not been used yet.
     pub copy_revision: Option<u64>,
+    /// The name of the member that the sender wants to reach. Empty in a reply.
+    pub dialled_name: String,
+    /// The epochs of the entries that the sender has applied.
+    pub history: Vec<Epoch>,
 }
 
 const HELLO_VERSION: u64 = 1;
@@ -138,6 +143,8 @@ pub struct RejoinRequest {
     pub behaviour: u16,
     pub release: String,
     pub loss: DataLoss,
+    /// The id of the cluster that the data directory has belonged to. Zero if it is unknown.
+    pub cluster: u64,
 }
 
 /// What has happened to the data directory of a process that wants to rejoin.
@@ -149,6 +156,8 @@ pub enum DataLoss {
     Damaged = 2,
     /// Like `Damaged`, and earlier rejoins have not helped for long.
     DamagedAgain = 3,
+    /// It has entries that the cluster lacks, and an operator has given them up.
+    Accepted = 4,
 }
 
 /// One member's response to a [`RejoinRequest`].
@@ -166,7 +175,7 @@ pub enum RejoinResponse {
     Refused(String),
     /// The leader knows of no data directory with that name.
     NeverStarted,
-    /// This member knows of none, but it has no cluster or may be behind.
+    /// This member knows of none, but it has no cluster or another one, or may be behind.
     Unknown,
 }
 
@@ -259,6 +268,8 @@ pub struct PeerStats {
     pub confirmed: u64,
     /// See `Disk::sync_ms`.
     pub sync_ms: Option<u64>,
+    /// The epoch of the last applied entry, if any.
+    pub history: Vec<Epoch>,
 }
 
 impl PeerStats {
@@ -432,13 +443,14 @@ macro_rules! fields {
 fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, behaviour, release, wall_ms,
-        join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision
+        join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision,
+        dialled_name, history
     }
-    RejoinRequest { cluster_token, name, peer, id, behaviour, release, loss }
+    RejoinRequest { cluster_token, name, peer, id, behaviour, release, loss, cluster }
     Join { cluster, secret, peers }
     PeerStats {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
-        confirmed, sync_ms
+        confirmed, sync_ms, history
     }
     PeerRefusal { fatal, reason }
     LogReport { end, led_term, is_voter, voters }
@@ -473,7 +485,8 @@ numbers! {
         Some(ProblemKind::ALL.iter().copied().find(|kind| *kind as u64 == n).unwrap_or(ProblemKind::Other))
     };
     DataLoss: 0, |loss| *loss as u64, |n| {
-        [DataLoss::Empty, DataLoss::Damaged, DataLoss::DamagedAgain].into_iter().find(|loss| *loss as u64 == n)
+        use DataLoss::*;
+        [Empty, Damaged, DamagedAgain, Accepted].into_iter().find(|loss| *loss as u64 == n)
     };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
@@ -505,6 +518,18 @@ tuples! {
     (ProblemKind 0, String 1): ALARMS_MAX;
     (u64 0, RenewalReply 1): RENEWALS_MAX;
     (u64 0, SessionId 1, SessionToken 2): RENEWALS_MAX;
+}
+
+impl Field<'_> for Epoch {
+    const LIST_MAX: usize = EPOCHS_MAX;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        [self.first_index, self.term, self.tag].iter().for_each(|n| n.put(out));
+    }
+
+    fn take(from: &mut &[u8]) -> Option<Self> {
+        Some(Self { first_index: Field::take(from)?, term: Field::take(from)?, tag: Field::take(from)? })
+    }
 }
 
 impl Field<'_> for RenewalReply {
@@ -614,6 +639,8 @@ mod tests {
             torn_term: Some(3),
             dialled: MemberId(6),
             copy_revision: Some(8),
+            dialled_name: "n".to_owned(),
+            history: vec![Epoch { first_index: 1, term: 3, tag: 5 }],
         }
     }
 
@@ -628,8 +655,9 @@ mod tests {
             behaviour: 2,
             release,
             loss: DataLoss::Damaged,
+            cluster: 9,
         };
-        assert_eq!(request.encode(), b"\x01t\x01n\x03h:1\x07\x02\x011\x02");
+        assert_eq!(request.encode(), b"\x01t\x01n\x03h:1\x07\x02\x011\x02\x09");
         assert_eq!(RejoinRequest::decode(&request.encode()).as_ref(), Some(&request));
         assert_eq!(RejoinRequest::decode(&RejoinRequest { id: MemberId(0), ..request }.encode()), None);
         let join = Join { cluster: 3, secret: [b's'; 16], peers: vec![(MemberId(4), "n".into(), "h:1".into())] };
@@ -683,6 +711,7 @@ mod tests {
                     checksums: vec![(1, 9)],
                     confirmed: 1,
                     sync_ms: Some(2),
+                    history: Vec::new(),
                 },
             },
             PeerMessage::TransferLeadership { term: 2, to: MemberId(7) },
@@ -742,7 +771,7 @@ mod tests {
         assert_eq!(
             hex(hello().encode()),
             "010174ac0207026e3009abababababababababababababababab02039003020\
-             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609"
+             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e01010305"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(
@@ -760,7 +789,7 @@ mod tests {
                 "0901c8017069656365",
                 "0a01",
                 "0b01",
-                "0c010203010405010903686f740207ac02010701ac020101090103",
+                "0c010203010405010903686f740207ac02010701ac02010109010300",
                 "0d0207",
                 "0e01",
                 "0f016162",

@@ -37,7 +37,8 @@ pub(crate) enum RecordKind {
     /// Entries up to an index are covered by a snapshot.
     Compact = 4,
     ConfState = 5,
-    /// A sync marker: it only proves that the log was synced up to here. Its body is padding.
+    /// A sync marker: it proves that the log was synced up to here. Its body begins with the commit
+    /// index, or is only padding.
     Synced = 6,
     /// Records the new length of a segment file that was extended.
     Grown = 7,

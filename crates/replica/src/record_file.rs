@@ -6,11 +6,12 @@
 //!
 //! # Layout
 //!
-//! All numbers are u32, little endian.
+//! All numbers are little endian.
 //!
-//! 1. Magic (8 bytes), and twice the number of records.
-//! 2. The directory. For each record: the first four bytes of its name's hash, its offset, its
-//!    length, and its CRC32C.
+//! 1. Magic (8 bytes), the format (u16), its complement, and twice the number of records (u16).
+//!    The complement distinguishes a newer format from damage.
+//! 2. The directory, in u32. For each record: the first four bytes of its name's hash, its offset,
+//!    its length, and its CRC32C.
 //! 3. The records, each encoded like an object in a snapshot, with its format version.
 
 use crate::disk::{Disk, parse_file_number, remove_if_exists, rename_synced};
@@ -21,7 +22,8 @@ use tenure_machine::{FILE_RECORDS_MAX, FinishedRecord, MemberId, NameHash, Recor
 
 pub(crate) const TEMPORARY: &str = "records.tmp";
 const MAGIC: [u8; 8] = *b"TENURERF";
-const HEADER_BYTES: usize = 16;
+pub(crate) const FORMAT: u16 = 1;
+pub(crate) const HEADER_BYTES: usize = 16;
 const ENTRY_BYTES: usize = 16;
 /// More than the state machine puts into a file.
 pub(crate) const FILE_BYTES_MAX: usize = 4 << 20;
@@ -36,8 +38,7 @@ pub fn id_of(name: &str) -> Option<u64> {
 
 pub(crate) fn encode(records: &[FinishedRecord]) -> Vec<u8> {
     let (mut head, mut bodies) = (MAGIC.to_vec(), Vec::new());
-    head.put_u32_le(records.len() as u32);
-    head.put_u32_le(records.len() as u32);
+    [FORMAT, !FORMAT, records.len() as u16, records.len() as u16].into_iter().for_each(|it| head.put_u16_le(it));
     for record in records {
         let body = record.encode();
         head.extend_from_slice(&record.name[..4]);
@@ -47,6 +48,19 @@ pub(crate) fn encode(records: &[FinishedRecord]) -> Vec<u8> {
         bodies.extend_from_slice(&body);
     }
     [head, bodies].concat()
+}
+
+/// The format of a file that begins with `bytes`, if this release does not know it.
+pub(crate) fn other_format(bytes: &[u8]) -> Option<u16> {
+    let mut fields = bytes.strip_prefix(&MAGIC)?.get(..4)?;
+    let (format, complement) = (fields.get_u16_le(), fields.get_u16_le());
+    (format != FORMAT && complement == !format).then_some(format)
+}
+
+/// Fails for a file of an unknown format, which must not be taken for one without records.
+fn check_format(bytes: &[u8]) -> io::Result<()> {
+    other_format(bytes)
+        .map_or(Ok(()), |format| Err(io::Error::other(format!("this release does not know format {format}"))))
 }
 
 struct DirectoryEntry {
@@ -64,7 +78,7 @@ impl DirectoryEntry {
 
 /// The directory at the start of `bytes`. It needs no checksum: a damaged entry leads to no record.
 fn directory(bytes: &[u8]) -> impl Iterator<Item = DirectoryEntry> {
-    let count = bytes.get(MAGIC.len()..HEADER_BYTES).map_or(0, |mut it| it.get_u32_le().max(it.get_u32_le()));
+    let count = bytes.get(MAGIC.len() + 4..HEADER_BYTES).map_or(0, |mut it| it.get_u16_le().max(it.get_u16_le()));
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     entries.take(FILE_RECORDS_MAX.min(count as usize)).map(|mut entry| DirectoryEntry {
         hash: entry.get_u32_le().to_le_bytes(),
@@ -91,7 +105,7 @@ fn read(disk: &mut dyn Disk, file: u64) -> io::Result<Vec<u8>> {
     // Asking for the length first would race with a job that replaces the file.
     match disk.read(&name(file), 0, FILE_BYTES_MAX) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read,
+        read => read.and_then(|bytes| check_format(&bytes).map(|()| bytes)),
     }
 }
 
@@ -180,6 +194,7 @@ impl RecordJob {
         match self {
             Self::Write { encoded, syncs } => out.len = write(disk, file, &decode_archived(encoded), *syncs)?,
             Self::Merge { bytes, index, .. } => {
+                check_format(bytes)?;
                 let theirs = decode(bytes);
                 // Only a complete copy may replace a file that cannot be read.
                 let ours = match read(disk, file) {
@@ -227,7 +242,7 @@ mod tests {
 
     #[test]
     fn golden_bytes_and_any_damage_to_them() {
-        let hex = "54454e55524552460100000001000000044fae06200000002a000000f588c2ed\
+        let hex = "54454e55524552460100feff01000100044fae06200000002a000000f588c2ed\
                    010a05000000006973006b30060201bf0d00008090fbd30900016e000002bf0d000708c9011a026f6b00";
         let bytes: Vec<u8> =
             (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
@@ -237,6 +252,8 @@ mod tests {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert!(decode(&damaged).iter().all(|it| records.contains(it)) && decode(&bytes[..bit / 8]).is_empty());
+            assert_eq!(other_format(&damaged), None);
         }
+        assert_eq!(other_format(b"TENURERF\x02\x00\xfd\xff"), Some(2));
     }
 }

@@ -11,18 +11,20 @@
 //! All numbers are little endian.
 //!
 //! 1. Magic, version (u16), zero (u16), length of the header's rest (u32), its CRC32C (u32), and
-//!    the rest: cluster, index, term, the index of the configuration, and the configuration.
+//!    the rest: cluster, index, term, the number of epochs, three numbers for each epoch, the index
+//!    of the configuration, and the configuration.
 //! 2. Blocks: length (u32, not zero), CRC32C over the block's number (u64) and its bytes (u32), the
 //!    bytes.
 //! 3. The trailer: zero (u32), CRC32C of what follows (u32), blocks, bytes, index, term (u64 each).
 
 use crate::config::REQUEST_BYTES_MAX;
 use crate::disk::{Disk, parse_file_number};
+use crate::history::{Epoch, History};
 use crate::record::{put_conf_state, put_numbers, take_conf_state, take_numbers};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use raft::eraftpb::ConfState;
 use std::io;
-use tenure_machine::{Machine, SnapshotLoader};
+use tenure_machine::{DecodeError, Machine, SnapshotLoader};
 
 /// The temporary file names for writing this member's snapshot, and for fetching another member's.
 pub(crate) const TEMPORARY: &str = "snapshot.tmp";
@@ -64,13 +66,16 @@ pub(crate) struct SnapshotMeta {
     pub(crate) cluster: u64,
     pub(crate) index: u64,
     pub(crate) term: u64,
+    pub(crate) history: History,
     pub(crate) conf: (u64, ConfState),
 }
 
 impl SnapshotMeta {
     fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
-        put_numbers(&mut body, &[self.cluster, self.index, self.term]);
+        let epochs = self.history.epochs();
+        put_numbers(&mut body, &[self.cluster, self.index, self.term, epochs.len() as u64]);
+        epochs.iter().for_each(|it| put_numbers(&mut body, &[it.first_index, it.term, it.tag]));
         put_conf_state(&mut body, self.conf.0, &self.conf.1);
         let mut out = Vec::with_capacity(20 + body.len());
         out.extend_from_slice(&MAGIC);
@@ -139,7 +144,15 @@ fn block_checksum(number: u64, block: &[u8]) -> u32 {
 pub(crate) enum LoadError {
     Io(io::Error),
     Format(u16),
-    Damaged { offset: u64, reason: String },
+    /// The block at `offset` is intact, but has something that this release does not know.
+    Unknown {
+        offset: u64,
+        reason: String,
+    },
+    Damaged {
+        offset: u64,
+        reason: String,
+    },
 }
 
 impl From<io::Error> for LoadError {
@@ -153,6 +166,9 @@ impl std::fmt::Display for LoadError {
         match self {
             Self::Io(error) => write!(f, "{error}"),
             Self::Format(format) => write!(f, "this release does not know format {format} of a snapshot"),
+            Self::Unknown { offset, reason } => {
+                write!(f, "this release cannot read the block at byte {offset}: {reason}")
+            }
             Self::Damaged { offset, reason } => write!(f, "damaged at byte {offset}: {reason}"),
         }
     }
@@ -169,7 +185,12 @@ pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Mac
 pub(crate) fn load_prefix(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Machine, Option<u64>), LoadError> {
     let mut loader = SnapshotLoader::new();
     let (meta, end) = read(disk, name, |offset, block| {
-        loader.push(block).map_err(|e| LoadError::Damaged { offset, reason: format!("this block cannot be read: {e}") })
+        loader.push(block).map_err(|e| match e {
+            DecodeError::UnknownFormat { .. } | DecodeError::UnknownNumber { .. } => {
+                LoadError::Unknown { offset, reason: e.to_string() }
+            }
+            _ => LoadError::Damaged { offset, reason: format!("this block cannot be read: {e}") },
+        })
     })?;
     let machine = loader
         .finish()
@@ -279,9 +300,12 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     if format != FORMAT {
         return Err(LoadError::Format(format));
     }
-    let (numbers, conf) = body.split_at_checked(24).ok_or_else(damaged)?;
-    let [cluster, index, term] = take_numbers(numbers).ok_or_else(damaged)?;
-    Ok(SnapshotMeta { cluster, index, term, conf: take_conf_state(conf).ok_or_else(damaged)? })
+    let (numbers, rest) = body.split_at_checked(32).ok_or_else(damaged)?;
+    let [cluster, index, term, epochs] = take_numbers(numbers).ok_or_else(damaged)?;
+    let (epochs, conf) = rest.split_at_checked((epochs as usize).saturating_mul(24)).ok_or_else(damaged)?;
+    let epochs = epochs.chunks(24).filter_map(take_numbers);
+    let history = History::new(epochs.map(|[first_index, term, tag]| Epoch { first_index, term, tag }).collect());
+    Ok(SnapshotMeta { cluster, index, term, history, conf: take_conf_state(conf).ok_or_else(damaged)? })
 }
 
 /// A snapshot file that is read sequentially through a large buffer.
@@ -319,7 +343,8 @@ mod tests {
     use crate::disk::MemoryDisk;
 
     fn meta() -> SnapshotMeta {
-        SnapshotMeta { cluster: 1, index: 2, term: 3, conf: (4, ConfState::from((vec![1], vec![]))) }
+        let history = History::new(vec![Epoch { first_index: 1, term: 3, tag: 5 }]);
+        SnapshotMeta { cluster: 1, index: 2, term: 3, history, conf: (4, ConfState::from((vec![1], vec![]))) }
     }
 
     fn written() -> MemoryDisk {

@@ -20,7 +20,8 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_machine::{BEHAVIOUR, MemberId};
 use tenure_replica::{
-    DataLoss, Disk as _, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file, is_unused,
+    DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
+    is_unused,
 };
 use tenure_runtime::config::{DEFAULT_CLUSTER_TOKEN, PEERS_FILE, SET_ASIDE_PREFIX};
 use tenure_runtime::driver::disk_fs::{FsDisk, RESERVE_FILE, replace_file};
@@ -44,14 +45,30 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const AGAIN_AFTER_S: u64 = 3_600;
 const SET_ASIDE_MAX: usize = 3;
 const COPY_LABEL: &str = "copy-";
+/// Begins the line with the cluster id in the file of the peers.
+const CLUSTER_LINE: &str = "cluster ";
 
-/// Stores the addresses of the other members, which the flags may lack. A damaged member cannot
-/// read them from its state.
-pub(crate) fn store_peers(config: &Config, peers: &[(MemberId, String, Vec<String>)]) {
+/// The id, the name and the addresses of each other member.
+pub(crate) type PeerList = Vec<(MemberId, String, Vec<String>)>;
+
+/// Stores the id of the cluster, unless it is zero, and the addresses of the other members, which
+/// the flags may lack. A damaged member cannot read them from its state.
+pub(crate) fn store_peers(config: &Config, cluster: u64, peers: &PeerList) {
     let lines = peers.iter().filter_map(|(_, name, addresses)| Some(format!("{name}={}\n", addresses.first()?)));
-    if let Err(error) = replace_file(config, PEERS_FILE, lines.collect::<String>().as_bytes()) {
+    let mut text: String = lines.collect();
+    let cluster = Some(cluster).filter(|id| *id != 0).or_else(|| cluster_in(&read_peers(config)));
+    text.extend(cluster.filter(|_| !peers.is_empty()).map(|id| format!("{CLUSTER_LINE}{id:016x}\n")));
+    if let Err(error) = replace_file(config, PEERS_FILE, text.as_bytes()) {
         tracing::warn!("cannot store the addresses of the other members in the data directory: {error}");
     }
+}
+
+fn read_peers(config: &Config) -> String {
+    String::from_utf8_lossy(&fs::read(config.data_dir.join(PEERS_FILE)).unwrap_or_default()).into_owned()
+}
+
+fn cluster_in(peers: &str) -> Option<u64> {
+    peers.lines().find_map(|line| u64::from_str_radix(line.strip_prefix(CLUSTER_LINE)?, 16).ok())
 }
 
 /// A process that is able to ask for a rejoin.
@@ -91,26 +108,27 @@ enum Verdict {
 
 impl Rejoin {
     /// Returns `None` for a member that never rejoins: it knows no other member, cannot prove that
-    /// it belongs to them, or follows etcd's rules.
-    pub(crate) fn of(config: &Config) -> Result<Option<Self>, StartError> {
+    /// it belongs to them, or follows etcd's rules. `known` has the peers of its last run.
+    pub(crate) fn of(config: &Config, known: &PeerList) -> Result<Option<Self>, StartError> {
         if config.as_etcd.is_some() {
             return Ok(None);
         }
         let (mut cluster_token, mut listed) = (config.cluster_token.clone(), static_members(config)?);
+        let stored = read_peers(config);
+        let mut cluster = cluster_in(&stored);
         if let Some(token) = &config.join {
             let token = JoinToken::decode(token).map_err(StartError::Join)?;
             if token.name != config.name {
                 return Ok(None);
             }
             let peer = if config.peer_advertise.is_some() { advertise::peer_address(config)? } else { token.peer };
-            cluster_token = token.cluster_token;
+            (cluster_token, cluster) = (token.cluster_token, cluster.or(Some(token.cluster)));
             listed = [token.others, vec![(token.member, token.name, peer)]].concat();
         }
         let own = listed.iter().find(|(_, name, _)| *name == config.name);
         let peer = own.map(|(.., address)| address.clone()).unwrap_or_default();
-        let stored = fs::read(config.data_dir.join(PEERS_FILE)).unwrap_or_default();
-        let stored = String::from_utf8_lossy(&stored);
-        let all = listed.iter().map(|(_, name, address)| (&**name, &**address));
+        let known = known.iter().filter_map(|(_, name, addresses)| Some((&**name, &**addresses.first()?)));
+        let all = listed.iter().map(|(_, name, address)| (&**name, &**address)).chain(known);
         let others = all.chain(stored.lines().filter_map(|line| line.split_once('='))).filter(|it| it.0 != config.name);
         let peers: BTreeMap<_, _> = others.map(|(name, address)| (address.to_owned(), name.to_owned())).collect();
         if peers.is_empty() {
@@ -124,6 +142,7 @@ impl Rejoin {
             behaviour: BEHAVIOUR,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             loss: DataLoss::Empty,
+            cluster: cluster.unwrap_or(0),
         };
         let credentials = PeerCredentials::of(config)?;
         let (had_peers, is_secure) = (!stored.is_empty(), credentials.is_secure());
@@ -183,8 +202,11 @@ impl Rejoin {
             self.request.cluster_token = token;
         }
         let now_s = (config.clock)() / 1_000;
-        let is_repeated = loss == DataLoss::Damaged && is_repeated(&set_aside_times(&config.data_dir), now_s);
-        self.request.loss = if is_repeated { DataLoss::DamagedAgain } else { loss };
+        self.request.loss = match loss {
+            DataLoss::Damaged if config.data_dir.join(FORK_ACCEPTED_FILE).exists() => DataLoss::Accepted,
+            DataLoss::Damaged if is_repeated(&set_aside_times(&config.data_dir), now_s) => DataLoss::DamagedAgain,
+            _ => loss,
+        };
         let (join, restrictions) = match self.ask(cause, false).await? {
             Outcome::Granted(join, restrictions) => (join, restrictions),
             Outcome::NeverStarted => return Err(StartError::Lost(cause.to_owned())),
@@ -192,7 +214,7 @@ impl Rejoin {
         };
         // Without this file, a crash could leave what looks like the directory of a new cluster.
         let peers: Vec<_> = join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
-        store_peers(config, &peers);
+        store_peers(config, join.cluster, &peers);
         let cleared = match loss {
             DataLoss::Empty => remove_empty_log(&mut disk),
             _ => set_aside(&mut disk, &config.data_dir, (config.clock)() / 1_000).map(|path| {
@@ -275,7 +297,7 @@ impl Rejoin {
                 Ok((RejoinResponse::Refused(reason), _)) => verdict = Some(Verdict::Refused(reason)),
                 Ok((RejoinResponse::Connected, _)) => verdict = verdict.or(Some(Verdict::Connected)),
                 Ok((RejoinResponse::Unknown, _)) => {
-                    explain("it does not know this member, or has another --cluster-token")
+                    explain("it does not know this member, or belongs to another cluster")
                 }
                 Ok((RejoinResponse::Wait(reason), _)) => {
                     is_known = true;

@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
 use tenure_machine::{MemberId, Memory};
-use tenure_replica::{DataLoss, Member, Status};
+use tenure_replica::{CALLED_FILE, DataLoss, Member, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
@@ -35,11 +35,13 @@ use tokio::task::JoinHandle;
 use crate::as_etcd;
 use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
-use crate::rejoin::{Rejoin, file_names, had_copy, set_copy_aside, store_peers};
+use crate::rejoin::{PeerList, Rejoin, file_names, had_copy, set_copy_aside, store_peers};
 use crate::startup::{check, max_client_connections, member_config, peer_listen_address};
 
 /// The delay before retrying a failed proposal of the transaction limits.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a start waits for a single member to serve, if another cluster may prevent that.
+const CALLED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often `ready` checks the member.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -48,6 +50,8 @@ pub struct Server {
     address: SocketAddr,
     pub(crate) driver: Arc<Driver>,
     peers: Arc<OnceLock<Peers>>,
+    /// The members that the driver wants to connect to.
+    wanted: tokio::sync::watch::Receiver<PeerList>,
     /// Background tasks.
     tasks: Vec<JoinHandle<()>>,
     stop_listeners: Mutex<Option<oneshot::Sender<()>>>,
@@ -75,7 +79,8 @@ impl Server {
         cause: String,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            let Some(mut rejoin) = Rejoin::of(&config)? else { return Err(StartError::Lost(cause)) };
+            let known = self.wanted.borrow().clone();
+            let Some(mut rejoin) = Rejoin::of(&config, &known)? else { return Err(StartError::Lost(cause)) };
             // Disconnect first, so that the others elect a leader at once.
             if let Some(peers) = self.peers.get() {
                 peers.stop().await;
@@ -111,7 +116,7 @@ impl Server {
         let mut waiting = None;
         // Each round tries the directory again: the fault may have passed, or been repaired.
         loop {
-            if let Some(rejoin) = Rejoin::of(&config)? {
+            if let Some(rejoin) = Rejoin::of(&config, &Vec::new())? {
                 rejoin.run_if_wiped(&mut config).await?;
             }
             let (loss, error) = match Self::launch(config.clone()).await {
@@ -120,7 +125,8 @@ impl Server {
                 started => return started,
             };
             if waiting.is_none() {
-                waiting = Rejoin::of(&config)?.filter(|it| loss == DataLoss::Empty || it.owns_directory(&config));
+                waiting = Rejoin::of(&config, &Vec::new())?
+                    .filter(|it| loss == DataLoss::Empty || it.owns_directory(&config));
             }
             let Some(rejoin) = &mut waiting else { return Err(error) };
             if rejoin.run(&mut config, loss, &error.to_string()).await? {
@@ -149,24 +155,32 @@ impl Server {
         ports.load_tls(&config, &own_peer, &settings, matches!(trust, PeerSecurity::Join(_)))?;
 
         let (ready, is_ready) = oneshot::channel();
-        let (peers, wanted) = (Arc::new(OnceLock::new()), tokio::sync::watch::Sender::new(Vec::new()));
-        let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: wanted.clone() };
+        let (peers, (peer_list, wanted)) = (Arc::new(OnceLock::new()), tokio::sync::watch::channel(Vec::new()));
+        let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: peer_list };
         let driver = Arc::new(Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?);
         let (handle, budget) = (driver.handle.clone(), ConnectionBudget::unlimited());
         let context = Context { peers: peers.clone(), handle, settings, peer: None, budget };
         // `internal` is the context for the member's own requests. The APIs authenticate each
         // caller separately.
         let internal = context.clone().into_member();
-        let connecting =
-            tokio::spawn(maintain_peers(config.clone(), own_id, peer_listener, trust, wanted, internal.clone()));
-        let mut tasks = start_tasks(&config, &internal, &driver, is_ready, is_alone, port_numbers).await?;
+        let may_be_called = is_alone && peer_listener.is_some();
+        let connecting = tokio::spawn(maintain_peers(
+            config.clone(),
+            own_id,
+            peer_listener,
+            trust,
+            wanted.clone(),
+            internal.clone(),
+        ));
+        let mut tasks =
+            start_tasks(&config, &internal, &driver, is_ready, is_alone, may_be_called, port_numbers).await?;
         tasks.push(connecting);
 
         let services = http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
         let listeners = ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed());
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
-        Ok(Self { address, driver, peers, tasks, stop_listeners, listeners, audit, services })
+        Ok(Self { address, driver, peers, wanted, tasks, stop_listeners, listeners, audit, services })
     }
 
     /// The address of the client port.
@@ -246,7 +260,7 @@ struct OpenMember {
     crash_loop: Arc<CrashLoopGuard>,
     /// The address that is advertised to peers.
     own_peer: String,
-    /// `None` while the member has no peers.
+    /// `None` while the member expects no peers.
     peer_listener: Option<Vec<TcpListener>>,
     trust: PeerSecurity,
     is_alone: bool,
@@ -269,6 +283,10 @@ impl OpenMember {
         let (own_id, has_token) = (member_config.member, member_config.join.is_some());
         let peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
             true => Some(listen_for_peers(config, is_secure)?),
+            // A single member does not need the port, so another process may have it.
+            false if may_have_had_peers(config, &trust, is_new) => {
+                listen_for_peers(config, is_secure).ok().inspect(|_| member_config.listens_alone = true)
+            }
             false => None,
         };
         let opened = disk.clone();
@@ -307,21 +325,29 @@ impl OpenMember {
     }
 }
 
-/// Starts the member's background tasks. A single member first waits until it is ready.
+/// Starts the member's background tasks. A single member first waits until it is ready, which it
+/// may never be if another cluster can call it.
 async fn start_tasks(
     config: &Config,
     internal: &Context,
     driver: &Driver,
-    is_ready: oneshot::Receiver<()>,
+    mut is_ready: oneshot::Receiver<()>,
     is_alone: bool,
+    may_be_called: bool,
     ports: Vec<u16>,
 ) -> Result<Vec<JoinHandle<()>>, StartError> {
     let mut tasks = Vec::new();
-    if is_alone {
-        tokio::select! {
-            Ok(()) = is_ready => {}
-            ending = driver.ended() => return Err(StartError::Fault(ending.to_string())),
-        }
+    let serves = is_alone
+        && tokio::select! {
+            Ok(()) = &mut is_ready => true,
+            () = tokio::time::sleep(CALLED_TIMEOUT), if may_be_called => false,
+            ending = driver.ended() => return match ending {
+                // The owner of the server finds it ended, and lets it rejoin.
+                DriverExit::Lost { .. } if may_be_called => Ok(tasks),
+                _ => Err(StartError::Fault(ending.to_string())),
+            },
+        };
+    if serves {
         if let Err(failure) = propose_limits(internal, config).await {
             tracing::warn!(?failure, "could not set the transaction limits");
         }
@@ -388,19 +414,30 @@ fn http_server(
     HttpServer::with_tls(router, Arc::new(MemberHealth(health)), http_config, tls)
 }
 
+/// Whether a member without peers in its flags may be the wiped founder of a cluster. It must have
+/// been given credentials, or it could not tell its old peers from strangers.
+fn may_have_had_peers(config: &Config, trust: &TrustSource, is_new: bool) -> bool {
+    config.as_etcd.is_none()
+        && match trust {
+            TrustSource::Configured(_) | TrustSource::Files(_) => true,
+            TrustSource::Stored => is_new || config.data_dir.join(CALLED_FILE).exists(),
+            TrustSource::Join(_) | TrustSource::Nothing => false,
+        }
+}
+
 fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>, StartError> {
     let listen = |address| advertise::listen(peer_listen_address(config, address, is_secure)?, "--peer-listen");
     config.peer_addresses().map(listen).collect()
 }
 
-/// Maintains the connections to peers. The peer port is opened only once there are peers, because a
-/// single member needs no second port.
+/// Maintains the connections to peers. Without a `listener`, the peer port is opened only once there
+/// are peers, because a single member needs no second port.
 async fn maintain_peers(
     config: Config,
     own_id: MemberId,
     listener: Option<Vec<TcpListener>>,
     trust: PeerSecurity,
-    wanted: tokio::sync::watch::Sender<Vec<(MemberId, String, Vec<String>)>>,
+    mut wanted: tokio::sync::watch::Receiver<PeerList>,
     context: Context,
 ) {
     let send_event = context.peer_event_sender();
@@ -412,7 +449,6 @@ async fn maintain_peers(
     if let Some(tls) = &tls {
         context.settings.peer_tls.get_or_init(|| tls.clone());
     }
-    let mut wanted = wanted.subscribe();
     let listener = match listener {
         Some(listener) => listener,
         None => {
@@ -438,8 +474,8 @@ async fn maintain_peers(
         // The list is also empty until the driver has published the first one.
         had_peers |= !list.is_empty();
         if may_rejoin && had_peers {
-            let config = config.clone();
-            let _ = tokio::task::spawn_blocking(move || store_peers(&config, &list)).await;
+            let (config, cluster) = (config.clone(), context.identity.cluster());
+            let _ = tokio::task::spawn_blocking(move || store_peers(&config, cluster, &list)).await;
         }
         if wanted.changed().await.is_err() {
             return;

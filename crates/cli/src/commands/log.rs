@@ -1,5 +1,5 @@
 //! `tenure log`: shows an entry in the log of a stopped member, skips an entry that the member
-//! cannot apply, or accepts the loss of the end of the log.
+//! cannot apply, or accepts the loss of writes.
 //!
 //! An entry must be skipped on every member or on none: otherwise, members refuse to connect to
 //! each other. So `skip` prints the command to run on the other members.
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use tenure_machine::{Batch, Key, Op, Txn};
-use tenure_replica::{LOSS_ACCEPTED_FILE, LogEntry, TORN_LOG_FILE};
+use tenure_replica::{FORK_ACCEPTED_FILE, FORKED_FILE, LOSS_ACCEPTED_FILE, LogEntry, TORN_LOG_FILE};
 use tenure_runtime::driver::crash_loop::{LogError, StoppedLog};
 use tenure_server::DirectoryError;
 
@@ -43,7 +43,7 @@ pub(crate) enum LogCommand {
         #[command(flatten)]
         directory: StoppedMemberArgs,
     },
-    /// Let a member whose log was cut vote without the absent voters; this may lose a write
+    /// Give up the writes that a waiting member may have lost, or that only it has
     AcceptLoss {
         /// Data directory of the waiting member, which may keep running
         #[arg(long, value_name = "DIR")]
@@ -79,6 +79,18 @@ pub(crate) fn run(command: LogCommand) -> CommandResult {
 /// Works through a file, because a cluster without a leader cannot authenticate anyone.
 fn accept_loss(directory: &Path) -> Result<(), Failure> {
     let (path, accepted) = (directory.display(), directory.join(LOSS_ACCEPTED_FILE));
+    let fork_accepted = directory.join(FORK_ACCEPTED_FILE);
+    match std::fs::rename(directory.join(FORKED_FILE), &fork_accepted) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(Failure::new(exit::FAILURE, format!("cannot change {path}: {error}")));
+        }
+        Err(_) if !fork_accepted.exists() => {}
+        _ => {
+            out!("this member now sets its files aside and rejoins, as soon as it runs and a majority is up");
+            out!("the writes that only it has are lost");
+            return Ok(());
+        }
+    }
     match std::fs::rename(directory.join(TORN_LOG_FILE), &accepted) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound || !directory.exists() => {
             Err(Failure::new(exit::FAILURE, format!("cannot change {path}: {error}")))

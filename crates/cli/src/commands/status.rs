@@ -297,7 +297,8 @@ fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
 /// Returns a hint on how to restore the members that are down.
 fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
     // These alarms say what to do.
-    let explained = [ProblemKind::StatesDiffer, ProblemKind::FirstStart, ProblemKind::RejoinRefused];
+    let explained =
+        [ProblemKind::Forked, ProblemKind::StatesDiffer, ProblemKind::FirstStart, ProblemKind::RejoinRefused];
     if problems(view).any(|problem| explained.iter().any(|kind| problem.kind == kind.name())) {
         return None;
     }
@@ -321,9 +322,10 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
     }
     Some(match view.has_majority {
         true if first.encrypted => format!(
-            "{start}. If the directory is lost or damaged, start it anyway, with the cluster's secret: it rejoins by \
-             itself. To replace it by hand:\n  \
+            "{start}. If the directory is lost or damaged, start it with the cluster's secret and with --cluster \
+             {}, and it rejoins by itself. To replace it by hand:\n  \
              {tenure} member replace {} NEW-NAME --peer HOST:PORT",
+            quoted(&view.members.iter().map(|it| format!("{}={}", it.name, it.peer)).collect::<Vec<_>>().join(",")),
             quoted(&first.name)
         ),
         true => format!(

@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::disk::{Disk, remove_if_exists, rename_synced};
 use crate::effects::Alarm;
 use crate::fault::{IoContext, OpenError};
+use crate::history::History;
 use crate::identity::{self, Identity};
 use crate::job::PREPARE_TEMPORARY;
 use crate::log::{self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes};
@@ -30,6 +31,19 @@ use crate::store::SnapshotOffer;
 use raft::eraftpb::{ConfState, EntryType};
 use std::collections::BTreeMap;
 use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};
+
+/// The files of a member that have a fixed name, other than temporary ones.
+const SMALL_FILES: [&str; 9] = [
+    identity::FILE,
+    identity::CALLED_FILE,
+    identity::DIVERGED_FILE,
+    identity::FORK_ACCEPTED_FILE,
+    identity::FORKED_FILE,
+    identity::REFUSED_START_FILE,
+    skipped_entries::FILE,
+    LOSS_ACCEPTED_FILE,
+    TORN_LOG_FILE,
+];
 
 /// Everything that was loaded from a data directory at startup.
 pub(super) struct DataDirectory {
@@ -83,11 +97,12 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Applies the entries known to be committed, and returns the index of the last one applied.
-    /// Stops before a membership change that the stored configuration does not include yet, because
-    /// the Raft library must process that entry itself.
-    pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<u64, OpenError> {
-        let Self { machine, recovered, skipped_entries, records, .. } = self;
+    /// Applies the entries known to be committed, and returns the history of the state. Stops
+    /// before a membership change that the stored configuration does not include yet, because the
+    /// Raft library must process that entry itself.
+    pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<History, OpenError> {
+        let Self { machine, recovered, skipped_entries, records, newest, .. } = self;
+        let mut history = newest.as_ref().map(|it| it.meta.history.clone()).unwrap_or_default();
         let commit = recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
         recovered.hard_state.commit = commit;
         // No caller is waiting for the replies to replayed entries.
@@ -115,10 +130,11 @@ impl DataDirectory {
                 _ if entry.index > recovered.conf.0 => break,
                 _ => machine.skip(at),
             }
+            history.record(entry);
         }
         observer.on_idle();
         records.replay_ended(machine);
-        Ok(machine.position().index.0)
+        Ok(history)
     }
 }
 
@@ -131,6 +147,7 @@ fn read_directory<D: Disk>(
     let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
     let identity = Identity::check(&bytes, &config.cluster_token, config.member.0, &config.name)?;
     identity::check_not_diverged(disk)?;
+    let records = find_record_files(disk, names)?;
     let fetched = finish_fetched_rename(disk, &identity, names)?;
     let mut indexes: Vec<u64> = names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();
@@ -171,13 +188,21 @@ fn read_directory<D: Disk>(
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, since_snapshot.map(log_bytes).sum());
     let skipped_entries = SkippedEntries::read(disk)?;
-    let mut records = RecordStore::default();
-    for name in names {
-        if let Some(file) = record_file::id_of(name) {
-            records.set_stored(file, disk.len(name).during("measure", name)?);
-        }
-    }
     Ok(DataDirectory { identity, skipped_entries, records, log, recovered, machine, snapshots, newest, damaged })
+}
+
+/// Fails if a record file has an unknown format. A file that is damaged or unreadable is repaired
+/// later.
+fn find_record_files<D: Disk>(disk: &mut D, names: &[String]) -> Result<RecordStore, OpenError> {
+    let mut records = RecordStore::default();
+    for (file, name) in names.iter().filter_map(|name| Some((record_file::id_of(name)?, name))) {
+        let header = disk.read(name, 0, record_file::HEADER_BYTES).unwrap_or_default();
+        if let Some(format) = record_file::other_format(&header) {
+            return Err(identity::other_format(name, format, record_file::FORMAT));
+        }
+        records.set_stored(file, disk.len(name).during("measure", name)?);
+    }
+    Ok(records)
 }
 
 /// Gives a fetched snapshot its final name, if the log already continues from it but a crash
@@ -223,7 +248,9 @@ fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
     let file = name.to_owned();
     match error {
         LoadError::Io(error) => Err(OpenError::Io { operation: "read", file, error }),
-        LoadError::Format(_) => Err(OpenError::OtherFormat { file, reason: error.to_string() }),
+        LoadError::Format(_) | LoadError::Unknown { .. } => {
+            Err(OpenError::OtherFormat { file, reason: error.to_string() })
+        }
         LoadError::Damaged { offset, reason } => Ok(Alarm::FileDamaged { file, offset, reason }),
     }
 }
@@ -296,9 +323,8 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
 
 /// Whether a member creates files with this name.
 pub fn is_member_file(name: &str) -> bool {
-    let markers = [identity::REFUSED_START_FILE, identity::DIVERGED_FILE, TORN_LOG_FILE, LOSS_ACCEPTED_FILE];
     let has_data = log::is_log_file(name) || snapshot::index_of(name).or(record_file::id_of(name)).is_some();
-    has_data || is_temporary(name) || markers.contains(&name) || [identity::FILE, skipped_entries::FILE].contains(&name)
+    has_data || is_temporary(name) || SMALL_FILES.contains(&name)
 }
 
 fn is_temporary(name: &str) -> bool {

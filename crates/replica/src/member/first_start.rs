@@ -8,6 +8,9 @@
 //! To follow the leader of an existing cluster, it needs fewer: enough members with data that one
 //! of them would know of an earlier directory. `docs/design/0010-rejoining.md` has the argument.
 //!
+//! A single member that was given a secret may be a wiped founder too. So it listens for a moment
+//! before it founds a cluster, and rejoins if the members of an existing one dial it.
+//!
 //! # Copies
 //!
 //! After a migration, some initial members start with a copy of the old system's data, and the
@@ -24,6 +27,8 @@ use tenure_machine::MemberId;
 
 /// How long after its start a member waits for the others before it names them.
 const PATIENCE_MS: u64 = 1_500;
+/// How long a single member listens before it founds a cluster. Peers dial every second.
+const LISTEN_MS: u64 = 2_000;
 
 /// Whether a connected peer accepts this member. A peer that has dialled may still refuse the
 /// `Hello` that it got back, unless it has no log and therefore knows no directory.
@@ -72,6 +77,32 @@ impl<D: Disk> Member<D> {
                 }
                 format!("`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside")
             }
+        };
+        Err(PeerRefusal { fatal: false, reason })
+    }
+
+    /// Whether this single member must not found a cluster yet.
+    pub(super) fn listens_for_cluster(&self) -> bool {
+        self.config.listens_alone && self.is_empty() && self.raft.is_alone() && self.clock.elapsed < LISTEN_MS
+    }
+
+    /// Refuses a member of another cluster that dials this single member by its name.
+    pub(super) fn check_caller(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
+        let (name, own_name) = (&hello.name, &self.config.name);
+        let is_call = (&hello.dialled_name, &hello.cluster_token) == (own_name, &self.config.cluster_token)
+            && ![0, self.machine.cluster()].contains(&hello.cluster);
+        if !(is_call && self.config.listens_alone && self.raft.is_alone()) {
+            return Ok(());
+        }
+        let reason = if self.is_empty() {
+            self.links.remember_addresses(hello, None);
+            self.registration.expel(format!("it is empty, and member `{name}` of an existing cluster expects it"));
+            format!("`{own_name}` has lost its data, and will rejoin")
+        } else {
+            self.registration.record_call(name, self.clock.elapsed, &mut self.disk);
+            format!(
+                "`{own_name}` runs as a cluster of its own: if it had lost its directory, stop it, move the new directory away, and start it with --cluster"
+            )
         };
         Err(PeerRefusal { fatal: false, reason })
     }

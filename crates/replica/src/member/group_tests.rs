@@ -1970,7 +1970,16 @@ fn a_snapshot_hides_no_change_of_the_members_that_the_log_lacks() {
 fn rejoin_request(old: u64, new: u64) -> RejoinRequest {
     let Config { cluster_token, behaviour, release, .. } = config(old);
     let (name, peer) = (format!("n{old}"), format!("host{old}:1"));
-    RejoinRequest { cluster_token, name, peer, id: MemberId(new), behaviour, release, loss: DataLoss::Damaged }
+    RejoinRequest {
+        cluster_token,
+        name,
+        peer,
+        id: MemberId(new),
+        behaviour,
+        release,
+        loss: DataLoss::Damaged,
+        cluster: 0,
+    }
 }
 
 impl Group {

@@ -10,6 +10,7 @@
 //!   lists it.
 //! - The peer has the data directory that is registered in the log. A member has cast votes and
 //!   acknowledged entries. A directory that was wiped, swapped or restored from a copy lacks them.
+//! - The peer has applied the same history (`forks.rs`), and is not a clone (`links.rs`).
 //!
 //! A member that was offline may have missed the addition of new members. While it has no leader,
 //! it accepts a few unknown peers, because one of them may be the leader that brings it up to date.
@@ -26,7 +27,7 @@ use super::{Member, join_digest, removed};
 use crate::config::Sabotage;
 use crate::disk::Disk;
 use crate::peer::{ANY_MEMBER, Hello, PeerRefusal};
-use tenure_machine::{Index, MemberId, MemberRecord, Op};
+use tenure_machine::{ForkState, Index, MemberId, MemberRecord, Op};
 
 /// How many unknown members may be connected at a time.
 pub(super) const UNKNOWN_MAX: usize = 8;
@@ -71,6 +72,8 @@ impl<D: Disk> Member<D> {
             port: self.config.peer_port,
             found_at: String::new(),
             dialled: ANY_MEMBER,
+            dialled_name: String::new(),
+            history: self.forks.history().epochs().to_vec(),
             copy_revision: self.copy_revision(),
             skipped_entries: self.skipped_entries.0.iter().map(|(index, term)| (*index, *term)).collect(),
             applied: (self.machine.position().term.0, self.machine.position().index.0),
@@ -86,6 +89,9 @@ impl<D: Disk> Member<D> {
             // The dialling side detects this from the `Hello` that it receives.
             return Ok(());
         }
+        // These two raise alarms of their own.
+        self.check_caller(hello)?;
+        self.check_history(hello)?;
         let checked = self.compare_copies(hello).and_then(|()| self.check_hello(hello));
         if let Err(refusal) = checked.and_then(|()| self.compare_skipped_entries(hello)) {
             // Refusing a copy of a peer's data directory raises no alarm while the real peer is
@@ -100,6 +106,10 @@ impl<D: Disk> Member<D> {
                 );
             }
             return Err(refusal);
+        }
+        if self.links.refuses_clone(hello, self.clock.elapsed) {
+            let name = &hello.name;
+            return refusal(format!("another process runs as member `{name}`, with a copy of this data directory"));
         }
         // If the address cache is full, a known member may evict an unknown peer's entry. Unknown
         // peers evict nothing.
@@ -158,6 +168,36 @@ impl<D: Disk> Member<D> {
 
     // Validating a peer's `Hello`.
 
+    /// Refuses a peer of this cluster that has applied other entries. This comes before the checks
+    /// that make a peer rejoin, because they assume that this member's history is the right one.
+    fn check_history(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
+        let (name, view) = (&hello.name, view!(self));
+        let is_peer = (hello.cluster, &hello.cluster_token) == (self.machine.cluster(), &self.config.cluster_token);
+        if !is_peer || hello.copy_revision.is_some() || !self.forks.has_forked(view, &hello.history, hello.applied.1) {
+            return Ok(());
+        }
+        let record = self.machine.member(hello.member);
+        let has_successor = self.machine.members().any(|it| it.is_live() && *it.name == **name);
+        let refused = match record {
+            Some(record) if record.fork == ForkState::Accepted => fatal(format!(
+                "member `{name}` has applied entries that the cluster has lost, and `tenure log accept-loss` has given them up"
+            )),
+            Some(_) if !has_successor && self.has_majority() => fatal(removed(name)),
+            _ => {
+                // Without TLS, any process could raise the alarm.
+                if self.config.peers_authenticated || view.is_known(hello.member) {
+                    self.forks.record_peer(name, self.clock.elapsed);
+                }
+                refusal(format!(
+                    "`{name}` and `{}` have applied different writes: see `tenure status`",
+                    self.config.name
+                ))
+            }
+        };
+        self.handle_disconnect(hello.member, hello.boot);
+        refused
+    }
+
     fn check_hello(&self, hello: &Hello) -> Result<(), PeerRefusal> {
         let name = &hello.name;
         if hello.cluster_token != self.config.cluster_token {
@@ -173,9 +213,10 @@ impl<D: Disk> Member<D> {
             return refusal(format!("`{name}` has the id 0, which no member may have"));
         }
         let own = self.machine.cluster();
-        if own != 0 && hello.cluster != 0 && own != hello.cluster {
+        let expected = if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };
+        if expected != 0 && hello.cluster != 0 && expected != hello.cluster {
             return refusal(format!(
-                "member `{name}` holds the data of cluster {:016x}, this one of {own:016x}: they were started separately; check which of them has your data, move the directory of the other away, and add that member with `tenure member add`",
+                "member `{name}` holds the data of cluster {:016x}, this one of {expected:016x}: they were started separately; check which of them has your data, move the directory of the other away, and add that member with `tenure member add`",
                 hello.cluster
             ));
         }
@@ -249,12 +290,6 @@ impl<D: Disk> Member<D> {
         {
             return fatal(format!(
                 "the data directory of member `{name}` is older than what the member has acknowledged: a copy was put back, or files are missing"
-            ));
-        }
-        let ((term, index), own) = (hello.applied, self.machine.position());
-        if term < own.term.0 && self.raft.store().term_of(index.min(own.index.0)).is_some_and(|ours| ours != term) {
-            return fatal(format!(
-                "member `{name}` has applied entry {index} of term {term}, which the cluster has lost, for example by `tenure log accept-loss`; `tenure log show {index} --data-dir DIR` shows the entry"
             ));
         }
         Ok(())

@@ -7,6 +7,12 @@
 //! the peer's last message and, separately, of its last response: a peer may be able to send
 //! without being able to receive.
 //!
+//! # Two processes with one identity
+//!
+//! A new incarnation replaces the old one at once, because the old one's connections may outlive
+//! it. But if the old one then connects again, both run: the directory was cloned. From then on,
+//! the earlier start keeps the link, and the later one is refused.
+//!
 //! # Addresses
 //!
 //! The membership table has one address for each member, which may be mistyped or outdated. So the
@@ -50,6 +56,8 @@ pub(super) struct Link {
     /// Only requested while this member recovers from a torn log.
     log_report: Option<LogReport>,
     skew_ms: i64,
+    /// The boot id of the incarnation that this one has replaced, and when it was last refused.
+    replaced: Option<(u64, Option<u64>)>,
 }
 
 impl Link {
@@ -88,6 +96,11 @@ impl Link {
     /// The term and index of the peer's last entry when it connected.
     pub(super) fn log_end(&self) -> (u64, u64) {
         (self.hello.last_term, self.hello.last_index)
+    }
+
+    /// Whether a second process with this member's identity has tried to connect recently.
+    pub(super) fn has_clone(&self, now: u64) -> bool {
+        self.replaced.is_some_and(|(_, refused_at)| refused_at.is_some_and(|at| now < at + SILENT_MS))
     }
 
     pub(super) fn is_active(&self, now: u64) -> bool {
@@ -153,8 +166,17 @@ impl Links {
             stats: None,
             log_report: None,
             skew_ms,
+            replaced: self.get(hello.member).map(|old| (old.hello.boot, None)),
         };
         self.connected.insert(hello.member, link);
+    }
+
+    /// Whether a `Hello` must be refused, because an earlier start of its directory still runs.
+    pub(super) fn refuses_clone(&mut self, hello: &Hello, now: u64) -> bool {
+        let Some(link) = self.connected.get_mut(&hello.member).filter(|link| link.is_active(now)) else { return false };
+        let is_later = (hello.boots, hello.boot) > (link.hello.boots, link.hello.boot);
+        let clone = link.replaced.as_mut().filter(|(boot, _)| *boot == hello.boot && is_later);
+        clone.map(|(_, refused_at)| *refused_at = Some(now)).is_some()
     }
 
     /// Forgets this incarnation of the peer. Returns whether it was connected.

@@ -37,7 +37,7 @@ use raft::ProgressState;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2};
 use raft_proto::new_conf_change_single;
 use std::collections::BTreeSet;
-use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Txn};
+use tenure_machine::{ForkState, MemberId, MemberRecord, MemberRole, Op, Txn};
 
 /// A learner has caught up when it is at most this many entries behind.
 const CAUGHT_UP_LAG_MAX: u64 = 256;
@@ -93,6 +93,7 @@ impl<D: Disk> Member<D> {
         let peer = self.corrected_address(&record);
         let same = record.storage == self.identity.storage
             && record.boots == boots
+            && record.fork == ForkState::None
             && peer.is_none()
             && record.clients == clients
             && record.ports == self.config.ports
@@ -114,6 +115,21 @@ impl<D: Disk> Member<D> {
         };
         let number = self.requests.push(Txn::of_member(op), 256, now, Requester::Member);
         self.registration.await_reply(number);
+    }
+
+    /// Records forks in the membership table, or stops this member if an operator has given up its
+    /// side of one.
+    pub(super) fn handle_forks(&mut self) {
+        let (now, has_majority) = (self.clock.elapsed, self.has_majority());
+        if self.forks.poll_decision(view!(self), has_majority, &mut self.disk) {
+            self.registration.expel("an operator has given up the writes that only this member has".to_owned());
+        }
+        if has_majority && !self.stopping && self.timers.is_due(Timer::RecordForks, now) {
+            for op in self.forks.changes_due(view!(self)) {
+                self.timers.reset(Timer::RecordForks, now);
+                self.requests.push(Txn::of_member(op), 256, now, Requester::Member);
+            }
+        }
     }
 
     /// Stops this member once it has been removed from both the Raft configuration and the

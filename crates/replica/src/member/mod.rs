@@ -48,6 +48,7 @@
 //! | `scrubber` (`repair.rs`) | rereading the files, and replacing damaged ones |
 //! | `torn_log` | the restrictions after the end of the log was cut off |
 //! | `comparison` | whether the members have the same state |
+//! | `forks` | whether they have applied the same history |
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
 //! Each part keeps its fields private, and reads the rest through a `ClusterView`.
@@ -74,6 +75,7 @@ use comparison::{Comparison, Verdict, allowed_in_stalemate};
 use consensus::Consensus;
 use directory::DataDirectory;
 use following::{EarlyVote, LeaderTracker};
+use forks::Forks;
 use guard::{DecodedEntries, DiscardReason, Inbox, MessageChecker};
 use leading::LeaderState;
 use links::Links;
@@ -122,6 +124,7 @@ mod consensus;
 mod directory;
 mod first_start;
 mod following;
+mod forks;
 mod guard;
 mod handshake;
 mod leading;
@@ -215,6 +218,7 @@ pub struct Member<D: Disk> {
     /// The lists `synced` and `unheard` of the stats that were sent last.
     sent_lists: [Vec<u64>; 2],
     comparison: Comparison,
+    forks: Forks,
 
     snapshots: Snapshots,
     sender: SnapshotSender,
@@ -242,7 +246,8 @@ impl<D: Disk> Member<D> {
         config.check().map_err(|reason| OpenError::Config { reason })?;
         let mut directory = DataDirectory::open(&mut disk, &config)?;
         let log_end_at_start = directory.recovered.last().0;
-        let applied = directory.replay(&*config.apply_observer)?;
+        let history = directory.replay(&*config.apply_observer)?;
+        let applied = directory.machine.position().index.0;
         let DataDirectory {
             identity,
             skipped_entries,
@@ -271,7 +276,8 @@ impl<D: Disk> Member<D> {
             torn_log: TornLog::read(&mut disk, &store)?,
             raft: Consensus::new(&config, store, applied)?,
             clock: Clock::new(now, config.tick_ms, config.election_ms()),
-            registration: Registration::new(log.life, config.boot, identity::refused_start(&mut disk)?),
+            registration: Registration::new(log.life, config.boot, &mut disk)?,
+            forks: Forks::new(history, &mut disk),
             applied: ApplyOutput { callers: Some((config.member, config.boot)), ..ApplyOutput::default() },
             requests: Requests::new(config.member, config.boot),
             outbox: Outbox::new(config.member, config.boot),
@@ -387,7 +393,7 @@ impl<D: Disk> Member<D> {
         }
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
         let can_decide = match self.lead {
-            _ if self.raft.is_alone() => self.lead.is_some(),
+            _ if self.raft.is_alone() => self.lead.is_some() && self.registration.caller().is_none(),
             Some(_) => self.quorum_contact_at().is_none_or(|at| now < at + timeout),
             // A follower that cannot store another entry would never learn the outcome of a
             // request, so the caller should try another member.
@@ -407,7 +413,7 @@ impl<D: Disk> Member<D> {
     /// Whether `machine` can be queried linearizably right now, without `read`. This holds for the
     /// leader of a single-member cluster, which has applied every write that it acknowledged.
     pub fn can_read_now(&self) -> bool {
-        !self.faulty && self.raft.is_alone() && self.is_leader()
+        !self.faulty && self.raft.is_alone() && self.is_leader() && self.registration.caller().is_none()
     }
 
     /// Renews a session. `token` selects the session's incarnation; 0 matches any. The reply
@@ -494,6 +500,11 @@ impl<D: Disk> Member<D> {
             }
             PeerMessage::GetLogReport { end } => self.send_log_report(from, boot, end),
             PeerMessage::LogReport { to_boot, report } if to_boot == own => self.links.set_log_report(from, report),
+            // Its checksums would outvote a state that is not wrong. The next `Hello` reports why.
+            PeerMessage::Stats { stats } if self.forks.has_forked(view!(self), &stats.history, stats.applied) => {
+                self.inbox.refuse(from, "it has applied other entries");
+                self.handle_disconnect(from, boot);
+            }
             PeerMessage::Stats { stats } => {
                 if is_leader && !stats.synced.is_empty() {
                     self.synced.adopt(&stats.synced, now + self.config.synced_window_ms());
@@ -756,19 +767,26 @@ impl<D: Disk> Member<D> {
         if self.reads.is_paused() {
             self.leader_tracker.record_refused_read(self.clock.elapsed);
         }
-        if !self.raft.is_alone() && !self.has_quorum_contact() {
+        if ticks > 0 {
+            self.handle_forks();
+            self.registration.expire_call(self.clock.elapsed, &mut self.disk);
+        }
+        if !self.has_majority() {
             self.registration.count_refusals(view!(self), self.leader_tracker.contact_at().is_some());
         }
         self.registration.check(&mut self.disk)?;
         if let Some(torn) = &mut self.torn_log
             && torn.recover(view!(self), ticks > 0, &mut self.disk, &mut self.outbox)?
         {
+            self.forks.accept(torn.given_up(view!(self)));
             self.torn_log = None;
         }
-        (0..ticks).for_each(|_| self.raft.tick());
-        self.deliver_messages();
-        self.deliver_snapshot();
-        self.maybe_campaign()?;
+        if !self.listens_for_cluster() {
+            (0..ticks).for_each(|_| self.raft.tick());
+            self.deliver_messages();
+            self.deliver_snapshot();
+            self.maybe_campaign()?;
+        }
         self.run_consensus(out, send)?;
         self.start_reads();
         self.run_consensus(out, send)?;
@@ -857,6 +875,7 @@ impl<D: Disk> Member<D> {
     fn deliver_messages(&mut self) {
         for (from, mut message) in self.inbox.take() {
             let is_admitted = self.admit_at_first_start(&message)
+                && forks::admit(view!(self), &message)
                 && self.torn_log.as_ref().is_none_or(|torn| torn.admit(&mut message, self.config.sabotage));
             if !is_admitted {
                 continue;
@@ -1148,6 +1167,7 @@ impl<D: Disk> Member<D> {
         self.snapshots.abort(&mut self.machine);
         self.decoded.clear();
         self.comparison = Comparison::default();
+        self.forks.set_history(meta.history.clone());
         let conf = metadata.get_conf_state().clone();
         self.log.reset(meta.index, meta.term, &conf);
         self.raft.mut_store().reset(meta.index, meta.term, conf);
@@ -1211,6 +1231,7 @@ impl<D: Disk> Member<D> {
                 self.machine.skip(at);
             }
         }
+        self.forks.record_applied(entry);
         if self.lead.as_mut().is_some_and(|lead| lead.record_applied(entry.term)) {
             self.start_serving();
         }
@@ -1366,6 +1387,10 @@ impl<D: Disk> Member<D> {
         }
     }
 
+    fn has_majority(&self) -> bool {
+        self.raft.is_alone() || self.has_quorum_contact()
+    }
+
     fn record_contact(&mut self) {
         let contact_at = match self.lead {
             Some(_) => self.quorum_contact_at(),
@@ -1441,7 +1466,7 @@ impl<D: Disk> Member<D> {
         let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
         let (interval, more_bytes) = self.snapshots.interval(configured, self.machine.memory().used, free);
         let is_due = self.log.segments() > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize;
-        self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), is_due, interval, free);
+        self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), self.forks.history(), is_due, interval, free);
     }
 
     /// Removes the snapshots and log segments that are no longer needed.

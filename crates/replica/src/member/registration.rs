@@ -15,10 +15,16 @@
 //! Refusals from peers stop this member only while it has no contact with a leader or a majority.
 //! At startup one refusal is enough, and the operator sees its reason. Later, a majority of the
 //! other members must refuse it.
+//!
+//! # Calls from another cluster
+//!
+//! A founder that has lost its directory, and whose flags name no peers, starts a second cluster.
+//! Its old peers keep dialling it. While they do, it refuses requests. It changes nothing else,
+//! because the callers may only have an outdated address.
 
 use super::cluster_view::ClusterView;
-use crate::disk::Disk;
-use crate::fault::Fault;
+use crate::disk::{Disk, read_if_exists, remove_if_exists};
+use crate::fault::{Fault, OpenError};
 use crate::identity;
 use crate::store::all_members;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +36,8 @@ const REFUSED_MS: u64 = 10_000;
 /// How long peers get to reach this member at its new address in the membership table, before the
 /// address is considered wrong.
 const TRIAL_MS: u64 = 3_000;
+/// How long after a call from another cluster a single member refuses requests.
+const CALLED_MS: u64 = 5_000;
 
 /// Whether two start numbers (a restart count plus random bits) have the same count but different
 /// random bits. That indicates a copied data directory.
@@ -53,13 +61,18 @@ pub(super) struct Registration {
     registering: Option<u64>,
     /// This member's address in the membership table, and when it first appeared there.
     listed: (Box<str>, u64),
+    /// The member of another cluster that has dialled this one recently, and when.
+    caller: Option<(String, u64)>,
 }
 
 impl Registration {
     /// Builds this start's number from `life`, which rises each time the data directory is opened,
     /// and `boot`, which is random. A previously refused start's number is reused instead.
-    pub(super) fn new(life: u64, boot: u64, refused_start: Option<u64>) -> Self {
-        Self {
+    pub(super) fn new(life: u64, boot: u64, disk: &mut dyn Disk) -> Result<Self, OpenError> {
+        let refused_start = identity::refused_start(disk)?;
+        let caller = read_if_exists(disk, identity::CALLED_FILE)?;
+        Ok(Self {
+            caller: caller.map(|name| (String::from_utf8_lossy(&name).into_owned(), 0)),
             boots: refused_start.unwrap_or(life << BOOT_BITS | boot & ((1 << BOOT_BITS) - 1)),
             was_refused: refused_start.is_some(),
             expelled: None,
@@ -67,7 +80,7 @@ impl Registration {
             refusals: BTreeMap::new(),
             registering: None,
             listed: ("".into(), 0),
-        }
+        })
     }
 
     pub(super) fn boots(&self) -> u64 {
@@ -110,6 +123,25 @@ impl Registration {
             self.was_refused = identity::record_refused_start(disk, self.boots).is_ok();
         }
         Err(Fault::Expelled { reason })
+    }
+
+    // Calls from another cluster.
+
+    pub(super) fn caller(&self) -> Option<&str> {
+        self.caller.as_ref().map(|(name, _)| name.as_str())
+    }
+
+    /// A file covers the time between a restart and the next call. Without it, only that is lost.
+    pub(super) fn record_call(&mut self, caller: &str, now: u64, disk: &mut dyn Disk) {
+        if self.caller.replace((caller.to_owned(), now)).is_none() {
+            let _ = identity::write_atomically(disk, identity::CALLED_FILE, caller.as_bytes());
+        }
+    }
+
+    pub(super) fn expire_call(&mut self, now: u64, disk: &mut dyn Disk) {
+        if self.caller.take_if(|(_, at)| now >= *at + CALLED_MS).is_some() {
+            let _ = remove_if_exists(disk, identity::CALLED_FILE);
+        }
     }
 
     // This member's row in the membership table.

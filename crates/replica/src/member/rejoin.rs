@@ -49,7 +49,9 @@ impl<D: Disk> Member<D> {
 
     /// The changes of the membership table that let a process rejoin, or else the response.
     fn plan_rejoin(&mut self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
-        if self.faulty || self.machine.cluster() == 0 || request.cluster_token != self.config.cluster_token {
+        let cluster = self.machine.cluster();
+        let is_ours = request.cluster_token == self.config.cluster_token && [0, cluster].contains(&request.cluster);
+        if self.faulty || cluster == 0 || !is_ours {
             return Err(RejoinResponse::Unknown);
         }
         if let Some(record) = self.machine.member(request.id) {
@@ -86,7 +88,7 @@ impl<D: Disk> Member<D> {
     fn find_rejoining(&self, request: &RejoinRequest) -> Result<&MemberRecord, RejoinResponse> {
         let name = &request.name;
         let named = || self.machine.members().filter(|record| *record.name == **name);
-        let leads = self.is_leader() && (self.raft.is_alone() || self.has_quorum_contact());
+        let leads = self.is_leader() && self.has_majority();
         let refuse = |reason| if leads { Err(RejoinResponse::Refused(reason)) } else { wait("it does not lead") };
         let never_started = || Err(if leads { RejoinResponse::NeverStarted } else { RejoinResponse::Unknown });
         let Some(record) = named().find(|record| record.is_live() && self.successor_of(record.id).is_none()) else {
@@ -133,6 +135,10 @@ impl<D: Disk> Member<D> {
         if voters.len() <= 2 && voters.contains(&old.id.0) {
             return Some("the other voters are not a majority without it: restore the cluster from the state of one of them (`tenure snapshot save --stale`, `tenure restore`)".to_owned());
         }
+        let has_files = matches!(request.loss, DataLoss::Damaged | DataLoss::DamagedAgain);
+        if has_files && self.forks.is_open(view!(self), old) {
+            return Some("it has applied writes that the others lack: save what you need from its directory. To give them up, empty the directory and start it".to_owned());
+        }
         let others = || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
         let differing: Vec<_> = others().filter(|it| it.has_registered() && *it.release != *request.release).collect();
         // A release that misreads or misapplies the log would do so again.
@@ -152,7 +158,7 @@ impl<D: Disk> Member<D> {
     fn check_ready_for_rejoin(&self) -> Result<(), RejoinResponse> {
         let now = self.clock.elapsed;
         let lead = match &self.lead {
-            _ if !self.raft.is_alone() && !self.has_quorum_contact() => return wait("it has no majority"),
+            _ if !self.has_majority() => return wait("it has no majority"),
             _ if self.comparison.is_in_stalemate(view!(self)) => return wait("the members have different states"),
             Some(lead) if lead.is_serving() && !self.stopping => lead,
             _ => return wait("it does not lead"),

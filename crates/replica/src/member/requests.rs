@@ -558,6 +558,7 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
         | Op::MemberRemove { .. }
         | Op::MemberUpdate { .. }
         | Op::MemberInvite { .. }
+        | Op::MemberFork { .. }
         | Op::MemberRegister { .. } => true,
         Op::Explain | Op::Require(_) | Op::TreeConnect { .. } => true,
         Op::Tree(write) => write.only_finalizes(),

@@ -15,6 +15,7 @@
 //! Two snapshots are kept, and the log since the older of them, so that a damaged one does no harm.
 //! More are kept only while another member fetches one.
 
+use crate::history::History;
 use crate::job::Job;
 use crate::snapshot;
 use crate::store::SnapshotOffer;
@@ -117,6 +118,7 @@ impl Snapshots {
         &mut self,
         machine: &mut Machine,
         conf: &ConfState,
+        history: &History,
         is_due: bool,
         log_bytes_max: u64,
         free: u64,
@@ -133,7 +135,8 @@ impl Snapshots {
         self.wanted = false;
         let position = machine.snapshot_begin();
         let (index, term) = (position.index.0, position.term.0);
-        let meta = snapshot::SnapshotMeta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) };
+        let (history, conf) = (history.clone(), (index, conf.clone()));
+        let meta = snapshot::SnapshotMeta { cluster: machine.cluster(), index, term, history, conf };
         self.number += 1;
         self.writing = Some(SnapshotWrite {
             number: self.number,

@@ -98,6 +98,8 @@ impl<D: Disk> Member<D> {
         }
         alarms.extend(self.machine.request_ids_full().map(|limit| Alarm::RequestIdsFull { limit }));
         alarms.extend(self.comparison.alarms(view!(self)));
+        alarms.extend(self.forks.alarms(view!(self), self.has_majority()));
+        alarms.extend(self.registration.caller().map(|name| Alarm::SecondCluster { caller: name.to_owned() }));
         alarms.extend(self.torn_log.as_ref().and_then(|torn| torn.alarm(view!(self))));
         alarms.extend(self.first_start_alarm().into_iter().chain(self.rejoin_alarms()));
         alarms.extend(self.scrubber.alarms().chain(self.records.alarm(&self.machine)));
@@ -133,7 +135,7 @@ impl<D: Disk> Member<D> {
             voters: ids(&conf.voters),
             learners: ids(&conf.learners),
             members: self.peer_statuses(),
-            has_quorum_contact: self.raft.is_alone() || self.has_quorum_contact(),
+            has_quorum_contact: self.has_majority(),
             transferring_leadership: self.is_transferring_leadership(),
             snapshot_progress: self.fetch.progress(),
             disk_free: self.space.free(),
@@ -171,7 +173,7 @@ impl<D: Disk> Member<D> {
             let (name, is_voter) = (view!(self).name_of(id), conf.voters.contains(&id.0));
             MemberView { id, name, is_voter, is_connected, is_synced: view!(self).is_synced(id), unheard, alarms }
         };
-        let leader = self.raft.leader().filter(|_| self.raft.is_alone() || self.has_quorum_contact());
+        let leader = self.raft.leader().filter(|_| self.has_majority());
         assess(leader, ids.into_iter().map(MemberId).map(view).collect())
     }
 
@@ -215,6 +217,7 @@ impl<D: Disk> Member<D> {
             checksums: self.comparison.report(),
             confirmed: self.comparison.confirmed(),
             sync_ms: self.disk.sync_ms(),
+            history: self.forks.history().epochs().last().copied().into_iter().collect(),
         };
         for peer in self.links.ids() {
             self.outbox.enqueue(peer, Lane::Messages, &PeerMessage::Stats { stats: stats.clone() });
@@ -227,7 +230,8 @@ impl<D: Disk> Member<D> {
         let skewed = skewed.map(|(id, link)| Alarm::ClockSkew { member: view.name_of(id), ms: link.skew_ms() });
         let problems = self.links.problems().filter(|(id, _)| !view.is_removed(*id));
         let problems = problems.map(|(id, reason)| Alarm::Peer { member: view.name_of(id), reason: reason.to_owned() });
-        skewed.chain(problems).collect()
+        let cloned = self.links.iter().filter(|(_, link)| link.has_clone(view.now()));
+        skewed.chain(problems).chain(cloned.map(|(id, _)| Alarm::Duplicate { member: view.name_of(id) })).collect()
     }
 
     /// The status of every member in the table, as this member sees it.

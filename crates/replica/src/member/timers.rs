@@ -25,10 +25,12 @@ pub(super) enum Timer {
     ReclaimMemory,
     /// Checks that the log is not being written to a deleted file.
     CheckOpenFiles,
+    /// Records in the membership table which members have forked.
+    RecordForks,
 }
 
 impl Timer {
-    const COUNT: usize = 11;
+    const COUNT: usize = 12;
 
     pub(super) fn interval_ms(self) -> u64 {
         match self {
@@ -38,6 +40,7 @@ impl Timer {
             | Self::AddFounders
             | Self::RaiseBehaviour
             | Self::SendStats
+            | Self::RecordForks
             | Self::CompactHistory
             | Self::CompareStates => 1_000,
             Self::RetryJobs => 5_000,

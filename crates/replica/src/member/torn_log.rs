@@ -78,6 +78,11 @@ impl TornLog {
         Ok(false)
     }
 
+    /// The voters that may have writes which an operator has given up.
+    pub(super) fn given_up(&self, view: ClusterView<'_>) -> Vec<MemberId> {
+        if self.is_loss_accepted { best_log(view).1 } else { Vec::new() }
+    }
+
     /// Whether a message may reach the Raft library, which assumes that no entry is ever lost.
     pub(super) fn admit(&self, message: &mut Message, sabotage: Option<Sabotage>) -> bool {
         match message.get_msg_type() {

@@ -368,6 +368,7 @@ fn is_same(one: &Alarm, other: &Alarm) -> bool {
             one.kind() == other.kind()
         }
         (Alarm::DiskFullForRecords { .. } | Alarm::ResultsMissing { .. }, _) => one.kind() == other.kind(),
+        (Alarm::SecondCluster { .. }, _) => one.kind() == other.kind(),
         (Alarm::ClockSkew { member: one, .. }, Alarm::ClockSkew { member: other, .. }) => one == other,
         _ => one == other,
     }
@@ -473,6 +474,8 @@ impl DriverLoop {
     fn end(mut self, queue: &EventQueue<Self>) -> DriverExit {
         if let Some(fault) = self.fault.take() {
             self.fail_all_pending();
+            // A member that rejoins may have learned of its peers only in the last iteration.
+            self.update_peer_list();
             if let Fault::Superseded { reason } = fault {
                 return DriverExit::Superseded(reason);
             }

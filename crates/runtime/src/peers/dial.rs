@@ -268,7 +268,7 @@ async fn handshake(
     let (mut stream, identity) = secure(link, stream, address).await?;
     let mut own = shared.request(|reply| PeerEvent::OwnHello { reply }).await?;
     address.clone_into(&mut own.found_at);
-    own.dialled = link.member;
+    (own.dialled, own.dialled_name) = (link.member, link.name.clone());
     let mut bytes = frame::preamble(link.lane).to_vec();
     frame::put(&mut bytes, frame::kind::HELLO, &own.encode());
     // With TLS 1.3, the side that dials learns only here that its certificate was refused.

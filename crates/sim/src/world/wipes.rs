@@ -139,6 +139,7 @@ impl World {
             behaviour: BEHAVIOUR,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             loss,
+            cluster: 0,
         }
     }
 
