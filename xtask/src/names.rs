@@ -1,4 +1,4 @@
-//! Checks that identifiers and file names use the standard terms of `docs/glossary.md`, that a type
+//! Checks that identifiers and file names use the standard terms of `docs/naming.md`, that a type
 //! name has one meaning within a crate, and that the files which comments mention exist.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -5,7 +5,7 @@
 //!   never responds with an internal error, and bad input changes nothing. The calls come from the
 //!   description, so new ones are tested automatically. `transports.rs` tests the other APIs.
 //! - `h2`: `/openapi.json` is a valid document.
-//! - `h3`: the commands in docs/http.md have the responses that the page shows.
+//! - `h3`: the commands in docs/http.md and docs/http/ have the responses that the pages show.
 //! - `h4`: `ETag`, `If-Match` and `If-None-Match`.
 //! - `h5`: the statements in the proto files and the documentation are true (`claims.txt`).
 
@@ -210,14 +210,21 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
     assert!(output.status.success() && target.join("tenure_client/api/locks/locks_acquire.py").is_file(), "{text}");
 }
 
-/// Runs the commands of the page from top to bottom in one shell, against a fresh member. The page
-/// must show their responses. `UPDATE=1` writes the responses into the page.
 #[test]
 #[ignore = "needs curl, jq"]
 fn h3_the_page_shows_the_responses_of_its_commands() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    check_page(&docs.join("http.md"));
+    for entry in fs::read_dir(docs.join("http")).unwrap() {
+        check_page(&entry.unwrap().path());
+    }
+}
+
+/// Runs the commands of the page from top to bottom in one shell, against a fresh member. The page
+/// must show their responses. `UPDATE=1` writes the responses into the page.
+fn check_page(file: &Path) {
     let server = Server::start(&[]);
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");
-    let page = fs::read_to_string(&file).unwrap();
+    let page = fs::read_to_string(file).unwrap();
     let (examples, rest) = examples(&page);
     let directory = server.directory.path();
     fs::write(directory.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
@@ -235,7 +242,7 @@ fn h3_the_page_shows_the_responses_of_its_commands() {
     let mut shell = Command::new("sh");
     isolated(&mut shell).args(["-c", &script]).current_dir(directory).env("CURL_HOME", directory).stdin(Stdio::null());
     assert!(shell.status().unwrap().success(), "the commands failed: are curl and jq installed?");
-    let (mut fresh, mut wrong, mut has_header) = (String::new(), Vec::new(), false);
+    let (mut fresh, mut wrong, mut has_header) = (String::new(), Vec::new(), !file.ends_with("http.md"));
     for (n, example) in examples.iter().enumerate() {
         let printed = |kind: &str| fs::read_to_string(directory.join(format!("{n}.{kind}"))).unwrap();
         let (out, err) = (printed("out"), printed("err"));
@@ -257,7 +264,7 @@ fn h3_the_page_shows_the_responses_of_its_commands() {
         }
     }
     if std::env::var_os("UPDATE").is_some() {
-        fs::write(&file, fresh + rest).unwrap();
+        fs::write(file, fresh + rest).unwrap();
     } else {
         assert!(wrong.is_empty(), "{}\n(UPDATE=1 writes the responses into the page)", wrong.join("\n\n"));
     }
