@@ -1,6 +1,7 @@
 """Generates docs/reference from the binary: its help, its OpenAPI document and its metrics.
 
-The pages contain no values of metrics or labels, so they are the same on every machine.
+It also checks that every field in proto/tenure/v1 has a comment, and runs the API examples. The
+pages contain no values that vary between runs, so they are the same on every machine.
 """
 
 import json
@@ -9,6 +10,7 @@ import re
 import subprocess
 import sys
 import textwrap
+import urllib.error
 import urllib.request
 import uuid
 
@@ -152,11 +154,227 @@ def settings():
     return page("settings", "Settings", introduction, *(f"## {title}\n\n" + "\n".join(it) for title, it in groups))
 
 
+# API examples
+
+# The example that opens each service's page: a sentence, then the calls. A call is a path, then
+# a JSON body if it is a POST. `show` limits a long response to some of its fields.
+EXAMPLES = {
+    "Access": [
+        "Add the user `root`, turn access control on, and log in.",
+        'users:add {"name": "root", "password": "change-me", "roles": ["root"]}',
+        "access:enable {}",
+        'access:login {"user": "root", "password": "change-me"}',
+    ],
+    "Batch": [
+        "Write a key and add to a counter in one HTTP request.",
+        'batch {"calls": [{"path": "/v1/kv:put", "body": {"key": "color", "value": "blue"}}, '
+        '{"path": "/v1/counters:add", "body": {"name": "visits", "delta": 1}}]} show replies status body counter value',
+    ],
+    "Configs": [
+        "Publish a configuration, and read its current version.",
+        'configs:publish {"key": "shop/banner", "content": "Free shipping", "author": "ana"}',
+        "configs/shop/banner show version key content author",
+    ],
+    "Counters": [
+        "Count a download, unless that would exceed a limit of 100.",
+        'counters:add {"name": "downloads", "delta": 1, "max": 100}',
+    ],
+    "Idempotency": [
+        "Begin a key, do the work, and store its result. A retry then gets the result instead of a new attempt.",
+        'idempotency:begin {"key": "charge-7f3a9c1e-52b8-4d06"}',
+        'idempotency:complete {"key": "charge-7f3a9c1e-52b8-4d06", "attempt": 2, "result": {"body": "paid"}}'
+        " show not_retained",
+        'idempotency:begin {"key": "charge-7f3a9c1e-52b8-4d06"} show replay result body attempt_no failed',
+    ],
+    "Kv": [
+        "Write a key, read it, and change it with compare-and-set.",
+        'kv:put {"key": "color", "value": "blue"}',
+        "kv/color",
+        'kv:put {"key": "color", "value": "green", "expect": {"mod_revision": 2}}',
+    ],
+    "Locks": [
+        "Create a session, take a lock, and release it with its fencing token.",
+        'sessions:create {"id": 4711, "ttl_ms": 60000} show id ttl_ms',
+        'locks:acquire {"name": "report", "session": 4711, "wait_ms": 5000}',
+        'locks:release {"name": "report", "session": 4711, "token": 3}',
+    ],
+    "Members": ["List the members with their roles.", "members show has_majority members name role"],
+    "Namespaces": [
+        "Create a namespace with a quota, and write a key in it.",
+        'namespaces:create {"name": "billing", "quota": {"sessions": 100}}',
+        'kv:put {"namespace": "billing", "key": "currency", "value": "EUR"}',
+    ],
+    "Pools": [
+        "Create a pool of 100 seats, and add 20 more.",
+        'pools:create {"name": "seats", "capacity": 100} show pool name capacity available',
+        'pools:restock {"name": "seats", "quantity": 20}',
+    ],
+    "Queues": [
+        "Enqueue a job, receive it, and acknowledge it with its id and token.",
+        'queues:enqueue {"queue": "emails", "jobs": [{"payload": "welcome ana"}]}',
+        'queues:receive {"queues": ["emails"], "wait_ms": 5000}',
+        'queues:ack {"receipts": [{"id": "2-1", "token": 3}]}',
+    ],
+    "Reservations": [
+        "Hold two seats for five minutes, and confirm the hold after the payment.",
+        'pools:create {"name": "seats", "capacity": 100} show pool name available',
+        'reservations:reserve {"pool": "seats", "quantity": 2, "hold_ms": 300000}',
+        'reservations:confirm {"pool": "seats", "id": 1, "token": 3}',
+    ],
+    "Roles": [
+        "Add a role that may use the queue `emails`.",
+        'roles:add {"name": "mailer", "permissions": [{"kind": "queues", "name": "emails", "write": true}]}',
+        "roles/mailer",
+    ],
+    "Schedules": [
+        "Enqueue a job every night at 03:00, Berlin time.",
+        'schedules:put {"name": "backup", "calendar": "0 3 * * *", "time_zone": "Europe/Berlin", "queue": "nightly"}',
+    ],
+    "Sequences": ["Take a block of 100 invoice numbers.", 'sequences:next {"name": "invoices", "block": 100}'],
+    "Services": [
+        "Register an instance that must send a heartbeat every minute, and look it up.",
+        'services:register {"service": "web", "instance": "web-1", "address": "10.0.0.5", "port": 8080, '
+        '"check": {"ttl_ms": 60000}}',
+        "services/web show instances instance address port health",
+    ],
+    "Sessions": [
+        "Create a session, renew it, and end it. Without `id`, the server chooses one.",
+        'sessions:create {"id": 4711, "ttl_ms": 60000, "name": "worker-1"}',
+        'sessions:renew {"sessions": [{"id": 4711}]}',
+        'sessions:end {"id": 4711}',
+    ],
+    "Status": ["Check that a member has a quorum.", "status show name role has_majority revision"],
+    "Txns": [
+        "Create an order and enqueue its job in one commit, but only if the order does not exist yet.",
+        'txn:run {"compares": [{"key": {"key": "orders/17", "version": 0}}], '
+        '"then": [{"put": {"key": "orders/17", "value": "new"}}, '
+        '{"job_enqueue": {"queue": "shipping", "jobs": [{"payload": "17"}]}}]}',
+    ],
+    "Users": [
+        "Add a role, and a user who has it.",
+        'roles:add {"name": "reader", "permissions": [{"kind": "all", "read": true}]}',
+        'users:add {"name": "ana", "password": "change-me", "roles": ["reader"]}',
+    ],
+    "Watches": [
+        "Write a key, and poll for all changes under its prefix, starting at revision 1.",
+        'kv:put {"key": "flags/dark-mode", "value": "on"}',
+        'watch:poll {"key": "flags/", "prefix": true, "revision": 1}',
+    ],
+}
+# The fields whose values differ between runs.
+VARYING = r"(remaining|age|waited|(\w+_)?unix)_ms|effect_key|resume"
+
+
+def shorten(value, fields):
+    """A response without its header, empty strings and empty lists. Varying values become `...`."""
+    if isinstance(value, list):
+        return [shorten(it, fields) for it in value]
+    if not isinstance(value, dict):
+        return value
+    return {
+        # A fencing token is a number, but a login token is random text.
+        name: "..." if re.fullmatch(VARYING, name) or (name == "token" and not it.isdigit()) else shorten(it, fields)
+        for name, it in value.items()
+        if name != "header" and it not in ("", []) and (not fields or name in fields)
+    }
+
+
+def wrapped(value, indent="", taken=0):
+    """JSON on one line if it fits, otherwise with one field or item per line."""
+    line, inner = json.dumps(value), indent + "  "
+    if len(indent) + taken + len(line) <= 88 or not isinstance(value, (dict, list)):
+        return line
+    if isinstance(value, list):
+        items = [wrapped(it, inner) for it in value]
+    else:
+        items = [f'"{name}": {wrapped(it, inner, len(name) + 4)}' for name, it in value.items()]
+    return f"{line[0]}\n{inner}" + f",\n{inner}".join(items) + f"\n{indent}{line[-1]}"
+
+
+def example(service):
+    """Runs a service's example on a new member, and returns its calls and their responses."""
+    if service not in EXAMPLES:
+        sys.exit(f"Add an example for the service {service} to site/reference.py.")
+    introduction, *calls = EXAMPLES[service]
+    blocks = ["## Example", f"{introduction} The responses are [shortened](../api.md#examples)."]
+    with launch.Member() as member:
+        for call in calls:
+            call, _, fields = call.partition(" show ")
+            path, _, body = call.partition(" ")
+            url = f"http://{member.endpoint}/v1/{path}"
+            try:
+                with urllib.request.urlopen(url, body.encode() or None, launch.WAIT) as response:
+                    reply = shorten(json.load(response), fields.split())
+            except urllib.error.HTTPError as error:
+                sys.exit(f"The {service} example in site/reference.py failed at {call}\n{error.read().decode()}")
+            curl = f"curl localhost:2379/v1/{path}"
+            data = body and f" -d '{wrapped(json.loads(body), taken=len(curl) - 6)}'"
+            blocks += [code(curl + data, "sh"), reply and code(wrapped(reply), "json")]
+    return blocks
+
+
 # API operations
+
+PROTOS = ROOT / "proto/tenure/v1"
+# The fields that exist only over HTTP, and therefore have no comment in a proto file.
+PROBLEM_FIELDS = {
+    "type": "`code` in lower case with hyphens, such as `needs-reconcile`.",
+    "title": "A short, human-readable summary of this kind of error.",
+    "status": "The HTTP status code that goes with `code`.",
+    "detail": "A human-readable explanation of this failure. Do not parse it.",
+    "header": "Identifies the cluster that refused the call.",
+}
+BATCH_FIELDS = {
+    "calls": "Required. 1 to 128 calls, which run concurrently and in no particular order. Each has the `path` and "
+    "`body` of a separate request. `method` defaults to `POST`, and `idempotency_key` is an optional request id.",
+    "replies": "The HTTP status and body that each call would have returned on its own.",
+}
+
+
+def proto_comments():
+    """The comment of each field and enum value, by type and name. Nested type names are joined."""
+    comments = {}
+    for file in sorted(PROTOS.glob("*.proto")):
+        scopes, comment = [], []
+        for line in map(str.strip, file.read_text().splitlines()):
+            if line.startswith("//"):
+                comment.append(line[2:])
+                continue
+            if field := re.search(r"(\w+) = \d+\b", line):
+                comments.setdefault("".join(scopes), {})[field[1]] = " ".join(" ".join(comment).split())
+            if line.count("{") > line.count("}"):
+                scopes.append(line.split()[1] if line.startswith(("message ", "enum ")) else "")
+            elif line.count("{") < line.count("}"):
+                scopes.pop()
+            comment = []
+    return comments
+
+
+def common_fields():
+    """The descriptions of the fields that many messages share, from the top of common.proto."""
+    text = (PROTOS / "common.proto").read_text().split("\n// Common fields")[1].split("\n//\n")[0]
+    return dict(re.findall(r"\n// - `(\w+)`: (.*)", text.replace("\n//   ", " ")))
+
+
+def check_comments(comments, common):
+    """Fails if a field or an enum value has no comment, even in a call that only gRPC offers."""
+    missing = [f"{kind}.{name}" for kind, it in comments.items() for name in it if not it[name] and name not in common]
+    if missing:
+        sys.exit(f"Describe these in proto/tenure/v1, with their unit and default: {', '.join(missing)}")
 
 
 def api(document):
     schemas, linked = document["components"]["schemas"], {"Problem"}
+    comments, common = proto_comments(), common_fields()
+    check_comments(comments, common)
+    for name, it in schemas["Problem"]["properties"].items():
+        it.setdefault("description", (comments["Error"] | PROBLEM_FIELDS).get(name, ""))
+    batch = document["paths"]["/v1/batch"]["post"]
+    for message in batch["requestBody"], batch["responses"]["200"]:
+        for name, it in message["content"]["application/json"]["schema"]["properties"].items():
+            it.setdefault("description", BATCH_FIELDS.get(name, ""))
+    # The types of the common fields, as the operations reveal them.
+    common_types = {}
 
     def type_of(schema):
         if "$ref" in schema:
@@ -174,11 +392,20 @@ def api(document):
         return "One of " + ", ".join(f"`{it}`" for it in schema["enum"]) + "." if "enum" in schema else ""
 
     def fields(title, properties):
-        rows = [
-            [f"`{name}`", type_of(it), prose(f"{it.get('description', '')} {values(it)}")] for name, it in properties
-        ]
-        columns = 3 if any(row[2] for row in rows) else 2
-        return table([title, "Type", "Meaning"][:columns], [row[:columns] for row in rows])
+        """A table with the required fields first, then a line that names the common fields."""
+        rows, shared = [], []
+        for name, it in properties:
+            if text := it.get("description"):
+                meaning = re.sub(r"^Required\.", r"**\g<0>**", prose(f"{text} {values(it)}"))
+                rows.append([f"`{name}`", type_of(it), meaning])
+            elif name in common:
+                common_types[name] = type_of(it)
+                shared.append(f"`{name}`")
+            else:
+                sys.exit(f"/openapi.json does not describe `{name}`. Run `cargo xtask codegen`, and build again.")
+        rows.sort(key=lambda row: not row[2].startswith("**Required"))
+        note = shared and f"[Common fields](../api.md#common-fields): {', '.join(shared)}."
+        return "\n\n".join(filter(None, [table([title, "Type", "Meaning"], rows), note]))
 
     def body(title, message):
         if message.get("description", "Done.") != "Done.":
@@ -190,12 +417,16 @@ def api(document):
                 yield f"{title}: `{name}`. {prose(schema.get('description', ''))}".strip()
             else:
                 yield f"{title} as `{media_type}`."
-            yield fields("Field", schema.get("properties", {}).items())
+            properties = schema.get("properties", {})
+            if "$ref" in properties.get("result", {}) and "$ref" not in content["schema"]:
+                # A line of a stream wraps the message.
+                properties["result"].setdefault("description", "One message of the stream.")
+            yield fields("Field", properties.items())
 
     index = []
     # Only the batch operation has no tag.
     for tag in *document["tags"], {"name": "Batch"}:
-        name, links, blocks = tag["name"].lower(), [], [prose(tag.get("description", ""))]
+        name, links, blocks = tag["name"].lower(), [], [prose(tag.get("description", "")), *example(tag["name"])]
         for path, methods in document["paths"].items():
             for method, operation in methods.items():
                 if tag["name"] not in operation.get("tags", ["Batch"]):
@@ -206,6 +437,8 @@ def api(document):
                 blocks += [f"## {title}", *map(prose, re.split(" (?=Errors: )", operation.get("description", "")))]
                 for location in "path", "query", "header":
                     parameters = [it for it in operation.get("parameters", []) if it["in"] == location]
+                    # The common field `request` covers this header.
+                    parameters = [it for it in parameters if it["name"] != "Idempotency-Key"]
                     blocks.append(fields(f"In the {location}", [(it["name"], it | it["schema"]) for it in parameters]))
                 blocks += body("Request", operation.get("requestBody", {}))
                 blocks += body("Response", operation["responses"]["200"])
@@ -214,14 +447,28 @@ def api(document):
     types = {}
     while missing := linked - types.keys():
         it = schemas[name := min(missing)]
-        types[name] = [prose(it.get("description", "")), values(it), fields("Field", it.get("properties", {}).items())]
+        enum = table(["Value", "Meaning"], [[f"`{key}`", prose(comments[name][key])] for key in it.get("enum", [])])
+        types[name] = [prose(it.get("description", "")), enum, fields("Field", it.get("properties", {}).items())]
     yield page("api/types", "API types", *(block for name in sorted(types) for block in [f"## {name}", *types[name]]))
     introduction = (
         "These are the operations that a member describes at `/openapi.json`. [The HTTP API](../http.md) has\n"
         "examples, the [conventions](../http.md#conventions) and the [errors](../http.md#errors)."
     )
     last = "Operations share [these types](api/types.md). A failed call returns a [Problem](api/types.md#problem)."
-    yield page("api", "API operations", introduction, *index, "## Types", last)
+    rows = [[f"`{name}`", common_types[name].replace("(types", "(api/types"), prose(it)] for name, it in common.items()]
+    basics = [
+        "## Common fields",
+        "Many calls share these fields, so each operation only names them.",
+        table(["Field", "Type", "Meaning"], rows),
+        "A request must set the fields marked **Required**. Any other field that you leave out is 0, false or\n"
+        "empty, unless its description names another default. A field that ends in `_bytes` and has a text\n"
+        "counterpart, such as `key_bytes`, can replace that field even if it is required. Do not set both.",
+        "## Examples",
+        "Each API's page opens with an example that was run on a new member. On a member that already has\n"
+        "data, use the ids, tokens and revisions from your own responses. The examples leave out the `header`,\n"
+        "empty strings and lists, and parts of long responses. They show `...` for values that vary.",
+    ]
+    yield page("api", "API operations", introduction, *basics, *index, "## Types", last)
 
 
 # Metrics
