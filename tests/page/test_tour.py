@@ -45,7 +45,7 @@ def runs_a_story(page, url, shot, name):
     shot(page, f"tour-{name}", full_page=True)
     page.get_by_role("link", name=STORY).click()
     expect(page.locator("#rule")).to_contain_text("tenure --endpoints 127.0.0.1:2379 put wiki/home")
-    expect(page.locator("#rule h3").last).to_have_text("In Rust")
+    expect(page.locator("#rule h3").last).to_have_text("In Python")
     expect(page.locator(".act .state.wrong")).to_have_text("Ann's sentence is gone, and neither of them noticed.")
     expect(page.locator("figure").nth(1)).to_contain_text("✓ protected: version 1 is stale")
     assert is_sound(page), found_by_axe(page)

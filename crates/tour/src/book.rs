@@ -42,7 +42,7 @@ fn head(title: &str) -> String {
 
 /// The heading of an act (one run of a tutorial story).
 pub fn heading(act: &Act) -> &'static str {
-    if act.guarded { "With it" } else { "Without" }
+    act.heading
 }
 
 /// One page with all of these stories.

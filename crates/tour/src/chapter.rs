@@ -17,9 +17,9 @@ pub struct Chapter {
     pub rule: &'static str,
     /// Commands that let the reader try the mechanism, each beginning with `tenure `.
     pub commands: Vec<&'static str>,
-    /// A few lines of Rust or SQL that use the mechanism in a program. May be empty.
+    /// A few lines of Python, Rust or SQL that use the mechanism. May be empty.
     pub code: &'static str,
-    /// The language of `code`, as it is shown to the reader.
+    /// The language of `code`, for the reader.
     pub language: &'static str,
     text: &'static str,
 }
@@ -31,11 +31,13 @@ impl Chapter {
         let [opening, acts @ .., rule] = &*sections else { panic!("docs/tour/{name}.md has no sections") };
         assert_eq!(acts.len(), plays.len(), "docs/tour/{name}.md has a section for each act");
         let act = |(section, play): (&&str, &fn(Stage) -> ActFuture)| Act {
+            heading: paragraph(section, 0),
             guarded: paragraph(section, 0) != "Without",
             description: paragraph(section, 1),
             play: *play,
         };
-        let (language, fence) = if rule.contains("```sql\n") { ("SQL", "```sql\n") } else { ("Rust", "```rust\n") };
+        let fences = [("SQL", "```sql\n"), ("Python", "```python\n")];
+        let (language, fence) = fences.into_iter().find(|it| rule.contains(it.1)).unwrap_or(("Rust", "```rust\n"));
         Self {
             name,
             title: paragraph(opening, 0).trim_start_matches("# "),

@@ -40,6 +40,8 @@ pub type Story = LazyLock<Chapter>;
 pub type ActFuture = Pin<Box<dyn Future<Output = Result<Ending>> + Send>>;
 
 pub struct Act {
+    /// "Without", or what this act adds, as in "With a lease".
+    pub heading: &'static str,
     /// Whether this act (one run of a story) uses the protective mechanism, such as a fencing
     /// token. An unprotected run must cause damage; a protected run must not.
     pub guarded: bool,
