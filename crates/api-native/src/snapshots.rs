@@ -5,10 +5,12 @@
 //! costs one open file and a few chunks, which are charged to the memory budget.
 //!
 //! The server does not verify the snapshot, which the disk may have corrupted. The caller can
-//! verify its checksums. Record files are verified, and repaired if necessary.
+//! verify its checksums. Record files are verified, and repaired if necessary. Their deleted and
+//! expired results are left out.
 
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
@@ -33,10 +35,10 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request = v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
     let consistency = Consistency::stale_if(request.stale);
-    let _pin = query(&context, consistency, |view| view.member.pin_record_files()).await.map_err(into_status)?;
+    let pin = Arc::new(query(&context, consistency, |view| view.member.pin_record_files()).await.map_err(into_status)?);
     let (mut index, mut file, mut remaining) = take_snapshot(&context, failed).await?;
     let files = query(&context, Consistency::Stale, |view| view.member.record_file_ids()).await.map_err(into_status)?;
-    let mut total_bytes = remaining;
+    let (files, mut total_bytes) = (pin.files(files), remaining);
     while remaining > 0 {
         let (back, bytes) = read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
         file = back;
@@ -45,7 +47,9 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
     }
     for &id in &files {
         let records = context.read_records(id, None, consistency).await.map_err(failed)?;
-        let mut part = Bytes::from(run_blocking(move || Ok(backup_part(id, &records))).await.map_err(unreadable)?);
+        let pin = pin.clone();
+        let part = run_blocking(move || Ok(backup_part(id, &pin.live_records(id, records))));
+        let mut part = Bytes::from(part.await.map_err(unreadable)?);
         total_bytes += part.len() as u64;
         while !part.is_empty() {
             let bytes = part.split_to(part.len().min(CHUNK_BYTES));

@@ -68,6 +68,8 @@ pub struct Config {
     pub snapshot_log_bytes: u64,
     /// The shortest pause between two passes that verify all files.
     pub scrub_pause_ms: u64,
+    /// How often, in log time, the member rewrites its files without deleted and expired data.
+    pub erase_interval_ms: u64,
     /// After this much work in one poll, in logical bytes, further changes are not kept for
     /// watchers, who read them from the history instead.
     pub poll_work_max: u64,
@@ -119,6 +121,7 @@ pub enum Sabotage {
     SkipRecordSync,
     VoteWithTornLog,
     ReplaceConnected,
+    IgnoreFork,
 }
 
 /// How much key history to keep: versions younger than `keep_ms` or among the newest
@@ -171,6 +174,7 @@ impl Config {
             segment_bytes: 16 << 20,
             snapshot_log_bytes: 64 << 20,
             scrub_pause_ms: 20_000,
+            erase_interval_ms: 6 * 3_600_000,
             poll_work_max: 256 << 20,
             max_batch_bytes: 1 << 20,
             max_request_bytes: 3 << 19,

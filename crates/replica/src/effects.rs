@@ -142,7 +142,7 @@ pub enum Alarm {
     Memory { level: MemoryLevel, used: u64, limit: u64, largest: String, full_in_s: Option<u64> },
     /// The table of remembered requests is full, so most requests with a new id are refused.
     RequestIdsFull { limit: u64 },
-    /// New idempotency records are refused, because less than `reserve` is free.
+    /// This member has no space for new idempotency records, because less than `reserve` is free.
     DiskFullForRecords { free: u64, reserve: u64 },
     /// A record file, and a number of others, are missing or damaged and not repaired yet.
     ResultsMissing { file: String, others: usize, error: Option<String> },
@@ -227,7 +227,7 @@ impl fmt::Display for Alarm {
             }
             Self::DiskFullForRecords { free, reserve } => write!(
                 f,
-                "the disk of the data directory is too full for new idempotency records: {} are free, and they need {}; free some space there or enlarge it",
+                "the disk of the data directory is too full for new idempotency records: {} are free, and they need {}; free some space there or enlarge it. New records are refused unless a majority of the voters has space for them",
                 size(*free),
                 size(*reserve)
             ),
@@ -318,17 +318,17 @@ impl fmt::Display for Alarm {
             }
             Self::Fork { member } => write!(
                 f,
-                "member `{member}` has applied writes that the other members lack, for example because they were started from old copies of their disks. Finished work may run again, and fencing tokens may repeat. To go back to its state, save it with `tenure snapshot save --stale FILE` at `{member}`, and `tenure restore` it. To give up its writes, run `tenure log accept-loss --data-dir DIR` on its machine"
+                "member `{member}` has applied writes that the other members lack, for example because they were started from old copies of their disks. Finished work may run again, and fencing tokens may repeat. To go back to its state, save it with `tenure snapshot save --stale FILE` at `{member}`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run `tenure log accept-loss --data-dir DIR` on its machine"
             ),
             Self::OwnFork { others, data_dir } => write!(
                 f,
-                "this member has applied writes that {} lack, and they have applied others, so it keeps its files until you choose. To go back to its state, save it with `tenure snapshot save --stale FILE`, and `tenure restore` it. To give up its writes, run this on its machine: `tenure log accept-loss --data-dir {}`",
+                "this member has applied writes that {} lack, and they have applied others, so it keeps its files until you choose. To go back to its state, save it with `tenure snapshot save --stale FILE`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run this on its machine: `tenure log accept-loss --data-dir {}`",
                 others.join(" and "),
                 shell_word(data_dir)
             ),
             Self::Duplicate { member } => write!(
                 f,
-                "two processes run as member `{member}`, with copies of one data directory. The one that started later is refused: stop it, and delete its directory"
+                "two processes run as member `{member}`, with copies of one data directory. The process that started later is refused: stop it, and delete its directory"
             ),
             Self::SecondCluster { caller } => write!(
                 f,

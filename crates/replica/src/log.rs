@@ -96,6 +96,11 @@ pub(crate) fn is_log_file(name: &str) -> bool {
     parse_file_number(name, "log-").or_else(|| parse_file_number(name, "spare-")).is_some()
 }
 
+/// Whether `name` is a spare segment, whose contents have no meaning.
+pub fn is_spare_file(name: &str) -> bool {
+    parse_file_number(name, "spare-").is_some()
+}
+
 /// Whether a log segment contains any record written by the data directory that its header names.
 pub(crate) fn holds_records(disk: &mut dyn Disk, name: &str) -> Result<bool, OpenError> {
     let Some(id) = parse_file_number(name, "log-") else { return Ok(false) };
@@ -163,6 +168,8 @@ pub(crate) struct Log {
     spares: BTreeSet<String>,
     /// The id of the newest segment that was found damaged while it is part of the log.
     damaged: Option<u64>,
+    /// Files from before the segment with this id are deleted instead of reused.
+    retired_below: u64,
     next_id: u64,
     /// A number that increases with each start of the member: the id of the log segment created at
     /// that start.
@@ -357,6 +364,7 @@ impl Log {
             preparing: false,
             spares: BTreeSet::new(),
             damaged: None,
+            retired_below: 0,
             next_id,
             life: next_id,
             pending: vec![0; HEADER_BYTES],
@@ -724,7 +732,11 @@ impl Log {
             let name = segment_file(segment.id);
             let may_be_damaged = self.damaged.is_some();
             self.damaged.take_if(|id| *id == segment.id);
-            if spares < SPARES_MAX && segment.len == self.sizes.segment && !may_be_damaged {
+            if spares < SPARES_MAX
+                && segment.len == self.sizes.segment
+                && !may_be_damaged
+                && segment.id >= self.retired_below
+            {
                 spares += 1;
                 jobs.push(Job::RecycleSegment { spare: spare_file(&name), name });
             } else {
@@ -736,6 +748,19 @@ impl Log {
 
     pub(crate) fn add_spare(&mut self, spare: String) {
         self.spares.insert(spare);
+    }
+
+    /// Moves on to a new file, and reuses none that exists now. So all bytes that the log has had
+    /// until now are gone once it is compacted past this point.
+    pub(crate) fn retire_files(&mut self) {
+        self.retired_below = self.next_id;
+    }
+
+    /// Returns the jobs that delete retired spares. Call this before `prepare`.
+    pub(crate) fn remove_retired_spares(&mut self) -> impl Iterator<Item = Job> {
+        let below = self.retired_below;
+        let is_retired = move |name: &String| parse_file_number(name, "spare-").is_some_and(|id| id < below);
+        self.spares.extract_if(.., is_retired).map(|name| Job::Remove { name })
     }
 
     // Damage that is found while the member runs.
@@ -780,7 +805,7 @@ impl Log {
     }
 
     fn must_rotate(&self) -> bool {
-        self.end_of_damage().is_none()
+        self.end_of_damage().is_none() || self.newest().id < self.retired_below
     }
 
     // Reading.

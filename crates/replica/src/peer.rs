@@ -268,6 +268,9 @@ pub struct PeerStats {
     pub confirmed: u64,
     /// See `Disk::sync_ms`.
     pub sync_ms: Option<u64>,
+    /// The sender has synced all record files with an id above the first number, and up to the
+    /// second.
+    pub record_files: (u64, u64),
     /// The epoch of the last applied entry, if any.
     pub history: Vec<Epoch>,
 }
@@ -450,7 +453,7 @@ fields! {
     Join { cluster, secret, peers }
     PeerStats {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
-        confirmed, sync_ms, history
+        confirmed, sync_ms, record_files, history
     }
     PeerRefusal { fatal, reason }
     LogReport { end, led_term, is_voter, voters }
@@ -711,6 +714,7 @@ mod tests {
                     checksums: vec![(1, 9)],
                     confirmed: 1,
                     sync_ms: Some(2),
+                    record_files: (4, 6),
                     history: Vec::new(),
                 },
             },
@@ -789,7 +793,7 @@ mod tests {
                 "0901c8017069656365",
                 "0a01",
                 "0b01",
-                "0c010203010405010903686f740207ac02010701ac02010109010300",
+                "0c010203010405010903686f740207ac02010701ac020101090103040600",
                 "0d0207",
                 "0e01",
                 "0f016162",

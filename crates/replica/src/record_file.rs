@@ -145,8 +145,10 @@ pub enum RecordJob {
         encoded: Arc<[Vec<u8>]>,
         syncs: bool,
     },
-    /// Adds the records of a peer's copy that the local file lacks.
+    /// Adds the records of a peer's copy that the local file lacks. Without `stores`, it only
+    /// returns the records of both.
     Merge {
+        stores: bool,
         from: MemberId,
         bytes: Vec<u8>,
         index: Arc<RecordFile>,
@@ -184,7 +186,7 @@ impl RecordJob {
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Write { encoded, .. } => encoded.iter().map(|it| (ENTRY_BYTES + it.len()) as u64).sum(),
-            Self::Merge { bytes, .. } => bytes.len() as u64,
+            Self::Merge { bytes, stores, .. } => bytes.len() as u64 * u64::from(*stores),
             Self::Compact { .. } | Self::Remove | Self::Read { .. } | Self::Send { .. } => 0,
         }
     }
@@ -193,7 +195,7 @@ impl RecordJob {
         let mut out = RecordJobOutput::default();
         match self {
             Self::Write { encoded, syncs } => out.len = write(disk, file, &decode_archived(encoded), *syncs)?,
-            Self::Merge { bytes, index, .. } => {
+            Self::Merge { bytes, index, stores, .. } => {
                 check_format(bytes)?;
                 let theirs = decode(bytes);
                 // Only a complete copy may replace a file that cannot be read.
@@ -205,7 +207,7 @@ impl RecordJob {
                 out.records = distinct(ours.into_iter().chain(theirs).filter(is_live).collect());
                 // Write even if nothing was added: the file may be left from a job whose last sync
                 // failed.
-                if !bytes.is_empty() || index.count_missing(&out.records, None) == 0 {
+                if *stores && (!bytes.is_empty() || index.count_missing(&out.records, None) == 0) {
                     out.len = write(disk, file, &out.records, true)?;
                 }
             }

@@ -301,11 +301,13 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
         return Err(LoadError::Format(format));
     }
     let (numbers, rest) = body.split_at_checked(32).ok_or_else(damaged)?;
-    let [cluster, index, term, epochs] = take_numbers(numbers).ok_or_else(damaged)?;
-    let (epochs, conf) = rest.split_at_checked((epochs as usize).saturating_mul(24)).ok_or_else(damaged)?;
+    // The checksum is right, so another release has written this.
+    let unknown = || LoadError::Unknown { offset: 0, reason: "the header has other fields".to_owned() };
+    let [cluster, index, term, epochs] = take_numbers(numbers).ok_or_else(unknown)?;
+    let (epochs, conf) = rest.split_at_checked((epochs as usize).saturating_mul(24)).ok_or_else(unknown)?;
     let epochs = epochs.chunks(24).filter_map(take_numbers);
     let history = History::new(epochs.map(|[first_index, term, tag]| Epoch { first_index, term, tag }).collect());
-    Ok(SnapshotMeta { cluster, index, term, history, conf: take_conf_state(conf).ok_or_else(damaged)? })
+    Ok(SnapshotMeta { cluster, index, term, history, conf: take_conf_state(conf).ok_or_else(unknown)? })
 }
 
 /// A snapshot file that is read sequentially through a large buffer.
@@ -371,7 +373,8 @@ mod tests {
         let bytes = written().edit("s", |b| b.clone()).unwrap();
         assert_eq!(
             bytes.iter().map(|b| format!("{b:02x}")).collect::<String>(),
-            "54454e555245534e01000000270000003fda826801000000000000000200000000000000030000000000000004000000000000000101010000\
+            "54454e555245534e0100000047000000bf27f4c5010000000000000002000000000000000300000000000000\
+             010000000000000001000000000000000300000000000000050000000000000004000000000000000101010000\
              0000030000006ba721e06f6e650500000008babfd57468726565000000001dc44f0b02000000000000000800000000000000\
              02000000000000000300000000000000"
         );

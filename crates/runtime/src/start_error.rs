@@ -41,6 +41,10 @@ pub enum StartError {
     Member(#[from] tenure_replica::OpenError),
     #[error("this member was stopped before it had received any data, and has no join token now (--join)")]
     JoinInterrupted,
+    #[error(
+        "the data directory is empty, but a member at {caller} expects this one in its cluster, so this would be a second cluster. To rejoin, copy the file cluster-secret from the data directory of another member, and pass it with --cluster-secret-file. To start a new cluster, use another --peer-listen"
+    )]
+    Dialled { caller: std::net::IpAddr },
     /// The member has lost its data, and cannot rejoin by itself.
     #[error("{0}")]
     Lost(String),

@@ -3,7 +3,8 @@
 //! It asks all members that it knows for a new id, and `Member::handle_rejoin` decides. Until a
 //! majority has agreed, nothing in the data directory changes and no port is open, so clients use
 //! other members. Then the old files move into a subdirectory, and the member starts as if it had
-//! been given a join token.
+//! been given a join token. Record files stay, because the disk may not hold them twice. The member
+//! checks them against the state that it fetches.
 //!
 //! While it waits, it tries its own directory again every few seconds.
 //!
@@ -18,21 +19,25 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tenure_certs::authority::MEMBER_NAME;
 use tenure_machine::{BEHAVIOUR, MemberId};
 use tenure_replica::{
     DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
-    is_unused,
+    is_spare_file, is_unused, record_file,
 };
 use tenure_runtime::config::{DEFAULT_CLUSTER_TOKEN, PEERS_FILE, SET_ASIDE_PREFIX};
 use tenure_runtime::driver::disk_fs::{FsDisk, RESERVE_FILE, replace_file};
 use tenure_runtime::peers::invite::{ClientRestrictions, PeerCredentials};
 use tenure_runtime::peers::join_token::JoinToken;
 use tenure_runtime::{Config, StartError, advertise};
+use tokio::io::AsyncReadExt as _;
 use tokio::time::Instant;
 
 use crate::startup::static_members;
 
 const PAUSE: Duration = Duration::from_millis(250);
+/// How long a new member listens for old peers, which dial every second.
+const DIAL_WAIT: Duration = Duration::from_secs(2);
 /// How long a member asks before it tries its own directory again.
 const ROUND: Duration = Duration::from_secs(3);
 /// How long the old member may keep sending messages. A dead or frozen one falls silent sooner. A
@@ -41,9 +46,10 @@ const CONNECTED_TIMEOUT: Duration = Duration::from_secs(15);
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// A member does not set its files aside again within this many seconds, nor more often than
-/// `SET_ASIDE_MAX`. Failing hardware or a bug would otherwise fill its disk.
+/// `SET_ASIDE_MAX` in a week. Failing hardware or a bug would otherwise fill its disk.
 const AGAIN_AFTER_S: u64 = 3_600;
 const SET_ASIDE_MAX: usize = 3;
+const WEEK_S: u64 = 7 * 86_400;
 const COPY_LABEL: &str = "copy-";
 /// Begins the line with the cluster id in the file of the peers.
 const CLUSTER_LINE: &str = "cluster ";
@@ -217,7 +223,7 @@ impl Rejoin {
         store_peers(config, join.cluster, &peers);
         let cleared = match loss {
             DataLoss::Empty => remove_empty_log(&mut disk),
-            _ => set_aside(&mut disk, &config.data_dir, (config.clock)() / 1_000).map(|path| {
+            _ => set_aside(&mut disk, &config.data_dir, (config.clock)() / 1_000, is_replaced).map(|path| {
                 tracing::warn!("the old files are in {}: delete them when you no longer need them", path.display());
             }),
         };
@@ -323,6 +329,36 @@ impl Rejoin {
     }
 }
 
+/// Fails if a cluster dials the peer address of a member that is about to found another one. This
+/// is for a member without credentials: a wiped first member has lost its secret with its
+/// directory. It cannot check the caller, so it only listens briefly, and only before it has any
+/// data.
+pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError> {
+    let is_alone = config.cluster.is_empty() && config.join.is_none() && config.as_etcd.is_none();
+    // Most members with the default address never get a peer, and should start at once.
+    if !is_alone || config.peer_listen == Config::default().peer_listen || !is_empty(config)? {
+        return Ok(());
+    }
+    let address = advertise::resolve(&config.peer_listen).ok().filter(|address| address.port() != 0);
+    let Some(listener) = address.and_then(|it| advertise::listen(it, "--peer-listen").ok()) else { return Ok(()) };
+    let call = async {
+        loop {
+            let (mut stream, caller) = listener.accept().await.ok()?;
+            // A TLS client names the server in its first packet.
+            let mut hello = [0; 4096];
+            if let Ok(Ok(bytes)) = tokio::time::timeout(DIAL_WAIT / 8, stream.read(&mut hello)).await
+                && hello[..bytes].windows(MEMBER_NAME.len()).any(|it| it == MEMBER_NAME.as_bytes())
+            {
+                return Some(caller.ip());
+            }
+        }
+    };
+    match tokio::time::timeout(DIAL_WAIT, call).await {
+        Ok(Some(caller)) => Err(StartError::Dialled { caller }),
+        _ => Ok(()),
+    }
+}
+
 fn is_empty(config: &Config) -> Result<bool, StartError> {
     Ok(!config.data_dir.exists() || is_unused(&mut FsDisk::open(&config.data_dir, config.fsync)?))
 }
@@ -342,7 +378,7 @@ pub(crate) fn set_copy_aside(config: &mut Config, reason: &str) -> Result<(), St
     }
     // Without this file, an empty directory is a first start again.
     let _ = fs::remove_file(config.data_dir.join(PEERS_FILE));
-    let moved = set_aside(&mut disk, &config.data_dir, format!("{COPY_LABEL}{}", (config.clock)()));
+    let moved = set_aside(&mut disk, &config.data_dir, format!("{COPY_LABEL}{}", (config.clock)()), is_member_file);
     let path = moved.map_err(|error| StartError::Fault(format!("{reason}, but it cannot be set aside: {error}")))?;
     tracing::warn!("{reason}. All members begin with the newest copy; this one was moved to {}", path.display());
     Ok(())
@@ -363,17 +399,29 @@ fn set_aside_times(data_dir: &Path) -> Vec<u64> {
 }
 
 fn is_repeated(earlier_s: &[u64], now_s: u64) -> bool {
-    earlier_s.len() >= SET_ASIDE_MAX || earlier_s.iter().any(|at| at.abs_diff(now_s) < AGAIN_AFTER_S)
+    let within = |seconds| earlier_s.iter().filter(|at| at.abs_diff(now_s) < seconds).count();
+    within(WEEK_S) >= SET_ASIDE_MAX || within(AGAIN_AFTER_S) > 0
 }
 
-/// Moves the member's files into a new subdirectory, and returns its path.
-fn set_aside(disk: &mut FsDisk, data_dir: &Path, label: impl std::fmt::Display) -> io::Result<PathBuf> {
+/// Whether a file is useless to a member that rejoins.
+fn is_replaced(name: &str) -> bool {
+    is_member_file(name) && record_file::id_of(name).is_none()
+}
+
+/// Moves the files that `moves` selects into a new subdirectory, and returns its path.
+fn set_aside(
+    disk: &mut FsDisk,
+    data_dir: &Path,
+    label: impl std::fmt::Display,
+    moves: fn(&str) -> bool,
+) -> io::Result<PathBuf> {
     let partial = data_dir.join(format!("{SET_ASIDE_PREFIX}partial"));
     DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
     let sync = || [&partial, data_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all());
+    disk.list()?.iter().filter(|name| is_spare_file(name)).try_for_each(|name| disk.remove(name))?;
     // The identity moves first, so that the files that a crash leaves behind are never opened.
     let (identity, others): (Vec<_>, Vec<_>) =
-        disk.list()?.into_iter().filter(|name| is_member_file(name)).partition(|name| name == IDENTITY_FILE);
+        disk.list()?.into_iter().filter(|name| moves(name)).partition(|name| name == IDENTITY_FILE);
     for names in [identity, others] {
         for name in names {
             let mut target = partial.join(&name);
@@ -393,7 +441,7 @@ fn set_aside(disk: &mut FsDisk, data_dir: &Path, label: impl std::fmt::Display) 
 fn remove_empty_log(disk: &mut FsDisk) -> io::Result<()> {
     disk.remove(IDENTITY_FILE)?;
     disk.sync_directory()?;
-    disk.list()?.iter().filter(|name| is_member_file(name)).try_for_each(|name| disk.remove(name))
+    disk.list()?.iter().filter(|name| is_replaced(name)).try_for_each(|name| disk.remove(name))
 }
 
 #[cfg(test)]
@@ -404,6 +452,7 @@ mod tests {
     fn a_rejoin_is_repeated_neither_soon_nor_often() {
         assert!(!is_repeated(&[], 10_000) && !is_repeated(&[1, 6_400], 10_000));
         assert!(is_repeated(&[6_401], 10_000) && is_repeated(&[1, 2, 3], 10_000));
+        assert!(!is_repeated(&[1, 2, 3], 2 * WEEK_S));
     }
 
     #[test]
@@ -411,14 +460,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         fs::create_dir(path.join("set-aside-partial")).unwrap();
-        for name in ["set-aside-partial/identity", "identity", "diverged", "notes.txt"] {
+        for name in ["set-aside-partial/identity", "identity", "diverged", "notes.txt", "records-0000000000000009"] {
             fs::write(path.join(name), name).unwrap();
         }
         let mut disk = FsDisk::open(path, false).unwrap();
-        let old = set_aside(&mut disk, path, 7).unwrap();
+        let old = set_aside(&mut disk, path, 7, is_replaced).unwrap();
         let kept = ["identity", "identity.newer", "diverged"].map(|name| fs::read_to_string(old.join(name)).unwrap());
         assert_eq!(kept, ["set-aside-partial/identity", "identity", "diverged"]);
-        assert_eq!(disk.list().unwrap(), ["notes.txt"]);
+        assert_eq!(disk.list().unwrap(), ["notes.txt", "records-0000000000000009"]);
         assert_eq!(set_aside_times(path), [7]);
     }
 }

@@ -70,6 +70,17 @@ impl Server {
         Box::pin(Self::launch_or_rejoin(config))
     }
 
+    /// Like [`Self::start`], for a directory that may have been used before. If it is empty, this
+    /// may take two seconds longer, and fails if an old cluster still dials this member.
+    pub fn start_unless_dialled(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            if matches!(TrustSource::of(&config)?, TrustSource::Nothing) {
+                crate::rejoin::check_not_dialled(&config).await?;
+            }
+            Self::start(config).await
+        })
+    }
+
     /// Replaces a member that has ended with [`DriverExit::Lost`] by a new one with the same
     /// settings, once a majority has agreed. Fails if a person is needed.
     pub fn rejoin(
@@ -430,8 +441,8 @@ fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>
     config.peer_addresses().map(listen).collect()
 }
 
-/// Maintains the connections to peers. Without a `listener`, the peer port is opened only once there
-/// are peers, because a single member needs no second port.
+/// Maintains the connections to peers. Without a `listener`, the peer port is opened only once
+/// there are peers, because a single member needs no second port.
 async fn maintain_peers(
     config: Config,
     own_id: MemberId,

@@ -320,6 +320,12 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
             ),
         });
     }
+    // Members that are refused are running, so starting them again would change nothing.
+    let is_refused = !view.has_majority && problems(view).any(|problem| problem.kind == ProblemKind::Peer.name());
+    let start = match is_refused {
+        true => "the PEER alarms say why members are refused. An old copy of a directory counts as gone".to_owned(),
+        false => start,
+    };
     Some(match view.has_majority {
         true if first.encrypted => format!(
             "{start}. If the directory is lost or damaged, start it with the cluster's secret and with --cluster \

@@ -131,7 +131,9 @@ fn no_message_ends_a_member() {
         ]
     };
     for at in [0, 2] {
-        for forged_message in lies(ids[at]) {
+        for (boot, forged_message) in (0..).zip(lies(ids[at])) {
+            // A start that connects twice would be refused as a clone.
+            let impostor = Hello { boot, ..impostor.clone() };
             // Send the forged message together with the hello, because the real member soon
             // reconnects and replaces this connection.
             let (mut stream, kind, body) = send_hello(&members[at], &impostor, &forged_message);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
 use crate::common::{free_address, http, json, ok, tenure, wait_for};
@@ -195,4 +197,94 @@ fn a_member_without_data_lets_no_stranger_in() {
         http(&server.address, "GET", "/readyz", "", b"").is_ok_and(|response| response.status == 200)
     });
     assert!(!server.data.join("members-without-tls").exists());
+}
+
+#[test]
+fn a_member_that_waits_to_rejoin_tries_its_own_directory_again() {
+    let mut cluster = Cluster::start();
+    [2, 1].into_iter().for_each(|n| cluster.members[n].server.stop());
+    let data = cluster.members[2].server.data.clone();
+    damage_log(&data);
+    cluster.begin(2);
+    cluster.members[2].server.await_log("waits to rejoin");
+    // The same bit changes back.
+    damage_log(&data);
+    await_voter(&mut cluster.members[2]);
+    assert!(paths(&data, "set-aside").is_empty());
+}
+
+#[test]
+fn a_format_of_another_release_is_kept() {
+    let mut cluster = Cluster::start();
+    cluster.members[2].server.stop();
+    let data = cluster.members[2].server.data.clone();
+    fs::write(data.join("records-0000000000000001"), b"TENURERF\x02\x00\xfd\xff").unwrap();
+    let before = logs(&data);
+    cluster.begin(2);
+    let (code, log) = cluster.members[2].server.await_end();
+    assert!(code == 1 && log.contains("format 2") && logs(&data) == before, "{log}");
+}
+
+#[test]
+fn a_wiped_founder_without_peers_in_its_flags_rejoins_when_they_dial_it() {
+    let mut cluster = Cluster::start();
+    cluster.wipe(0);
+    cluster.members[0].begin_again(&["--cluster-secret-file", &cluster.secret]);
+    // On a stalled machine, the call may arrive only after it has founded a cluster.
+    let address = cluster.members[1].address().to_owned();
+    let is_refusing = |member: &Member| member.server.log().contains("may be a second cluster");
+    wait_for("it notices", || {
+        is_refusing(&cluster.members[0])
+            || tenure(&address, &["status"]).out.contains("3 of 3 voters")
+                && cluster.members[0].server.log().contains("A majority has agreed")
+    });
+}
+
+#[test]
+fn a_wiped_founder_without_the_secret_does_not_start_while_it_is_dialled() {
+    let mut cluster = Cluster::start();
+    cluster.wipe(0);
+    // The peers dial only once a second, and may be descheduled. So repeat one of their calls.
+    let (peer, mut call) = (cluster.members[0].peer.clone(), [0; 4096]);
+    let bytes = TcpListener::bind(&peer).unwrap().accept().unwrap().0.read(&mut call).unwrap();
+    cluster.members[0].begin_again(&[]);
+    wait_for("it exits", || {
+        let _ = TcpStream::connect(&peer).and_then(|mut stream| stream.write_all(&call[..bytes]));
+        !cluster.members[0].server.is_running()
+    });
+    assert!(cluster.members[0].server.log().contains("this would be a second cluster"));
+}
+
+#[test]
+fn the_newest_copy_is_kept_until_an_operator_gives_it_up() {
+    let mut cluster = Cluster::start();
+    let data: Vec<_> = cluster.members.iter().map(|it| it.server.data.clone()).collect();
+    [1, 2].into_iter().for_each(|n| cluster.members[n].server.stop());
+    for n in [1, 2] {
+        fs::create_dir(data[n].with_extension("image")).unwrap();
+        for file in paths(&data[n], "") {
+            fs::copy(&file, data[n].with_extension("image").join(file.file_name().unwrap())).unwrap();
+        }
+        cluster.begin(n);
+    }
+    cluster.members.iter_mut().for_each(await_voter);
+    ok(cluster.members[0].address(), &["put", "paid", "yes"]);
+    [2, 1, 0].into_iter().for_each(|n| cluster.members[n].server.stop());
+    for n in [1, 2] {
+        fs::remove_dir_all(&data[n]).unwrap();
+        fs::rename(data[n].with_extension("image"), &data[n]).unwrap();
+        cluster.begin(n);
+    }
+    await_voter(&mut cluster.members[1]);
+    cluster.begin(0);
+    cluster.members[0].server.await_log("keeps its files until you choose");
+    let status = |cluster: &Cluster| tenure(cluster.members[1].address(), &["status", "--check"]);
+    wait_for("the alarm", || status(&cluster).out.contains("acknowledged writes may be lost"));
+    let backup = data[0].with_extension("backup");
+    ok(cluster.members[0].address(), &["snapshot", "save", "--stale", backup.to_str().unwrap()]);
+    assert!(fs::read(backup).unwrap().windows(4).any(|it| it == b"paid") && paths(&data[0], "set-aside").is_empty());
+
+    ok(cluster.members[0].address(), &["log", "accept-loss", "--data-dir", data[0].to_str().unwrap()]);
+    wait_for("a healthy cluster", || status(&cluster).code == 0);
+    assert_eq!(paths(&data[0], "set-aside").len(), 1);
 }

@@ -263,10 +263,12 @@ fn make_directory<D: Disk>(
     sizes: SegmentSizes,
     names: &[String],
 ) -> Result<DataDirectory, OpenError> {
-    // An operator may have put files beside those of the member that this one replaces.
-    for name in names.iter().filter(|name| !RejoinRequest::is_new_id(config.member) || is_member_file(name)) {
+    // A member that rejoins keeps its record files, and any files that an operator has put there.
+    let must_be_gone = |name: &str| is_member_file(name) && record_file::id_of(name).is_none();
+    for name in names.iter().filter(|name| !RejoinRequest::is_new_id(config.member) || must_be_gone(name)) {
         check_leftover(disk, name)?;
     }
+    let records = find_record_files(disk, names)?;
     remove_temporary(disk, names)?;
     for name in names.iter().filter(|n| log::is_log_file(n)) {
         disk.remove(name).during("remove", name)?;
@@ -287,15 +289,17 @@ fn make_directory<D: Disk>(
         recovered,
         machine: Machine::new(),
         snapshots: Snapshots::new(Vec::new(), 0),
-        records: RecordStore::default(),
+        records,
         newest: None,
         damaged: BTreeMap::new(),
     })
 }
 
-/// Whether opening this directory would create a new member.
+/// Whether this directory has no member, and at most the record files of a former one.
 pub fn is_unused<D: Disk>(disk: &mut D) -> bool {
-    disk.list().is_ok_and(|names| names.iter().all(|name| check_leftover(disk, name).is_ok()))
+    disk.list().is_ok_and(|names| {
+        names.iter().all(|name| record_file::id_of(name).is_some() || check_leftover(disk, name).is_ok())
+    })
 }
 
 /// Checks that a file in a directory without an identity file is only a leftover from an

@@ -1,4 +1,5 @@
-//! The rules for members whose histories have forked: each has applied entries that the other lacks.
+//! The rules for members whose histories have forked: each has applied entries that the other
+//! lacks.
 //!
 //! A fork proves that acknowledged writes may be gone, and nothing can tell which side an operator
 //! wants to keep. So no member gives up its files. The two sides refuse each other's connections:
@@ -11,6 +12,7 @@
 //! `history.rs` detects a fork, and `docs/design/0010-rejoining.md` has the reasons.
 
 use super::cluster_view::ClusterView;
+use crate::config::Sabotage;
 use crate::disk::{Disk, remove_if_exists};
 use crate::effects::Alarm;
 use crate::history::{Epoch, History};
@@ -54,6 +56,7 @@ impl Forks {
     /// Whether a peer that has applied these epochs, up to the entry `applied`, has forked.
     pub(super) fn has_forked(&self, view: ClusterView<'_>, epochs: &[Epoch], applied: u64) -> bool {
         self.history.differs_at(applied.min(view.machine().position().index.0), epochs)
+            && view.config().sabotage != Some(Sabotage::IgnoreFork)
     }
 
     pub(super) fn record_peer(&mut self, name: &str, now: u64) {

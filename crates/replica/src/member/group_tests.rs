@@ -3,6 +3,7 @@ use super::*;
 use crate::config::Join;
 use crate::disk::MemoryDisk;
 use crate::free_space::REFRESH_MS;
+use crate::health::ProblemKind;
 use crate::job::{Job, run_job};
 use crate::peer::{DataLoss, Hello, PeerRefusal, RejoinRequest, RejoinResponse};
 use protobuf::Message as _;
@@ -1700,6 +1701,120 @@ fn a_full_disk_refuses_new_records_first() {
     assert!(group.member(leader).health().summary.starts_with("DEGRADED: no disk space for new records"));
 }
 
+impl Group {
+    fn has_problem(&mut self, id: u64, kind: ProblemKind) -> bool {
+        self.member(id).health().problems.iter().any(|it| it.kind == kind)
+    }
+
+    fn set_capacity(&mut self, id: u64, bytes: u64) {
+        self.nodes[self.at(id)].disk.set_capacity(bytes);
+        self.pass(2 * REFRESH_MS);
+    }
+}
+
+#[test]
+fn new_records_need_space_on_a_majority_and_take_none_from_a_short_disk() {
+    let (mut group, short, others) = Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
+    group.store_records(short, 4);
+    group.set_capacity(short, 100 << 20);
+    assert_ne!(group.leader(), short);
+    (4..8).for_each(|n| drop(group.done(short, once(n))));
+    group.pass(HOLD_AND_MORE_MS);
+    assert_eq!([short, others[0], others[1]].map(|id| group.record_files(id).len()), [1, 2, 2]);
+    assert!(group.replays(short, 5) && !group.has_problem(short, ProblemKind::ResultsMissing));
+    assert_eq!(group.record_files(short).len(), 1, "the replay has stored nothing");
+
+    group.set_capacity(others[0], 100 << 20);
+    let leader = group.leader();
+    assert_eq!(group.member(leader).submit(once(9)), Err(AdmissionError::DiskFullForRecords));
+    assert!(group.done(others[1], put("a", b"1")).result.is_ok());
+    group.set_capacity(short, u64::MAX);
+    group.until("it has fetched the file", |g| g.record_files(short).len() == 2);
+    assert!(group.done(others[1], once(9)).result.is_ok());
+    assert_eq!(group.member(short).status().repaired_files, 0);
+}
+
+/// Longer than a member without space keeps a new record file in memory.
+const HOLD_AND_MORE_MS: u64 = 7_000;
+
+#[test]
+fn a_short_disk_keeps_a_record_file_that_no_majority_has() {
+    let (mut group, leader, followers) = Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
+    group.store_records(leader, 4);
+    group.set_capacity(followers[0], 100 << 20);
+    (4..7).for_each(|n| drop(group.done(leader, once(n))));
+    // The other follower reports space, but never gets the last record.
+    group.lost.insert((leader, followers[1]));
+    group.done(leader, once(7));
+    group.pass(HOLD_AND_MORE_MS);
+    assert_eq!(group.record_files(followers[0]).len(), 2);
+}
+
+#[test]
+fn a_replay_works_on_a_full_disk() {
+    let (mut group, leader, _) = Group::settled(1, |config| config.disk_reserve_bytes = 64 << 20);
+    group.store_records(leader, 5);
+    group.set_capacity(leader, 40 << 20);
+    assert_eq!(group.member(leader).submit(once(9)), Err(AdmissionError::DiskFull));
+    assert!(group.replays(leader, 0) && group.replays(leader, 4));
+}
+
+#[test]
+fn a_deleted_result_is_in_no_new_backup_and_leaves_every_file_within_four_intervals() {
+    let (mut group, leader, _) = Group::settled(1, |config| {
+        small_files(config);
+        config.erase_interval_ms = 5_000;
+    });
+    let private = v1::IdempotencyResult { body: "IBAN-OF-ADA".into(), ..Default::default() };
+    group.store_records(leader, 3);
+    let request = v1::IdempotencyOnceRequest { key: "ada".into(), result: Some(private), ..Default::default() };
+    group.done(leader, Txn::of(request.into()));
+    group.pass(100);
+    let disk = group.nodes[0].disk.clone();
+    let has_text = |bytes: &mut Vec<u8>| bytes.windows(11).any(|it| it == b"IBAN-OF-ADA");
+    let files = || disk.names().into_iter().filter(|name| disk.edit(name, has_text).unwrap()).collect::<Vec<_>>();
+    let name = files().into_iter().find(|name| name.starts_with("records-")).unwrap();
+    group.done(leader, Txn::of(v1::IdempotencyDeleteRequest { key: "ada".into(), ..Default::default() }.into()));
+
+    let (id, records) =
+        (crate::record_file::id_of(&name).unwrap(), disk.edit(&name, |it| crate::record_file::decode(it)));
+    assert_eq!(group.member(leader).pin_record_files().live_records(id, records.unwrap()).len(), 3);
+    for round in 0..20 {
+        group.done(leader, put("a", &[0; 9_000]));
+        group.pass(1_000);
+        if round == 6 {
+            group.crash(leader);
+            group.start(leader);
+            group.leader();
+        }
+    }
+    assert_eq!(files(), [""; 0]);
+    assert!(group.replays(leader, 0));
+}
+
+#[test]
+fn a_member_that_rejoins_keeps_its_intact_record_files_and_replaces_the_others() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    group.store_records(leader, 8);
+    group.crash(followers[0]);
+    group.damage_record(followers[0], 0);
+    let kept = group.nodes[group.at(followers[0])].disk.copy();
+    let others = kept.names().into_iter().filter(|name| !name.starts_with("records-"));
+    others.for_each(|name| kept.clone().remove(&name).unwrap());
+    let new = RejoinRequest::new_id(0).0;
+    let granted = group.grant(followers[0], new);
+    group.start_rejoined(followers[0], new, granted);
+    group.nodes.last_mut().unwrap().disk = kept.clone();
+    group.start(new);
+    // No peer can supply the intact file.
+    let intact = kept.names().into_iter().rfind(|name| name.starts_with("records-"));
+    [leader, followers[1]].into_iter().for_each(|id| group.nodes[group.at(id)].disk.fail_reads(intact.clone()));
+    group.until("it has the state", |g| g.member(new).status().snapshot_index > 0);
+    assert_eq!(group.member(new).status().alarms, []);
+    group.await_voters(&[leader, followers[1], new]);
+    assert!((0..8).all(|n| group.replays(new, n)));
+}
+
 #[test]
 fn an_unreadable_record_file_delays_no_other_file() {
     let (mut group, leader, _) = Group::settled(1, |_| {});
@@ -1932,8 +2047,13 @@ fn after_an_accepted_loss_the_member_that_has_applied_the_write_is_refused() {
     group.member(damaged).disk.rename(crate::TORN_LOG_FILE, crate::LOSS_ACCEPTED_FILE).unwrap();
     let leader = group.leader();
     assert!(!group.value(leader, "paid"));
+    group.pass(500);
     group.start(intact);
     group.until("it stops", |g| g.nodes[g.at(intact)].fault.as_ref().is_some_and(|it| it.contains("has lost")));
+    let granted = group.grant(intact, 9);
+    group.start_rejoined(intact, 9, granted);
+    group.await_voters(&[damaged, behind, 9]);
+    assert!(!group.has_problem(damaged, ProblemKind::Forked));
 }
 
 #[test]
@@ -2104,4 +2224,84 @@ fn a_rejoin_that_would_not_help_raises_an_alarm() {
     let wiped = RejoinRequest { loss: DataLoss::Empty, ..other_release };
     assert!(matches!(group.request_rejoin(&wiped), RejoinResponse::Granted(_)));
     assert_eq!(group.member(leader).status().alarms, []);
+}
+
+#[test]
+fn a_frozen_member_is_replaced_although_its_connections_are_open() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let at = group.at(followers[0]);
+    group.nodes[at].member = None;
+    assert_eq!(group.request_rejoin(&rejoin_request(followers[0], 9)), RejoinResponse::Connected);
+    group.pass(3_000);
+    assert!(group.member(leader).links.contains(MemberId(followers[0])));
+    group.grant(followers[0], 9);
+}
+
+#[test]
+fn a_full_leader_never_chooses_a_frozen_successor() {
+    for frozen in [0, 1] {
+        let (mut group, full, followers) = Group::settled(3, |config| config.disk_reserve_bytes = 64 << 20);
+        let at = group.at(followers[frozen]);
+        group.nodes[at].member = None;
+        group.pass(2_000);
+        group.set_capacity(full, 40 << 20);
+        assert_eq!(group.leader(), followers[1 - frozen]);
+    }
+}
+
+#[test]
+fn once_a_rejoining_member_has_its_vote_any_other_may_fail() {
+    for victim in [0, 1] {
+        let (mut group, leader, followers) = Group::settled(3, |_| {});
+        group.crash(followers[0]);
+        let granted = group.grant(followers[0], 9);
+        group.start_rejoined(followers[0], 9, granted);
+        group.until("it has its vote", |g| g.member(9).has_vote());
+        group.crash([leader, followers[1]][victim]);
+        let next = group.leader();
+        assert!(group.done(next, put("a", b"1")).result.is_ok());
+    }
+}
+
+#[test]
+fn a_directory_of_another_cluster_does_not_rejoin() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    group.crash(followers[0]);
+    let cluster = group.member(leader).machine().cluster();
+    let request = |cluster| RejoinRequest { cluster, ..rejoin_request(followers[0], 9) };
+    assert_eq!(group.request_rejoin(&request(cluster + 2)), RejoinResponse::Unknown);
+    assert!(matches!(group.request_rejoin(&request(cluster)), RejoinResponse::Granted(_)));
+}
+
+#[test]
+fn a_clone_is_refused_and_reported_but_a_restart_is_not() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let original = group.member(followers[0]).hello(0);
+    let later = Hello { boot: 1, boots: original.boots + (1 << 16), ..original.clone() };
+    let member = group.member(leader);
+    let accepted = [&later, &later, &original, &later, &original].map(|hello| member.handle_hello(hello, 0).is_ok());
+    assert_eq!(accepted, [true, true, true, false, true]);
+    assert!(group.has_problem(leader, ProblemKind::Duplicate));
+    group.pass(6_000);
+    assert!(!group.has_problem(leader, ProblemKind::Duplicate));
+}
+
+#[test]
+fn a_single_member_refuses_requests_while_another_cluster_calls_it() {
+    let (mut group, alone, _) = Group::settled(1, |config| config.listens_alone = true);
+    let own = group.member(alone).hello(0);
+    let other = Hello { member: MemberId(2), name: "n2".to_owned(), cluster: own.cluster + 2, boot: 1, ..own };
+    let call = |group: &mut Group, name: &str| {
+        group.member(alone).handle_hello(&Hello { dialled_name: name.to_owned(), ..other.clone() }, 0).unwrap_err();
+    };
+    call(&mut group, "n3");
+    assert!(group.done(alone, put("a", b"1")).result.is_ok(), "the call was for another member");
+    call(&mut group, "n1");
+    group.crash(alone);
+    group.start(alone);
+    group.leader();
+    assert_eq!(group.member(alone).submit(put("a", b"2")), Err(AdmissionError::NoQuorum));
+    assert!(group.has_problem(alone, ProblemKind::SecondCluster) && !group.member(alone).can_read_now());
+    group.pass(6_000);
+    assert!(group.value(alone, "a"));
 }

@@ -86,12 +86,11 @@ use reads::Reads;
 use records::RecordStore;
 use registration::Registration;
 use repair::Scrubber;
-use requests::{Requests, allowed_on_full_disk, weight};
+use requests::{Requests, allowed_on_full_disk, only_replays, weight};
 use sha2::Digest as _;
 use snapshot_fetch::SnapshotFetch;
 use snapshot_sender::SnapshotSender;
 use snapshots::Snapshots;
-use std::sync::Arc;
 use successor::SlowLeader;
 use synced::SyncedMembers;
 use tenure_machine::{
@@ -103,6 +102,7 @@ use torn_log::TornLog;
 
 pub use comparison::removals_to_keep;
 pub use directory::{is_member_file, is_unused};
+pub use records::RecordPin;
 
 /// Makes a `ClusterView`. Unlike a method, it leaves the member's other parts free to change.
 macro_rules! view {
@@ -169,6 +169,8 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 const SEGMENTS_MAX: usize = 24;
 /// A request sent to a slow but reachable leader is abandoned after this many election timeouts.
 const SLOW_LEADER_TIMEOUTS: u64 = 5;
+/// The space on a full disk that replays leave for other requests.
+const DELETION_BYTES: u64 = 4 << 20;
 const SNAPSHOT_JOB: &str = "writing a snapshot";
 const FETCH_JOB: &str = "taking a snapshot";
 
@@ -215,8 +217,8 @@ pub struct Member<D: Disk> {
     links: Links,
     registration: Registration,
     synced: SyncedMembers,
-    /// The lists `synced` and `unheard` of the stats that were sent last.
-    sent_lists: [Vec<u64>; 2],
+    /// The lists `synced` and `unheard`, and the disk space, in the stats that were sent last.
+    sent_stats: ([Vec<u64>; 2], SpaceLevel),
     comparison: Comparison,
     forks: Forks,
 
@@ -303,7 +305,7 @@ impl<D: Disk> Member<D> {
             decoded: DecodedEntries::default(),
             links: Links::default(),
             synced: SyncedMembers::default(),
-            sent_lists: Default::default(),
+            sent_stats: Default::default(),
             comparison: Comparison::default(),
             snapshots,
             sender: SnapshotSender::default(),
@@ -380,11 +382,20 @@ impl<D: Disk> Member<D> {
         // Only the leader refuses requests because of a full disk. A follower forwards them, since
         // it has to write the resulting entries in any case.
         let decides = self.lead.is_some() || self.raft.is_alone();
-        let queued = self.requests.queued_bytes() as u64;
-        if decides && self.disk_full() && !(allowed_on_full_disk(txn) && self.has_space_for(2 * queued)) {
+        if decides && self.disk_full() && !self.fits_on_full_disk(txn, size) {
             return Err(AdmissionError::DiskFull);
         }
-        if decides { self.records.admit(view!(self), txn, self.space.free()) } else { Ok(()) }
+        if decides { self.records.admit(view!(self), txn, self.space_level()) } else { Ok(()) }
+    }
+
+    fn fits_on_full_disk(&self, txn: &Txn, size: usize) -> bool {
+        let queued = 2 * self.requests.queued_bytes() as u64;
+        if allowed_on_full_disk(txn) {
+            return self.has_space_for(queued);
+        }
+        // A replay is an entry too, and must leave space for the deletions that end the shortage.
+        let margin = DELETION_BYTES.min(self.config.disk_reserve_bytes);
+        only_replays(txn, &self.machine) && self.has_space_for(queued + size as u64 + margin)
     }
 
     fn check_available(&self) -> Result<(), AdmissionError> {
@@ -438,8 +449,8 @@ impl<D: Disk> Member<D> {
     }
 
     /// Keeps all records on disk, even dead ones, until the result is dropped.
-    pub fn pin_record_files(&self) -> Arc<()> {
-        self.records.pin()
+    pub fn pin_record_files(&self) -> RecordPin {
+        self.records.pin(&self.machine)
     }
 
     /// The ids of the record files that this member has or should have.
@@ -949,7 +960,7 @@ impl<D: Disk> Member<D> {
     fn deliver_snapshot(&mut self) {
         let Some((from, mut message)) = self.fetch.offer() else { return };
         // The snapshot replaces the log from which this member could produce the record files.
-        if !self.records.has_all_of(from) {
+        if !self.records.has_all_of(view!(self), from) {
             if self.raft.leader().is_some_and(|leader| leader != from) {
                 self.fetch.discard();
             }
@@ -1427,10 +1438,12 @@ impl<D: Disk> Member<D> {
         let compacting = self.machine.maintain(MAINTAIN_BUDGET);
         let jobs_before = out.jobs.len();
         let may_write = self.timers.is_due(Timer::RetryJobs, now);
-        let (is_full, fetched) = (self.disk_full(), self.fetch.loaded_state());
+        let (space, fetched) = (self.space_level(), self.fetch.loaded_state());
         let is_cleaning =
-            self.records.maintain(view!(self), may_write, is_full, fetched, &mut out.jobs, &mut self.outbox);
+            self.records.maintain(view!(self), may_write, space, fetched, &mut out.jobs, &mut self.outbox);
         if may_write {
+            self.erase();
+            out.jobs.extend(self.log.remove_retired_spares());
             out.jobs.extend(self.log.prepare());
             self.repair(out);
             self.start_snapshot();
@@ -1456,6 +1469,16 @@ impl<D: Disk> Member<D> {
         // queue.
         let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
         Ok(compacting || is_cleaning || (can_propose && self.requests.queued() > 0) || deadlines_are_due)
+    }
+
+    /// Regularly replaces the files that may contain deleted or expired data. The log reaches back
+    /// to the older of two snapshots, so such data is gone after at most four intervals.
+    fn erase(&mut self) {
+        let has_space = self.space.free() > self.config.disk_reserve_bytes.saturating_add(self.config.segment_bytes);
+        if has_space && self.records.begin_erasure(self.machine.stamp(), self.config.erase_interval_ms) {
+            self.log.retire_files();
+            self.snapshots.request();
+        }
     }
 
     fn start_snapshot(&mut self) {

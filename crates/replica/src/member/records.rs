@@ -18,17 +18,30 @@
 //! A file is removed when the state no longer refers to it, and rewritten when more than half of it
 //! is dead. Older snapshots do not hold it back, because the log leads from them to this state.
 //! Only a running backup does.
+//!
+//! New records are accepted while a majority of the voters has space for them. A voter without
+//! space leaves a new file to the others, once a majority has reported that it is synced there. So
+//! its space is left for the log. It serves such results from the copy of a peer, and fetches the
+//! files when it has space again.
+//!
+//! # Erasure
+//!
+//! At regular intervals, every file that may have a dead record is rewritten, however few there
+//! are. `Member::erase` does the same for the log and the snapshots.
 
 use super::cluster_view::ClusterView;
 use super::outbox::Outbox;
 use crate::config::Sabotage;
 use crate::effects::{AdmissionError, Alarm, Completion};
+use crate::free_space::SpaceLevel;
 use crate::job::Job;
-use crate::peer::{Lane, PeerMessage};
+use crate::peer::{Lane, PeerMessage, PeerStats};
 use crate::record_file::{FILE_BYTES_MAX, RecordJob, RecordJobOutput};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use tenure_machine::{ApplyOutput, FinishedRecord, Machine, MemberId, NameHash, RecordFile, Reply, Revision, Txn};
+use tenure_machine::{
+    ApplyOutput, FinishedRecord, LogTime, Machine, MemberId, NameHash, RecordFile, Reply, Revision, Txn,
+};
 
 /// How many files are fetched at a time, and how long a peer may take for one.
 const FETCHES_MAX: usize = 4;
@@ -43,6 +56,8 @@ const REPAIR_WAIT_MS: u64 = 2_000;
 const RETRY_MS: u64 = 2_000;
 /// After this time, peers that lacked a record are asked again.
 const ASK_AGAIN_MS: u64 = 600_000;
+/// How long a member without space keeps a new file in memory, until the others have synced it.
+const HOLD_MS: u64 = 5_000;
 /// How many changed files one poll examines, and how many of their jobs may be queued.
 const CLEANUPS_MAX: usize = 8;
 /// With this many unwritten files in memory, the member accepts no more records.
@@ -62,6 +77,16 @@ pub(super) struct RecordStore {
     cleanups: usize,
     /// Each running backup has a clone.
     pin: Arc<()>,
+    /// Files that may have dead records, and the log time of the last erasure.
+    dirty: BTreeSet<u64>,
+    erased_at: LogTime,
+    /// Files from before a rejoin, which no state has confirmed yet.
+    unverified: BTreeSet<u64>,
+    /// The disk space, and whether a fetched snapshot waits for its files, as of the last poll.
+    space: SpaceLevel,
+    is_installing: bool,
+    /// Since when unwritten files have waited in vain for the others to sync them.
+    held_since: Option<u64>,
 
     repairs: BTreeMap<u64, Repair>,
     /// The order in which files are fetched. It is refilled from `repairs` at `retry_at`.
@@ -102,6 +127,8 @@ struct Repair {
     unreadable_at: BTreeSet<MemberId>,
     /// Why the latest job on the local file has failed.
     error: Option<String>,
+    /// Whether the member has left the file to the others, so that its absence is not damage.
+    is_skipped: bool,
 }
 
 #[derive(PartialEq)]
@@ -128,6 +155,35 @@ struct PendingRead {
     deadline: Option<u64>,
 }
 
+impl PendingRead {
+    fn waits_for(&self, file: u64) -> bool {
+        self.wanted.last().is_some_and(|(wanted, _)| *wanted == file)
+    }
+}
+
+/// The record files at the start of a backup. They keep all their records until this is dropped.
+pub struct RecordPin {
+    _guard: Arc<()>,
+    indexes: BTreeMap<u64, Arc<RecordFile>>,
+    revision: Revision,
+    stamp: LogTime,
+}
+
+impl RecordPin {
+    /// The ids of the files that a later snapshot may need. `current` has the existing ones.
+    pub fn files(&self, mut current: BTreeSet<u64>) -> BTreeSet<u64> {
+        current.retain(|file| *file > self.revision.0);
+        current.extend(self.indexes.keys());
+        current
+    }
+
+    /// The records of a file, without what was deleted or had expired when the backup began.
+    pub fn live_records(&self, file: u64, records: Vec<FinishedRecord>) -> Vec<FinishedRecord> {
+        let Some(index) = self.indexes.get(&file) else { return records };
+        records.iter().filter_map(|record| index.live_part_at(record, self.stamp)).collect()
+    }
+}
+
 impl RecordStore {
     pub(super) fn set_stored(&mut self, file: u64, len: u64) {
         let old = self.stored.insert(file, StoredFile { len, compact_below: len / 2 });
@@ -137,8 +193,13 @@ impl RecordStore {
 
     /// Takes the new and the changed files of an applied entry.
     pub(super) fn applied(&mut self, output: &mut ApplyOutput) {
+        // The creation of a file is its first change.
+        let mut created: BTreeSet<u64> = output.archived.iter().map(|(file, _)| *file).collect();
         self.unwritten.extend(output.archived.drain(..).map(|(file, encoded)| (file, encoded.into())));
         for file in output.changed_files.drain(..) {
+            if !created.remove(&file) {
+                self.dirty.insert(file);
+            }
             self.changed.insert(file);
             // The missing records may no longer be needed.
             self.repairs.entry(file).and_modify(|repair| repair.merged.clear());
@@ -153,7 +214,11 @@ impl RecordStore {
 
     pub(super) fn replay_ended(&mut self, machine: &Machine) {
         self.unwritten.retain(|file, _| machine.record_file(*file).is_some());
+        self.erased_at = machine.stamp();
         self.fetch_missing(machine);
+        if machine.cluster() == 0 {
+            self.unverified = self.stored.keys().copied().collect();
+        }
     }
 
     pub(super) fn stored_files(&self) -> impl Iterator<Item = u64> {
@@ -172,16 +237,18 @@ impl RecordStore {
         std::mem::take(&mut self.repaired)
     }
 
-    /// Keeps all records on disk, even dead ones, until the result is dropped.
-    pub(super) fn pin(&self) -> Arc<()> {
-        self.pin.clone()
+    pub(super) fn pin(&self, machine: &Machine) -> RecordPin {
+        let indexes = machine.record_files().map(|(file, index)| (file, index.clone())).collect();
+        RecordPin { _guard: self.pin.clone(), indexes, revision: machine.revision(), stamp: machine.stamp() }
     }
 
-    /// Starts to fetch the files that a state refers to and that this member lacks.
+    /// Starts to fetch the files that a state refers to and that this member lacks, and to verify
+    /// the files from before a rejoin.
     pub(super) fn fetch_missing(&mut self, machine: &Machine) {
         self.state_replaced();
         for (file, index) in machine.record_files() {
-            if !self.stored.contains_key(&file) && !self.unwritten.contains_key(&file) {
+            let is_here = self.stored.contains_key(&file) || self.unwritten.contains_key(&file);
+            if !is_here || self.unverified.contains(&file) {
                 self.add_repair(file, index);
             }
         }
@@ -190,6 +257,7 @@ impl RecordStore {
     /// Examines all files again, because a snapshot replaces the state.
     pub(super) fn state_replaced(&mut self) {
         self.changed.extend(self.stored.keys().chain(self.repairs.keys()));
+        self.dirty.extend(self.stored.keys());
     }
 
     pub(super) fn add_repair(&mut self, file: u64, index: &Arc<RecordFile>) {
@@ -202,6 +270,7 @@ impl RecordStore {
                 failures: 0,
                 unreadable_at: BTreeSet::new(),
                 error: None,
+                is_skipped: false,
             }
         });
     }
@@ -218,10 +287,70 @@ impl RecordStore {
         }
     }
 
-    /// Whether this member has synced every record that it needs and that `peer` can read.
-    pub(super) fn has_all_of(&self, peer: MemberId) -> bool {
-        self.unwritten.is_empty()
-            && self.repairs.values().all(|it| it.merged.contains(&peer) || it.unreadable_at.contains(&peer))
+    /// Whether this member has synced every record that it needs and that `peer` can read, or may
+    /// leave it to the others.
+    pub(super) fn has_all_of(&self, view: ClusterView<'_>, peer: MemberId) -> bool {
+        let is_done = |(file, it): (&u64, &Repair)| {
+            it.merged.contains(&peer) || it.unreadable_at.contains(&peer) || self.may_skip(view, *file)
+        };
+        self.unwritten.is_empty() && self.repairs.iter().all(is_done)
+    }
+
+    /// This member has synced all files with an id above the first number, and up to the second.
+    pub(super) fn synced_files(&self, machine: &Machine) -> (u64, u64) {
+        let newest_missing = self.repairs.keys().next_back().copied().unwrap_or(0);
+        (newest_missing, self.unsynced_from().map_or(machine.revision().0, |from| from.0 - 1))
+    }
+
+    /// Whether this member has no space for a file that a majority has without it.
+    fn may_skip(&self, view: ClusterView<'_>, file: u64) -> bool {
+        let has_file = |stats: &PeerStats| stats.record_files.0 < file && file <= stats.record_files.1;
+        self.space < SpaceLevel::Enough && !self.stored.contains_key(&file) && is_majority_of_others(view, has_file)
+    }
+
+    /// Whether the disk has space for a file that is being repaired. The last space is for copies
+    /// that replace a damaged file, or without which this member cannot catch up.
+    fn may_store(&self, view: ClusterView<'_>, file: u64) -> bool {
+        match self.space {
+            SpaceLevel::Enough => true,
+            SpaceLevel::NoRecords => {
+                self.stored.contains_key(&file) || (self.is_installing && !self.may_skip(view, file))
+            }
+            SpaceLevel::Full => false,
+        }
+    }
+
+    /// Drops the unwritten files that this member may skip. Returns whether the rest should stay in
+    /// memory for now, because the others will soon have them too.
+    fn leave_to_others(&mut self, view: ClusterView<'_>) -> bool {
+        if self.unwritten.is_empty()
+            || self.space == SpaceLevel::Enough
+            || !is_majority_of_others(view, |stats| stats.space() == SpaceLevel::Enough)
+        {
+            self.held_since = None;
+            return false;
+        }
+        let waiting = self.unwritten.keys().copied().filter(|file| !self.writing.contains(file));
+        for file in waiting.filter(|file| self.may_skip(view, *file)).collect::<Vec<_>>() {
+            self.unwritten.remove(&file);
+            self.held_since = None;
+            view.machine().record_file(file).into_iter().for_each(|index| self.add_repair(file, index));
+            self.repairs.entry(file).and_modify(|repair| repair.is_skipped = true);
+        }
+        view.now() < *self.held_since.get_or_insert(view.now()) + HOLD_MS
+    }
+
+    /// Begins an erasure if the log time has entered a new interval, and returns whether it has.
+    /// Restarts do not delay that.
+    pub(super) fn begin_erasure(&mut self, now: LogTime, interval_ms: u64) -> bool {
+        if std::mem::replace(&mut self.erased_at, now).0 / interval_ms == now.0 / interval_ms {
+            return false;
+        }
+        for file in &self.dirty {
+            self.stored.entry(*file).and_modify(|stored| stored.compact_below = u64::MAX);
+            self.changed.insert(*file);
+        }
+        true
     }
 
     /// The revision that created the oldest file that is not synced yet.
@@ -246,6 +375,7 @@ impl RecordStore {
         if let Some(len) = len {
             self.unwritten.remove(&file);
             self.repairs.remove(&file);
+            self.unverified.remove(&file);
             self.set_stored(file, len);
         }
     }
@@ -274,6 +404,7 @@ impl RecordStore {
                 (Some(_), _) => continue,
             };
             self.cleanups += 1;
+            self.dirty.remove(&file);
             self.jobs.push(Job::Records { file, job });
         }
         true
@@ -287,7 +418,10 @@ impl RecordStore {
                 self.stored_bytes = self.stored_bytes + output.len - stored.len;
                 stored.len = output.len;
             }
-            None => stored.compact_below = stored.len / 2,
+            None => {
+                stored.compact_below = stored.len / 2;
+                self.dirty.insert(file);
+            }
         }
         if output.is_some_and(|it| index.count_missing(&it.records, None) > 0) {
             self.add_repair(file, index);
@@ -421,7 +555,7 @@ impl RecordStore {
         voters.all(|voter| voter == view.own() || self.repairs[&file].merged.contains(&voter))
     }
 
-    fn fetch_files(&mut self, view: ClusterView<'_>, is_disk_full: bool, outbox: &mut Outbox) {
+    fn fetch_files(&mut self, view: ClusterView<'_>, outbox: &mut Outbox) {
         let now = view.now();
         let is_late = |_: &u64, fetch: &mut Fetch| matches!(fetch, Fetch::Requested { at } if now >= *at + FETCH_MS);
         for (file, _) in self.fetches.extract_if(.., is_late) {
@@ -434,17 +568,22 @@ impl RecordStore {
             self.repairs.values_mut().filter(|it| now >= it.merged_at + ASK_AGAIN_MS).for_each(|it| it.merged.clear());
         }
         while self.fetches.len() < FETCHES_MAX
-            && !is_disk_full
             && let Some(file) = self.queue.pop_front()
         {
             if self.fetches.contains_key(&file) {
                 continue;
             }
             let own = view.own();
-            if let Some(peer) = self.source_of(view, file) {
-                self.fetches.insert(file, Fetch::Requested { at: now });
-                outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
-            } else if self.repairs.get(&file).is_some_and(|repair| !repair.merged.contains(&own)) {
+            if self.unverified.contains(&file) {
+                self.merge_file(view, own, file, &[]);
+            } else if let Some(peer) = self.source_of(view, file) {
+                if self.may_store(view, file) || self.blocked.values().any(|read| read.waits_for(file)) {
+                    self.fetches.insert(file, Fetch::Requested { at: now });
+                    outbox.enqueue(peer, Lane::Messages, &PeerMessage::GetRecordFile { file });
+                }
+            } else if self.space > SpaceLevel::Full
+                && self.repairs.get(&file).is_some_and(|it| !it.merged.contains(&own))
+            {
                 // A read error may have passed, or an operator may have put a copy back.
                 self.merge_file(view, own, file, &[]);
             }
@@ -463,11 +602,13 @@ impl RecordStore {
 
     /// Handles a peer's response, even a late one.
     pub(super) fn merge_file(&mut self, view: ClusterView<'_>, from: MemberId, file: u64, bytes: &[u8]) {
-        let is_valid = may_supply_records(view, from) && bytes.len() <= FILE_BYTES_MAX;
+        let is_own = from == view.own();
+        let is_valid = (is_own || may_supply_records(view, from)) && bytes.len() <= FILE_BYTES_MAX;
+        let stores = if is_own { !self.unverified.contains(&file) } else { self.may_store(view, file) };
         if let Some(repair) = self.repairs.get(&file).filter(|_| is_valid && self.fetches.len() < SENDS_MAX)
             && self.fetches.insert(file, Fetch::Merging) != Some(Fetch::Merging)
         {
-            let job = RecordJob::Merge { from, bytes: bytes.to_vec(), index: repair.index.clone() };
+            let job = RecordJob::Merge { stores, from, bytes: bytes.to_vec(), index: repair.index.clone() };
             self.jobs.push(Job::Records { file, job });
         }
     }
@@ -483,14 +624,15 @@ impl RecordStore {
         self.merges += 1;
         if merged.len > 0 {
             self.set_stored(file, merged.len);
+            self.dirty.insert(file);
         }
         if let Some(repair) = self.repairs.get_mut(&file) {
             repair.merged.insert(from);
             repair.merged_at = view.now();
             if view.machine().record_file(file).unwrap_or(&repair.index).count_missing(&merged.records, None) == 0 {
-                self.repairs.remove(&file);
+                let is_skipped = self.repairs.remove(&file).is_some_and(|repair| repair.is_skipped);
                 // Later files are not damaged: they belong to a snapshot that is being fetched.
-                if from != view.own() && file <= view.machine().revision().0 {
+                if from != view.own() && !is_skipped && file <= view.machine().revision().0 {
                     let (file, peer) = (crate::record_file::name(file), view.name_of(from));
                     self.repaired.push(format!("{file} was damaged or missing, and is repaired from member {peer}"));
                 }
@@ -498,22 +640,48 @@ impl RecordStore {
                 self.hurry(file);
             }
         }
-        let is_for_file = |_: &u64, read: &mut PendingRead| read.wanted.last().is_some_and(|it| it.0 == file);
-        for (ticket, read) in self.blocked.extract_if(.., is_for_file).collect::<Vec<_>>() {
+        for (ticket, read) in self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>() {
             self.continue_read(view, ticket, read, outbox);
+        }
+    }
+
+    /// Keeps a file from before a rejoin if it has all records of the fetched state.
+    fn verification_done(&mut self, file: u64, records: &[FinishedRecord]) {
+        self.unverified.remove(&file);
+        match self.repairs.get(&file).map(|repair| repair.index.count_missing(records, None)) {
+            Some(0) => drop(self.repairs.remove(&file)),
+            _ => self.hurry(file),
+        }
+    }
+
+    /// Serves the callers that wait for a file from a peer's copy, for which the disk has no space.
+    fn serve_copy(&mut self, view: ClusterView<'_>, file: u64, records: &[FinishedRecord], outbox: &mut Outbox) {
+        for (ticket, mut read) in self.blocked.extract_if(.., |_, read| read.waits_for(file)).collect::<Vec<_>>() {
+            let only = read.wanted.last().and_then(|(_, only)| *only);
+            let found: Vec<_> = records.iter().filter(|it| only.is_none_or(|name| name == it.name)).cloned().collect();
+            if view.machine().record_file(file).is_some_and(|index| index.count_missing(&found, only) > 0) {
+                self.repairs.entry(file).and_modify(|repair| repair.failures += 1);
+                self.hurry(file);
+                self.blocked.insert(ticket, read);
+            } else {
+                read.wanted.pop();
+                read.partial.clear();
+                read.found.extend(found);
+                self.continue_read(view, ticket, read, outbox);
+            }
         }
     }
 
     // Jobs.
 
     /// Issues the jobs that are due. `may_write` is false for a while after a job has failed.
-    /// `fetched` is the state of a snapshot that is about to be installed. Returns whether more work
-    /// is due at once.
+    /// `fetched` is the state of a snapshot that is about to be installed. Returns whether more
+    /// work is due at once.
     pub(super) fn maintain(
         &mut self,
         view: ClusterView<'_>,
         may_write: bool,
-        is_disk_full: bool,
+        space: SpaceLevel,
         fetched: Option<&Machine>,
         jobs: &mut Vec<Job>,
         outbox: &mut Outbox,
@@ -523,8 +691,9 @@ impl RecordStore {
         for (ticket, read) in self.blocked.extract_if(.., is_late).collect::<Vec<_>>() {
             self.finish_read(view, ticket, read, outbox);
         }
-        self.fetch_files(view, is_disk_full, outbox);
-        if may_write {
+        (self.space, self.is_installing) = (space, fetched.is_some());
+        self.fetch_files(view, outbox);
+        if !self.leave_to_others(view) && may_write {
             self.write(view.config().sabotage != Some(Sabotage::SkipRecordSync));
         }
         // A fetched snapshot is committed, and its files may need the space of the dead ones.
@@ -574,6 +743,15 @@ impl RecordStore {
                 }
                 return None;
             }
+            RecordJob::Merge { from, stores: false, .. } => {
+                self.fetches.remove(&file);
+                let records = output.map(|it| it.records).unwrap_or_default();
+                match from == view.own() {
+                    true => self.verification_done(file, &records),
+                    false => self.serve_copy(view, file, &records, outbox),
+                }
+                return None;
+            }
             RecordJob::Merge { from, .. } => {
                 self.fetches.remove(&file);
                 match output {
@@ -596,9 +774,18 @@ impl RecordStore {
 
     // Space.
 
-    /// Refuses a new record if its result might not reach the disk, which has `free` bytes.
-    pub(super) fn admit(&self, view: ClusterView<'_>, txn: &Txn, free: u64) -> Result<(), AdmissionError> {
-        let refusal = if free < reserve(view) {
+    /// Refuses a new record if its result might not reach the disks of a majority. `space` is that
+    /// of this member.
+    pub(super) fn admit(&self, view: ClusterView<'_>, txn: &Txn, space: SpaceLevel) -> Result<(), AdmissionError> {
+        let voters = &view.raft().conf().voters;
+        let levels = voters.iter().copied().map(MemberId).filter(|id| view.is_connected(*id)).map(|id| {
+            match view.links().stats(id) {
+                _ if id == view.own() => space,
+                stats => stats.map_or(SpaceLevel::Enough, PeerStats::space),
+            }
+        });
+        let (up, with_space) = levels.fold((0, 0), |(up, n), it| (up + 1, n + usize::from(it == SpaceLevel::Enough)));
+        let refusal = if with_space < up && with_space <= voters.len() / 2 && reserve(view) > 0 {
             AdmissionError::DiskFullForRecords
         } else if self.has_backlog() {
             AdmissionError::Overloaded
@@ -610,7 +797,10 @@ impl RecordStore {
 
     pub(super) fn alarm(&self, machine: &Machine) -> Option<Alarm> {
         // Later files belong to a snapshot that is being fetched.
-        let mut files = self.repairs.range(..=machine.revision().0);
+        let files = self.repairs.range(..=machine.revision().0);
+        // The alarm about the disk explains the files that were left to the others.
+        let is_waiting = |file: &u64| self.space < SpaceLevel::Enough && !self.stored.contains_key(file);
+        let mut files = files.filter(|(file, it)| !it.merged.is_empty() || !(it.is_skipped || is_waiting(file)));
         let (first, repair) = files.next()?;
         Some(Alarm::ResultsMissing {
             file: crate::record_file::name(*first),
@@ -627,6 +817,13 @@ pub(super) fn reserve(view: ClusterView<'_>) -> u64 {
         return 0;
     }
     view.config().disk_reserve_bytes.saturating_add(view.machine().memory().used).saturating_mul(2)
+}
+
+/// Whether this member is a voter, and the other voters whose stats fit are a majority without it.
+fn is_majority_of_others(view: ClusterView<'_>, fits: impl Fn(&PeerStats) -> bool) -> bool {
+    let voters = &view.raft().conf().voters;
+    let is_fit = |id: &MemberId| view.is_connected(*id) && view.links().stats(*id).is_some_and(&fits);
+    voters.contains(&view.own().0) && voters.iter().copied().map(MemberId).filter(is_fit).count() > voters.len() / 2
 }
 
 fn may_supply_records(view: ClusterView<'_>, peer: MemberId) -> bool {

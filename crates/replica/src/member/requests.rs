@@ -568,6 +568,12 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
     })
 }
 
+/// Whether a transaction does nothing but replay the results of finished idempotency records.
+pub(super) fn only_replays(txn: &Txn, machine: &Machine) -> bool {
+    let is_harmless = |op: &Op| matches!(op, Op::Explain | Op::Require(_)) || machine.is_replay(txn.namespace, op);
+    txn.then.iter().chain(&txn.otherwise).all(is_harmless)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

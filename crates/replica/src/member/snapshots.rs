@@ -100,9 +100,12 @@ impl Snapshots {
     /// After how many bytes of log the next snapshot is due, and how many bytes of segments the log
     /// may have beyond the usual limit. For a large state, the interval is the size of the last
     /// snapshot, so the bytes written for each request do not grow with the state. But the log must
-    /// leave the space for a snapshot of `state_bytes`.
+    /// leave the space for a snapshot of `state_bytes`. On a short disk, the interval shrinks.
     pub(super) fn interval(&self, configured: u64, state_bytes: u64, free: u64) -> (u64, u64) {
         let (_, last) = self.newest();
+        // Results pass through the log, so it would fill a disk that leaves their files to others.
+        let is_short = free / 4 < configured;
+        let configured = if is_short { (free / 16).max(last).max(SPARE_BYTES).min(configured) } else { configured };
         // The log reaches back two intervals, and grows while a snapshot is written.
         if last > LARGE_BYTES && free / 2 > state_bytes { (configured.max(last), 3 * last) } else { (configured, 0) }
     }
@@ -152,7 +155,7 @@ impl Snapshots {
     /// worker. Returns an error if the state cannot be written.
     ///
     /// The record files from the revision `unsynced_from` on are not on disk yet. The snapshot
-    /// waits for those that it refers to.
+    /// waits for the files that it refers to.
     pub(super) fn write(
         &mut self,
         machine: &mut Machine,
@@ -262,5 +265,6 @@ mod tests {
         };
         assert_eq!([interval(1, 9_000), interval(1_000, 1_900)], [[256, 0]; 2]);
         assert_eq!([interval(200, 9_000), interval(1_000, 9_000)], [[256, 600], [1_000, 3_000]]);
+        assert_eq!([interval(1, 128), interval(1, 0), interval(30, 128)], [[8, 0], [4, 0], [30, 0]]);
     }
 }

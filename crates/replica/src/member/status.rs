@@ -192,11 +192,13 @@ impl<D: Disk> Member<D> {
     pub(super) fn send_stats(&mut self) {
         let now = self.clock.elapsed;
         let synced = self.synced.ids().filter(|_| self.lead.is_some());
+        let space = self.space_level();
         let lists = [synced.map(|id| id.0).take(MEMBERS_MAX).collect(), view!(self).unheard_voters()];
-        if !self.timers.fire_if_due(Timer::SendStats, now) && lists == self.sent_lists {
+        if !self.timers.fire_if_due(Timer::SendStats, now) && (&lists, space) == (&self.sent_stats.0, self.sent_stats.1)
+        {
             return;
         }
-        self.sent_lists.clone_from(&lists);
+        self.sent_stats = (lists.clone(), space);
         let [synced, unheard] = lists;
         let strangers: Vec<_> =
             self.links.problems().map(|(id, _)| id).filter(|id| !view!(self).is_known(*id)).collect();
@@ -217,6 +219,7 @@ impl<D: Disk> Member<D> {
             checksums: self.comparison.report(),
             confirmed: self.comparison.confirmed(),
             sync_ms: self.disk.sync_ms(),
+            record_files: self.records.synced_files(&self.machine),
             history: self.forks.history().epochs().last().copied().into_iter().collect(),
         };
         for peer in self.links.ids() {

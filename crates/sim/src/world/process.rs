@@ -198,6 +198,7 @@ impl World {
             segment_bytes: 64 << 10,
             snapshot_log_bytes: self.params.snapshot_log_bytes,
             scrub_pause_ms: if self.options.disks { 300 } else { 10_000 },
+            erase_interval_ms: if self.options.disks || self.options.records { 7_000 } else { u64::MAX },
             disk_reserve_bytes: 100 << 10,
             max_batch_bytes: n.batch_bytes,
             autocompact: None,
@@ -307,6 +308,10 @@ impl World {
         for (to, lane, bytes) in sent {
             self.transmit(node, to, lane, &bytes);
         }
+        if self.is_unchecked {
+            out.changes.clear();
+            out.completions.clear();
+        }
         // Check the changes even after a fault, because entries applied before it are still
         // committed.
         self.observe(node, &out)?;
@@ -342,6 +347,12 @@ impl World {
     fn check_messages(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &mut self.nodes[node].member else { return Ok(()) };
         match member.take_invalid_senders().into_iter().next() {
+            // Members with different histories contradict each other, and the server hangs up.
+            Some((from, _)) if self.is_unchecked => {
+                let sender = self.nodes.iter().position(|n| n.id == from);
+                sender.into_iter().for_each(|sender| self.close((sender, node), |_| (100, 2_000)));
+                Ok(())
+            }
             Some((from, reason)) => Err(format!("n{node} got an invalid message from {from}: {reason}")),
             None => Ok(()),
         }
@@ -357,6 +368,7 @@ impl World {
                 let how = if dead || self.random.chance(1, 3) { ExitKind::Power } else { ExitKind::Killed };
                 self.end(node, how)
             }
+            Fault::Expelled { .. } if self.is_unchecked => self.rejoin_after_refusal(node),
             Fault::Expelled { .. } if n.condition == NodeCondition::Impostor => {
                 self.counts.add("refused directories", 1);
                 self.end(node, ExitKind::Killed)

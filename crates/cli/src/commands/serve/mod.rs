@@ -280,7 +280,7 @@ pub(crate) struct ServeArgs {
     /// Use the same value on all members.
     #[arg(long, env = "TENURE_CHECK_NETWORKS", value_delimiter = ',', value_name = "NETWORK,...")]
     check_networks: Vec<String>,
-    /// Take a snapshot when the log has grown by this much
+    /// Take a snapshot when the log has grown by this much, or sooner if disk space is short
     #[arg(long, env = "TENURE_SNAPSHOT_LOG_BYTES", default_value = "256MiB", value_parser = bytes, value_name = "SIZE")]
     snapshot_log_bytes: u64,
     /// Refuse writes while the disk has less free space than this
@@ -463,7 +463,7 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> CommandResult {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
-        let mut starting = Server::start(config.clone());
+        let mut starting = Server::start_unless_dialled(config.clone());
         let server = loop {
             let server = tokio::select! {
                 server = starting => server.map_err(|error| {
