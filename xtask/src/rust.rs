@@ -63,6 +63,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     SIM.named("members/records-crash").with_args("records-crash --seeds 4000"),
     SIM.named("members/disks").with_args("disks --seeds 2000"),
     SIM.named("members/wipes").with_args("wipes --seeds 2000"),
+    SIM.named("members/rollback").with_args("rollback --seeds 2000"),
     SIM.named("members/divergence").with_args("divergence --seeds 2000"),
     suite("platforms/compile", &[PYTHON], "aarch64-apple-darwin aarch64-unknown-linux-gnu", check_targets),
     TESTS.named("platforms/macos").with_args(MACOS_TESTS).with_environment(&[("PRETEND_MACOS", "1")]),

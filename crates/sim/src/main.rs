@@ -79,10 +79,12 @@ enum Case {
     Disks,
     /// A cluster whose members lose their data, and rejoin
     Wipes,
+    /// A cluster whose majority returns from old copies of its disks
+    Rollback,
 }
 
 /// For each test case: the number of fixed seeds, and the number of seeds that vary with the code.
-const SEEDS: [(Case, u64, u64); 14] = [
+const SEEDS: [(Case, u64, u64); 15] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -97,6 +99,7 @@ const SEEDS: [(Case, u64, u64); 14] = [
     (Case::RecordsCrash, 300, 0),
     (Case::Disks, 50, 10),
     (Case::Wipes, 50, 10),
+    (Case::Rollback, 40, 10),
 ];
 
 impl Case {
@@ -120,6 +123,7 @@ impl Case {
             Self::Records => simulate(seed, Options { records: true, alone: seed % 5 == 4, ..cluster }),
             Self::Disks => simulate(seed, Options { disks: true, alone: seed % 10 == 9, ..cluster }),
             Self::Wipes => simulate(seed, Options { wipes: true, ..cluster }),
+            Self::Rollback => world::run_rollback(seed, verbose, None).map(|report| report.counts),
             Self::RecordsCrash => {
                 simulate(seed / 1_000, Options { records: true, die_at: Some(seed % 1_000), ..alone })
             }

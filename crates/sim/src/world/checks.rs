@@ -35,14 +35,14 @@ impl World {
     /// Checks a member that has restarted or installed a snapshot: its history must agree with all
     /// changes reported so far, and may add new ones.
     pub(super) fn catch_up(&mut self, node: usize) -> Result<(), String> {
-        let Some(member) = &self.nodes[node].member else { return Ok(()) };
+        let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.is_unchecked) else { return Ok(()) };
         self.ledger.observe(&state::history(member.machine())).map_err(|reason| format!("n{node} recovered: {reason}"))
     }
 
     /// Checks a member in its current state.
     pub(super) fn inspect(&mut self, node: usize) -> Result<(), String> {
         let n = &mut self.nodes[node];
-        let Some(member) = &n.member else { return Ok(()) };
+        let Some(member) = n.member.as_ref().filter(|_| !self.is_unchecked) else { return Ok(()) };
         let machine = member.machine();
         let at = machine.position().index.0;
         if at != n.inspected_at {

@@ -87,7 +87,7 @@ impl World {
         self.nodes[node].member.as_ref().map(Member::status)
     }
 
-    fn wait_for(&mut self, condition: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
+    pub(super) fn wait_for(&mut self, condition: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
         match self.run_to(self.now + 30 * SECOND, holds)? {
             true => Ok(()),
             false => Err(format!("waited in vain until {condition}: {}", self.describe_members())),

@@ -27,6 +27,7 @@
 //!   directories, and changes of the members.
 //! - `disks.rs`: files that rot under running members, damaged last writes, and slow disks.
 //! - `wipes.rs`: members that lose their data, and rejoin.
+//! - `rollback.rs`: a majority that returns from old copies of its disks.
 //! - `divergence.rs`: members whose state is changed behind their backs.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
 //!   `crate::oracle`.
@@ -58,6 +59,7 @@ mod network;
 mod process;
 mod records;
 mod replies;
+mod rollback;
 mod timeline;
 mod tree;
 mod wipes;
@@ -65,6 +67,7 @@ mod wipes;
 pub use bugs::{ApiRequest, Bug};
 pub use cluster::{Cluster, Fault, RunReport, play};
 pub use divergence::run_divergence;
+pub use rollback::run_rollback;
 pub use timeline::{CallOutcome, CallStats, EventKind, Subject, TimelineEvent};
 
 use self::consul::ConsulClients;
@@ -240,6 +243,8 @@ struct World {
     timeline: Timeline,
     /// Members that stay down until everything is repaired.
     stay_down: BTreeSet<usize>,
+    /// Whether the checks that assume a single history are off (`rollback.rs`).
+    is_unchecked: bool,
 }
 
 /// The voters, according to the newest entry that any member has applied.

@@ -100,7 +100,8 @@ fn a_vote_of_a_member_whose_last_write_was_damaged() {
     caught_in(
         Options { bug, disks: true, ..Options::default() },
         0..60,
-        &["gave", "here and was", "as the previous version"],
+        // If a member has applied the lost write, it forks, and no longer serves.
+        &["gave", "here and was", "as the previous version", "does not serve"],
     );
 }
 
@@ -163,6 +164,13 @@ fn a_majority_of_wiped_members_that_founds_a_cluster() {
 #[test]
 fn a_connected_member_that_is_replaced() {
     caught_with_wipes(Bug::Inside(Sabotage::ReplaceConnected), &["replaced while it is connected"]);
+}
+
+#[test]
+fn a_fork_that_is_ignored() {
+    let run = |seed| tenure_sim::world::run_rollback(seed, false, Some(Bug::Inside(Sabotage::IgnoreFork)));
+    let words = ["discarded the best copy", "gone without an alarm"];
+    assert!((0..50).filter_map(|seed| run(seed).err()).any(|reason| words.iter().any(|it| reason.contains(it))));
 }
 
 #[test]
