@@ -62,6 +62,27 @@ groups:
         annotations:
           summary: "A member of {{ $labels.job }} has lost its data, and cannot rejoin."
           runbook_url: docs/operating/members.md#a-rejoin-is-refused
+      - alert: TenureHistoriesForked
+        expr: max without (instance, pod) (tenure_health_problems{kind="FORKED"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Members of {{ $labels.job }} have different histories. Acknowledged writes may be lost."
+          runbook_url: docs/operating/repair.md#members-have-different-histories
+      - alert: TenureDuplicateMember
+        expr: max without (instance, pod) (tenure_health_problems{kind="DUPLICATE_MEMBER"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Two processes run as one member of {{ $labels.job }}."
+          runbook_url: docs/operating/health.md#alarms
+      - alert: TenureSecondCluster
+        expr: max without (instance, pod) (tenure_health_problems{kind="SECOND_CLUSTER"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A member of {{ $labels.job }} has started a second cluster, and refuses requests."
+          runbook_url: docs/operating/health.md#alarms
       - alert: TenureMemberDiverged
         expr: max without (instance, pod) (tenure_health_problems{kind="DIVERGED"}) > 0
         for: 1m
