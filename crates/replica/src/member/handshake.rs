@@ -26,7 +26,7 @@ use super::torn_log::TornLog;
 use super::{Member, join_digest, removed};
 use crate::config::Sabotage;
 use crate::disk::Disk;
-use crate::peer::{ANY_MEMBER, Hello, PeerRefusal};
+use crate::peer::{ANY_MEMBER, Hello, Lane, PeerMessage, PeerRefusal, PeerStats};
 use tenure_machine::{ForkState, Index, MemberId, MemberRecord, Op};
 
 /// How many unknown members may be connected at a time.
@@ -195,6 +195,11 @@ impl<D: Disk> Member<D> {
             }
         };
         self.handle_disconnect(hello.member, hello.boot);
+        // The connection to the peer may be older than the fork, so the peer would see no new
+        // `Hello`. This makes it close that connection.
+        let (applied, history) = (self.machine.position().index.0, self.forks.history().epochs().to_vec());
+        let stats = PeerStats { applied, history, ..PeerStats::default() };
+        self.outbox.enqueue(hello.member, Lane::Messages, &PeerMessage::Stats { stats });
         refused
     }
 
