@@ -52,6 +52,11 @@ impl World {
         let delay = self.random.below(2 * SECOND);
         self.run_to(self.now + delay, |_| false)?;
         let changed = present[usize::from(!changes_leader)..][..changed].to_vec();
+        // A member that is changed at a later entry would rightly help to outvote the other one.
+        self.wait_for("the members to change have applied the same entries", |w| {
+            let applied = |node: &usize| w.status(*node).map(|it| it.applied);
+            changed.iter().all(|node| applied(node) == applied(&changed[0]))
+        })?;
         changed.iter().for_each(|node| self.corrupt(*node));
 
         if present.len() - changed.len() <= all.len() / 2 {
