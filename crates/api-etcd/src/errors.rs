@@ -143,7 +143,7 @@ pub fn from_request_error(failure: &RequestError) -> Status {
             AdmissionError::Memory(_) | AdmissionError::DiskFull | AdmissionError::DiskFullForRecords => NO_SPACE,
             AdmissionError::TooExpensive(rejection) => return from_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
-            // Unreachable in practice: even the oldest state machine behaviour version supports all
+            // Unreachable in practice: even the oldest state machine cluster version supports all
             // etcd calls.
             AdmissionError::NotYet { .. } => UNKNOWN_METHOD,
             AdmissionError::StatesDiffer => CORRUPT,

@@ -89,7 +89,7 @@ fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
         log_bytes: own(status.log_file_bytes, facts.map(|f| f.log_bytes)),
         memory_used_bytes: own(memory, facts.map(|f| f.memory)),
         version: record.release.to_string(),
-        behaviour_version: record.behaviour.into(),
+        cluster_version: record.cluster_version.into(),
         clock_skew_ms: peer.skew_ms,
         alarms,
         encrypted: false,

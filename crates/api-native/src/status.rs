@@ -117,7 +117,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             revision: machine.revision().0,
             compact_revision: machine.compacted().0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            behaviour_version: u32::from(machine.behaviour()),
+            cluster_version: u32::from(machine.cluster_version()),
             memory_used_bytes: memory.used,
             memory_soft_limit_bytes: memory.soft,
             memory_hard_limit_bytes: memory.hard,

@@ -36,7 +36,7 @@ fn steps(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
 fn is_from_caller(op: &Op) -> bool {
     match op {
         Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).all(is_from_caller),
-        Op::Genesis { .. } | Op::RaiseBehaviour { .. } | Op::SetLimit { .. } => false,
+        Op::Genesis { .. } | Op::RaiseVersion { .. } | Op::SetLimit { .. } => false,
         Op::MemberAdd { .. }
         | Op::MemberRemove { .. }
         | Op::MemberRegister { .. }
@@ -64,7 +64,7 @@ pub(crate) fn apply(input: &[u8]) {
     apply_entry(
         &mut machine,
         0,
-        vec![Txn::of_member(Op::Genesis { cluster: 1, issuer: [1; 16], behaviour: BEHAVIOUR })],
+        vec![Txn::of_member(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION })],
     );
     apply_entry(&mut machine, 0, vec![Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: MEMORY_LIMIT })]);
     for step in steps(input) {
@@ -88,7 +88,7 @@ fn apply_entry(machine: &mut Machine, pause_ms: u64, txns: Vec<Txn>) {
     let stamp = machine.stamp().plus(pause_ms);
     let origin = Origin { member: MemberId(1), boot: 1, first: at.index.0 << 16 };
     let wall = WallTime(WALL_MS + stamp.0);
-    let batch = Batch { behaviour: machine.behaviour(), stamp, wall, leaderless_ms: 0, origin, txns };
+    let batch = Batch { cluster_version: machine.cluster_version(), stamp, wall, leaderless_ms: 0, origin, txns };
     machine.apply(at, batch, &mut ApplyOutput::default()).expect("no request stops a member");
 }
 
@@ -120,9 +120,9 @@ fn open(disk: &SimDisk, boot: u64) -> Member<SimDisk> {
     (config.first_segment_bytes, config.segment_bytes, config.snapshot_log_bytes) = (64 << 10, 64 << 10, 2 << 10);
     config.memory.hard = MEMORY_LIMIT;
     let mut member = Member::open(disk.clone(), config, Millis(0)).expect("a member opens its own directory");
-    // The first entries give the cluster its identity, its behaviour version and its limits.
+    // The first entries give the cluster its identity, its cluster version and its limits.
     (0..4).for_each(|_| poll(&mut member, disk, 0));
-    assert_eq!(member.machine().behaviour(), BEHAVIOUR);
+    assert_eq!(member.machine().cluster_version(), CLUSTER_VERSION);
     member
 }
 

@@ -60,7 +60,7 @@ fn run(label: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
         log.push(numbers.map(|n| Txn { then: ops(n), ..Txn::default() }).collect());
     }
     let batches = log.into_iter().zip(0..).map(|(txns, n)| Batch {
-        behaviour: BEHAVIOUR,
+        cluster_version: CLUSTER_VERSION,
         stamp: LogTime(n),
         origin: Origin { member: MemberId(1), boot: 1, first: n * per_entry },
         txns,

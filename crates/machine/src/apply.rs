@@ -48,10 +48,10 @@ const DUE_PER_ENTRY: usize = 1_000;
 /// Why a member must stop: if it continued, its state would differ from that of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The log entry needs a newer behaviour version than this release supports.
-    UnknownBehaviour {
+    /// The log entry needs a newer cluster version than this release supports.
+    UnknownVersion {
         index: Index,
-        behaviour: u16,
+        cluster_version: u16,
         known: u16,
     },
     /// The entry contains something that this release does not know.
@@ -88,10 +88,10 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::UnknownBehaviour { index, behaviour, known } => {
+            Self::UnknownVersion { index, cluster_version, known } => {
                 write!(
                     f,
-                    "entry {index} has behaviour version {behaviour}, but this release supports only up to {known}: run a newer release"
+                    "entry {index} has cluster version {cluster_version}, but this release supports only up to {known}: run a newer release"
                 )
             }
             Self::UnknownEntry { index, subject, number } => {
@@ -108,10 +108,10 @@ impl fmt::Display for Fault {
 impl std::error::Error for Fault {}
 
 impl Machine {
-    /// Makes the machine act like a release that supports behaviour versions only up to
-    /// `behaviour`, for upgrade tests.
-    pub fn set_supported_behaviour(&mut self, behaviour: u16) {
-        self.supported_behaviour = behaviour;
+    /// Makes the machine act like a release that supports cluster versions only up to
+    /// `cluster_version`, for upgrade tests.
+    pub fn set_supported_version(&mut self, cluster_version: u16) {
+        self.supported_version = cluster_version;
     }
 
     /// Advances past an entry without content.
@@ -205,9 +205,9 @@ impl Machine {
     fn check_entry(&self, at: Position, batch: &Batch) -> Result<(), Fault> {
         assert!(at.index > self.position.index, "entry {} comes after entry {}", at.index, self.position.index);
         let index = at.index;
-        let behaviour = batch.behaviour.max(self.behaviour);
-        if behaviour > self.supported_behaviour {
-            return Err(Fault::UnknownBehaviour { index, behaviour, known: self.supported_behaviour });
+        let cluster_version = batch.cluster_version.max(self.cluster_version);
+        if cluster_version > self.supported_version {
+            return Err(Fault::UnknownVersion { index, cluster_version, known: self.supported_version });
         }
         if batch.stamp < self.stamp {
             return Err(Fault::TimeWentBackwards { index, stamp: batch.stamp, before: self.stamp });
@@ -215,24 +215,24 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns a fault if a system operation needs an unsupported behaviour version.
+    /// Returns a fault if a system operation needs an unsupported cluster version.
     fn check_system(&self, txn: &Txn) -> Result<(), Fault> {
         let index = self.position.index;
         for op in txn.then.iter().chain(&txn.otherwise) {
             match op {
-                Op::Genesis { behaviour, .. } if *behaviour > self.supported_behaviour && self.cluster == 0 => {
-                    return Err(Fault::UnknownBehaviour {
+                Op::Genesis { cluster_version, .. }
+                    if *cluster_version > self.supported_version && self.cluster == 0 =>
+                {
+                    return Err(Fault::UnknownVersion {
                         index,
-                        behaviour: *behaviour,
-                        known: self.supported_behaviour,
+                        cluster_version: *cluster_version,
+                        known: self.supported_version,
                     });
                 }
-                // If the upgrade to the new behaviour version will be rejected anyway (see
-                // `check_behaviour`), a member that does not support that version need not stop.
-                Op::RaiseBehaviour { to }
-                    if *to > self.supported_behaviour && self.members.check_behaviour(*to).is_ok() =>
-                {
-                    return Err(Fault::UnknownBehaviour { index, behaviour: *to, known: self.supported_behaviour });
+                // If the upgrade to the new cluster version will be rejected anyway (see
+                // `check_version`), a member that does not support that version need not stop.
+                Op::RaiseVersion { to } if *to > self.supported_version && self.members.check_version(*to).is_ok() => {
+                    return Err(Fault::UnknownVersion { index, cluster_version: *to, known: self.supported_version });
                 }
                 _ => {}
             }
@@ -523,10 +523,10 @@ impl Commit<'_> {
             // The remaining operations cannot be undone, so each must be alone in its transaction.
             _ if !alone => Err(Rejection::invalid("a system operation must be the only one of its transaction")),
             Op::Compact { revision } => self.compact(*revision),
-            Op::Genesis { cluster, issuer, behaviour } => self.genesis(*cluster, *issuer, *behaviour),
-            Op::RaiseBehaviour { to } => {
-                self.m.members.check_behaviour(*to)?;
-                self.m.behaviour = self.m.behaviour.max(*to);
+            Op::Genesis { cluster, issuer, cluster_version } => self.genesis(*cluster, *issuer, *cluster_version),
+            Op::RaiseVersion { to } => {
+                self.m.members.check_version(*to)?;
+                self.m.cluster_version = self.m.cluster_version.max(*to);
                 Ok(OpReply::Done)
             }
             Op::SetLimit { limit, value } => self.set_limit(*limit, *value),
@@ -553,20 +553,20 @@ impl Commit<'_> {
     }
 
     fn member(&mut self, op: &Op) -> Result<OpReply, Rejection> {
-        let record = self.m.members.change(op, self.m.behaviour)?;
+        let record = self.m.members.change(op, self.m.cluster_version)?;
         let mut bytes = Vec::new();
         members::write(&mut bytes, &record);
         self.m.sums.event([sum_event::MEMBER, record.id.0, codec::fold(0, &bytes)]);
         Ok(OpReply::Member(Box::new(record)))
     }
 
-    fn genesis(&mut self, cluster: u64, issuer: [u8; 16], behaviour: u16) -> Result<OpReply, Rejection> {
+    fn genesis(&mut self, cluster: u64, issuer: [u8; 16], cluster_version: u16) -> Result<OpReply, Rejection> {
         if self.m.cluster != 0 || cluster == 0 {
             return Err(Rejection::invalid("a cluster gets its identity once"));
         }
         self.m.cluster = cluster;
         self.m.issuer = issuer;
-        self.m.behaviour = self.m.behaviour.max(behaviour);
+        self.m.cluster_version = self.m.cluster_version.max(cluster_version);
         Ok(OpReply::Done)
     }
 

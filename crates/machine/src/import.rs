@@ -16,7 +16,7 @@ use crate::entry::reply::Rejection;
 use crate::entry::tree::Znode;
 use crate::rules::tree::{builtin_znodes, expiry_of, parent_of};
 use crate::snapshot::attach_keys;
-use crate::state::{BEHAVIOUR, Machine, Position};
+use crate::state::{CLUSTER_VERSION, Machine, Position};
 use crate::tables::all_keys::AllKeys;
 use crate::tables::history::{ChangeRing, Checksums};
 use crate::tables::schema::{Access, ObjectKey, Role, Stored, User};
@@ -115,7 +115,7 @@ impl Machine {
             return Err(Rejection::invalid("the revision must be below 2^53, and not below the compacted one"));
         }
         let mut m = Self::new();
-        (m.position, m.revision, m.behaviour) = (import.position, import.revision, BEHAVIOUR);
+        (m.position, m.revision, m.cluster_version) = (import.position, import.revision, CLUSTER_VERSION);
         (m.cluster, m.issuer) = (import.cluster, import.issuer);
         if import.compacted.0 > 0 {
             m.compact_floor = import.compacted.0 as i64;

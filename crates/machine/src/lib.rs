@@ -63,7 +63,7 @@ pub use rules::schedules::DueSchedule;
 pub use rules::tree::{SUPER_SCHEME, acl_allows};
 pub use snapshot::SnapshotLoader;
 pub use snapshot_items::SnapshotItem;
-pub use state::{BEHAVIOUR, LockCounts, Machine, Memory, MemoryLevel, MemoryLimits, Position};
+pub use state::{CLUSTER_VERSION, LockCounts, Machine, Memory, MemoryLevel, MemoryLimits, Position};
 pub use tables::keys::{ChangeSlice, Cost};
 pub use tables::locks::{HoldInfo, HoldMode, LockInfo, PERMITS_MAX, Permits, WaiterInfo};
 pub use tables::members::MEMBERS_MAX;

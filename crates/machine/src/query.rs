@@ -90,13 +90,13 @@ impl Machine {
         self.keys.compacted_anywhere()
     }
 
-    /// Whether the cluster's behaviour version is about to be raised, or this member has yet to
+    /// Whether the cluster's cluster version is about to be raised, or this member has yet to
     /// register the version that it supports. Until then, a new cluster may reject calls even
     /// though all of its members support them.
-    pub fn awaits_behaviour(&self, member: MemberId) -> bool {
+    pub fn awaits_cluster_version(&self, member: MemberId) -> bool {
         let has_registered = self.member(member).is_some_and(MemberRecord::has_registered);
         let counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
-        !has_registered || counted.map(|m| m.behaviour).min().is_some_and(|able| able > self.behaviour)
+        !has_registered || counted.map(|m| m.cluster_version).min().is_some_and(|able| able > self.cluster_version)
     }
 
     /// The identity of the cluster; zero before its first entry.

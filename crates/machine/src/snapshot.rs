@@ -17,7 +17,7 @@ use crate::entry::coded::Coded;
 use crate::entry::command::Limit;
 use crate::entry::record::Record;
 use crate::entry::reply::Change;
-use crate::state::{BEHAVIOUR, Machine, Position};
+use crate::state::{CLUSTER_VERSION, Machine, Position};
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::{BLOCK_FORMAT, RunningSnapshot, Section};
 use crate::tables::history::{ChangeRing, Checksums, CompactionMarks};
@@ -110,7 +110,7 @@ impl Machine {
         b.varint(self.stamp.0);
         b.varint(self.wall.0);
         b.varint(self.leaderless_ms);
-        b.varint(u64::from(self.behaviour));
+        b.varint(u64::from(self.cluster_version));
         b.extend_from_slice(&self.cluster.to_le_bytes());
         b.extend_from_slice(&self.issuer);
         b.extend_from_slice(&self.sums.now().to_le_bytes());
@@ -297,11 +297,11 @@ impl SnapshotLoader {
         m.revision = Revision(r.varint(SUBJECT)?);
         m.stamp = LogTime(r.varint(SUBJECT)?);
         (m.wall, m.leaderless_ms) = (WallTime(r.varint(SUBJECT)?), r.varint(SUBJECT)?);
-        let behaviour = r.varint(SUBJECT)?;
-        m.behaviour = u16::try_from(behaviour)
+        let cluster_version = r.varint(SUBJECT)?;
+        m.cluster_version = u16::try_from(cluster_version)
             .ok()
-            .filter(|b| *b <= BEHAVIOUR)
-            .ok_or(DecodeError::UnknownNumber { subject: "behaviour version", number: behaviour })?;
+            .filter(|b| *b <= CLUSTER_VERSION)
+            .ok_or(DecodeError::UnknownNumber { subject: "cluster version", number: cluster_version })?;
         m.cluster = r.u64_fixed(SUBJECT)?;
         m.issuer = r.array(SUBJECT)?;
         m.sums = Checksums::new(m.position.index, r.u64_fixed(SUBJECT)?);
@@ -444,7 +444,7 @@ mod tests {
             secret: None,
         };
         let txns = vec![Txn::of(Op::SessionCreate(create))];
-        let batch = Batch { behaviour: 1, stamp: LogTime(1), txns, ..Batch::default() };
+        let batch = Batch { cluster_version: 1, stamp: LogTime(1), txns, ..Batch::default() };
         let at = Position { index: Index(1), term: Term(1) };
         machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
         machine.snapshot_begin();

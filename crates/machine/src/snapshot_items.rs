@@ -50,7 +50,7 @@ impl SnapshotItem {
                 const SUBJECT: &str = "a header";
                 let position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
                 let revision = Revision(r.varint(SUBJECT)?);
-                // Skip log time, wall time, time without a leader, and behaviour version.
+                // Skip log time, wall time, time without a leader, and cluster version.
                 for _ in 0..4 {
                     r.varint(SUBJECT)?;
                 }

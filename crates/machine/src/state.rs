@@ -19,8 +19,8 @@ use crate::tables::sessions::{Session, Sessions};
 use crate::tables::waits::Waits;
 use crate::types::*;
 
-/// The newest behaviour version that this release knows.
-pub const BEHAVIOUR: u16 = 1;
+/// The newest cluster version that this release knows.
+pub const CLUSTER_VERSION: u16 = 1;
 
 /// The log position of the machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -127,7 +127,7 @@ pub struct Machine {
     pub(crate) stamp: LogTime,
     pub(crate) wall: WallTime,
     pub(crate) leaderless_ms: u64,
-    pub(crate) behaviour: u16,
+    pub(crate) cluster_version: u16,
     pub(crate) cluster: u64,
     pub(crate) issuer: [u8; 16],
     /// The values of the limits, indexed by the limit's number minus one.
@@ -165,8 +165,8 @@ pub struct Machine {
     pub(crate) lock_counts: LockCounts,
     pub(crate) metrics: MachineMetrics,
     pub(crate) times: RevisionTimes,
-    /// The newest behaviour version that this member supports.
-    pub(crate) supported_behaviour: u16,
+    /// The newest cluster version that this member supports.
+    pub(crate) supported_version: u16,
     /// Per user, the requests that access control would have denied, had it not been in observe
     /// mode.
     pub(crate) would_refuse: Mutex<BTreeMap<Box<str>, u64>>,
@@ -187,7 +187,7 @@ impl Machine {
             stamp: LogTime(0),
             wall: WallTime(0),
             leaderless_ms: 0,
-            behaviour: 0,
+            cluster_version: 0,
             cluster: 0,
             issuer: [0; 16],
             limits: Limit::ALL.map(Limit::default_value),
@@ -213,7 +213,7 @@ impl Machine {
             deadlock_search_cost: (Index(0), 0),
             metrics: MachineMetrics::default(),
             times: RevisionTimes::default(),
-            supported_behaviour: BEHAVIOUR,
+            supported_version: CLUSTER_VERSION,
             would_refuse: Mutex::default(),
         }
     }
@@ -249,9 +249,9 @@ impl Machine {
         Age(self.stamp.0.saturating_add(self.leaderless_ms))
     }
 
-    /// The behaviour version under which log entries are currently applied.
-    pub fn behaviour(&self) -> u16 {
-        self.behaviour
+    /// The cluster version under which log entries are currently applied.
+    pub fn cluster_version(&self) -> u16 {
+        self.cluster_version
     }
 
     /// A live session of a namespace. Sessions of other namespaces are not found.

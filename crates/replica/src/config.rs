@@ -42,9 +42,9 @@ pub struct Config {
     pub clients: Vec<String>,
     /// All TCP ports on which this member listens, which are published to the other members.
     pub ports: Vec<u16>,
-    /// The newest behaviour version that this release supports. Tests lower it to simulate an older
+    /// The newest cluster version that this release supports. Tests lower it to simulate an older
     /// release.
-    pub behaviour: u16,
+    pub cluster_version: u16,
     pub release: String,
     #[doc(hidden)]
     pub sabotage: Option<Sabotage>,
@@ -161,7 +161,7 @@ impl Config {
             listens_alone: false,
             clients: Vec::new(),
             ports: Vec::new(),
-            behaviour: tenure_machine::BEHAVIOUR,
+            cluster_version: tenure_machine::CLUSTER_VERSION,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             sabotage: None,
             tick_ms: 100,

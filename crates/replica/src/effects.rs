@@ -87,10 +87,10 @@ pub enum AdmissionError {
         max: usize,
     },
     Stopping,
-    /// The request needs a higher behaviour version (feature level) than the cluster has reached,
+    /// The request needs a higher cluster version (feature level) than the cluster has reached,
     /// so a member of an older release could not decode it.
     NotYet {
-        behaviour: u16,
+        cluster_version: u16,
     },
 }
 
@@ -117,7 +117,9 @@ impl fmt::Display for AdmissionError {
             Self::TooLarge { bytes, max } => write!(f, "the request has {bytes} bytes; the limit is {max}"),
             Self::Stopping => write!(f, "the member is stopping"),
             // Use the same message as the state machine's own rejection of this request.
-            Self::NotYet { behaviour } => write!(f, "{}", Rejection::NotYetSupported { behaviour: *behaviour }),
+            Self::NotYet { cluster_version } => {
+                write!(f, "{}", Rejection::NotYetSupported { cluster_version: *cluster_version })
+            }
         }
     }
 }

@@ -44,7 +44,7 @@ pub struct Hello {
     /// The term and index of the sender's last log entry.
     pub last_term: u64,
     pub last_index: u64,
-    pub behaviour: u16,
+    pub cluster_version: u16,
     pub release: String,
     /// The sender's Unix time, used only to warn about clock skew.
     pub wall_ms: u64,
@@ -140,7 +140,7 @@ pub struct RejoinRequest {
     pub peer: String,
     /// The new member id. It is random, and must be used for one data directory only.
     pub id: MemberId,
-    pub behaviour: u16,
+    pub cluster_version: u16,
     pub release: String,
     pub loss: DataLoss,
     /// The id of the cluster that the data directory has belonged to. Zero if it is unknown.
@@ -445,11 +445,11 @@ macro_rules! fields {
 
 fields! {
     Hello {
-        cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, behaviour, release, wall_ms,
+        cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, cluster_version, release, wall_ms,
         join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision,
         dialled_name, history
     }
-    RejoinRequest { cluster_token, name, peer, id, behaviour, release, loss, cluster }
+    RejoinRequest { cluster_token, name, peer, id, cluster_version, release, loss, cluster }
     Join { cluster, secret, peers }
     PeerStats {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
@@ -630,7 +630,7 @@ mod tests {
             boots: 2,
             last_term: 3,
             last_index: 400,
-            behaviour: 2,
+            cluster_version: 2,
             release: "0.1.0".to_owned(),
             wall_ms: 1,
             join: [0xcd; 16],
@@ -655,7 +655,7 @@ mod tests {
             name,
             peer,
             id: MemberId(7),
-            behaviour: 2,
+            cluster_version: 2,
             release,
             loss: DataLoss::Damaged,
             cluster: 9,

@@ -125,7 +125,7 @@ pub fn unskippable_reason(entry: &LogEntry) -> Option<&'static str> {
     let mut ops = batch.txns.iter().flat_map(|txn| &txn.then);
     ops.find_map(|op| match op {
         Op::Genesis { .. } => Some("it defines the identity of the cluster"),
-        Op::RaiseBehaviour { .. } => Some("it changes the behaviour version of the members"),
+        Op::RaiseVersion { .. } => Some("it changes the cluster version of the members"),
         Op::MemberAdd { .. } | Op::MemberRemove { .. } | Op::MemberPromote { .. } | Op::MemberRegister { .. } => {
             Some("it changes the members of the cluster")
         }

@@ -70,17 +70,17 @@ async fn read(context: &Context, consistency: Consistency) -> Result<(), String>
     check(context, consistency, |_| true).await.map(drop)
 }
 
-/// Fails until the cluster has chosen its behaviour version (the version of the state machine's
+/// Fails until the cluster has chosen its cluster version (the version of the state machine's
 /// rules). A new cluster takes a moment to choose, and until then refuses calls that need the
 /// version. This check is part of `linearizable_read`, because the list of checks must match
 /// etcd's.
-async fn behaviour(context: &Context) -> Result<(), String> {
+async fn cluster_version(context: &Context) -> Result<(), String> {
     match context
-        .query(Consistency::Stale, |view| view.machine.awaits_behaviour(MemberId(view.identity.member())))
+        .query(Consistency::Stale, |view| view.machine.awaits_cluster_version(MemberId(view.identity.member())))
         .await
     {
         Ok(false) => Ok(()),
-        Ok(true) => Err("the cluster has not settled on its behaviour version yet".to_owned()),
+        Ok(true) => Err("the cluster has not settled on its cluster version yet".to_owned()),
         Err(failure) => Err(tenure_api_etcd::errors::from_request_error(&failure).message),
     }
 }
@@ -111,7 +111,7 @@ impl Health for MemberHealth {
                 "serializable_read" => read(self, Consistency::Stale).await,
                 "linearizable_read" => {
                     read(self, Consistency::Linearizable).await?;
-                    behaviour(self).await
+                    cluster_version(self).await
                 }
                 // The published stats would be a second old, and a rolling replacement is faster.
                 "non_learner" => match check(self, Consistency::Stale, |view| view.member.has_vote()).await? {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_certs::authority::MEMBER_NAME;
-use tenure_machine::{BEHAVIOUR, MemberId};
+use tenure_machine::{CLUSTER_VERSION, MemberId};
 use tenure_replica::{
     DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
     is_spare_file, is_unused, record_file,
@@ -145,7 +145,7 @@ impl Rejoin {
             name: config.name.clone(),
             peer,
             id: RejoinRequest::new_id(getrandom::u64().map_err(StartError::Random)?),
-            behaviour: BEHAVIOUR,
+            cluster_version: CLUSTER_VERSION,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             loss: DataLoss::Empty,
             cluster: cluster.unwrap_or(0),

@@ -212,10 +212,10 @@ impl Server {
         }
     }
 
-    /// Waits until this member has joined, follows a leader, and uses the same behaviour version as
+    /// Waits until this member has joined, follows a leader, and uses the same cluster version as
     /// all others. Unlike `/readyz`, this does not wait for its vote.
     pub async fn ready(&self) {
-        let settled = |view: &View<'_>| !view.machine.awaits_behaviour(MemberId(view.identity.member()));
+        let settled = |view: &View<'_>| !view.machine.awaits_cluster_version(MemberId(view.identity.member()));
         while !matches!(self.driver.handle.query(Consistency::Linearizable, settled).await, Ok(true)) {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }

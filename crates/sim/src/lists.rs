@@ -284,7 +284,7 @@ impl EntryGenerator {
         self.stamp = self.stamp.plus(step);
         let origin = Origin { member: MemberId(1), boot: 9, first: self.ticket };
         self.ticket += txns.len() as u64;
-        let batch = Batch { behaviour: BEHAVIOUR, stamp: self.stamp, origin, txns, ..Batch::default() };
+        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp: self.stamp, origin, txns, ..Batch::default() };
         let expected = self.model.apply(self.at, &batch);
         (self.at, batch, expected)
     }
@@ -573,11 +573,11 @@ impl EntryGenerator {
                 peer,
                 clients: vec!["c".into()],
                 ports: vec![1],
-                behaviour: self.random.below(3) as u16,
+                cluster_version: self.random.below(3) as u16,
                 release: "r".into(),
             },
             5 => Op::MemberSeen { id, index: Index(self.random.below(9)) },
-            _ => Op::RaiseBehaviour { to: BEHAVIOUR },
+            _ => Op::RaiseVersion { to: CLUSTER_VERSION },
         }
     }
 }

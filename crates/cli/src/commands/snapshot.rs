@@ -285,7 +285,7 @@ fn document(file: &Path, backup: &Backup) -> Value {
         "revision": machine.revision().0.to_string(), "compact_revision": machine.compacted().0.to_string(),
         "index": backup.position.index.0.to_string(), "term": backup.position.term.0.to_string(),
         "cluster_id": machine.cluster().to_string(), "issuer_id": hex(&machine.issuer()),
-        "behaviour_version": machine.behaviour(), "keys": counts.keys.to_string(),
+        "cluster_version": machine.cluster_version(), "keys": counts.keys.to_string(),
         "revisions_kept": counts.revisions_kept.to_string(), "sessions": counts.sessions.to_string(),
         "locks": counts.locks_held.to_string(), "waiters": counts.waiters.to_string(),
         "consul_keys": machine.consul_counts().0.to_string(), "consul_services": machine.consul_counts().1.to_string(),

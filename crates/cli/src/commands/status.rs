@@ -214,7 +214,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
     let others = members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
     let others = others.collect::<String>();
-    out!("release {}{others}, rules of version {}{transport}", view.version, view.behaviour_version);
+    out!("release {}{others}, rules of version {}{transport}", view.version, view.cluster_version);
     out!();
     let rows = members.iter().map(|member| row(member, response_of(member), all, view));
     // Keep the table within 80 columns. `-o json` has the remaining fields.

@@ -101,7 +101,7 @@ fn no_message_ends_a_member() {
         boots: 1 << 40,
         last_term: 1 << 40,
         last_index: 1 << 40,
-        behaviour: 3,
+        cluster_version: 3,
         release: "0.1.0".to_owned(),
         ..Hello::default()
     };

@@ -24,9 +24,9 @@ coded_struct! {
     /// One log entry.
     #[derive(Default)]
     pub struct Batch as "a batch" {
-        /// The behaviour version that the proposer followed. A member that does not support it
+        /// The cluster version that the proposer followed. A member that does not support it
         /// stops.
-        pub behaviour: u16,
+        pub cluster_version: u16,
         /// The entry's log time (the replicated clock), set by the leader. It never decreases from
         /// one entry to the next.
         pub stamp: LogTime,
@@ -396,15 +396,15 @@ coded_enum! {
         Tick(Box<ScheduleTick>) = 51,
 
         /// The first entry of a cluster: its identity, chosen at random by the first leader, and
-        /// its initial behaviour version.
+        /// its initial cluster version.
         Genesis {
             cluster: u64,
             issuer: [u8; 16],
-            behaviour: u16,
+            cluster_version: u16,
         } = 240,
-        /// Raises the cluster's behaviour version once all members support the new one. Later
+        /// Raises the cluster's cluster version once all members support the new one. Later
         /// entries are applied under its rules.
-        RaiseBehaviour {
+        RaiseVersion {
             to: u16,
         } = 241,
         /// Sets a cluster-wide limit.
@@ -481,8 +481,8 @@ coded_enum! {
             clients: Vec<Box<str>>,
             /// All TCP ports on which the member listens.
             ports: Vec<u16>,
-            /// The newest behaviour version that the member's release supports.
-            behaviour: u16,
+            /// The newest cluster version that the member's release supports.
+            cluster_version: u16,
             release: Box<str>,
         } = 228,
         /// Records that the member's log has reached this index. An index below the recorded one

@@ -186,9 +186,9 @@ coded_struct! {
         pub boots: u64,
         /// The highest index that the member's log is known to have reached.
         pub seen: Index,
-        /// The newest behaviour version that the member's release supports. Zero until the member
+        /// The newest cluster version that the member's release supports. Zero until the member
         /// registers.
-        pub behaviour: u16,
+        pub cluster_version: u16,
         pub release: Box<str>,
         /// SHA-256 of the member's join secret. All zeros for a member of a statically configured
         /// cluster.
@@ -300,9 +300,9 @@ coded_enum! {
             current: Record,
             value_size: Option<u64>,
         } = 27,
-        /// The cluster's behaviour version does not support this yet.
+        /// The cluster's cluster version does not support this yet.
         NotYetSupported {
-            behaviour: u16,
+            cluster_version: u16,
         } = 20,
         /// Another member already has this id, name or peer address. A removed member's id is never
         /// reused.
@@ -462,8 +462,8 @@ impl fmt::Display for Rejection {
             Self::Refused(refusal) => f.write_str(&refusal.reason),
             Self::At { reason, .. } => reason.fmt(f),
             Self::KeyConflict { current, .. } => f.write_str(&describe_key(current)),
-            Self::NotYetSupported { behaviour } => {
-                write!(f, "this needs behaviour version {behaviour}, which the cluster has not reached")
+            Self::NotYetSupported { cluster_version } => {
+                write!(f, "this needs cluster version {cluster_version}, which the cluster has not reached")
             }
             Self::MemberExists { id, name, removed: true, .. } => {
                 write!(f, "id {:016x} belonged to the removed member `{name}`, and cannot be used again", id.0)

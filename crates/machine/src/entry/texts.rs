@@ -131,6 +131,6 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "42c1b1eab7cc3a0f", "add a new text, and use it from a new behaviour version");
+        assert_eq!(&digest[..16], "42c1b1eab7cc3a0f", "add a new text, and use it from a new cluster version");
     }
 }

@@ -94,7 +94,7 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
         | Op::Tick(_)
         | Op::Compact { .. }
         | Op::Genesis { .. }
-        | Op::RaiseBehaviour { .. }
+        | Op::RaiseVersion { .. }
         | Op::SetLimit { .. }
         | Op::SetTokenKey { .. }
         | Op::CutHistory { .. }

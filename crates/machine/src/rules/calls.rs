@@ -12,7 +12,7 @@
 //! # A new field in a later release
 //!
 //! An older member would skip a field that it does not know, and its state would differ. So it
-//! refuses the entry and stops. A release that writes a new field therefore raises the behaviour
+//! refuses the entry and stops. A release that writes a new field therefore raises the cluster
 //! version first, as for any other change of a rule.
 
 use tenure_wire::Method;
@@ -36,7 +36,7 @@ pub(crate) trait Rule: Method {
     /// memory or quota is nearly exhausted.
     const ONLY_FINALIZES: bool = false;
 
-    /// The behaviour version that introduced the call.
+    /// The cluster version that introduced the call.
     const SINCE: u16 = 1;
 
     /// Converts the request to the canonical form that the log carries, so that a retry has the
@@ -205,10 +205,10 @@ impl Call {
 }
 
 impl Txn {
-    /// The behaviour version that a member needs to read the transaction. Proposing it before the
+    /// The cluster version that a member needs to read the transaction. Proposing it before the
     /// cluster has reached that version would stop older members.
-    pub fn behaviour_needed(&self) -> u16 {
-        behaviour_needed(&self.then).max(behaviour_needed(&self.otherwise))
+    pub fn version_needed(&self) -> u16 {
+        version_needed(&self.then).max(version_needed(&self.otherwise))
     }
 
     /// Whether the reply may come later than the commit itself.
@@ -233,10 +233,10 @@ impl Txn {
     }
 }
 
-fn behaviour_needed(ops: &[Op]) -> u16 {
+fn version_needed(ops: &[Op]) -> u16 {
     let needs = ops.iter().map(|op| match op {
         Op::Call(logged) => logged.call.since(),
-        Op::Txn(sub) => behaviour_needed(&sub.then).max(behaviour_needed(&sub.otherwise)),
+        Op::Txn(sub) => version_needed(&sub.then).max(version_needed(&sub.otherwise)),
         _ => 0,
     });
     needs.max().unwrap_or(0)

@@ -12,7 +12,7 @@
 //! - The last voter cannot be removed or replaced, nor can the last voter that has started.
 //! - A member must register with the data directory that it first started with. A directory that
 //!   has counted fewer starts than the table is an old copy, and is refused.
-//! - A member whose release does not support the cluster's behaviour version is refused. The
+//! - A member whose release does not support the cluster's cluster version is refused. The
 //!   version is only raised when every live member that has started supports it.
 //!
 //! To make these checks possible, a member generates a random storage id for each new data
@@ -80,8 +80,8 @@ impl Members {
         self.bytes
     }
 
-    /// Applies a membership operation. `behaviour` is the cluster's current behaviour version.
-    pub(crate) fn change(&mut self, op: &Op, behaviour: u16) -> Result<MemberRecord, Rejection> {
+    /// Applies a membership operation. `cluster_version` is the cluster's current cluster version.
+    pub(crate) fn change(&mut self, op: &Op, cluster_version: u16) -> Result<MemberRecord, Rejection> {
         let record = match op {
             Op::MemberAdd { id, name, peer, role, replaces, join } => self.added(MemberRecord {
                 id: *id,
@@ -94,7 +94,7 @@ impl Members {
                 storage: [0; 16],
                 boots: 0,
                 seen: Index(0),
-                behaviour: 0,
+                cluster_version: 0,
                 release: "".into(),
                 join: *join,
                 fork: ForkState::None,
@@ -103,7 +103,7 @@ impl Members {
             Op::MemberRemove { id } => self.removed(*id)?,
             Op::MemberUpdate { id, peer } => self.updated(*id, peer)?,
             Op::MemberInvite { id, join } => self.invited(*id, *join)?,
-            Op::MemberRegister { id, storage, boots, peer, clients, ports, behaviour: supported, release } => {
+            Op::MemberRegister { id, storage, boots, peer, clients, ports, cluster_version: supported, release } => {
                 let before = self.live(*id)?;
                 let new = MemberRecord {
                     storage: *storage,
@@ -111,12 +111,12 @@ impl Members {
                     peer: if peer.is_empty() { before.peer.clone() } else { peer.clone() },
                     clients: clients.clone(),
                     ports: ports.clone(),
-                    behaviour: *supported,
+                    cluster_version: *supported,
                     release: release.clone(),
                     fork: ForkState::None,
                     ..before.clone()
                 };
-                self.check_registration(before, &new, behaviour)?;
+                self.check_registration(before, &new, cluster_version)?;
                 new
             }
             Op::MemberSeen { id, index } => {
@@ -206,7 +206,12 @@ impl Members {
         Ok(MemberRecord { join, ..record.clone() })
     }
 
-    fn check_registration(&self, before: &MemberRecord, new: &MemberRecord, behaviour: u16) -> Result<(), Rejection> {
+    fn check_registration(
+        &self,
+        before: &MemberRecord,
+        new: &MemberRecord,
+        cluster_version: u16,
+    ) -> Result<(), Rejection> {
         check_text("the peer address of a member", &new.peer, 1)?;
         check_text("the release of a member", &new.release, 0)?;
         new.clients.iter().try_for_each(|url| check_text("a URL of a member", url, 1))?;
@@ -225,11 +230,11 @@ impl Members {
         if new.boots < before.boots {
             return Err(Rejection::RolledBack { id: new.id, boots: new.boots, recorded: before.boots });
         }
-        if new.behaviour < behaviour {
+        if new.cluster_version < cluster_version {
             return Err(Rejection::invalid(format!(
-                "the cluster uses behaviour version {behaviour}, but the release of member {} supports only up to {}: run a newer one",
+                "the cluster is at version {cluster_version}, but the release of member {} supports only up to {}: run a newer one",
                 label(before),
-                new.behaviour
+                new.cluster_version
             )));
         }
         // The peer address is not checked for uniqueness: machines that restart may have swapped
@@ -248,14 +253,14 @@ impl Members {
         Err(Rejection::invalid(format!("member {} is {role}, so it cannot be {how}: add another first", label(record))))
     }
 
-    /// Fails unless every live member that has started supports behaviour version `to`.
-    pub(crate) fn check_behaviour(&self, to: u16) -> Result<(), Rejection> {
-        let unable = self.all().find(|m| m.is_live() && m.has_registered() && m.behaviour < to);
+    /// Fails unless every live member that has started supports cluster version `to`.
+    pub(crate) fn check_version(&self, to: u16) -> Result<(), Rejection> {
+        let unable = self.all().find(|m| m.is_live() && m.has_registered() && m.cluster_version < to);
         let Some(member) = unable else { return Ok(()) };
         Err(Rejection::invalid(format!(
-            "member {} supports behaviour versions only up to {}, so the cluster cannot be raised to {to}",
+            "member {} supports cluster versions only up to {}, so the cluster cannot be raised to {to}",
             label(member),
-            member.behaviour
+            member.cluster_version
         )))
     }
 

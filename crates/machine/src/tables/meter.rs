@@ -3,7 +3,7 @@
 //! Work is counted in logical bytes: the encoded size of what is written or copied, plus a fixed
 //! charge for each step. It never depends on allocations, `size_of`, time, or whether a caller
 //! waits at this member, so all members and builds refuse the same transactions. The charges are
-//! therefore rules: changing one needs a new behaviour version.
+//! therefore rules: changing one needs a new cluster version.
 //!
 //! `Commit` charges every write, undo record and event. A rule only charges what it scans or copies
 //! without writing it. `rules/budget.rs` sets the limit.

@@ -25,7 +25,8 @@ impl Log {
         self.index += 1;
         let txns = txns.into_iter().map(|txn| Txn { principal: user.into(), ..txn }).collect();
         let origin = Origin { first: self.index * 100, ..Origin::default() };
-        let batch = Batch { behaviour: BEHAVIOUR, stamp: LogTime(self.index), txns, origin, ..Batch::default() };
+        let batch =
+            Batch { cluster_version: CLUSTER_VERSION, stamp: LogTime(self.index), txns, origin, ..Batch::default() };
         let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies

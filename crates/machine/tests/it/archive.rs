@@ -24,7 +24,7 @@ struct Member {
 impl Member {
     fn new(records_per_file: u64) -> Self {
         let mut member = Self::default();
-        member.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+        member.run(Op::RaiseVersion { to: CLUSTER_VERSION });
         member.run(Op::SetLimit { limit: Limit::RecordsPerFile, value: records_per_file });
         member
     }
@@ -34,7 +34,12 @@ impl Member {
     }
 
     fn apply(&mut self, txns: Vec<Txn>) -> Vec<Reply> {
-        let batch = Batch { behaviour: self.machine.behaviour(), stamp: LogTime(self.clock), txns, ..Batch::default() };
+        let batch = Batch {
+            cluster_version: self.machine.cluster_version(),
+            stamp: LogTime(self.clock),
+            txns,
+            ..Batch::default()
+        };
         let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(1) };
         let mut out = ApplyOutput::default();
         self.machine.apply(at, batch, &mut out).unwrap();

@@ -52,7 +52,9 @@ struct Log {
 impl Log {
     fn filled(keys: usize, value: usize) -> Self {
         let mut log = Self::default();
-        log.apply(&Txn::of(Op::Genesis { cluster: 1, issuer: [1; 16], behaviour: BEHAVIOUR })).result.unwrap();
+        log.apply(&Txn::of(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION }))
+            .result
+            .unwrap();
         let names: Vec<String> = (0..keys).map(|n| format!("k{n:06}")).collect();
         for names in names.chunks(100) {
             log.apply(&txn(names.iter().map(|name| put(name, value)).collect())).result.unwrap();
@@ -69,7 +71,7 @@ impl Log {
     fn apply_for(&mut self, txn: &Txn, out: &mut ApplyOutput) {
         self.index += 1;
         let txns = vec![txn.clone()];
-        let batch = Batch { behaviour: BEHAVIOUR, stamp: LogTime(self.index), txns, ..Batch::default() };
+        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp: LogTime(self.index), txns, ..Batch::default() };
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, out).unwrap();
     }
 }

@@ -16,13 +16,13 @@ impl Log {
     }
 
     fn try_apply(&mut self, op: Op) -> Result<Result<TxnReply, Rejection>, Fault> {
-        Ok(self.entry(self.machine.behaviour(), vec![Txn::of(op)])?.pop().unwrap().1.result)
+        Ok(self.entry(self.machine.cluster_version(), vec![Txn::of(op)])?.pop().unwrap().1.result)
     }
 
-    fn entry(&mut self, behaviour: u16, txns: Vec<Txn>) -> Result<Vec<(Ticket, Reply)>, Fault> {
+    fn entry(&mut self, cluster_version: u16, txns: Vec<Txn>) -> Result<Vec<(Ticket, Reply)>, Fault> {
         self.stamp += 1;
         let Position { index, term } = self.machine.position();
-        let batch = Batch { behaviour, stamp: LogTime(self.stamp), txns, ..Batch::default() };
+        let batch = Batch { cluster_version, stamp: LogTime(self.stamp), txns, ..Batch::default() };
         let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(index.0 + 1), term }, batch, &mut out)?;
         Ok(out.replies)
@@ -42,7 +42,7 @@ fn add(id: u64, role: MemberRole) -> Op {
     Op::MemberAdd { id: MemberId(id), name, peer, role, replaces: None, join: [0; 32] }
 }
 
-fn register(id: u64, behaviour: u16) -> Op {
+fn register(id: u64, cluster_version: u16) -> Op {
     Op::MemberRegister {
         id: MemberId(id),
         storage: [id as u8; 16],
@@ -50,7 +50,7 @@ fn register(id: u64, behaviour: u16) -> Op {
         peer: "".into(),
         clients: vec!["http://h:2".into()],
         ports: vec![2],
-        behaviour,
+        cluster_version,
         release: "r".into(),
     }
 }
@@ -114,33 +114,33 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
     check(&log, &[1, 2, 4], [Voter, Voter, Learner, Removed, Removed]);
 }
 
-/// The cluster's behaviour version is not raised while a member runs an older release. If that
+/// The cluster's cluster version is not raised while a member runs an older release. If that
 /// member is removed and the version is then raised, the member stops.
 #[test]
 fn an_older_release_is_waited_for() {
     let ops = || {
         let members = [add(1, MemberRole::Voter), add(2, MemberRole::Voter), register(1, 2), register(2, 1)];
-        members.into_iter().chain([Op::RaiseBehaviour { to: 2 }])
+        members.into_iter().chain([Op::RaiseVersion { to: 2 }])
     };
     let (mut new, mut old) = (Log::new(), Log::new());
-    new.machine.set_supported_behaviour(2);
+    new.machine.set_supported_version(2);
     for op in ops() {
         assert_eq!(new.try_apply(op.clone()), old.try_apply(op));
     }
-    assert_eq!((new.machine.behaviour(), new.machine.checksum()), (0, old.machine.checksum()));
-    // A removed member does not prevent raising the behaviour version. If it still receives that
+    assert_eq!((new.machine.cluster_version(), new.machine.checksum()), (0, old.machine.checksum()));
+    // A removed member does not prevent raising the cluster version. If it still receives that
     // entry, it stops.
     for log in [&mut new, &mut old] {
         log.apply(Op::MemberRemove { id: MemberId(2) });
     }
-    new.apply(Op::RaiseBehaviour { to: 2 });
-    let fault = old.try_apply(Op::RaiseBehaviour { to: 2 }).unwrap_err();
-    assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
-    // An older member also stops if the state already uses the new rules, whatever behaviour
+    new.apply(Op::RaiseVersion { to: 2 });
+    let fault = old.try_apply(Op::RaiseVersion { to: 2 }).unwrap_err();
+    assert!(matches!(fault, Fault::UnknownVersion { cluster_version: 2, known: 1, .. }), "{fault}");
+    // An older member also stops if the state already uses the new rules, whatever cluster
     // version the entry has.
-    new.machine.set_supported_behaviour(1);
+    new.machine.set_supported_version(1);
     let fault = new.entry(1, vec![Txn::of(put(1))]).unwrap_err();
-    assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
+    assert!(matches!(fault, Fault::UnknownVersion { cluster_version: 2, known: 1, .. }), "{fault}");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn the_checksum_of_an_earlier_entry_shows_since_when_states_differ() {
 #[test]
 fn one_backup_restored_twice_gives_no_token_twice() {
     let mut old = Log::new();
-    old.apply(Op::Genesis { cluster: 4, issuer: [7; 16], behaviour: 1 });
+    old.apply(Op::Genesis { cluster: 4, issuer: [7; 16], cluster_version: 1 });
     old.apply(acquire("before", 1));
     old.apply(put(1));
     let backup = snapshot(&mut old.machine, 500);
@@ -251,7 +251,7 @@ fn an_expired_reply_is_not_returned() {
 #[test]
 fn a_refused_restore_changes_nothing() {
     let mut log = Log::new();
-    log.apply(Op::Genesis { cluster: 4, issuer: [7; 16], behaviour: 1 });
+    log.apply(Op::Genesis { cluster: 4, issuer: [7; 16], cluster_version: 1 });
     for _ in 0..5 {
         log.apply(put(1));
     }

@@ -16,7 +16,7 @@ use crate::script::{meta, snapshot};
 use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
 
 /// The operations that only members and operators propose. They cannot be undone, or are small.
-const OF_MEMBERS: &str = "Compact Genesis RaiseBehaviour SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
+const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
     MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen MemberFork \
     SessionCheckpoint";
 
@@ -273,8 +273,8 @@ fn value(letter: char) -> String {
 // ---- The script ----
 
 fn members(w: &mut Walk) {
-    w.run(Op::Genesis { cluster: 1, issuer: [1; 16], behaviour: BEHAVIOUR });
-    w.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+    w.run(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
+    w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
     w.run(Op::SetLimit { limit: Limit::LockWaiters, value: 100 });
     w.run(Op::SetTokenKey { key: [1; 32].into() });
     w.run(Op::ReclaimMemory { bytes: 1 });
@@ -289,7 +289,7 @@ fn members(w: &mut Walk) {
             boots: 1,
             peer,
             clients,
-            behaviour: BEHAVIOUR,
+            cluster_version: CLUSTER_VERSION,
             release,
             ports: Vec::new(),
         });

@@ -4,7 +4,7 @@
 use crate::script::{load, snapshot};
 use tenure_machine::consul::{self, *};
 use tenure_machine::{
-    ApplyOutput, BEHAVIOUR, Batch, Health, Index, LogTime, Machine, NamespaceId, OpReply, Position, Rejection,
+    ApplyOutput, Batch, CLUSTER_VERSION, Health, Index, LogTime, Machine, NamespaceId, OpReply, Position, Rejection,
     Revision, Term, Txn, v1,
 };
 
@@ -24,7 +24,7 @@ impl Store {
     fn apply(&mut self, op: Option<tenure_machine::Op>) -> Option<Result<OpReply, Rejection>> {
         let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
         let txns = op.into_iter().map(Txn::of).collect();
-        let batch = Batch { behaviour: BEHAVIOUR, stamp: LogTime(self.stamp), txns, ..Batch::default() };
+        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp: LogTime(self.stamp), txns, ..Batch::default() };
         let mut applied = ApplyOutput::default();
         self.machine.apply(at, batch, &mut applied).unwrap();
         applied.replies.pop().map(|(_, reply)| reply.result.map(|mut txn| txn.results.remove(0)))
@@ -160,7 +160,8 @@ fn numbers_grow_if_an_older_backup_is_restored_before_a_newer_one() {
     let lock_index_after = |saved_ms: u64, restored_ms: u64| {
         let mut store = Store::populated();
         let at = Position { index: Index(100), term: Term(1) };
-        let batch = Batch { behaviour: BEHAVIOUR, wall: tenure_machine::WallTime(saved_ms), ..Batch::default() };
+        let batch =
+            Batch { cluster_version: CLUSTER_VERSION, wall: tenure_machine::WallTime(saved_ms), ..Batch::default() };
         store.machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
         store.machine.restore(tenure_machine::revision_at(restored_ms), None).unwrap();
         store.machine.consul_key("held").unwrap().lock_index

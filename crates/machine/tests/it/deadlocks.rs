@@ -22,7 +22,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> Self {
         let mut world = Self { machine: Machine::new(), random: seed, index: 0 };
-        world.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+        world.run(Op::RaiseVersion { to: CLUSTER_VERSION });
         let (face, on_expire) = (SessionApi::Native, OnExpire::Delete);
         let (name, metadata, secret) = ("".into(), Vec::new(), None);
         world.run(Op::SessionCreate(SessionCreate {
@@ -46,8 +46,12 @@ impl World {
     fn run(&mut self, op: impl Into<Op>) -> Option<Result<TxnReply, Rejection>> {
         self.index += 1;
         let origin = Origin { member: MemberId(1), boot: 1, first: self.index };
-        let batch =
-            Batch { behaviour: self.machine.behaviour(), origin, txns: vec![Txn::of(op.into())], ..Batch::default() };
+        let batch = Batch {
+            cluster_version: self.machine.cluster_version(),
+            origin,
+            txns: vec![Txn::of(op.into())],
+            ..Batch::default()
+        };
         let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         let own = out.replies.into_iter().find(|(ticket, _)| ticket.number == self.index);

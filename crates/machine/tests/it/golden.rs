@@ -91,8 +91,8 @@ fn ops() -> Vec<(&'static str, Op)> {
             "lock release",
             v1::LockReleaseRequest { name: "l".into(), session: 7, token: 4, ..Default::default() }.into(),
         ),
-        ("genesis", Op::Genesis { cluster: 42, issuer: [3; 16], behaviour: 1 }),
-        ("raise behaviour", Op::RaiseBehaviour { to: 1 }),
+        ("genesis", Op::Genesis { cluster: 42, issuer: [3; 16], cluster_version: 1 }),
+        ("raise version", Op::RaiseVersion { to: 1 }),
         ("set limit txn ops", Op::SetLimit { limit: Limit::TxnOps, value: 1 }),
         ("set limit lock waiters", Op::SetLimit { limit: Limit::LockWaiters, value: 1 }),
         ("set limit session resources", Op::SetLimit { limit: Limit::SessionResources, value: 1 }),
@@ -148,7 +148,7 @@ fn member_register(id: u64) -> Op {
         peer: "h8:1".into(),
         clients: vec!["http://h8:2".into(), "http://h8:3".into()],
         ports: vec![2, 300],
-        behaviour: 2,
+        cluster_version: 2,
         release: "0.1".into(),
     }
 }
@@ -166,7 +166,7 @@ fn member() -> MemberRecord {
         storage: [5; 16],
         boots: 3,
         seen: Index(301),
-        behaviour: 2,
+        cluster_version: 2,
         release: "0.1".into(),
         join: [4; 32],
     }
@@ -174,7 +174,7 @@ fn member() -> MemberRecord {
 
 fn batch(txns: Vec<Txn>) -> Batch {
     let origin = Origin { member: MemberId(1), boot: 0x1122_3344_5566_7788, first: 5 };
-    Batch { behaviour: 1, stamp: LogTime(1000), origin, txns, ..Batch::default() }
+    Batch { cluster_version: 1, stamp: LogTime(1000), origin, txns, ..Batch::default() }
 }
 
 fn record() -> Record {
@@ -237,7 +237,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("not found, namespace", Err(Rejection::NotFound { subject: "namespace", name: name() })),
         ("not found, other", Err(Rejection::NotFound { subject: "objects", name: name() })),
         ("invalid", Err(Rejection::Invalid { reason: "so".into() })),
-        ("not yet", Err(Rejection::NotYetSupported { behaviour: 2 })),
+        ("not yet", Err(Rejection::NotYetSupported { cluster_version: 2 })),
         ("member", ok(vec![OpReply::Member(Box::new(member()))])),
         ("not found, member", Err(Rejection::NotFound { subject: "member", name: name() })),
         ("quota, members", Err(Rejection::Quota { subject: "members", limit: 9 })),
@@ -283,7 +283,7 @@ fn txns() -> Vec<(&'static str, Txn)> {
 fn everything() -> Machine {
     let mut machine = Machine::new();
     let mut steps: Vec<Txn> = vec![
-        Txn::of(Op::Genesis { cluster: 42, issuer: [3; 16], behaviour: 1 }),
+        Txn::of(Op::Genesis { cluster: 42, issuer: [3; 16], cluster_version: 1 }),
         Txn::of(Op::SessionCreate(session(SessionApi::Native))),
     ];
     let of = |op, request| Txn { principal: "alice".into(), request, ..Txn::of(op) };
@@ -457,10 +457,10 @@ fn unknown_numbers_are_named() {
     bytes[0] = 2;
     check(&bytes, "entry 8 has a batch 2, which this release does not know: run a newer release");
     check(&[], "entry 8 cannot be read: the bytes end inside a batch");
-    let newer = Batch { behaviour: BEHAVIOUR + 1, ..batch(Vec::new()) };
+    let newer = Batch { cluster_version: CLUSTER_VERSION + 1, ..batch(Vec::new()) };
     check(
         &newer.encode(),
-        "entry 8 has behaviour version 2, but this release supports only up to 1: run a newer release",
+        "entry 8 has cluster version 2, but this release supports only up to 1: run a newer release",
     );
 }
 

@@ -29,7 +29,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let mut world = Self { machine: Machine::new(), index: 0, clock: 0, ticket: 0 };
-        world.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+        world.run(Op::RaiseVersion { to: CLUSTER_VERSION });
         world.session(SESSION.0);
         world
     }
@@ -39,7 +39,7 @@ impl World {
         let origin = Origin { member: MemberId(1), boot: 1, first: self.ticket };
         self.ticket += txns.len() as u64;
         let stamp = LogTime(self.clock);
-        let batch = Batch { behaviour: self.machine.behaviour(), stamp, origin, txns, ..Batch::default() };
+        let batch = Batch { cluster_version: self.machine.cluster_version(), stamp, origin, txns, ..Batch::default() };
         let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies

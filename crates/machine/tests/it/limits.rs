@@ -29,7 +29,7 @@ impl Log {
 
     fn apply_txn(&mut self, txn: Txn) -> Reply {
         self.index += 1;
-        let batch = Batch { behaviour: 1, stamp: LogTime(self.index), txns: vec![txn], ..Batch::default() };
+        let batch = Batch { cluster_version: 1, stamp: LogTime(self.index), txns: vec![txn], ..Batch::default() };
         let mut out = ApplyOutput::default();
         let at = Position { index: Index(self.index), term: Term(1) };
         self.machine.apply(at, batch, &mut out).unwrap();
@@ -172,8 +172,12 @@ fn the_checksum_sees_every_change() {
 fn marks_are_bounded() {
     let mut log = Log::new();
     for n in 1..=20_000u64 {
-        let batch =
-            Batch { behaviour: 1, stamp: LogTime(n * 60_000), txns: vec![Txn::of(put("a", 0))], ..Batch::default() };
+        let batch = Batch {
+            cluster_version: 1,
+            stamp: LogTime(n * 60_000),
+            txns: vec![Txn::of(put("a", 0))],
+            ..Batch::default()
+        };
         let at = Position { index: Index(n), term: Term(1) };
         log.machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
     }
@@ -278,12 +282,13 @@ fn an_expired_delivery_is_stale_before_it_is_handled() {
     let mut index = 0;
     let mut apply = |stamp: u64, txns: Vec<Txn>| {
         index += 1;
-        let batch = Batch { behaviour: machine.behaviour(), stamp: LogTime(stamp), txns, ..Batch::default() };
+        let batch =
+            Batch { cluster_version: machine.cluster_version(), stamp: LogTime(stamp), txns, ..Batch::default() };
         let mut out = ApplyOutput::default();
         machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies.into_iter().map(|(_, reply)| reply.result).collect::<Vec<_>>()
     };
-    apply(0, vec![Txn::of(Op::RaiseBehaviour { to: BEHAVIOUR })]);
+    apply(0, vec![Txn::of(Op::RaiseVersion { to: CLUSTER_VERSION })]);
     let jobs = vec![v1::NewJob::default(); 100];
     let enqueue = v1::EnqueueRequest { queue: "q".to_owned(), jobs, ..Default::default() };
     let (queues, visibility_ms) = (vec!["q".to_owned()], Some(LONG_MS));

@@ -38,7 +38,7 @@ impl Log {
         self.index += 1;
         let (txns, origin) =
             (vec![Txn { namespace: self.namespace, ..txn }], Origin { first: self.index, ..Origin::default() });
-        let batch = Batch { behaviour: BEHAVIOUR, txns, origin, ..Batch::default() };
+        let batch = Batch { cluster_version: CLUSTER_VERSION, txns, origin, ..Batch::default() };
         let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         assert!(self.used() <= LIMIT, "{:?}", self.machine.memory_by_kind());

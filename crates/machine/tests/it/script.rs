@@ -8,7 +8,7 @@
 //! - `wall 1h` sets the leader's clock, and `term 2` the term.
 //! - `as bob` sets the user, and `in 3` the namespace.
 //! - `restore 500 clone=9` turns the state into the first one of another cluster.
-//! - `know 2` sets the supported behaviour version.
+//! - `know 2` sets the supported cluster version.
 //! - `reload` loads a snapshot between two entries, and checks that the states agree.
 //!
 //! Options follow an operation: `id=u1` (one-shot), `id=7/1` (session/number; `id=7/1<3` also
@@ -72,10 +72,10 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    /// Creates a script runner whose behaviour version is raised to enable the native primitives.
+    /// Creates a script runner whose cluster version is raised to enable the native primitives.
     pub(crate) fn native() -> Self {
         let mut script = Self { term: 1, ..Self::default() };
-        script.apply(vec![Txn::of(Op::RaiseBehaviour { to: BEHAVIOUR })]);
+        script.apply(vec![Txn::of(Op::RaiseVersion { to: CLUSTER_VERSION })]);
         script.out.clear();
         script
     }
@@ -103,7 +103,7 @@ impl Script {
             ["away", ms] => (self.away, self.wall) = (self.away + millis(ms), self.wall + millis(ms)),
             ["wall", at] => self.wall = millis(at),
             ["term", term] => self.term = term.parse().unwrap(),
-            ["know", version] => self.machine.set_supported_behaviour(version.parse().unwrap()),
+            ["know", version] => self.machine.set_supported_version(version.parse().unwrap()),
             ["as", user] => self.principal = user.to_string(),
             ["in", ns] => self.namespace = ns.parse().unwrap(),
             ["batch"] => self.batch = Some(Vec::new()),
@@ -137,7 +137,7 @@ impl Script {
         let first = self.tickets + 1;
         self.tickets += txns.len() as u64;
         let batch = Batch {
-            behaviour: self.machine.behaviour(),
+            cluster_version: self.machine.cluster_version(),
             stamp: LogTime(self.clock),
             wall: WallTime(self.wall),
             leaderless_ms: self.away,
@@ -440,9 +440,9 @@ impl Script {
             "genesis" => Op::Genesis {
                 cluster: number("cluster"),
                 issuer: [7; 16],
-                behaviour: option("behaviour").map_or(1, |n| n.parse().unwrap()),
+                cluster_version: option("version").map_or(1, |n| n.parse().unwrap()),
             },
-            "behaviour" => Op::RaiseBehaviour { to: plain[0].parse().unwrap() },
+            "version" => Op::RaiseVersion { to: plain[0].parse().unwrap() },
             "limit" => Op::SetLimit { limit: limit(plain[0]), value: plain[1].parse().unwrap() },
             "member" => {
                 let id = MemberId(plain[1].parse().unwrap());
@@ -469,7 +469,7 @@ impl Script {
                         peer,
                         clients: option("url").map(Into::into).into_iter().collect(),
                         ports: Vec::new(),
-                        behaviour: option("behaviour").map_or(BEHAVIOUR, |n| n.parse().unwrap()),
+                        cluster_version: option("version").map_or(CLUSTER_VERSION, |n| n.parse().unwrap()),
                         release: text("release"),
                     },
                 }
@@ -657,7 +657,7 @@ fn show_member(m: &MemberRecord) -> String {
     let come = match m.storage[0] {
         0 if m.join[0] != 0 => format!(" join={}", m.join[0]),
         0 => String::new(),
-        storage => format!(" storage={storage} boots={} behaviour={} release={}", m.boots, m.behaviour, m.release),
+        storage => format!(" storage={storage} boots={} version={} release={}", m.boots, m.cluster_version, m.release),
     };
     format!("member {} {} at {} {}{replaces} {:?} seen={}{come}", m.id, m.name, m.peer, m.role, m.clients, m.seen)
 }

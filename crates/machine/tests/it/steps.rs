@@ -99,7 +99,7 @@ impl World {
         let (machine, connection) = (Machine::new(), (Revision(0), 0));
         let mut w =
             Self { machine, user: WORKER, connection, covered: BTreeSet::new(), metered: (0, 0), failures: Vec::new() };
-        w.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+        w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
         w.run(m!(NamespaceCreateRequest, name: "team"));
         let all = m!(Permission, kind: "all", read: true, write: true, manage: true);
         w.run(m!(RoleAddRequest, name: WORKER, permissions: [all]));
@@ -173,7 +173,7 @@ impl World {
         let index = self.machine.position().index.0 + 1;
         let origin = Origin { member: MemberId(1), boot: 1, first: index };
         let txns = vec![Txn { principal: self.user.into(), ..txn }];
-        let batch = Batch { behaviour: self.machine.behaviour(), origin, txns, ..Batch::default() };
+        let batch = Batch { cluster_version: self.machine.cluster_version(), origin, txns, ..Batch::default() };
         let (mut out, before) = (ApplyOutput::default(), steps_taken());
         self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
         self.metered = (steps_taken() - before, out.work);

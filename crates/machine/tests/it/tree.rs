@@ -24,7 +24,7 @@ impl Tree {
         self.index += 1;
         self.stamp += 1;
         let (at, stamp) = (Position { index: Index(self.index), term: Term(1) }, LogTime(self.stamp));
-        let batch = Batch { behaviour: BEHAVIOUR, stamp, txns, ..Batch::default() };
+        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp, txns, ..Batch::default() };
         self.machine.apply(at, batch, &mut self.applied).unwrap();
         let replies = std::mem::take(&mut self.applied.replies);
         replies.into_iter().map(|(_, reply)| reply.result.map(|mut txn| txn.results.pop().unwrap())).collect()

@@ -35,7 +35,7 @@ impl Log {
     pub(crate) fn apply(&mut self, after_ms: u64, txns: Vec<Txn>) {
         let (index, stamp) = (self.machine.position().index.0 + 1, self.machine.stamp().plus(after_ms));
         let origin = Origin { member: MemberId(1), boot: 1, first: index << 16 };
-        let batch = Batch { behaviour: BEHAVIOUR, stamp, origin, txns, ..Batch::default() };
+        let batch = Batch { cluster_version: CLUSTER_VERSION, stamp, origin, txns, ..Batch::default() };
         self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut self.out).unwrap();
     }
 

@@ -658,7 +658,7 @@ fn members_that_moved_are_followed() {
 }
 
 #[test]
-fn two_of_three_members_start_at_the_newest_behaviour_version() {
+fn two_of_three_members_start_at_the_newest_cluster_version() {
     let mut group = Group::with(3, |config| config.bootstrap_with_majority = true);
     group.crash(3);
     let leader = group.leader();
@@ -892,24 +892,25 @@ fn a_deposed_leader_neither_renews_nor_expires() {
 }
 
 #[test]
-fn the_oldest_release_decides_the_behaviour_version() {
-    let mut group = Group::with(3, |c| c.behaviour = if c.member.0 == 3 { 0 } else { tenure_machine::BEHAVIOUR });
+fn the_oldest_release_decides_the_cluster_version() {
+    let mut group =
+        Group::with(3, |c| c.cluster_version = if c.member.0 == 3 { 0 } else { tenure_machine::CLUSTER_VERSION });
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     group.pass(3_000);
-    assert_eq!(group.member(leader).machine().behaviour(), 0);
+    assert_eq!(group.member(leader).machine().cluster_version(), 0);
     // A request that the older release cannot decode is never proposed, because the entry would
     // stop the member that runs that release.
     let add = v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() };
     let native = Txn::of(add.into());
-    assert_eq!(group.member(leader).submit(native), Err(AdmissionError::NotYet { behaviour: 1 }));
+    assert_eq!(group.member(leader).submit(native), Err(AdmissionError::NotYet { cluster_version: 1 }));
     group.crash(3);
     let at = group.at(3);
-    group.nodes[at].config.behaviour = tenure_machine::BEHAVIOUR;
+    group.nodes[at].config.cluster_version = tenure_machine::CLUSTER_VERSION;
     group.start(3);
     group.until("it is raised", |g| {
         let leader = g.leader();
-        g.member(leader).machine().behaviour() == tenure_machine::BEHAVIOUR
+        g.member(leader).machine().cluster_version() == tenure_machine::CLUSTER_VERSION
     });
     group.done(leader, put("a", b"v"));
     group.agree();
@@ -1146,11 +1147,11 @@ fn no_message_crashes_a_member() {
     let unreadable = Entry { data: b"nonsense".to_vec().into(), ..entry(last + 1, term) };
     let mut change = Entry { data: b"\xffnonsense".to_vec().into(), ..entry(last + 1, term) };
     change.set_entry_type(EntryType::EntryConfChangeV2);
-    let later = Batch { behaviour: u16::MAX, ..Batch::default() };
+    let later = Batch { cluster_version: u16::MAX, ..Batch::default() };
     let later = Entry { data: later.encode().into(), ..entry(last + 1, term) };
-    let back = Batch { behaviour: 1, ..Batch::default() };
+    let back = Batch { cluster_version: 1, ..Batch::default() };
     let back = Entry { data: back.encode().into(), ..entry(last + 1, term) };
-    let never = Batch { behaviour: 1, stamp: LogTime(u64::MAX), ..Batch::default() };
+    let never = Batch { cluster_version: 1, stamp: LogTime(u64::MAX), ..Batch::default() };
     let never = Entry { data: never.encode().into(), ..entry(last + 1, term) };
     let snapshot = |voters: &[u64], index, term| {
         let mut snapshot = raft::eraftpb::Snapshot { data: vec![1; 8].into(), ..Default::default() };
@@ -1247,14 +1248,14 @@ fn leader_only_operations_are_not_accepted_from_peers() {
         peer: "evil:1".into(),
         clients: Vec::new(),
         ports: Vec::new(),
-        behaviour: 1,
+        cluster_version: 1,
         release: "".into(),
     };
-    // A forged behaviour version would stop every member at each start.
-    let ops = [Op::ReclaimMemory { bytes: u64::MAX }, Op::RaiseBehaviour { to: u16::MAX }, of_another];
+    // A forged cluster version would stop every member at each start.
+    let ops = [Op::ReclaimMemory { bytes: u64::MAX }, Op::RaiseVersion { to: u16::MAX }, of_another];
     for (count, op) in (1..).zip(ops) {
         let origin = Origin { member: from, boot, first: 1 << 40 };
-        let batch = Batch { behaviour: 1, origin, txns: vec![Txn::of(op)], ..Batch::default() };
+        let batch = Batch { cluster_version: 1, origin, txns: vec![Txn::of(op)], ..Batch::default() };
         let bytes = PeerMessage::Forward { to_boot, batch: &batch.encode() }.encode();
         group.member(leader).receive(from, &bytes);
         assert_eq!(group.member(leader).status().refused_messages, count);
@@ -2088,14 +2089,14 @@ fn a_snapshot_hides_no_change_of_the_members_that_the_log_lacks() {
 
 /// The request of the process that was member `old`, for the id `new`.
 fn rejoin_request(old: u64, new: u64) -> RejoinRequest {
-    let Config { cluster_token, behaviour, release, .. } = config(old);
+    let Config { cluster_token, cluster_version, release, .. } = config(old);
     let (name, peer) = (format!("n{old}"), format!("host{old}:1"));
     RejoinRequest {
         cluster_token,
         name,
         peer,
         id: MemberId(new),
-        behaviour,
+        cluster_version,
         release,
         loss: DataLoss::Damaged,
         cluster: 0,

@@ -272,14 +272,19 @@ impl<'a> MessageChecker<'a> {
     }
 
     /// Checks that an entry can be applied. Returns its decoded batch, if it has one.
-    fn entry(&self, entry: &Entry, skipped_entries: &SkippedEntries, behaviour: u16) -> CheckResult<Option<Batch>> {
+    fn entry(
+        &self,
+        entry: &Entry,
+        skipped_entries: &SkippedEntries,
+        cluster_version: u16,
+    ) -> CheckResult<Option<Batch>> {
         let is_change = match entry.entry_type {
             EntryType::EntryNormal if entry.data.is_empty() || skipped_entries.contains(entry.index, entry.term) => {
                 return Ok(None);
             }
             EntryType::EntryNormal => {
                 let Ok(batch) = Batch::decode(&entry.data) else { return invalid("its entries cannot be read") };
-                if batch.behaviour > behaviour {
+                if batch.cluster_version > cluster_version {
                     return invalid("its entries follow rules of a newer release: run that here too");
                 }
                 let is_possible = self.is_possible_time(batch.stamp.0)
@@ -308,7 +313,7 @@ pub(super) struct DecodedEntries(VecDeque<DecodedEntry>);
 
 impl DecodedEntries {
     /// Decodes the entries of a message that the library is about to append, because every entry in
-    /// the log must be applicable. `behaviour` is the newest behaviour version that this member
+    /// the log must be applicable. `cluster_version` is the newest cluster version that this member
     /// supports.
     pub(super) fn read(
         &self,
@@ -316,7 +321,7 @@ impl DecodedEntries {
         checker: &MessageChecker<'_>,
         machine: &Machine,
         skipped_entries: &SkippedEntries,
-        behaviour: u16,
+        cluster_version: u16,
     ) -> CheckResult<Vec<DecodedEntry>> {
         let raft = checker.raft.raft();
         let accepts_appends = m.term > raft.term || (m.term == raft.term && raft.state != StateRole::Leader);
@@ -332,7 +337,7 @@ impl DecodedEntries {
         let mut stamp = before.map_or(LogTime(0), |read| read.batch.stamp).max(machine.stamp());
         let mut entries = Vec::with_capacity(new.len());
         for entry in new {
-            let Some(batch) = checker.entry(entry, skipped_entries, behaviour)? else { continue };
+            let Some(batch) = checker.entry(entry, skipped_entries, cluster_version)? else { continue };
             if batch.stamp < stamp {
                 return invalid("its time goes back");
             }
@@ -391,7 +396,7 @@ fn is_valid_configuration(conf: &ConfState) -> bool {
 pub(super) fn is_leader_only(from: MemberId, txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match op {
         Op::Genesis { .. }
-        | Op::RaiseBehaviour { .. }
+        | Op::RaiseVersion { .. }
         | Op::CutHistory { .. }
         | Op::ReclaimMemory { .. }
         | Op::SessionExpire { .. }

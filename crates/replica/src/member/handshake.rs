@@ -64,7 +64,7 @@ impl<D: Disk> Member<D> {
             boots: self.registration.boots(),
             last_term,
             last_index,
-            behaviour: self.config.behaviour,
+            cluster_version: self.config.cluster_version,
             release: self.config.release.clone(),
             wall_ms,
             join: self.config.join.as_ref().map_or([0; 16], |j| j.secret),

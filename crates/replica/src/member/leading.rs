@@ -226,10 +226,11 @@ impl<D: Disk> Member<D> {
         }
         // Request number 0 means that no caller is waiting: caller numbers start at 1.
         let origin = Origin { member: self.config.member, boot: self.config.boot, first: 0 };
-        // Use the newest behaviour version that all connected members support. A member that
+        // Use the newest cluster version that all connected members support. A member that
         // connects later with an older release is refused, with the advice to upgrade.
-        let behaviour = self.links.iter().map(|(_, link)| link.hello().behaviour).fold(self.config.behaviour, u16::min);
-        let genesis = Op::Genesis { cluster, issuer, behaviour };
+        let cluster_version =
+            self.links.iter().map(|(_, link)| link.hello().cluster_version).fold(self.config.cluster_version, u16::min);
+        let genesis = Op::Genesis { cluster, issuer, cluster_version };
         self.propose_batch(origin, vec![Txn::of(genesis)], self.clock.elapsed).map(|_| ())
     }
 
@@ -259,8 +260,8 @@ impl<D: Disk> Member<D> {
         let max_bytes = self.config.max_batch_bytes;
         let Some(lead) = &self.lead else {
             if let Some(leader) = self.connected_leader() {
-                let (term, behaviour) = (self.raft.term(), self.machine.behaviour());
-                self.requests.forward(leader, term, (behaviour, max_bytes), &mut self.outbox);
+                let (term, cluster_version) = (self.raft.term(), self.machine.cluster_version());
+                self.requests.forward(leader, term, (cluster_version, max_bytes), &mut self.outbox);
             }
             return Ok(());
         };
@@ -295,8 +296,8 @@ impl<D: Disk> Member<D> {
     pub(super) fn propose_batch(&mut self, origin: Origin, txns: Vec<Txn>, arrived: u64) -> Result<bool, Fault> {
         let Some(lead) = &mut self.lead else { return Ok(false) };
         let (stamp, away_ms) = (lead.stamp(&self.clock), lead.away_ms(&self.clock));
-        let (behaviour, wall) = (self.machine.behaviour(), self.clock.wall);
-        let batch = Batch { behaviour, stamp, wall, leaderless_ms: away_ms, origin, txns };
+        let (cluster_version, wall) = (self.machine.cluster_version(), self.clock.wall);
+        let batch = Batch { cluster_version, stamp, wall, leaderless_ms: away_ms, origin, txns };
         let Some(position) = self.raft.propose(batch.encode())? else { return Ok(false) };
         assert_eq!(position.1, lead.term, "an entry was proposed in a term that this member does not lead");
         lead.record_registrations(&batch);

@@ -97,7 +97,7 @@ impl<D: Disk> Member<D> {
             && peer.is_none()
             && record.clients == clients
             && record.ports == self.config.ports
-            && record.behaviour == self.config.behaviour
+            && record.cluster_version == self.config.cluster_version
             && *record.release == *self.config.release;
         self.timers.reset(Timer::Register, now);
         if same {
@@ -110,7 +110,7 @@ impl<D: Disk> Member<D> {
             peer: peer.unwrap_or_default(),
             clients,
             ports: self.config.ports.clone(),
-            behaviour: self.config.behaviour,
+            cluster_version: self.config.cluster_version,
             release: self.config.release.as_str().into(),
         };
         let number = self.requests.push(Txn::of_member(op), 256, now, Requester::Member);
@@ -160,7 +160,7 @@ impl<D: Disk> Member<D> {
             return Ok(());
         }
         self.add_founders();
-        self.raise_behaviour();
+        self.raise_cluster_version();
         if self.is_changing_members() || self.cancel_obsolete_rejoin()? {
             return Ok(());
         }
@@ -198,16 +198,16 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Raises the cluster's behaviour version to the newest that all members support. A member that
+    /// Raises the cluster's cluster version to the newest that all members support. A member that
     /// has never connected is ignored, because it has no state yet.
-    fn raise_behaviour(&mut self) {
+    fn raise_cluster_version(&mut self) {
         let eligible = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
-            let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.behaviour);
-            registered.or_else(|| self.links.get(id).map(|link| link.hello().behaviour))
+            let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.cluster_version);
+            registered.or_else(|| self.links.get(id).map(|link| link.hello().cluster_version))
         });
-        let to = eligible.fold(self.config.behaviour, u16::min);
-        if to > self.machine.behaviour() && self.timers.fire_if_due(Timer::RaiseBehaviour, self.clock.elapsed) {
-            self.propose_soon(Op::RaiseBehaviour { to });
+        let to = eligible.fold(self.config.cluster_version, u16::min);
+        if to > self.machine.cluster_version() && self.timers.fire_if_due(Timer::RaiseVersion, self.clock.elapsed) {
+            self.propose_soon(Op::RaiseVersion { to });
         }
     }
 

@@ -366,12 +366,16 @@ impl<D: Disk> Member<D> {
         if size > self.config.max_request_bytes {
             return Err(AdmissionError::TooLarge { bytes: size, max: self.config.max_request_bytes });
         }
-        let behaviour = txn.behaviour_needed();
-        if behaviour > self.machine.behaviour() {
-            // The cluster's first entry sets its behaviour version. A request that arrives before
+        let cluster_version = txn.version_needed();
+        if cluster_version > self.machine.cluster_version() {
+            // The cluster's first entry sets its cluster version. A request that arrives before
             // that entry only needs to be retried.
             let is_bootstrapping = self.machine.cluster() == 0;
-            return Err(if is_bootstrapping { AdmissionError::NoQuorum } else { AdmissionError::NotYet { behaviour } });
+            return Err(if is_bootstrapping {
+                AdmissionError::NoQuorum
+            } else {
+                AdmissionError::NotYet { cluster_version }
+            });
         }
         let (count, bytes) = self.requests.load();
         if count >= self.config.max_queued || bytes + size > self.config.max_queued_bytes {
@@ -911,7 +915,7 @@ impl<D: Disk> Member<D> {
         if message.get_msg_type() != MessageType::MsgAppend {
             return Ok(Vec::new());
         }
-        self.decoded.read(message, &checker, &self.machine, &self.skipped_entries, self.config.behaviour)
+        self.decoded.read(message, &checker, &self.machine, &self.skipped_entries, self.config.cluster_version)
     }
 
     fn deliver(&mut self, from: MemberId, mut message: Message, entries: Vec<guard::DecodedEntry>) {
@@ -1257,9 +1261,9 @@ impl<D: Disk> Member<D> {
             None => Batch::decode(&entry.data)
                 .map_err(|error| Fault::Machine(tenure_machine::Fault::unreadable(at.index, error)))?,
         };
-        if batch.behaviour > self.config.behaviour {
-            let (index, behaviour, known) = (at.index, batch.behaviour, self.config.behaviour);
-            return Err(Fault::Machine(tenure_machine::Fault::UnknownBehaviour { index, behaviour, known }));
+        if batch.cluster_version > self.config.cluster_version {
+            let (index, cluster_version, known) = (at.index, batch.cluster_version, self.config.cluster_version);
+            return Err(Fault::Machine(tenure_machine::Fault::UnknownVersion { index, cluster_version, known }));
         }
         let (origin, count) = (batch.origin, batch.txns.len() as u64);
         let batch = self.sabotaged(batch);

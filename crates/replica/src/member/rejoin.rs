@@ -143,7 +143,7 @@ impl<D: Disk> Member<D> {
         let differing: Vec<_> = others().filter(|it| it.has_registered() && *it.release != *request.release).collect();
         // A release that misreads or misapplies the log would do so again.
         let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
-        if is_suspect || request.behaviour < self.machine.behaviour() {
+        if is_suspect || request.cluster_version < self.machine.cluster_version() {
             let (own, theirs) = (&request.release, differing.first().map_or(&*self.config.release, |it| &it.release));
             return Some(format!("it runs release {own}, but the majority runs {theirs}: start it with that release"));
         }

@@ -265,7 +265,7 @@ impl Requests {
         &mut self,
         (to, to_boot): (MemberId, u64),
         term: u64,
-        (behaviour, max_bytes): (u16, usize),
+        (cluster_version, max_bytes): (u16, usize),
         outbox: &mut Outbox,
     ) {
         let mut selected = self.take_queued(|q| !q.tried.contains(&to));
@@ -276,7 +276,7 @@ impl Requests {
         while let Some((origin, batch)) = take_batch(&mut selected, self.own, max_bytes) {
             let txns = batch.iter().map(|q| q.txn.clone()).collect();
             // Leave the timestamps at zero; the leader sets them.
-            let encoded = Batch { behaviour, origin, txns, ..Batch::default() }.encode();
+            let encoded = Batch { cluster_version, origin, txns, ..Batch::default() }.encode();
             outbox.enqueue(to, Lane::Messages, &PeerMessage::Forward { to_boot, batch: &encoded });
             for queued in batch {
                 let is_own = matches!(queued.requester, Requester::Caller | Requester::Member);

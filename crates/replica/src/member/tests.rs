@@ -814,7 +814,7 @@ fn pass_at(rig: &mut Rig, wall: &mut u64, ms: u64) {
 
 #[test]
 fn an_outage_counts_towards_delays_and_dates() {
-    let raise = Txn::of(Op::RaiseBehaviour { to: tenure_machine::BEHAVIOUR });
+    let raise = Txn::of(Op::RaiseVersion { to: tenure_machine::CLUSTER_VERSION });
     let job = |delay_ms, run_at_unix_ms| {
         let jobs = vec![v1::NewJob { delay_ms, run_at_unix_ms, ..Default::default() }];
         Txn::of(v1::EnqueueRequest { queue: "q".to_owned(), jobs, ..Default::default() }.into())

@@ -10,7 +10,7 @@ pub(super) enum Timer {
     Reconcile,
     /// Adds the initial members of a statically configured cluster to the membership table.
     AddFounders,
-    RaiseBehaviour,
+    RaiseVersion,
     SendStats,
     /// Transfers leadership to another member if the leader's disk is full.
     TransferOnFullDisk,
@@ -38,7 +38,7 @@ impl Timer {
             Self::Reconcile | Self::CheckOpenFiles => 200,
             Self::Register
             | Self::AddFounders
-            | Self::RaiseBehaviour
+            | Self::RaiseVersion
             | Self::SendStats
             | Self::RecordForks
             | Self::CompactHistory

@@ -910,7 +910,7 @@ mod secret {
             storage: [0; 16],
             boots: 0,
             seen: Index(0),
-            behaviour: 0,
+            cluster_version: 0,
             release: "".into(),
             join,
         }

@@ -479,8 +479,12 @@ mod tests {
                 }))
             };
             let txns = values.iter().map(put).collect();
-            let batch =
-                Batch { behaviour: tenure_machine::BEHAVIOUR, stamp: LogTime(self.index), txns, ..Batch::default() };
+            let batch = Batch {
+                cluster_version: tenure_machine::CLUSTER_VERSION,
+                stamp: LogTime(self.index),
+                txns,
+                ..Batch::default()
+            };
             let at = Position { index: Index(self.index), term: Term(1) };
             let mut applied = ApplyOutput::default();
             self.machine.apply(at, batch, &mut applied).unwrap();

@@ -50,7 +50,7 @@ impl Fixture {
         fixture
     }
 
-    /// Waits until the member is ready, which for a new cluster includes choosing its behaviour
+    /// Waits until the member is ready, which for a new cluster includes choosing its cluster
     /// version (the version of the state machine's rules).
     async fn ready(&self) {
         until("a ready member", async || self.page("/readyz").await.starts_with("HTTP/1.1 200")).await;

@@ -6,15 +6,15 @@ use tenure_machine::*;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Members {
     pub(super) all: Vec<MemberRecord>,
-    pub(super) behaviour: u16,
+    pub(super) cluster_version: u16,
 }
 
 impl Members {
     pub(super) fn raise(&mut self, to: u16) -> Result<OpReply, Rejection> {
-        if self.all.iter().any(|m| m.is_live() && m.has_registered() && m.behaviour < to) {
+        if self.all.iter().any(|m| m.is_live() && m.has_registered() && m.cluster_version < to) {
             return invalid("a member does not know it");
         }
-        self.behaviour = self.behaviour.max(to);
+        self.cluster_version = self.cluster_version.max(to);
         Ok(OpReply::Done)
     }
 
@@ -37,7 +37,7 @@ impl Members {
             Op::MemberRemove { .. } => (new.role, new.clients) = (MemberRole::Removed, Vec::new()),
             Op::MemberUpdate { peer, .. } if peer.is_empty() => return invalid("an address"),
             Op::MemberUpdate { peer, .. } => new.peer = peer.clone(),
-            Op::MemberRegister { storage, boots, peer, clients, ports, behaviour, release, .. } => {
+            Op::MemberRegister { storage, boots, peer, clients, ports, cluster_version, release, .. } => {
                 match () {
                     () if *storage == [0; 16] => return invalid("a storage id"),
                     () if new.has_registered() && new.storage != *storage => {
@@ -46,10 +46,10 @@ impl Members {
                     () if *boots < new.boots => {
                         return Err(Rejection::RolledBack { id: *id, boots: *boots, recorded: new.boots });
                     }
-                    () if *behaviour < self.behaviour => return invalid("an old release"),
+                    () if *cluster_version < self.cluster_version => return invalid("an old release"),
                     () => {}
                 }
-                (new.storage, new.boots, new.behaviour) = (*storage, *boots, *behaviour);
+                (new.storage, new.boots, new.cluster_version) = (*storage, *boots, *cluster_version);
                 (new.clients, new.ports, new.release) = (clients.clone(), ports.clone(), release.clone());
                 if !peer.is_empty() {
                     new.peer = peer.clone();
@@ -90,7 +90,7 @@ impl Members {
             storage: [0; 16],
             boots: 0,
             seen: Index(0),
-            behaviour: 0,
+            cluster_version: 0,
             release: "".into(),
             join: *join,
             fork: ForkState::None,

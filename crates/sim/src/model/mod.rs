@@ -429,7 +429,7 @@ impl Model {
                     self.limits.insert(*limit, *value);
                     OpReply::Done
                 }
-                Op::RaiseBehaviour { to } => self.members.raise(*to)?,
+                Op::RaiseVersion { to } => self.members.raise(*to)?,
                 op => self.members.change(op)?,
             });
         }

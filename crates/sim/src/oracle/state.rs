@@ -28,7 +28,12 @@ pub fn dump(machine: &Machine) -> String {
         text.push('\n');
     };
     line(format_args!("revision {} compacted {} stamp {}", machine.revision(), machine.compacted(), machine.stamp()));
-    line(format_args!("behaviour {} cluster {} issuer {:?}", machine.behaviour(), machine.cluster(), machine.issuer()));
+    line(format_args!(
+        "version {} cluster {} issuer {:?}",
+        machine.cluster_version(),
+        machine.cluster(),
+        machine.issuer()
+    ));
     line(format_args!("checksum {:016x} requests {}", machine.checksum(), machine.counts().requests));
     let (records, _) = machine.range_slice(&all_keys(), machine.revision(), None, usize::MAX);
     records.iter().for_each(|record| line(format_args!("key {record:?} {:?}", record.meta())));

@@ -44,7 +44,7 @@ pub(super) struct Node {
     pub(super) boot: u64,
     pub(super) clock: Clock,
     pub(super) join: Option<Join>,
-    pub(super) behaviour: u16,
+    pub(super) cluster_version: u16,
     pub(super) batch_bytes: usize,
     pub(super) wall_ms: u64,
     /// The time of the member's next poll. Polls that were scheduled for other times are ignored.
@@ -113,7 +113,7 @@ impl Node {
             peer: format!("{name}:1"),
             disk: SimDisk::new(random.fork()),
             clock: Clock::draw(random),
-            behaviour: tenure_machine::BEHAVIOUR,
+            cluster_version: tenure_machine::CLUSTER_VERSION,
             batch_bytes: *random.pick(&[600, 4_000, 1 << 20]),
             wall_ms: FIRST_WALL_MS + random.below(5_000),
             ..Self::default()
@@ -202,7 +202,7 @@ impl World {
             disk_reserve_bytes: 100 << 10,
             max_batch_bytes: n.batch_bytes,
             autocompact: None,
-            behaviour: n.behaviour,
+            cluster_version: n.cluster_version,
             sabotage,
             ..Config::alone(n.id, &n.name, boot, random)
         }
@@ -214,8 +214,8 @@ impl World {
         }
         // Simulate a rolling upgrade: a member on an old release sometimes restarts with the new
         // one.
-        if self.nodes[node].behaviour < BEHAVIOUR && self.random.chance(1, 3) {
-            self.nodes[node].behaviour = BEHAVIOUR;
+        if self.nodes[node].cluster_version < CLUSTER_VERSION && self.random.chance(1, 3) {
+            self.nodes[node].cluster_version = CLUSTER_VERSION;
         }
         if self.options.alone && self.options.die_at.is_none() && !self.healing && self.random.chance(1, 6) {
             let calls = self.random.below(60);

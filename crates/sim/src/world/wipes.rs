@@ -10,7 +10,7 @@ use super::process::{Node, NodeCondition};
 use super::{ExitKind, SECOND, World};
 use crate::disk::{FaultRates, SimDisk};
 use std::collections::BTreeSet;
-use tenure_machine::{BEHAVIOUR, MemberId};
+use tenure_machine::{CLUSTER_VERSION, MemberId};
 use tenure_replica::{DataLoss, RejoinRequest, RejoinResponse};
 
 impl World {
@@ -136,7 +136,7 @@ impl World {
             name: self.nodes[node].name.clone(),
             peer: self.nodes[node].peer.clone(),
             id: RejoinRequest::new_id(self.random.u64()),
-            behaviour: BEHAVIOUR,
+            cluster_version: CLUSTER_VERSION,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             loss,
             cluster: 0,

@@ -9,7 +9,7 @@ use tenure_machine::v1::{
     idempotency_begin_reply::Result as BeginResult,
 };
 use tenure_machine::{
-    ApplyOutput, BEHAVIOUR, Batch, CallReply, Index, Limit, LogTime, Machine, Op, OpReply, Position, Term, Txn,
+    ApplyOutput, Batch, CLUSTER_VERSION, CallReply, Index, Limit, LogTime, Machine, Op, OpReply, Position, Term, Txn,
 };
 
 use crate::{Ending, Stage, Tone};
@@ -82,7 +82,7 @@ struct Records {
 impl Records {
     fn new(retention: u64) -> Result<Self> {
         let mut new = Self { machine: Machine::new(), entries: 0, hour: 0, retention };
-        new.apply(vec![Op::RaiseBehaviour { to: BEHAVIOUR }])?;
+        new.apply(vec![Op::RaiseVersion { to: CLUSTER_VERSION }])?;
         // Move records to disk every hour, so that they cost as little as those of a busy shop.
         new.apply(vec![Op::SetLimit { limit: Limit::RecordsPerFile, value: ORDERS_AN_HOUR }])?;
         Ok(new)
@@ -108,7 +108,7 @@ impl Records {
         let (at, stamp) = (Position { index: Index(self.entries), term: Term(1) }, LogTime(self.hour * HOUR_MS));
         let txns = ops.into_iter().map(Txn::of).collect();
         let mut out = ApplyOutput::default();
-        let batch = Batch { behaviour: self.machine.behaviour(), stamp, txns, ..Batch::default() };
+        let batch = Batch { cluster_version: self.machine.cluster_version(), stamp, txns, ..Batch::default() };
         self.machine.apply(at, batch, &mut out)?;
         let mut replies = Vec::new();
         for (_, reply) in out.replies {

@@ -556,7 +556,7 @@ impl<'a> Caller<'a> {
             | Op::Probed(_)
             | Op::Tick(_)
             | Op::Genesis { .. }
-            | Op::RaiseBehaviour { .. }
+            | Op::RaiseVersion { .. }
             | Op::SetLimit { .. }
             | Op::SetTokenKey { .. }
             | Op::CutHistory { .. }

@@ -182,14 +182,14 @@ struct Log {
 impl Log {
     fn new() -> Self {
         let mut log = Self { machine: Machine::new(), index: 0, clock: 0 };
-        log.apply(vec![Txn::of(Op::RaiseBehaviour { to: BEHAVIOUR })]);
+        log.apply(vec![Txn::of(Op::RaiseVersion { to: CLUSTER_VERSION })]);
         log
     }
 
     fn apply(&mut self, txns: Vec<Txn>) -> Vec<Result<TxnReply, Rejection>> {
         self.index += 1;
-        let behaviour = self.machine.behaviour();
-        let batch = Batch { behaviour, stamp: LogTime(self.clock), txns, ..Batch::default() };
+        let cluster_version = self.machine.cluster_version();
+        let batch = Batch { cluster_version, stamp: LogTime(self.clock), txns, ..Batch::default() };
         let mut out = ApplyOutput::default();
         let at = Position { index: Index(self.index), term: Term(1) };
         self.machine.apply_encoded(at, &batch.encode(), &mut out).unwrap();

@@ -116,7 +116,7 @@ impl Buyers {
             holds: Vec::new(),
             waiting: Vec::new(),
         };
-        buyers.apply(Op::RaiseBehaviour { to: BEHAVIOUR });
+        buyers.apply(Op::RaiseVersion { to: CLUSTER_VERSION });
         buyers.apply(v1::PoolCreateRequest { name: "p".into(), capacity: 20, ..Default::default() }.into());
         buyers
     }
@@ -187,7 +187,7 @@ impl Buyers {
         self.tickets += 1;
         let waits = matches!(&op, Op::Call(_));
         let batch = Batch {
-            behaviour: self.machine.behaviour(),
+            cluster_version: self.machine.cluster_version(),
             stamp: LogTime(self.clock),
             origin: Origin { member: MemberId(1), boot: 1, first: self.tickets },
             txns: vec![Txn::of(op)],
