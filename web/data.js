@@ -78,7 +78,7 @@ function keyActions(records, selection) {
       title: `Delete ${countLabel}?`,
       confirmLabel: "Delete",
       harmful: true,
-      description: "This cannot be undone. Keys that were created or changed meanwhile are not deleted.",
+      description: "This cannot be undone. Keys created or changed in the meantime are kept.",
       fields: { number: { label: `Type ${records.length} to confirm`, pattern: records.length } },
       call: "kv:delete",
       message: (_, record) => ({ ...keyFields(record), expect: { mod_revision: record.mod_revision } }),
@@ -102,9 +102,9 @@ const TABLES = {
         ["Size", record => size(record.size), null, "size"],
         numberColumn("Version", "version"),
         numberColumn("Last revision", "mod_revision", "less"),
-        ["Ends with", endsWith, "less"],
+        ["Owned by", endsWith, "less"],
       ],
-      empty: [h("p", {}, "No key yet. Try:"), shell(command("put", [], ["greeting", "hello"]))],
+      empty: [h("p", {}, "No keys yet. Try:"), shell(command("put", [], ["greeting", "hello"]))],
     }),
   settings: (found, route) =>
     namedList("configs", route, {
@@ -129,7 +129,7 @@ const TABLES = {
       ...found,
       key: counter => counter.name,
       columns: [["Counter", counter => link("counter", counter.name)], numberColumn("Value", "value")],
-      empty: [h("p", {}, "No counter yet. Try:"), shell(command("counter add", [], ["visits"]))],
+      empty: [h("p", {}, "No counters yet. Try:"), shell(command("counter add", [], ["visits"]))],
     }),
   sequences: (found, route) =>
     namedList("counters", route, {
@@ -138,7 +138,7 @@ const TABLES = {
       ...found,
       key: sequence => sequence.name,
       columns: [["Sequence", sequence => link("sequence", sequence.name)], numberColumn("Next number", "next")],
-      empty: [h("p", {}, "No sequence yet. Try:"), shell(command("counter next", [], ["invoices"]))],
+      empty: [h("p", {}, "No sequences yet. Try:"), shell(command("counter next", [], ["invoices"]))],
     }),
   pools: (found, route) =>
     namedList("pools", route, {
@@ -148,7 +148,7 @@ const TABLES = {
       waiters: "waiter_count",
       states: pool => [
         Number(pool.waiter_count)
-          ? ["waiting", "waited for"]
+          ? ["waiting", "has waiters"]
           : Number(pool.available)
             ? ["done", "available"]
             : ["over", "used up"],
@@ -158,10 +158,10 @@ const TABLES = {
         ["Pool", pool => link("pool", pool.name)],
         numberColumn("Available", "available"),
         numberColumn("Held", "held"),
-        numberColumn("Sold", "confirmed"),
+        numberColumn("Confirmed", "confirmed"),
         numberColumn("Waiting", "waiter_count"),
       ],
-      empty: [h("p", {}, "No pool yet. Try:"), shell(command("reserve create", [], ["concert", "100"]))],
+      empty: [h("p", {}, "No pools yet. Try:"), shell(command("reserve create", [], ["concert", "100"]))],
     }),
   nodes: (found, route) => [
     route.path ? h("p", { class: "tabs" }, children(route.path.replace(/\/?[^/]*$/, ""), "Up")) : null,
@@ -174,7 +174,7 @@ const TABLES = {
         ["Znode", node => (node.protected ? drawName(node.path) : link("node", node.path))],
         ["Children", node => node.children > 0 && children(node.path, count(node.children)), null, "children"],
         ["Size", node => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
-        ["Ends with", endsWith, "less"],
+        ["Owned by", endsWith, "less"],
       ],
       empty: "No children.",
     }),
@@ -247,7 +247,7 @@ const key = {
       facts([
         ["Version", count(record.version)],
         ["Revision", copyButton(record.mod_revision)],
-        ["Ends with", record.session !== "0" && link("session", record.session)],
+        ["Owned by", record.session !== "0" && link("session", record.session)],
       ]),
       secret(record.value, record.value_bytes),
       h(
@@ -259,7 +259,7 @@ const key = {
           confirmLabel: "Delete",
           harmful: true,
           closesDetails: true,
-          description: `The key is only deleted if it still has version ${record.version}.`,
+          description: `The key is deleted only if it is still at version ${record.version}.`,
           call: "kv:delete",
           message: () => ({ key: name, expect: { mod_revision: record.mod_revision } }),
           shell: command("del", ["--if-revision", record.mod_revision], [name]),
@@ -304,20 +304,20 @@ const base64 = text => btoa(Array.from(new TextEncoder().encode(text), byte => S
  */
 function editable({ value, value_bytes: bytes }) {
   const asBytes = { back: text => ({ value_bytes: text.trim() }) };
-  if (value === undefined) return { ...asBytes, text: bytes, hint: "The value is not text. This is base64." };
+  if (value === undefined) return { ...asBytes, text: bytes, hint: "The value is not text, so it is shown as base64." };
   const bare = value.replaceAll("\r\n", "\n");
   if (bare === value && !value.includes("\r")) return { text: value, back: text => ({ value: text }) };
   if (bare.replaceAll("\n", "\r\n") === value && !bare.includes("\r")) {
     return {
       text: bare,
       back: text => ({ value: text.replaceAll("\n", "\r\n") }),
-      hint: "The lines end with CR LF. This will not change.",
+      hint: "Lines end with CR LF, and are saved that way.",
     };
   }
   return {
     ...asBytes,
     text: base64(value),
-    hint: "The value contains different line breaks. This is base64.",
+    hint: "The value has mixed line endings, so it is shown as base64.",
   };
 }
 
@@ -376,7 +376,7 @@ function editDialog(first) {
       if (error.code === "SESSION_EXPIRED") {
         current = { ...current, session: "0" };
         const description =
-          "The session of this key has ended, so the key was deleted. Save creates it again without a session.";
+          "The key was deleted when its session ended. Saving recreates it without a session.";
         return h("p", { role: "alert" }, description);
       }
       if (error.code !== "CONFLICT") return null;
@@ -388,8 +388,8 @@ function editDialog(first) {
           "p",
           {},
           exists()
-            ? `The key has changed meanwhile and now has version ${count(current.version)}. Save replaces it with your text:`
-            : "The key was deleted meanwhile. Save creates it again.",
+            ? `The key has changed and is now at version ${count(current.version)}. Saving replaces it with your text:`
+            : "The key has been deleted. Saving recreates it.",
         ),
         diff(valueText(current), valueText(back(text))),
       );
@@ -452,7 +452,7 @@ const config = {
               "These instances get it immediately.",
               {
                 percent: {
-                  label: "Share of the instances, in percent",
+                  label: "Percentage of instances",
                   type: "number",
                   step: "any",
                   value: Math.min(100, (current.rollout?.share ?? 2_500) / 50),
@@ -549,7 +549,7 @@ const counter = {
     button("Set value", {
       title: `Set ${counter.name}?`,
       confirmLabel: "Set value",
-      description: `This only works while the value is still ${counter.value}.`,
+      description: `The value is set only if it is still ${counter.value}.`,
       fields: { value: { label: "Value", type: "number", value: counter.value } },
       call: "counters:set",
       message: ({ value }) => ({ name: counter.name, value, expect: { revision: counter.revision } }),
@@ -576,7 +576,7 @@ const pool = {
       h(
         "p",
         { class: "lead" },
-        `${count(pool.available)} of ${count(pool.capacity)} are available, ${count(pool.held)} are held and ${count(pool.confirmed)} confirmed.`,
+        `${count(pool.available)} of ${count(pool.capacity)} available, ${count(pool.held)} held, ${count(pool.confirmed)} confirmed.`,
       ),
       h(
         "div",
@@ -599,9 +599,9 @@ const pool = {
         rows: holds,
         key: hold => hold.id,
         columns: [
-          ["By", hold => hold.owner_id || `hold ${hold.id}`],
+          ["Holder", hold => hold.owner_id || `hold ${hold.id}`],
           numberColumn("Units", "quantity"),
-          ["For", hold => since(hold.age_ms), null, "age_ms"],
+          ["Held for", hold => since(hold.age_ms), null, "age_ms"],
           ["Lease", hold => hold.state === "HELD" && left(hold.remaining_ms)],
           [
             "Action",
@@ -628,7 +628,7 @@ const pool = {
               rows: waiters,
               key: waiter => waiter.position,
               columns: [
-                ["Who", waiter => waiter.owner_id || "unknown"],
+                ["Waiter", waiter => waiter.owner_id || "unknown"],
                 ["Position", waiter => waiter.position],
                 ["Units", waiter => count(waiter.quantity)],
                 ["Since", waiter => ago(waiter.waited_ms)],
@@ -650,7 +650,7 @@ const node = {
       ["Version", count(node.version)],
       ["Changed", node.changed_ms !== "0" && exactTime(node.changed_ms)],
       ["Children", children(node.path, count(node.children))],
-      ["Ends with", endsWith(node)],
+      ["Owned by", endsWith(node)],
       ["ACL", node.acl.join(", ")],
     ]),
     secret(node.data, node.data_bytes),

@@ -33,7 +33,7 @@ export function command(verb, flags = [], names = []) {
 export const callCommand = (call, message) => command("call", [], [call, JSON.stringify(message)]);
 
 /** The field for the reason of a change, which the history or the audit log shows. */
-export const REASON = { label: "Reason, for people who check later" };
+export const REASON = { label: "Reason (kept for later review)" };
 
 export const shell = text => h("div", { class: "shell" }, copyButton(text));
 
@@ -193,7 +193,7 @@ export function openDialog({
       Object.values(inputs).map(({ row }) => row),
       output,
       h("div", { class: "buttons" }, button, h("button", { type: "button", onclick: () => dialog.close() }, "Close")),
-      line && h("p", { class: "quiet" }, "The same in a terminal:"),
+      line && h("p", { class: "quiet" }, "Equivalent command:"),
       preview,
     ),
   );
@@ -311,9 +311,9 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
     return [
       `${count(changed)} of ${count(rows.length)} ${past}.`,
       unchanged ? ` ${count(unchanged)} skipped: ${skipped}.` : "",
-      failed.length ? ` ${count(failed.length)} failed, the first with: ${ended(failed[0].message)}` : "",
+      failed.length ? ` ${count(failed.length)} failed. First error: ${ended(failed[0].message)}` : "",
       unknown.size ? ` ${count(unknown.size)} may have been ${past}: the outcome is unknown.` : "",
-      left.length > unknown.size ? ` ${count(left.length - unknown.size)} not yet.` : "",
+      left.length > unknown.size ? ` ${count(left.length - unknown.size)} remaining.` : "",
     ].join("");
   };
   const send = async (values, report) => {
@@ -371,7 +371,7 @@ export const exportButton = (countLabel, rows, call, message, description, selec
     ...selection,
     title: `Export ${countLabel}?`,
     confirmLabel: "Export",
-    description: `The file has one line of JSON for each, including ${description}.`,
+    description: `The file has one line of JSON per item, including ${description}.`,
     call,
     message: (_, row) => message(row),
     past: "exported",

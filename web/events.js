@@ -180,9 +180,9 @@ export function draw({ rows, missed }, route) {
       filter(route, "Names that begin with"),
       filter(route, "Host, command or user", "actor"),
     ),
-    isRoot() ? null : note("Only changes that you may see are shown."),
-    actor ? note("Only locks, sessions and settings store who acted. The audit log has all changes.") : null,
-    missed ? note("There are too many changes to show all of them. Use a filter to see fewer.") : null,
+    isRoot() ? null : note("Only changes that you have permission to see are shown."),
+    actor ? note("Only locks, sessions and settings record who made a change. The audit log has all changes.") : null,
+    missed ? note("There are too many changes to show. Use a filter to narrow them down.") : null,
     table({
       id: "events",
       label: "Events",

@@ -248,7 +248,7 @@ export function sortableTable(
       ? h(
           "p",
           { key: `${id} cut`, class: "pages cut" },
-          `The list is too long to read at once. Order, filters and buttons only cover these ${count(rows.length)}.`,
+          `The list is too long to load at once. Sorting, filters and buttons apply only to these ${count(rows.length)}.`,
           route[page] && h("a", { href: to(route, { [page]: "" }) }, "First part"),
           page && more ? h("a", { href: to(route, { [page]: more }) }, "Next part") : null,
         )

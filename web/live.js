@@ -163,7 +163,7 @@ async function responseError(response) {
 }
 
 const proxyError = response =>
-  Object.assign(new Error(`status ${response.status} from something between this page and the member`), {
+  Object.assign(new Error(`status ${response.status} from a proxy or load balancer`), {
     isLoggedOut: isLogin(response),
   });
 

@@ -88,7 +88,7 @@ export function draw({ locks, waits }, route) {
         age,
         waiters: "waiter_count",
         states: lock => [
-          Number(lock.waiter_count) ? ["waiting", "waited for"] : ["held", "held"],
+          Number(lock.waiter_count) ? ["waiting", "has waiters"] : ["held", "held"],
           lock.should_yield && ["waiting", "should yield"],
         ],
         key: lock => lock.name,
@@ -102,7 +102,7 @@ export function draw({ locks, waits }, route) {
             ],
           ],
           ["Value", lock => first(lock) && published(first(lock)), "less"],
-          ["For", lock => first(lock) && since(first(lock).held_ms), null, age],
+          ["Held for", lock => first(lock) && since(first(lock).held_ms), null, age],
           ["Lease", lock => lease(first(lock)?.remaining_ms), "less"],
           ["Token", lock => first(lock) && copyButton(first(lock).token), "less"],
           numberColumn("Waiting", "waiter_count"),
@@ -110,7 +110,7 @@ export function draw({ locks, waits }, route) {
         empty: [
           h("p", {}, "No lock is held. Try:"),
           shell(command("lock", [], ["demo", "sleep", "30"])),
-          h("p", {}, "Or let one of several programs lead, and publish its address:"),
+          h("p", {}, "Or elect a leader, and publish its address:"),
           shell(command("elect", ["--value", "10.0.0.4:8080"], ["leader", "sleep", "30"])),
         ],
       }),
@@ -162,7 +162,7 @@ function graph(waits) {
 }
 
 const others = ({ holder_count: holders }) =>
-  Number(holders) > 1 ? `, which ${plural(holders - 1, "other")} ${verb(holders - 1, "hold")} too` : "";
+  Number(holders) > 1 ? `, shared with ${plural(holders - 1, "other holder")}` : "";
 
 const ENDS = { released: "done", lost: "wrong", "force-released": "wrong" };
 export const eventState = ({ kind }) => state(ENDS[kind] ?? (kind === "granted" ? "held" : "plain"), kind);
@@ -244,7 +244,7 @@ const lock = {
         confirmLabel: "Force release",
         harmful: true,
         description:
-          "The next waiter gets the lock immediately. The old holder may continue to work: only a check of its token stops its writes.",
+          "The next waiter gets the lock immediately. The old holder may keep running, and only a token check stops its writes.",
         fields: { reason: REASON },
         call: "locks:force-release",
         message: ({ reason }) => ({
@@ -262,13 +262,14 @@ const lock = {
         { class: "lead" },
         first
           ? [
+              "Held by ",
               holder(first),
-              " holds it for ",
+              " for ",
               since(first.held_ms),
               others(lock),
               ". ",
               Number(lock.waiter_count)
-                ? `${plural(lock.waiter_count, "caller")} ${verb(lock.waiter_count, "wait")}.`
+                ? `${plural(lock.waiter_count, "caller")} ${verb(lock.waiter_count, "are", "is")} waiting.`
                 : "No one is waiting.",
             ]
           : "This lock is free.",
@@ -293,17 +294,17 @@ const lock = {
       ),
       Number(lock.waiter_count)
         ? [
-            h("h3", {}, "Waiting, in this order"),
+            h("h3", {}, "Waiters, in order"),
             table({
               id: "waiters",
               label: "Waiting",
               rows: lock.waiters,
               key: waiter => `${waiter.session} ${waiter.owner_id}`,
               columns: [
-                ["Who", holder],
+                ["Waiter", holder],
                 ["Position", waiter => waiter.position],
                 ["Priority", waiter => waiter.priority || ""],
-                ["For", waiter => since(waiter.waited_ms)],
+                ["Waiting for", waiter => since(waiter.waited_ms)],
                 ["Gives up", waiter => (Number(waiter.wait_remaining_ms) ? left(waiter.wait_remaining_ms) : "")],
               ],
               empty: "",
@@ -322,7 +323,7 @@ const lock = {
           ["What", eventState],
           ["Token", event => copyButton(event.token)],
           ["Who", holder],
-          ["Why", event => event.detail],
+          ["Reason", event => event.detail],
         ],
         empty: "No events in the last seven days.",
       }),

@@ -18,7 +18,7 @@ export function updateDialog() {
 }
 
 function reason(error) {
-  if (error.code === "UNAUTHENTICATED") return "The name or the password is wrong.";
+  if (error.code === "UNAUTHENTICATED") return "Wrong user name or password.";
   if (error.code === "RATE_LIMITED") return `Too many logins at the same time. Try again in ${seconds(error)} s.`;
   return drawError(error);
 }
@@ -61,13 +61,13 @@ function show(isNeeded) {
       { method: "post", onsubmit: submit },
       h("p", { class: "quiet" }, label()),
       h("h2", { id: "login-title" }, "Log in"),
-      ended ? h("p", {}, "Your login has expired. Log in again to continue where you were.") : null,
+      ended ? h("p", {}, "Your login has expired. Log in again to continue where you left off.") : null,
       h("label", { class: "field" }, "Name", user),
       h("label", { class: "field" }, "Password", password),
       errorText,
       isSecureContext
         ? null
-        : h("p", { class: "quiet" }, "This page does not use https, so others on the network can read your password."),
+        : h("p", { class: "quiet" }, "This page does not use HTTPS, so others on the network can read your password."),
       h(
         "div",
         { class: "buttons" },

@@ -297,7 +297,8 @@ function onStatus() {
   title();
   const members = status?.members.map(member => [member.name, member.connected, member.leader]);
   const before = renderedMembers;
-  renderedMembers = JSON.stringify([live, status?.has_majority, status?.health, members]);
+  const progress = [status?.backups, status?.upgrade];
+  renderedMembers = JSON.stringify([live, status?.has_majority, status?.health, members, progress]);
   if (renderedMembers !== before) panes.forEach(pane => pane.draw());
   for (const pane of panes) pane.tick();
   menu();
@@ -322,7 +323,7 @@ async function onSearch() {
   found.replaceChildren(
     table({
       id: "results",
-      label: "Found names",
+      label: "Search results",
       rows: results.matches,
       key: row => `${row.kind} ${row.name}`,
       columns: [
@@ -340,10 +341,10 @@ async function onSearch() {
       empty: results.failed.length
         ? ""
         : results.more
-          ? "The first 1,000 names of each kind do not contain this. To find others, type how they begin."
+          ? "No match in the first 1,000 names of each kind. To search the rest, type the start of the name."
           : results.isAll
-            ? "No name contains this."
-            : "No name that you may see contains this.",
+            ? "No matching names."
+            : "No matches among the names that you can see.",
     }),
     ...results.failed.map(failure => h("p", { class: "refusal" }, `Could not load ${failure}`)),
     results.more && results.matches.length

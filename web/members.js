@@ -1,6 +1,6 @@
-// The Cluster section: members, client sessions, the APIs on this port, and users.
+// The Cluster section: members, backups, client sessions, the APIs on this port, and users.
 
-import { copyButton, count, facts, h, link, since, size, state, table } from "./dom.js";
+import { copyButton, count, facts, h, link, plural, since, size, span, state, table, when } from "./dom.js";
 import { numberColumn, lease, namedList, tab, to, top } from "./lists.js";
 import { button, command, drawResponse, shell } from "./dialog.js";
 import { isRoot } from "./permissions.js";
@@ -28,6 +28,31 @@ function health(member, status) {
   return texts.length ? state("wrong", texts.join(". ")) : state("done", "up");
 }
 
+/** A backup's times are 0 until it has stored or verified something. */
+function drawBackups(backups) {
+  const time = unixMs => (Number(unixMs) > 0 ? when(unixMs) : "never");
+  return [
+    h("h2", {}, "Backups"),
+    table({
+      id: "backups",
+      label: "Backups",
+      rows: backups,
+      key: backup => backup.name,
+      columns: [
+        ["Backup", backup => h("strong", {}, backup.name)],
+        ["Stored up to", backup => [time(backup.stored_unix_ms), " ", backup.error ? state("wrong", backup.error) : ""]],
+        ["Lag", backup => Number(backup.stored_unix_ms) > 0 && span(backup.lag_ms ?? 0)],
+        [
+          "Verified",
+          backup =>
+            backup.verification_error ? state("wrong", backup.verification_error) : time(backup.verified_unix_ms),
+        ],
+      ],
+      empty: "",
+    }),
+  ];
+}
+
 export function draw({ of, sessions }, route) {
   const links = PARTS.map(([part, text]) =>
     tab(to({ section: route.section, part }, {}), part === (route.part ?? ""), text),
@@ -44,7 +69,7 @@ function drawMembers(sessions, route) {
     button("Make leader", {
       title: `Make ${member.name} the leader?`,
       confirmLabel: "Make leader",
-      description: "Writes wait for a moment.",
+      description: "Writes pause briefly.",
       call: "members:move-leader",
       message: () => ({ id: member.id }),
       shell: command("member move-leader", [], [member.name]),
@@ -59,7 +84,7 @@ function drawMembers(sessions, route) {
         ["Member", member => [h("strong", {}, member.name), " ", member.leader ? state("held", "leader") : ""]],
         ["State", member => health(member, status)],
         ["Address", member => member.client_urls[0]],
-        ["Behind by", member => member.lag !== undefined && `${count(member.lag)} entries`],
+        ["Behind by", member => member.lag !== undefined && plural(member.lag, "entry", "entries")],
         ["Memory", member => member.memory_used_bytes && size(member.memory_used_bytes)],
         ["Disk free", member => member.disk_free_bytes && size(member.disk_free_bytes)],
         ["Version", member => member.version],
@@ -81,13 +106,15 @@ function drawMembers(sessions, route) {
           ["Consul keys", isRoot() && Number(status.consul?.keys) > 0 && count(status.consul.keys)],
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
+          ["Upgrade", status.upgrade],
         ])
       : null,
+    status?.backups?.length ? drawBackups(status.backups) : null,
     zookeeper
       ? [
           h("h2", {}, "ZooKeeper"),
           facts([
-            ["Address", zookeeper.address || "none at this member"],
+            ["Address", zookeeper.address || "none on this member"],
             ["Connections", isRoot() && count(zookeeper.connections)],
             ["Watches", isRoot() && count(zookeeper.watches)],
             ["Znodes", isRoot() && h("a", { href: "#data?part=nodes" }, count(zookeeper.nodes))],
@@ -110,7 +137,7 @@ function drawMembers(sessions, route) {
             session => session.name,
           ],
           ["Host", session => h("strong", {}, session.metadata.host), null, session => session.metadata.host ?? ""],
-          ["For", session => since(session.age_ms), null, "age_ms"],
+          ["Age", session => since(session.age_ms), null, "age_ms"],
           ["Lease", session => lease(session.remaining_ms)],
           numberColumn("Owns", "owned_count"),
           ["Kind", session => session.lease && "etcd lease"],
@@ -118,7 +145,7 @@ function drawMembers(sessions, route) {
         empty: "No client has a session.",
       }),
     ]),
-    h("h2", {}, "APIs of this port"),
+    h("h2", {}, "APIs on this port"),
     h(
       "ul",
       {},
@@ -162,9 +189,9 @@ const session = {
   load: ({ name }) => get("sessions", { id: name, owned: true }),
   draw({ session }) {
     return [
-      h("p", { class: "lead" }, session.name || "A session without a name", ", alive for ", since(session.age_ms), "."),
+      h("p", { class: "lead" }, session.name || "Unnamed session", ", alive for ", since(session.age_ms), "."),
       facts([
-        ["Id", copyButton(session.id)],
+        ["ID", copyButton(session.id)],
         ["Token", copyButton(session.token)],
         ["Lease", lease(session.remaining_ms)],
         ...Object.entries(session.metadata),
@@ -189,7 +216,7 @@ const session = {
         harmful: true,
         closesDetails: true,
         description:
-          "Its locks go to the next waiters, and its keys are deleted. The client notices it at its next renewal.",
+          "Its locks go to the next waiters, and its keys are deleted. The client finds out at its next renewal.",
         call: "sessions:end",
         message: () => ({ id: session.id, token: session.token }),
         shell: command("session delete", ["--token", session.token], [session.id]),

@@ -114,19 +114,19 @@ export async function load() {
 /** Why the displayed data may be stale, or null. */
 export function trouble() {
   const { status, live, reason, isLoggedOut } = cluster;
-  if (isLoggedOut) return "Your login to the proxy for this page has expired.";
+  if (isLoggedOut) return "Your proxy login has expired.";
   if (!live) return `This member is not responding: ${reason}.`;
   if (status.has_majority) return null;
   const down = status.members
     .filter(member => !isUp(member))
     .map(member => member.name)
     .sort();
-  return `No majority: changes are not possible. Down: ${down.join(" and ") || "unknown"}.`;
+  return `No majority: writes are refused. Down: ${down.join(" and ") || "unknown"}.`;
 }
 
 /** Describes the age of the displayed data. */
 export const dataAge = () =>
-  cluster.status && ["This data is old", cluster.readAt ? [": last updated ", ago(now() - cluster.readAt)] : "", "."];
+  cluster.status && ["This data is stale", cluster.readAt ? [": last updated ", ago(now() - cluster.readAt)] : "", "."];
 
 /** The problems of these kinds. The server judges the cluster's health; the page only shows it. */
 const ofKinds = (...kinds) => cluster.status.health.problems.filter(problem => kinds.includes(problem.kind));
@@ -151,11 +151,11 @@ function headline(problems, { failed, cut }) {
   const { level, summary, voters, synced_voters: synced, tolerated_failures: spare } = status.health;
   const isWeakened = ofKinds("DOWN", "BEHIND").length > 0;
   const leader = status.members.find(member => member.id === status.leader)?.name;
-  const members = voters > 1 ? `${synced} of ${voters} members are up, ${leader} leads. ` : "";
+  const members = voters > 1 ? `${synced} of ${voters} members are up, and ${leader} is the leader. ` : "";
   const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
-  const callers = `${plural(status.waiters, "caller")} ${verb(status.waiters, "wait")}`;
+  const callers = `${plural(status.waiters, "caller")} ${verb(status.waiters, "are", "is")} waiting`;
   // The lock and waiter counts cover all namespaces.
-  const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks}, ${callers}.` : "";
+  const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks} and ${callers}.` : "";
   const refused = level === "unavailable" && `${summary}.`;
   const message = refused || (isWeakened ? loss(spare) : verdict(problems, failed, cut));
   return [
@@ -182,8 +182,8 @@ function verdict(problems, failed, cut) {
   if (cut.length) return "No problems found, but not everything was checked.";
   if (CHECKED.every(kind => mayReadAll(kind))) return WELL;
   return CHECKED.some(kind => may("read", kind))
-    ? "No problems found in what you may see."
-    : "Your roles do not let you see possible problems.";
+    ? "No problems found in what you can see."
+    : "Your roles do not let you check for problems.";
 }
 
 /** The revision of a cluster in which nothing has been created yet, except for namespaces. */
@@ -216,7 +216,7 @@ function alarms() {
     ...status.health.problems
       .filter(problem => !isNamed(problem))
       .map(({ member, text }) => (member ? `${member}: ${text}` : text)),
-    ...access.full.map(name => `The namespace ${name} is full: changes that need more are refused`),
+    ...access.full.map(name => `The namespace ${name} is full: writes that would exceed its limits are refused`),
   ];
 }
 
@@ -239,7 +239,7 @@ const KINDS = [
     "queue",
     "stopped",
     of => of.queues.filter(queue => Number(queue.pause_remaining_ms)),
-    queue => [link("queue", queue.name), wrong("paused: too many jobs fail")],
+    queue => [link("queue", queue.name), wrong("paused: too many failures")],
   ],
   [
     "work",
@@ -343,7 +343,7 @@ function problems({ own, others }) {
 
 /** What clients and jobs wait for, the longest wait first. */
 function waiting({ locks, pools, queues }) {
-  const callers = ({ waiter_count: number }) => `${plural(number, "caller")} ${verb(number, "wait")}`;
+  const callers = ({ waiter_count: number }) => `${plural(number, "caller")} waiting`;
   const rows = [
     ...locks.map(lock => {
       const [first] = lock.holders;
@@ -365,7 +365,7 @@ function waiting({ locks, pools, queues }) {
     "section",
     { key: "waiting", class: "panel" },
     h("h2", {}, "Waiting"),
-    lanes(bars, "What is waited for, and for how long"),
+    lanes(bars, "Current waits and their durations"),
     rows.length > WAITS_MAX ? h("p", { class: "quiet" }, `and ${plural(rows.length - WAITS_MAX, "other")}`) : null,
   );
 }
@@ -384,9 +384,9 @@ export function draw(data) {
     isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
     h(
       "section",
-      { class: "charts", "aria-label": "The last minutes" },
-      chart("Requests a second", samples, one => one.requests, rate),
-      chart("Changes a second", samples, one => one.changes, rate),
+      { class: "charts", "aria-label": "The last few minutes" },
+      chart("Requests per second", samples, one => one.requests, rate),
+      chart("Changes per second", samples, one => one.changes, rate),
       chart(
         "Disk sync",
         samples,

@@ -18,11 +18,11 @@ export const KINDS = {
   schedules: "schedules",
   configs: "settings",
   services: "services",
-  sessions: "sessions of other users",
+  sessions: "other users' sessions",
   nodes: "znodes",
   members: "members",
   backups: "backups",
-  history: "the history of keys",
+  history: "key history",
 };
 /** Kinds that belong to the whole cluster and have no names. */
 export const OF_CLUSTER = ["members", "backups", "history"];
@@ -82,10 +82,10 @@ export function mayReadAll(kind, prefix = "") {
 
 export function names({ prefix, name, key, range_end: end }) {
   if (name) return ["only ", h("code", {}, name)];
-  if (prefix) return ["all that begin with ", h("code", {}, prefix)];
+  if (prefix) return ["names that begin with ", h("code", {}, prefix)];
   if (!key) return "all";
   const [first, last] = [atob(key), atob(end)];
-  return ["all from ", h("code", {}, first), last === "\0" ? "" : [" to before ", h("code", {}, last)]];
+  return ["names from ", h("code", {}, first), last === "\0" ? "" : [" up to but excluding ", h("code", {}, last)]];
 }
 
 /** The flags of `tenure role grant` that select a permission's names. */

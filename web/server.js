@@ -221,8 +221,8 @@ async function send(path, init, isChange) {
   } catch {
     setLoggedOut(isLogin(response));
     const detail = cluster.isLoggedOut
-      ? "The proxy for this page requires a login."
-      : `Something between this page and the member responded with status ${response.status}.`;
+      ? "The proxy in front of this page requires a login."
+      : `A proxy or load balancer responded with status ${response.status}.`;
     throw new ApiError({
       code: "NO_RESPONSE",
       title: "No response from the member",

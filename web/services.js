@@ -1,6 +1,6 @@
 // Services and the health of their instances.
 
-import { copyButton, facts, h, link, plural, size, state, verb } from "./dom.js";
+import { copyButton, facts, h, link, plural, size, state } from "./dom.js";
 import { numberColumn, namedList, top } from "./lists.js";
 import { button, command, shell } from "./dialog.js";
 import { all, get } from "./server.js";
@@ -39,7 +39,7 @@ export const draw = (found, route) => [
       ...["Passing", "Warning", "Critical", "Draining"].map(name => numberColumn(name, name.toLowerCase())),
     ],
     empty: [
-      h("p", {}, "No service is registered. Try:"),
+      h("p", {}, "No services are registered. Try:"),
       shell(command("service run", ["--port", "8080"], ["web", "python3", "-m", "http.server", "8080"])),
     ],
   }),
@@ -68,13 +68,13 @@ const service = {
       h(
         "p",
         { class: "lead" },
-        `${passing} of ${plural(instances.length, "instance")} ${verb(passing, "are", "is")} healthy.`,
+        `${passing} of ${plural(instances.length, "instance")} healthy.`,
       ),
       guarded
         ? h(
             "p",
             { class: "refusal" },
-            `More than ${percent} % became critical at the same time, so clients still get all of them.`,
+            `More than ${percent} % of the instances became critical at once, so clients still get all of them.`,
           )
         : null,
       [...instances]
@@ -90,7 +90,7 @@ const service = {
               ["Host", one.host],
               ["Tags", one.tags.join(", ")],
               ["Weight", one.weight !== 1 && one.weight],
-              ["Ends with", one.session !== "0" && link("session", one.session)],
+              ["Owned by", one.session !== "0" && link("session", one.session)],
               ...Object.entries(one.meta).map(([name, value]) => [
                 name,
                 value.length > 80 ? size(value.length) : value,
@@ -101,7 +101,7 @@ const service = {
               { class: "buttons" },
               one.health === "DRAINING"
                 ? act("Undrain", "undrain", one, "New clients get this instance again.")
-                : act("Drain", "drain", one, "New clients do not get this instance. Existing connections stay."),
+                : act("Drain", "drain", one, "New clients do not get this instance. Existing connections stay open."),
               act("Remove", "deregister", one, "The instance may register itself again.", true),
             ),
           ),

@@ -36,7 +36,7 @@ export function draw(data) {
           ["Roles", user => user.roles.map((role, at) => [at ? ", " : "", link("role", role)])],
           ["Login", user => (user.no_password ? "certificate" : "password")],
         ],
-        empty: ["No users yet. Begin with ", h("code", {}, "root"), ", who may do everything."],
+        empty: ["No users yet. Start with ", h("code", {}, "root"), ", who has all permissions."],
       }),
       more(next),
     ]),
@@ -55,7 +55,7 @@ export function draw(data) {
             role => (role.name === "root" ? "do everything" : role.permissions.slice(0, PERMISSIONS_MAX).map(summary)),
           ],
         ],
-        empty: "No roles yet. A role has permissions for its users.",
+        empty: "No roles yet. A role grants permissions to its users.",
       }),
       more(next),
     ]),
@@ -81,9 +81,9 @@ const more = next =>
     ? h(
         "p",
         { class: "quiet" },
-        "Only the first ones are shown. ",
+        "This list is incomplete. ",
         h("code", {}, "tenure user list"),
-        " and similar commands list all.",
+        " and similar commands show everything.",
       )
     : null;
 
@@ -95,7 +95,7 @@ async function one(resource, name) {
     [resource]: [found],
   } = await list(resource, { prefix: name, limit: 1 });
   if (found?.name === name) return found;
-  throw new ApiError({ code: "NOT_FOUND", title: "Not found", detail: `\`${name}\` does not exist any more` });
+  throw new ApiError({ code: "NOT_FOUND", title: "Not found", detail: `\`${name}\` no longer exists` });
 }
 
 const PERMISSIONS_MAX = 5;
@@ -130,13 +130,13 @@ function mode(users) {
       "observe",
       access.mode === "on",
     );
-  const off = () => set("Turn off access control", "Anyone who can reach a member may then do everything.", null, true);
+  const off = () => set("Turn off access control", "Anyone who can reach a member will have full access.", null, true);
   const refused = Object.entries(access.would_refuse ?? {}).map(([user, times]) => ({ user, times }));
   const [text, ...buttons] = {
-    off: ["Access control is off: anyone who can reach a member may do everything.", observe, on],
-    observe: ["Access control only observes: nothing is refused, but refusals are counted.", on, off],
+    off: ["Access control is off: anyone who can reach a member has full access.", observe, on],
+    observe: ["Access control is in observe mode: calls that would be refused are counted, but allowed.", on, off],
     on: ["Access control is on.", observe, off],
-  }[access.mode] ?? ["The mode of access control is unknown."];
+  }[access.mode] ?? ["The access control mode is unknown."];
   return h(
     "section",
     { key: "mode", class: "card", "aria-label": "Access control" },
@@ -219,7 +219,7 @@ function addUser({ users, roles }) {
   return button("Add user", {
     title: "Add a user",
     confirmLabel: "Add",
-    description: isFirst ? ["Begin with ", h("code", {}, "root"), ", which access control needs."] : null,
+    description: isFirst ? ["Start with ", h("code", {}, "root"), ", which access control needs."] : null,
     fields: {
       name: { label: "Name", value: isFirst ? "root" : "" },
       password: PASSWORD,
@@ -250,7 +250,7 @@ const user = {
     return [
       h("p", { class: "lead" }, "This user has ", roles(user.roles), "."),
       user.roles.includes("root")
-        ? h("p", {}, "It may do everything.")
+        ? h("p", {}, "This user has all permissions.")
         : permissionTable(
             has.flatMap(role => role.permissions.map(right => ({ ...right, role: role.name }))),
             [["From role", right => link("role", right.role)]],
@@ -271,7 +271,7 @@ const user = {
           : null,
         user.roles.length
           ? button("Remove from role", {
-              title: `Take a role from ${name}`,
+              title: `Remove a role from ${name}`,
               confirmLabel: "Remove",
               harmful: true,
               description: "This applies immediately, even to open streams.",
@@ -296,7 +296,7 @@ const user = {
           confirmLabel: "Delete",
           harmful: true,
           closesDetails: true,
-          description: "Its logins end immediately.",
+          description: "The user is logged out immediately.",
           call: "users:delete",
           message: () => ({ name }),
           shell: command("user delete", [], [name]),
@@ -359,7 +359,7 @@ const role = {
         ".",
       ),
       name === "root"
-        ? h("p", {}, "Its users may do everything.")
+        ? h("p", {}, "This role has all permissions.")
         : [
             permissionTable(permissions, [["Action", revoke]]),
             h(
@@ -418,7 +418,7 @@ const USED = [
   ["Sessions", ({ name, sessions, quota }) => (name === "default" ? "" : of(sessions, quota.sessions))],
   ["Jobs", ({ name, jobs, quota }) => (name === "default" ? "" : of(jobs, quota.jobs))],
   [
-    "Requests a second",
+    "Requests per second",
     ({ quota }) => (Number(quota.requests_per_second) ? `at most ${count(quota.requests_per_second)}` : ""),
   ],
 ];
@@ -461,7 +461,7 @@ const namespace = {
     return [
       h("p", { class: "lead" }, h("a", { href: `${address}#now` }, "Open this namespace")),
       name === "default"
-        ? h("p", {}, "This namespace always exists. Only the limits of the members apply to it.")
+        ? h("p", {}, "This namespace always exists. Only the server's own limits apply to it.")
         : [
             facts(USED.map(([label, render]) => [label, render(found)])),
             h(

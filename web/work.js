@@ -60,7 +60,7 @@ export function draw({ queues, schedules, records }, route) {
           ["Later", queue => later(queue) || h("small", {}, "0"), "less", later],
           numberColumn("Dead", "dead"),
         ],
-        empty: [h("p", {}, "No queue yet. Try:"), shell(command("queue put", [], ["mails", "hello"]))],
+        empty: [h("p", {}, "No queues yet. Try:"), shell(command("queue put", [], ["mails", "hello"]))],
       }),
     ),
     h("h2", {}, "Schedules"),
@@ -87,7 +87,7 @@ export function draw({ queues, schedules, records }, route) {
           ["Queue", schedule => link("queue", schedule.queue)],
         ],
         empty: [
-          h("p", {}, "No schedule yet. Try:"),
+          h("p", {}, "No schedules yet. Try:"),
           shell(command("schedule put", [], ["nightly", "0 2 * * *", "reports"])),
         ],
       }),
@@ -127,7 +127,7 @@ const stopped = queue =>
 const queueStates = queue => [
   Number(queue.dead) && ["wrong", "dead jobs"],
   stopped(queue) ||
-    (Number(queue.leased) ? ["held", "working"] : Number(queue.ready) ? ["waiting", "jobs wait"] : ["plain", "idle"]),
+    (Number(queue.leased) ? ["held", "working"] : Number(queue.ready) ? ["waiting", "backlog"] : ["plain", "idle"]),
 ];
 
 // ---- Done once: idempotency records ----
@@ -144,7 +144,7 @@ const TONES = {
 const WORDS = {
   completed: "done",
   failed: "failed permanently",
-  released: "can be tried again",
+  released: "can be retried",
   abandoned: "unknown, will be repeated",
   skipped: "unknown, counts as done",
   "needs-reconcile": "needs a decision",
@@ -213,7 +213,7 @@ function recordActions(records, selection) {
       title: `Forget ${countLabel}?`,
       confirmLabel: "Forget",
       harmful: true,
-      description: "The records are deleted, so their work can be done again. Records that changed meanwhile stay.",
+      description: "Their work can then be done again. Records changed in the meantime are kept.",
       fields: { reason: REASON },
       // Check the state here, because the member only compares the attempt, which may have finished
       // meanwhile.
@@ -226,7 +226,7 @@ function recordActions(records, selection) {
       call: "idempotency:delete",
       message: ({ reason }, record) => ({ ...id(record), attempt: record.attempt, reason }),
       past: "deleted",
-      skipped: "changed meanwhile",
+      skipped: "changed in the meantime",
     }),
   ];
 }
@@ -242,7 +242,7 @@ export function decisions(record) {
   const precondition = async () => {
     const { record: now } = await get("idempotency", { scope, key });
     if (now.state === record.state) return;
-    const detail = `\`${key}\` is ${now.state} now`;
+    const detail = `\`${key}\` is now ${now.state}`;
     throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
   };
   const reconcile = (text, decision, more) =>
@@ -313,7 +313,7 @@ const once = {
         ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
         ["Scope", record.scope],
         ["Note", record.note],
-        ["Decided by", record.decided_by === "" ? "someone without a login" : record.decided_by],
+        ["Decided by", record.decided_by === "" ? "an anonymous user" : record.decided_by],
         ["Token", copyButton(record.attempt)],
         ["Attempt", record.attempt_no],
         ["First attempt", ago(record.first_seen_ms)],
@@ -410,7 +410,7 @@ const queue = {
           ["Payload", job => size(job.payload_size), null, "payload_size"],
           ["Worker or reason", job => job.worker || (errors(job)[0] ?? "")],
         ],
-        empty: `No job is ${JOB_WORDS[selected] ?? selected}.`,
+        empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
       }),
       shell(callCommand("queues:get", { name })),
     ];
@@ -436,7 +436,7 @@ function jobActions(jobs, selection, queue, selected) {
     exportButton(countLabel, jobs, "jobs:get", ({ id }) => ({ id }), "its payload", selection),
     selected === "dead" &&
       act("Retry", {
-        description: "Each job starts again with its first attempt.",
+        description: "Each job starts again from its first attempt.",
         call: "queues:redrive",
         byIds: true,
         message: (_, ids) => ({ queue: name, ids }),
@@ -457,8 +457,8 @@ function jobActions(jobs, selection, queue, selected) {
     !["leased", "done", "cancelled"].includes(selected) &&
       act("Delete", {
         harmful: true,
-        description: "This cannot be undone. Jobs that arrived meanwhile are not deleted.",
-        fields: { confirm: { label: "The name of the queue", hint: name } },
+        description: "This cannot be undone. Jobs added in the meantime are kept.",
+        fields: { confirm: { label: "Queue name", hint: name } },
         call: "queues:purge",
         byIds: true,
         // A name may contain line breaks, which cannot be typed here.
@@ -469,7 +469,7 @@ function jobActions(jobs, selection, queue, selected) {
           ids,
         }),
         past: "deleted",
-        skipped: "changed meanwhile, or their keys still prevent duplicates",
+        skipped: "changed in the meantime, or their keys still prevent duplicates",
       }),
   ];
 }
@@ -537,11 +537,11 @@ const job = {
               harmful: true,
               description:
                 job.state === "leased"
-                  ? "Its worker is asked to stop. By force, the job ends now, and the result of the worker is refused."
+                  ? "Its worker is asked to stop. If you force it, the job ends now and the worker's result is refused."
                   : "No worker will get it.",
               fields: {
                 reason: REASON,
-                ...(job.state === "leased" ? { force: { label: "By force", type: "checkbox" } } : {}),
+                ...(job.state === "leased" ? { force: { label: "Force", type: "checkbox" } } : {}),
               },
               call: "queues:cancel",
               message: ({ reason, force }) => ({ id: job.id, reason, force: Boolean(force) }),
@@ -555,10 +555,10 @@ const job = {
         rows: [...job.attempts].reverse(),
         key: attempt => attempt.token,
         columns: [
-          ["Began", attempt => ago(attempt.began_ms)],
+          ["Started", attempt => ago(attempt.began_ms)],
           ["Took", attempt => span(attempt.began_ms - attempt.ended_ms)],
           ["Worker", attempt => attempt.worker],
-          ["Ended", attempt => state(attempt.how === "released" ? "plain" : "wrong", attempt.how)],
+          ["Outcome", attempt => state(attempt.how === "released" ? "plain" : "wrong", attempt.how)],
           ["Error", attempt => h("pre", {}, attempt.error)],
         ],
         empty: "No attempt has ended yet.",
@@ -623,7 +623,7 @@ const schedule = {
         ? h(
             "p",
             { class: "refusal" },
-            `Its queue refused the job of ${there(schedule.last_error_unix_ms)}: ${schedule.last_error}`,
+            `Its queue refused the job due ${there(schedule.last_error_unix_ms)}: ${schedule.last_error}`,
           )
         : null,
       facts([
@@ -643,9 +643,9 @@ const schedule = {
         "div",
         { class: "buttons" },
         schedule.paused
-          ? simple("Resume", "resume", "It continues with the next time of its calendar.")
+          ? simple("Resume", "resume", "The next job is enqueued at the next scheduled time.")
           : simple("Pause", "pause", "No jobs are enqueued until you resume it."),
-        simple("Run now", "run", "Enqueues a job now, in addition to those of the calendar."),
+        simple("Run now", "run", "Enqueues a job now, in addition to the scheduled ones."),
       ),
       shell(callCommand("schedules:get", { name })),
     ];

@@ -89,7 +89,7 @@ def test_a_login_that_is_refused_says_why(guarded, browser):
     page.goto(f"{guarded.url}#locks")
     enter(page, ANN[0], "wrong")
     alert = page.get_by_role("dialog").get_by_role("alert")
-    expect(alert).to_have_text("The name or the password is wrong.")
+    expect(alert).to_have_text("Wrong user name or password.")
     busy = '{"code": "RATE_LIMITED", "title": "Too many requests", "detail": "later", "retry_after_ms": "1000"}'
     page.route("**/access:login", lambda route: route.fulfill(status=429, headers={"retry-after": "1"}, body=busy))
     enter(page, *ANN)
@@ -158,14 +158,14 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
     expect(listing).to_contain_text("Your roles do not let you see locks that begin with bank/. Ask an administrator")
     expect(listing).to_contain_text(re.compile(r"tenure role grant ROLE read locks --endpoints \S+ --prefix bank/"))
     for fragment, text, nothing in (
-        ("locks", "only some locks: all that begin with shop/", "No lock is held"),
-        ("work", "do not let you see queues", "No queue yet"),
+        ("locks", "only some locks: names that begin with shop/", "No lock is held"),
+        ("work", "do not let you see queues", "No queues yet"),
         ("data", "shop/key", "Your roles"),
         ("data?part=settings", "do not let you see settings", "No settings yet"),
-        ("services", "do not let you see services", "No service is registered"),
-        ("cluster", "do not let you see sessions of other users", "No client has"),
-        ("events", "Only changes that you may see are shown", "something else"),
-        ("now", "No problems found in what you may see.", "This cluster is empty"),
+        ("services", "do not let you see services", "No services are registered"),
+        ("cluster", "do not let you see other users' sessions", "No client has"),
+        ("events", "Only changes that you have permission to see are shown", "something else"),
+        ("now", "No problems found in what you can see.", "This cluster is empty"),
         ("cluster?part=users", "You are ann, with the role shop", "No users yet"),
     ):
         page.goto(f"{guarded.url}#{fragment}")
@@ -176,7 +176,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
     expect(page.locator("#open")).to_contain_text("user `ann` may not read locks: `bank/transfer`")
     expect(page.locator("#open")).to_contain_text("--name bank/transfer")
     page.locator("#search").fill("transfer")
-    expect(page.locator("#found")).to_contain_text("No name that you may see contains this.")
+    expect(page.locator("#found")).to_contain_text("No matches among the names that you can see.")
     page.keyboard.press("Escape")
     page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'shop/order')}")
     button = page.get_by_role("button", name="Force release")
@@ -189,7 +189,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
 def test_a_user_without_permissions_does_not_see_all_is_well(guarded, browser):
     guarded.call("users:add", name="new", password="new", roles=[])
     page = opened(browser, guarded.url, "now", ("new", "new"))
-    expect(page.locator("#headline")).to_have_text("Your roles do not let you see possible problems.")
+    expect(page.locator("#headline")).to_have_text("Your roles do not let you check for problems.")
     page.goto(f"{guarded.url}#cluster")
     # The member does not report the number of keys to this user, and the page must not show 0
     # instead.
@@ -300,7 +300,7 @@ def test_users_are_switched_on_with_the_page(member, browser, shot):
     page.locator("#roles").get_by_role("link", name="shop").click()
     line = ask(page, "Add permission", verbs="read,write", kind="keys", prefix="shop/")
     assert "tenure role grant --prefix shop/ shop read,write keys" in line
-    expect(page.locator("#permissions")).to_contain_text("all that begin with shop/")
+    expect(page.locator("#permissions")).to_contain_text("names that begin with shop/")
     ask(page, "Add user", name=ANN[0], password=ANN[1], role="")
     page.locator("#users").get_by_role("link", name="ann").click()
     assert "tenure user grant ann shop" in ask(page, "Add to role", role="shop")

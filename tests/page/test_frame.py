@@ -45,7 +45,7 @@ def test_results_stay_while_some_are_opened_in_other_tabs(person, cluster):
     page.locator("#search").fill("jobs/nightly")
     with page.context.expect_page() as opened:
         page.locator("#found").get_by_role("link", name="jobs/nightly", exact=True).click(modifiers=["ControlOrMeta"])
-    expect(opened.value.locator("#open")).to_contain_text("holds it for")
+    expect(opened.value.locator("#open")).to_contain_text("Held by")
     opened.value.close()
     page.locator("#found").get_by_role("link", name="jobs/nightly", exact=True).click()
     expect(page.locator("#found")).to_be_hidden()
@@ -54,7 +54,7 @@ def test_results_stay_while_some_are_opened_in_other_tabs(person, cluster):
 def test_search_reports_no_matches(person, cluster):
     page = person.at(cluster.url)
     page.locator("#search").fill("no such name")
-    page.get_by_text("No name contains this.").wait_for()
+    page.get_by_text("No matching names.").wait_for()
     page.keyboard.press("Escape")
     expect(page.locator("#found")).to_be_hidden()
 
@@ -96,7 +96,7 @@ def test_a_list_that_fails_to_render_hides_nothing_else(person, cluster):
     page.route("**/v1/services?*", lambda route: route.fulfill(json={"services": None}))
     expect(page.locator("#list")).to_contain_text("reload the page")
     page.goto(f"{cluster.url}#{details_url('services', 'lock', 'jobs/nightly')}")
-    expect(page.locator("#open")).to_contain_text("holds it for")
+    expect(page.locator("#open")).to_contain_text("Held by")
     page.unroute("**/v1/services?*")
     expect(page.locator("#list")).to_contain_text("billing")
 
@@ -177,7 +177,7 @@ PHONE = {"viewport": {"width": 360, "height": 740}, "has_touch": True, "is_mobil
 def test_exact_times_without_a_mouse(cluster, browser):
     """A tap or the keyboard shows exact times, in the time zone of the user."""
     cluster.hold("exact")
-    exact = re.compile(r"holds it for [^(]+ \(.*\d\d:\d\d:\d\d.*GMT\+9\)")
+    exact = re.compile(r"Held by .+ for [^(]+ \(.*\d\d:\d\d:\d\d.*GMT\+9\)")
     phone = browser.context(timezone_id="Asia/Tokyo", **PHONE)
     page = browser.open(cluster.url, details_url("locks", "lock", "exact"), phone)
     lead = page.locator("#open .lead")

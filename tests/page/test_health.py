@@ -5,6 +5,7 @@ import shutil
 
 from playwright.sync_api import expect
 
+import launch
 from members import Cluster, Member
 
 
@@ -42,3 +43,23 @@ def test_a_frozen_follower_does_not_count(browser):
         expect(page.locator("#headline")).to_contain_text("2 of 3 members are up")
         frozen.thaw()
         expect(page.locator("#health")).to_have_text(re.compile("healthy$"))
+
+
+def test_the_members_view_shows_backups_and_an_unfinished_upgrade(browser, monkeypatch):
+    browser.expects("ERR_")
+    with Member(stable=True) as member:
+        member.kill()
+        next_release = launch.environment(TENURE_NEXT_RELEASE="gated")
+        monkeypatch.setattr(launch, "environment", lambda: next_release)
+        member.start()
+        member.call("backups:report", name="offsite", lag_ms=2_000, verification_error="")
+        page = browser.open(member.url, "cluster")
+        expect(page.get_by_role("definition").filter(has_text=member.get("status")["upgrade"])).to_have_count(1)
+        row = page.locator("#backups tbody tr")
+        expect(row.get_by_role("cell").nth(2)).to_have_text("2 s")
+        expect(row.get_by_role("cell").nth(3).locator("time")).to_be_visible()
+        member.call("backups:report", name="offsite", lag_ms=0, verification_error="a base is damaged")
+        expect(row).to_contain_text("a base is damaged")
+        expect(page.locator("#health")).to_have_text(re.compile("warning$"))
+        member.call("backups:forget", name="offsite")
+        expect(row).to_have_count(0)

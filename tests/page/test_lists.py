@@ -67,7 +67,7 @@ def test_order_and_filters_cover_all_pages(shop, browser):
     page.get_by_label("Age").select_option(label="over 1 d")
     expect(page.locator("#list")).to_contain_text("Nothing matches the filters.")
     page.goto(f"{shop.url}#locks")
-    page.locator(".tools a", has_text="waited for 1").press("Enter")
+    page.locator(".tools a", has_text="has waiters 1").press("Enter")
     expect(names).to_have_text(["lock/1099"])
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
 
@@ -82,7 +82,7 @@ def test_a_list_that_was_cut_says_so(shop, reader):
     )
     shop.call("counters:add", name="last", delta=1)
     page.goto(f"{shop.url}#data?part=counters&counters.sort=-Value")
-    expect(page.locator(".cut")).to_contain_text("only cover these 10,000")
+    expect(page.locator(".cut")).to_contain_text("apply only to these 10,000")
     expect(page.locator("#counters td").first).to_have_text("counter/9999")
     page.locator(".cut a", has_text="Next part").click()
     expect(page.locator("#counters td").first).to_have_text("last")
@@ -214,7 +214,7 @@ def test_a_lost_response_is_unknown_until_the_retry(shop, reader):
     held[0].fetch()
     held[0].abort()
     expect(dialog.get_by_role("alert")).to_contain_text(
-        "100 of 250 deleted. 100 may have been deleted: the outcome is unknown. 50 not yet."
+        "100 of 250 deleted. 100 may have been deleted: the outcome is unknown. 50 remaining."
     )
     submit(page)
     # The dialog closes only if all 250 keys are counted as deleted.
@@ -246,7 +246,7 @@ def test_a_record_that_was_decided_meanwhile_is_not_forgotten(shop, reader):
     shop.call("idempotency:reconcile", scope="orders", key="b", attempt=attempt, complete={})
     page.locator("#field-reason").fill("test orders")
     submit(page)
-    expect(page.get_by_role("dialog")).to_contain_text("2 of 3 deleted. 1 skipped: changed meanwhile.")
+    expect(page.get_by_role("dialog")).to_contain_text("2 of 3 deleted. 1 skipped: changed in the meantime.")
     assert [record["key"] for record in shop.get("idempotency", scope="orders")["records"]] == ["b", "done"]
 
 

@@ -76,7 +76,7 @@ def test_the_buttons_of_a_queue_stay_about_the_same_jobs(cluster, person):
     button = page.get_by_role("button", name=re.compile("^Delete"))
     expect(button).to_have_text("Delete 1 job")
     cluster.call("queues:redrive", queue="turned", ids=[job])
-    expect(page.locator("#open")).to_contain_text("No job is dead.")
+    expect(page.locator("#open")).to_contain_text("No jobs are dead.")
     expect(button).to_have_count(0)
 
 
@@ -197,7 +197,7 @@ def test_two_people_decide_about_one_request(cluster, person, browser):
         closed(pages[0])
         submit(pages[1])
         alert = pages[1].get_by_role("dialog").get_by_role("alert")
-        expect(alert).to_have_text(f"Too late: `two-{state}` is {state} now. Nothing was changed.")
+        expect(alert).to_have_text(f"Too late: `two-{state}` is now {state}. Nothing was changed.")
         assert cluster.call("idempotency:get", scope="a scope", key=f"two-{state}")["record"]["state"] == state
 
 
@@ -292,7 +292,7 @@ def test_a_late_response_changes_nothing(cluster, browser):
     page.locator("#locks").get_by_role("link", name="late/a").click()
     until(lambda: page.wait_for_timeout(10) or held, "the read of A")
     page.locator("#locks").get_by_role("link", name="late/b").click()
-    page.locator("#open").get_by_text("holds it for").wait_for()
+    page.locator("#open").get_by_text("Held by").wait_for()
     with page.expect_response(lambda response: "late/a" in (response.request.post_data or "")):
         held[0].continue_()
     expect(page.locator("#open")).to_contain_text("web-b")
@@ -383,7 +383,7 @@ def test_values_are_saved_byte_for_byte(cluster, person, shell):
         shell(page.locator("dialog .shell").inner_text())
         assert value(cluster, key) == text
         submit(page)
-        page.get_by_text("now has version 2").wait_for()
+        page.get_by_text("now at version 2").wait_for()
         submit(page)
         closed(page)
         assert value(cluster, key) == text
@@ -414,7 +414,7 @@ def test_a_queue_with_the_end_of_a_line_in_its_name(cluster, person):
     enqueue(cluster, "mails\nold", {"payload": "1"})
     page = person.at(cluster.url, details_url("work", "queue", "mails\nold") + "&tab=ready")
     page.get_by_role("button", name="Delete 1 job").click()
-    page.get_by_label("The name of the queue").fill("mailsold")
+    page.get_by_label("Queue name").fill("mailsold")
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     closed(page)
     assert cluster.call("queues:get", name="mails\nold")["queue"]["ready"] == "0"
@@ -431,14 +431,14 @@ def test_a_key_that_changes_while_it_is_edited(cluster, person):
         cluster.put("edited", f"theirs {at}\ncommon")
     submit(page)
     dialog = page.get_by_role("dialog")
-    expect(dialog.get_by_role("alert")).to_contain_text("now has version 6")
+    expect(dialog.get_by_role("alert")).to_contain_text("now at version 6")
     expect(dialog.locator(".removed")).to_have_text("- theirs 5\n")
     expect(dialog.locator(".added")).to_have_text("+ mine\n")
     expect(text).to_have_value("mine\ncommon")
     assert value(cluster, "edited") == "theirs 5\ncommon"
     cluster.call("kv:delete", key="edited")
     submit(page)
-    expect(dialog.get_by_role("alert")).to_contain_text("The key was deleted meanwhile")
+    expect(dialog.get_by_role("alert")).to_contain_text("The key has been deleted")
     submit(page)
     closed(page)
     assert value(cluster, "edited") == "mine\ncommon"
@@ -456,9 +456,9 @@ def test_a_key_that_ended_with_its_session_while_it_was_edited(cluster, person):
     cluster.call("sessions:end", id=session)
     submit(page)
     alert = page.get_by_role("dialog").get_by_role("alert")
-    expect(alert).to_contain_text("The key was deleted meanwhile")
+    expect(alert).to_contain_text("The key has been deleted")
     submit(page)
-    expect(alert).to_contain_text("The session of this key has ended")
+    expect(alert).to_contain_text("The key was deleted when its session ended")
     submit(page)
     closed(page)
     assert value(cluster, "ended") == "mine"

@@ -116,7 +116,7 @@ def test_a_browser_of_some_years_ago(cluster, browser):
     context = browser.context()
     context.add_init_script("delete Element.prototype.checkVisibility")
     page = browser.open(cluster.url, details_url("locks", "lock", "years/ago"), context)
-    expect(page.locator("#open .lead")).to_contain_text(re.compile(r"holds it for ([3-9]|\d\d) s"))
+    expect(page.locator("#open .lead")).to_contain_text(re.compile(r"Held by .+ for ([3-9]|\d\d) s"))
 
 
 def test_below_a_prefix_with_tls(cluster, start_proxy, browser):
@@ -256,7 +256,7 @@ def test_a_member_that_restarts_behind_a_proxy(far, start_proxy, browser):
     page.evaluate("window.mark = 1")
     far.kill()
     expect(page.locator("#health")).to_have_text(re.compile("no response$"))
-    page.get_by_text("This data is old").wait_for()
+    page.get_by_text("This data is stale").wait_for()
     far.start()
     expect(page.locator("#health")).to_have_text(WORKS)
     far.put("after", "the restart")

@@ -115,13 +115,13 @@ def test_two_of_three_members_are_dead(browser):
         assert "stale" in calls[-1], calls
         alarm = page.locator("#trouble")
         expect(alarm).to_contain_text("Down: n0 and n1")
-        expect(alarm).to_contain_text(re.compile(r"This data is old: last updated .* ago"))
+        expect(alarm).to_contain_text(re.compile(r"This data is stale: last updated .* ago"))
         # The age of the data is outside of the alert element, or a screen reader would repeat the
         # alert every second.
-        expect(alarm.get_by_role("alert")).to_have_text("No majority: changes are not possible. Down: n0 and n1.")
+        expect(alarm.get_by_role("alert")).to_have_text("No majority: writes are refused. Down: n0 and n1.")
         expect(page.locator("#health")).to_have_text(re.compile("no majority$"))
         for fragment, text in (
-            (details_url("locks", "lock", "last/lock"), "holds it"),
+            (details_url("locks", "lock", "last/lock"), "No one is waiting"),
             (details_url("data", "key", "last/key"), "Show value"),
             ("cluster", "down"),
             ("data", "last/key"),
@@ -170,7 +170,7 @@ def test_a_lock_gets_older_on_a_quiet_member(member, browser):
     member.call("locks:release", name="freed", session=session, token=grant["token"])
     page = browser.open(member.url, "locks?kind=lock&name=held")
     # The page reads every three seconds, and updates its clocks between the reads.
-    expect(page.locator("#open .lead")).to_contain_text(re.compile(r"holds it for ([6-9]|\d\d) s"))
+    expect(page.locator("#open .lead")).to_contain_text(re.compile(r"Held by .+ for ([6-9]|\d\d) s"))
     page.goto(f"{member.url}#locks?kind=lock&name=freed")
     expect(page.locator("#lock-events tbody tr").first).to_contain_text(re.compile(r"([6-9]|\d\d) s ago"))
     # Events from before the page was opened also have their time.
@@ -185,7 +185,7 @@ def test_who_held_it_last_night(cluster, person, browser):
     owner = "web-7/412/01c229c90e684dbcb915ab8facd33449"
     grant = cluster.call("locks:acquire", name="last/night", session=session, owner_id=owner)
     page = person.at(cluster.url, details_url("locks", "lock", "last/night"))
-    expect(page.locator("#open .lead")).to_contain_text("web-7 · report holds it")
+    expect(page.locator("#open .lead")).to_contain_text("Held by web-7 · report")
     cluster.call("locks:release", name="last/night", session=session, token=grant["token"])
     cluster.call("sessions:end", id=session)
     expect(page.locator("#open .lead")).to_have_text("This lock is free.")
@@ -397,8 +397,8 @@ def test_search_reports_names_that_it_did_not_scan(member, browser):
     run_all(member, [{"lock_acquire": {"name": f"shop/order-{at:04}", "session": session}} for at in range(1_001)])
     page = browser.open(member.url, "services")
     page.locator("#search").fill("order-1000")
-    expect(page.locator("#found")).to_contain_text("To find others, type how they begin.")
-    expect(page.locator("#found")).not_to_contain_text("No name contains this.")
+    expect(page.locator("#found")).to_contain_text("To search the rest, type the start of the name.")
+    expect(page.locator("#found")).not_to_contain_text("No matching names.")
     page.locator("#search").fill("shop/order-1000")
     page.locator("#found").get_by_role("link", name="shop/order-1000", exact=True).wait_for()
     # A waiter for a lock on the second page of the list is shown, too.
@@ -406,7 +406,7 @@ def test_search_reports_names_that_it_did_not_scan(member, browser):
     member.wait("locks:acquire", name="shop/order-1000", session=other, forever=True)
     page.goto(f"{member.url}#now")
     expect(page.locator(".lanes")).to_contain_text("shop/order-1000")
-    expect(page.locator(".lanes")).to_contain_text("1 caller waits for web-1")
+    expect(page.locator(".lanes")).to_contain_text("1 caller waiting for web-1")
     page.goto(f"{member.url}#locks")
     expect(page.locator(".graph")).to_contain_text("web-2 waits for shop/order-1000")
 
@@ -417,7 +417,7 @@ def test_a_later_page_that_has_become_empty(cluster, person):
     for fragment, nothing in (
         ("locks?after=zzz", "No lock is held"),
         ("data?part=counters&after=zzz", "No counter"),
-        (f"{details_url('work', 'queue', 'later')}&tab=dead&jobs={last}", "No job is dead"),
+        (f"{details_url('work', 'queue', 'later')}&tab=dead&jobs={last}", "No jobs are dead"),
     ):
         page = person.at(cluster.url, fragment)
         part = page.locator("#open" if "kind=" in fragment else "#list")
@@ -431,7 +431,7 @@ def test_an_address_is_one_that_programs_take(cluster, person):
     check = {"ttl_ms": 600_000}
     cluster.call("services:register", service="six", instance="a", address="fe80::1", port=8080, check=check)
     page = person.at(cluster.url, details_url("services", "service", "six"))
-    expect(page.locator("#open")).to_contain_text("1 of 1 instance is healthy.")
+    expect(page.locator("#open")).to_contain_text("1 of 1 instance healthy.")
     expect(page.locator("#open")).to_contain_text("[fe80::1]:8080")
 
 

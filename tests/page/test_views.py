@@ -20,7 +20,7 @@ VIEWS = {
         "order=39,type=receipt",
         "3 dead jobs",
         "jobs/nightly",
-        "Requests a second",
+        "Requests per second",
     ],
     "locks": [
         "jobs/nightly",
@@ -51,13 +51,13 @@ VIEWS = {
     "events": ["visits"],
     details_url("locks", "lock", "jobs/nightly"): [
         "./nightly.sh --full",
-        "holds it for",
-        "2 callers wait",
-        "Waiting, in this order",
+        "Held by",
+        "2 callers are waiting",
+        "Waiters, in order",
         "released",
         "web-3",
     ],
-    details_url("locks", "lock", "tables/prices"): ["1 caller waits"],
+    details_url("locks", "lock", "tables/prices"): ["1 caller is waiting"],
     details_url("locks", "lock", "scheduler"): [
         "worker-1 · ./scheduler",
         "10.0.0.4:8080",
@@ -78,8 +78,8 @@ VIEWS = {
     ],
     details_url("data", "counter", "visits"): ["The value is"],
     details_url("data", "sequence", "invoices"): ["101"],
-    details_url("data", "pool", "concert"): ["1 of 6 are available", "bob", "dora"],
-    details_url("services", "service", "web"): ["2 of 4 instances are healthy", "no response of the database", "10.0.0.3:8080"],
+    details_url("data", "pool", "concert"): ["1 of 6 available", "bob", "dora"],
+    details_url("services", "service", "web"): ["2 of 4 instances healthy", "no response of the database", "10.0.0.3:8080"],
 }
 
 

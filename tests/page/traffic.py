@@ -170,6 +170,7 @@ def services(shop):
                 address=f"10.0.0.{at}",
                 port=port,
                 check={"ttl_ms": 86_400_000},
+                deregister_critical_after_ms=86_400_000,
                 tags=["eu"],
             )
             if health == "DRAINING":
