@@ -10,7 +10,8 @@
 //!
 //! # What can go wrong
 //!
-//! - The leader refuses the transaction. Then it returns to the queue, for the next leader.
+//! - The leader refuses the transaction. Then it returns to the queue, for the next leader. If a
+//!   newer transaction has reached that leader meanwhile, the caller gets `NoQuorum`.
 //! - Another entry takes its position in the log. Then it had no effect, and the caller gets
 //!   `NoQuorum`.
 //! - The majority is lost. Then the caller gets a reply within an election timeout: `NoQuorum` if
@@ -97,6 +98,8 @@ pub(super) struct Requests {
     held_back_since: Option<u64>,
     sent: BTreeMap<u64, ForwardedTxn>,
     sent_bytes: usize,
+    /// The id and boot id of the leader that got the newest forwarded request, and its number.
+    forwarded: Option<((MemberId, u64), u64)>,
     /// Entries that this member proposed and has not applied yet, in log order.
     proposed: VecDeque<ProposedEntry>,
     /// Callers that have no reply yet, each with the data needed to recover its reply if a snapshot
@@ -116,6 +119,7 @@ impl Requests {
             held_back_since: None,
             sent: BTreeMap::new(),
             sent_bytes: 0,
+            forwarded: None,
             proposed: VecDeque::new(),
             waiting: BTreeMap::new(),
             accepted_numbers: BTreeMap::new(),
@@ -273,6 +277,12 @@ impl Requests {
         // that another leader refused was requeued behind newer ones.
         selected.sort_unstable_by_key(|q| q.number);
         let mut selected = VecDeque::from(selected);
+        // If a newer request has already gone to this leader, it would silently drop these.
+        let newest = self.forwarded.filter(|(leader, _)| *leader == (to, to_boot)).map_or(0, |(_, number)| number);
+        while let Some(overtaken) = selected.pop_front_if(|q| q.number < newest) {
+            self.refuse(overtaken.number, AdmissionError::NoQuorum, outbox);
+        }
+        self.forwarded = selected.back().map(|q| ((to, to_boot), q.number)).or(self.forwarded);
         while let Some((origin, batch)) = take_batch(&mut selected, self.own, max_bytes) {
             let txns = batch.iter().map(|q| q.txn.clone()).collect();
             // Leave the timestamps at zero; the leader sets them.
