@@ -24,6 +24,7 @@ pub mod sessions;
 pub(crate) mod snapshots;
 pub mod status;
 mod txns;
+mod upgrade;
 mod waits;
 mod watches;
 
@@ -34,9 +35,11 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use tenure_machine::{
     CallReply, Key, NamespaceId, Op, OpReply, Query, Record, Rejection, RequestId, Revision, SessionId, Space, Txn,
+    release,
 };
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
+use tenure_runtime::descriptors::MessageLayout;
 use tenure_runtime::driver::handle::{DriverReply, ReadResult, Request, RequestError, View, WriteResult};
 use tenure_runtime::driver::identity::{Identity, LastContact};
 use tenure_runtime::driver::response_queue::Outcome;
@@ -125,6 +128,23 @@ fn is_change(path: &str) -> bool {
     path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Query::PATHS.contains(&path)
 }
 
+/// Refuses a write with a field or an enum value that this release does not know. It may be a newer
+/// client's safety option, which the decoder would drop.
+pub(crate) fn check_fields(path: &str, message: &[u8]) -> Result<(), ApiError> {
+    match MessageLayout::of_request(path).and_then(|layout| layout.find_unknown(message)) {
+        Some((field, unknown)) if is_change(path) => {
+            let reason = format!("release {} does not know {unknown}: omit it, or upgrade the server", release());
+            Err(invalid_field(field, reason))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Like [`check_fields`], for a unary call. JSON has been checked while it was converted.
+pub(crate) fn check_call_fields(call: &RequestMetadata, path: &str, message: &[u8]) -> Result<(), Status> {
+    if call.encoding == Encoding::Grpc { check_fields(path, message).map_err(into_status) } else { Ok(()) }
+}
+
 /// Registers a method both as a unary call and for pipelines. `planned` converts its request to a
 /// [`Plan`].
 fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str, planned: PlanFn) {
@@ -135,6 +155,7 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
         async move {
             let context = admit(context, &call, path).await?;
             check_size(&context, message.len())?;
+            check_call_fields(&call, path, &message)?;
             let caller = Caller::of(&call);
             let plan = in_namespace(&context, || planned(&context, &caller, message.clone())).await?;
             let waits = waits::OpenWaits::of(&context);

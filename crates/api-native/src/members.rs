@@ -38,6 +38,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Members/Update", update);
     native_unary(router, context, "/tenure.v1.Members/MoveLeader", move_leader);
     native_unary(router, context, "/tenure.v1.Members/Token", token);
+    native_unary(router, context, "/tenure.v1.Members/FinishUpgrade", crate::upgrade::finish);
 }
 
 // ---- This member's view of the cluster ----
@@ -160,11 +161,11 @@ async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
 
 // ---- Changes ----
 
-fn rejected(context: &Context, rejection: &Rejection) -> ApiError {
+pub(crate) fn rejected(context: &Context, rejection: &Rejection) -> ApiError {
     Box::new(errors::from_rejection(rejection, CallKind::Change, context.identity.stamp()))
 }
 
-fn failed(failure: &RequestError) -> ApiError {
+pub(crate) fn failed(failure: &RequestError) -> ApiError {
     Box::new(errors::from_request_error(failure, CallKind::Change))
 }
 

@@ -39,8 +39,8 @@ use tokio::task::JoinSet;
 
 use crate::waits::OpenWaits;
 use crate::{
-    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, complete, errors, invalid_field,
-    is_change, is_unknown_namespace,
+    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, check_fields, complete, errors,
+    invalid_field, is_change, is_unknown_namespace,
 };
 
 /// The maximum in-flight requests per stream, counted in slots (a large request takes several).
@@ -525,7 +525,7 @@ fn plan(context: &Context, plans: &Plans, caller: &Caller, request: &v1::Request
     };
     let with_outcome =
         |error: ApiError| if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error };
-    plan(context, caller, request.body.clone()).map_err(with_outcome)
+    check_fields(path, &request.body).and_then(|()| plan(context, caller, request.body.clone())).map_err(with_outcome)
 }
 
 /// Defers planning a request until this member has caught up with the log, because another

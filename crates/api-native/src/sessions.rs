@@ -57,6 +57,7 @@ where
         let context = context.clone();
         async move {
             let context = crate::admit(context, &call, path).await?;
+            crate::check_call_fields(&call, path, &message)?;
             let request = crate::in_namespace(&context, || decode_rate_limited(&context, message.clone())).await?;
             let response = method(context, request).await.map_err(into_status)?;
             Ok(response.encode_to_vec().into())

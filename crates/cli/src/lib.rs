@@ -24,6 +24,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::{verbs, zero};
 use crate::commands::{
@@ -129,6 +130,9 @@ enum CliCommand {
     /// List, add, replace and remove members
     #[command(subcommand)]
     Member(member::MemberCommand),
+    /// Finish an upgrade, once all members run the new release
+    #[command(subcommand)]
+    Upgrade(member::UpgradeCommand),
     /// Add and list users, and set their passwords
     User(access::UserArgs),
     /// Set what the users with a role may do
@@ -202,7 +206,20 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Run the server",
-        &["serve", "etcd", "zookeeper", "agent", "status", "member", "certs", "snapshot", "log", "restore", "migrate"],
+        &[
+            "serve",
+            "etcd",
+            "zookeeper",
+            "agent",
+            "status",
+            "member",
+            "upgrade",
+            "certs",
+            "snapshot",
+            "log",
+            "restore",
+            "migrate",
+        ],
     ),
     ("Manage access", &["login", "logout", "context", "user", "role", "access", "namespace"]),
     ("Learn", &["tour", "simulate"]),
@@ -222,6 +239,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = supervise::run_if_keeper() {
         return code;
     }
+    pretend_next_release_if_asked();
     let all: Vec<OsString> = std::env::args_os().collect();
     // etcd's flags are parsed separately, because some have the same names as ours.
     if let Some(words) = etcd::etcd_args(&all) {
@@ -236,6 +254,16 @@ pub fn main() -> ExitCode {
             .or_else(|failure| block_on(async { Err(crate::error::resolve_session_name(&common, failure).await) }))
     });
     done.unwrap_or_else(crate::error::report)
+}
+
+/// Lets tests run a debug build as the next release: see `machine/src/release.rs`.
+fn pretend_next_release_if_asked() {
+    match std::env::var("TENURE_NEXT_RELEASE").ok().filter(|_| cfg!(debug_assertions)).as_deref() {
+        Some("gated") => pretend_next_release(None),
+        Some("ungated-rule") => pretend_next_release(Some(NextChange::Rule)),
+        Some("ungated-format") => pretend_next_release(Some(NextChange::Format)),
+        _ => {}
+    }
 }
 
 /// Adds `--output` to the commands that print a response. `path` is the subcommand path of
@@ -426,6 +454,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Agent(args) => block_on(consul::agent::run(common, args)),
         CliCommand::Status { check } => block_on(status::run(common, check)),
         CliCommand::Member(args) => block_on(member::run(common, args)),
+        CliCommand::Upgrade(args) => block_on(member::upgrade(common, args)),
         CliCommand::User(args) => block_on(access::user(common, args)),
         CliCommand::Role(args) => block_on(access::role(common, args)),
         CliCommand::Access(args) => block_on(access::access(common, args)),

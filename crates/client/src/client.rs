@@ -636,8 +636,9 @@ impl Client {
     }
 
     /// Makes a call by the path of its method, such as `/tenure.v1.Queues/Nack`, with encoded
-    /// messages. For programs that read the description of the API. Adds the namespace of this
-    /// client and a request id, unless the request has them.
+    /// messages. For programs that read the description of the API. Adds a request id if the
+    /// call `changes` something, and this client's namespace if it is `namespaced`, unless the
+    /// request has them.
     ///
     /// # Errors
     /// The errors of [`Client::change`] and [`Client::read`].
@@ -645,13 +646,15 @@ impl Client {
         &self,
         path: &'static str,
         request: &[u8],
-        changes: bool,
+        (changes, namespaced): (bool, bool),
         wait: Duration,
     ) -> Result<Bytes, Error> {
         // In protobuf, the last occurrence of a field wins, so the request can override these
         // defaults.
         let mut body = Vec::new();
-        prost::encoding::string::encode(NAMESPACE_FIELD, &self.inner.options.namespace, &mut body);
+        if namespaced {
+            prost::encoding::string::encode(NAMESPACE_FIELD, &self.inner.options.namespace, &mut body);
+        }
         // A waiting call gets no request id, so that the server ends the wait when the caller
         // disconnects.
         let id = if changes && wait.is_zero() { Some(self.request_id()?) } else { None };

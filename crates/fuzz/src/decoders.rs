@@ -6,7 +6,7 @@ use tenure_api_zookeeper::jute::Write as _;
 use tenure_api_zookeeper::requests::OPCODES;
 use tenure_http::json::{self, MessageLayout, descriptors};
 use tenure_machine::{Batch, Reply};
-use tenure_replica::{Hello, PeerRefusal};
+use tenure_replica::{Hello, PeerRefusal, RefusalKind};
 
 use crate::golden;
 
@@ -16,7 +16,7 @@ type Decoder = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 const DECODERS: [Decoder; 8] = [
     (batch, || golden("batch").collect()),
     (reply, || golden("reply").collect()),
-    (handshake, || vec![PeerRefusal { fatal: true, reason: "no".to_owned() }.encode(), vec![1; 200]]),
+    (handshake, || vec![PeerRefusal { kind: RefusalKind::Fatal, reason: "no".to_owned() }.encode(), vec![1; 200]]),
     (message, message_seeds),
     (tenure_api_zookeeper::requests::fuzz, zookeeper_seeds),
     (tenure_api_consul::fuzz, consul_seeds),

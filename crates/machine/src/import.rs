@@ -14,9 +14,10 @@ use crate::entry::command::{OnExpire, SessionApi, SessionCreate};
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::Rejection;
 use crate::entry::tree::Znode;
+use crate::release::supported_version;
 use crate::rules::tree::{builtin_znodes, expiry_of, parent_of};
 use crate::snapshot::attach_keys;
-use crate::state::{CLUSTER_VERSION, Machine, Position};
+use crate::state::{Machine, Position};
 use crate::tables::all_keys::AllKeys;
 use crate::tables::history::{ChangeRing, Checksums};
 use crate::tables::schema::{Access, ObjectKey, Role, Stored, User};
@@ -115,7 +116,7 @@ impl Machine {
             return Err(Rejection::invalid("the revision must be below 2^53, and not below the compacted one"));
         }
         let mut m = Self::new();
-        (m.position, m.revision, m.cluster_version) = (import.position, import.revision, CLUSTER_VERSION);
+        (m.position, m.revision, m.cluster_version) = (import.position, import.revision, supported_version());
         (m.cluster, m.issuer) = (import.cluster, import.issuer);
         if import.compacted.0 > 0 {
             m.compact_floor = import.compacted.0 as i64;

@@ -90,13 +90,12 @@ impl Machine {
         self.keys.compacted_anywhere()
     }
 
-    /// Whether the cluster's cluster version is about to be raised, or this member has yet to
-    /// register the version that it supports. Until then, a new cluster may reject calls even
-    /// though all of its members support them.
+    /// Whether this member has yet to register, or a new cluster is about to get its first version.
+    /// Until then, the cluster may reject calls even though all of its members support them.
     pub fn awaits_cluster_version(&self, member: MemberId) -> bool {
         let has_registered = self.member(member).is_some_and(MemberRecord::has_registered);
-        let counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
-        !has_registered || counted.map(|m| m.cluster_version).min().is_some_and(|able| able > self.cluster_version)
+        let mut counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
+        !has_registered || (self.cluster_version == 0 && counted.all(|m| m.cluster_version > 0))
     }
 
     /// The identity of the cluster; zero before its first entry.

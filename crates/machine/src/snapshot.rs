@@ -17,7 +17,8 @@ use crate::entry::coded::Coded;
 use crate::entry::command::Limit;
 use crate::entry::record::Record;
 use crate::entry::reply::Change;
-use crate::state::{CLUSTER_VERSION, Machine, Position};
+use crate::release::NextChange;
+use crate::state::{Machine, Position};
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::{BLOCK_FORMAT, RunningSnapshot, Section};
 use crate::tables::history::{ChangeRing, Checksums, CompactionMarks};
@@ -35,10 +36,14 @@ impl Machine {
         assert!(self.snapshot.is_none(), "one snapshot at a time");
         self.keys.pin(self.revision);
         self.tables().into_iter().for_each(|table| table.begin());
-        let mut marks = Vec::new();
+        let (mut marks, mut last) = (Vec::new(), (0, 0));
+        let marks_section = if self.has_next(NextChange::Format) { Section::NextMarks } else { Section::Marks };
         for (stamp, revision) in self.marks.all() {
-            marks.varint(stamp.0);
-            marks.varint(revision.0);
+            marks.varint(stamp.0 - last.0);
+            marks.varint(revision.0 - last.1);
+            if marks_section == Section::NextMarks {
+                last = (stamp.0, revision.0);
+            }
         }
         self.snapshot = Some(RunningSnapshot {
             section: Section::Header,
@@ -47,7 +52,7 @@ impl Machine {
             header: self.header(),
             ring: self.ring.all().iter().cloned().collect(),
             ring_done: 0,
-            marks,
+            marks: (marks_section, marks),
             members: self.members.section(),
             blocks: 0,
             sum: 0,
@@ -156,8 +161,10 @@ impl Machine {
             Section::Series => self.requests.series.write_slice(b, max_bytes, write_pair),
             Section::InSeries => self.requests.in_series.write_slice(b, max_bytes, requests::write),
             Section::Ring => running.write_ring(b, max_bytes),
-            Section::Marks => {
-                b.append(&mut running.marks);
+            Section::Marks | Section::NextMarks => {
+                if running.section == running.marks.0 {
+                    b.append(&mut running.marks.1);
+                }
                 false
             }
             Section::Members => {
@@ -300,7 +307,7 @@ impl SnapshotLoader {
         let cluster_version = r.varint(SUBJECT)?;
         m.cluster_version = u16::try_from(cluster_version)
             .ok()
-            .filter(|b| *b <= CLUSTER_VERSION)
+            .filter(|b| *b <= m.supported_version)
             .ok_or(DecodeError::UnknownNumber { subject: "cluster version", number: cluster_version })?;
         m.cluster = r.u64_fixed(SUBJECT)?;
         m.issuer = r.array(SUBJECT)?;
@@ -374,6 +381,11 @@ impl SnapshotLoader {
             }
             Section::Members => m.members = Members::load(r)?,
             Section::Marks => self.marks.push((LogTime(r.varint("a mark")?), Revision(r.varint("a mark")?))),
+            Section::NextMarks => {
+                let (stamp, revision) = self.marks.last().copied().unwrap_or_default();
+                let mut add = |last: u64| r.varint("a mark").map(|step| last.saturating_add(step));
+                self.marks.push((LogTime(add(stamp.0)?), Revision(add(revision.0)?)));
+            }
             Section::Header | Section::End => {}
         }
         Ok(())

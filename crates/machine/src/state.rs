@@ -19,9 +19,6 @@ use crate::tables::sessions::{Session, Sessions};
 use crate::tables::waits::Waits;
 use crate::types::*;
 
-/// The newest cluster version that this release knows.
-pub const CLUSTER_VERSION: u16 = 1;
-
 /// The log position of the machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
@@ -213,7 +210,7 @@ impl Machine {
             deadlock_search_cost: (Index(0), 0),
             metrics: MachineMetrics::default(),
             times: RevisionTimes::default(),
-            supported_version: CLUSTER_VERSION,
+            supported_version: crate::release::supported_version(),
             would_refuse: Mutex::default(),
         }
     }

@@ -171,9 +171,11 @@ pub enum Alarm {
     ClockSkew { member: String, ms: i64 },
     /// This member cannot communicate with a peer, for the given reason.
     Peer { member: String, reason: String },
+    /// A connected peer has sent a message of a known type that this release cannot read.
+    UnreadableMessage { member: String, release: String, message: &'static str },
     /// The state of a peer differs from the majority's, so that peer stops. The alarm clears when
-    /// the peer is removed.
-    Diverged { member: String },
+    /// the peer is removed. `releases` has the peer's release and this member's, if they differ.
+    Diverged { member: String, releases: Option<(String, String)> },
     /// The states of the voters differ, and none has a majority, so writes are refused. Each group
     /// has the names of the voters with one state.
     StatesDiffer { groups: Vec<Vec<String>> },
@@ -295,7 +297,11 @@ impl fmt::Display for Alarm {
                 let (by, how) = (ms.unsigned_abs() / 1000, if *ms > 0 { "ahead of" } else { "behind" });
                 write!(f, "the clock of member `{member}` is {by} s {how} this one")
             }
-            Self::Diverged { member } => write!(
+            Self::Diverged { member, releases: Some((theirs, own)) } => write!(
+                f,
+                "member `{member}` has stopped, because its release {theirs} applies the log differently than the majority: start it with release {own}, and report the bug"
+            ),
+            Self::Diverged { member, releases: None } => write!(
                 f,
                 "the state of member `{member}` differs from the majority's, so it has stopped: keep its files for a bug report. If it does not rejoin by itself, run `tenure member replace {member} NEW-NAME --peer HOST:PORT`"
             ),
@@ -335,6 +341,10 @@ impl fmt::Display for Alarm {
             Self::SecondCluster { caller } => write!(
                 f,
                 "requests are refused, because member `{caller}` of another cluster expects this member at its address, so this may be a second cluster by mistake. If this member had lost its directory, stop it, move the new directory away, and start it with --cluster. Otherwise correct its address in the other cluster"
+            ),
+            Self::UnreadableMessage { member, release, message } => write!(
+                f,
+                "member `{member}` (release {release}) sends `{message}` messages that this member cannot read, so it ignores them: run the same release on both, and report the bug"
             ),
             Self::Peer { member, reason } => write!(f, "no connection with member `{member}`: {reason}"),
         }

@@ -38,6 +38,16 @@ pub enum OpenError {
     Diverged {
         reason: String,
     },
+    /// The member has stopped earlier with [`Fault::Retired`].
+    Retired {
+        reason: String,
+    },
+    /// After the entry `index`, the release `own` has another state than the release `expected` had.
+    OtherResult {
+        index: u64,
+        own: String,
+        expected: String,
+    },
     /// The log holds an entry that this release cannot apply.
     Machine(tenure_machine::Fault),
     Consensus {
@@ -84,6 +94,12 @@ impl fmt::Display for OpenError {
                 )
             }
             Self::Diverged { reason } => write!(f, "this data directory is not used any more: {reason}"),
+            Self::Retired { reason } => write!(f, "this member is retired: {reason}"),
+            Self::OtherResult { index, own, expected } => write!(
+                f,
+                "release {own} replays the log differently than release {expected}: its state differs after entry \
+                 {index}, so it could forget or repeat what clients were promised. The data directory was not changed"
+            ),
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => write!(f, "the consensus library refused to start: {reason}"),
             Self::Io { operation, file, error } => {
@@ -152,6 +168,14 @@ pub enum Fault {
     Diverged {
         reason: String,
     },
+    /// Like `Diverged`, but members run different releases, so the files may be intact.
+    OtherResult {
+        reason: String,
+    },
+    /// A restore has replaced the cluster of this member.
+    Retired {
+        reason: String,
+    },
     /// Another initial member has a newer copy of the migrated data. This one must start empty.
     Superseded {
         reason: String,
@@ -168,7 +192,10 @@ impl fmt::Display for Fault {
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { reason } => write!(f, "consensus stopped: {reason}"),
             Self::Expelled { reason } => write!(f, "this member cannot continue with its directory: {reason}"),
-            Self::Diverged { reason } | Self::Superseded { reason } => f.write_str(reason),
+            Self::Diverged { reason } | Self::OtherResult { reason } | Self::Superseded { reason } => {
+                f.write_str(reason)
+            }
+            Self::Retired { reason } => write!(f, "this member is retired: {reason}"),
             Self::Stopped => write!(f, "the member has stopped"),
         }
     }

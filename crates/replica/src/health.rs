@@ -89,7 +89,7 @@ problem_kinds! {
     14 FileDamaged "FILE_DAMAGED" Warning "damaged file at {}"
     15 TornTail "TORN_TAIL" Warning "torn log at {}"
     16 ClockSkew "CLOCK_SKEW" Warning "clock skew at {}"
-    17 Peer "PEER" Warning "refused peer connection at {}"
+    17 Peer "PEER" Warning "problem with a peer at {}"
     18 MemoryFull "MEMORY_FULL" Unavailable "the memory is full"
     19 MemoryDataRefused "MEMORY_DATA_REFUSED" Degraded "the memory is full for new data"
     20 MemoryFilling "MEMORY_FILLING" Warning "the memory is filling up"
@@ -136,7 +136,7 @@ impl Alarm {
             Self::TornTail { .. } => ProblemKind::TornTail,
             Self::LogIncomplete { .. } => ProblemKind::LogIncomplete,
             Self::ClockSkew { .. } => ProblemKind::ClockSkew,
-            Self::Peer { .. } => ProblemKind::Peer,
+            Self::Peer { .. } | Self::UnreadableMessage { .. } => ProblemKind::Peer,
             Self::StatesDiffer { .. } => ProblemKind::StatesDiffer,
             Self::Diverged { .. } => ProblemKind::Diverged,
             Self::FirstStart { .. } => ProblemKind::FirstStart,
@@ -273,7 +273,9 @@ fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health 
     let (all, up, quorum) = (voters.len(), voters.len() - down.len(), voters.len() / 2 + 1);
     let names: Vec<&str> = down.iter().map(|voter| voter.name.as_str()).collect();
     let missing = if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
-    let consequence = if up < all && voters.iter().any(|it| it.has(ProblemKind::FirstStart)) {
+    let consequence = if all == 0 {
+        "this member has not received the state of the cluster yet".to_owned()
+    } else if up < all && voters.iter().any(|it| it.has(ProblemKind::FirstStart)) {
         "a first start needs all of them".to_owned()
     } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete)) {
         format!("they wait for {}, so that no write is lost", names.join(", "))

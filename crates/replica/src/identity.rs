@@ -21,6 +21,9 @@ pub(crate) const REFUSED_START_FILE: &str = "turned-away";
 /// The file that marks the data directory of a member whose state differed from the majority's. It
 /// contains the reason.
 pub(crate) const DIVERGED_FILE: &str = "diverged";
+/// The file that marks the data directory of a member whose cluster a restore has replaced. It
+/// contains the reason.
+pub(crate) const RETIRED_FILE: &str = "retired";
 /// An empty file that exists while this member has applied entries that its peers lack.
 pub const FORKED_FILE: &str = "forked";
 /// Renaming [`FORKED_FILE`] to this name gives up those entries, so that the member rejoins.
@@ -178,13 +181,14 @@ pub(crate) fn refused_start(disk: &mut dyn Disk) -> Result<Option<u64>, OpenErro
     }
 }
 
-/// Fails if the member of this data directory was outvoted. Its snapshots may hold the wrong state,
-/// and running would overwrite what a bug report needs.
-pub(crate) fn check_not_diverged(disk: &mut dyn Disk) -> Result<(), OpenError> {
-    match read_if_exists(disk, DIVERGED_FILE)? {
-        Some(reason) => Err(OpenError::Diverged { reason: String::from_utf8_lossy(&reason).into_owned() }),
-        None => Ok(()),
+/// Fails if the member of this data directory was retired or outvoted. The snapshots of an outvoted
+/// member may hold the wrong state, and running would overwrite what a bug report needs.
+pub(crate) fn check_not_stopped(disk: &mut dyn Disk) -> Result<(), OpenError> {
+    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+    if let Some(reason) = read_if_exists(disk, RETIRED_FILE)?.map(text) {
+        return Err(OpenError::Retired { reason });
     }
+    read_if_exists(disk, DIVERGED_FILE)?.map(text).map_or(Ok(()), |reason| Err(OpenError::Diverged { reason }))
 }
 
 #[cfg(test)]

@@ -65,7 +65,8 @@ pub use job::{Job, JobResult, run_job};
 pub use log::{LOSS_ACCEPTED_FILE, TORN_LOG_FILE, is_spare_file};
 pub use member::{Member, RecordPin, TTL_QUERY, is_member_file, is_unused, join_digest, removals_to_keep};
 pub use peer::{
-    DataLoss, HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, RejoinRequest, RejoinResponse, heartbeat_kind,
+    DataLoss, HeartbeatKind, Hello, Lane, PeerRefusal, PeerStats, RefusalKind, RejoinRequest, RejoinResponse,
+    heartbeat_kind,
 };
 pub use skipped_entries::{ApplyObserver, LogEntry, LogLookup, find_entry, is_skipped, skip_entry, unskippable_reason};
 pub use tenure_machine::{Ticket, revision_at};

@@ -348,9 +348,10 @@ impl Log {
         Ok((log, recovered))
     }
 
-    /// Reads the log of an existing directory without changing anything.
-    pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity) -> Result<RecoveredLog, OpenError> {
-        LogFiles::find(disk, identity)?.read(disk, identity, 0).map(|(recovered, ..)| recovered)
+    /// Reads the log of an existing directory without changing anything. The entries up to
+    /// `covered` may lack their data.
+    pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity, covered: u64) -> Result<RecoveredLog, OpenError> {
+        LogFiles::find(disk, identity)?.read(disk, identity, covered).map(|(recovered, ..)| recovered)
     }
 
     /// Creates a log with the given contents that has no segment yet.

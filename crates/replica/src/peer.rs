@@ -10,6 +10,11 @@
 //! A message is one byte for its type, followed by its fields: numbers as LEB128, byte strings
 //! after their length. Any bytes can be decoded without a panic: the result is the original message
 //! or `None`.
+//!
+//! # Room to grow
+//!
+//! A later release may append fields to a message, and add types of messages. This release ignores
+//! both. A message that ends with a byte string cannot grow, so it needs a new type.
 
 use crate::config::Join;
 use crate::free_space::SpaceLevel;
@@ -72,6 +77,8 @@ pub struct Hello {
     pub dialled_name: String,
     /// The epochs of the entries that the sender has applied.
     pub history: Vec<Epoch>,
+    /// The first revision after the newest restore of the sender's cluster, or zero.
+    pub restored_at: u64,
 }
 
 const HELLO_VERSION: u64 = 1;
@@ -107,10 +114,19 @@ impl Hello {
 /// Why a member refuses a peer's connection, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRefusal {
-    /// Whether the refused member must stop, because the cluster will never accept its data
-    /// directory.
-    pub fatal: bool,
+    pub kind: RefusalKind,
     pub reason: String,
+}
+
+/// What a refused member must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// Try again. This also stands for the kinds of later releases.
+    Temporary = 0,
+    /// Stop or rejoin, because the cluster will never accept its data directory.
+    Fatal = 1,
+    /// Stop for good, because a restore has replaced its cluster.
+    Retired = 2,
 }
 
 impl PeerRefusal {
@@ -158,6 +174,8 @@ pub enum DataLoss {
     DamagedAgain = 3,
     /// It has entries that the cluster lacks, and an operator has given them up.
     Accepted = 4,
+    /// It is intact, but this release replays it differently than the release that wrote it.
+    OtherRelease = 5,
 }
 
 /// One member's response to a [`RejoinRequest`].
@@ -351,13 +369,21 @@ macro_rules! messages {
                 out
             }
 
+            /// Ignores trailing bytes.
             pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
                 let from = &mut &*bytes;
-                let message = match take_byte(from)? {
-                    $($kind => Self::$name { $($field: Field::take(from)?),* },)*
-                    _ => return None,
-                };
-                from.is_empty().then_some(message)
+                match take_byte(from)? {
+                    $($kind => Some(Self::$name { $($field: Field::take(from)?),* }),)*
+                    _ => None,
+                }
+            }
+
+            /// The name of an encoded message's type, if this release knows it.
+            pub(crate) fn type_name(bytes: &[u8]) -> Option<&'static str> {
+                match bytes.first()? {
+                    $($kind => Some(stringify!($name)),)*
+                    _ => None,
+                }
             }
         }
     };
@@ -447,7 +473,7 @@ fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, cluster_version, release, wall_ms,
         join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision,
-        dialled_name, history
+        dialled_name, history, restored_at
     }
     RejoinRequest { cluster_token, name, peer, id, cluster_version, release, loss, cluster }
     Join { cluster, secret, peers }
@@ -455,7 +481,7 @@ fields! {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced, unheard, checksums,
         confirmed, sync_ms, record_files, history
     }
-    PeerRefusal { fatal, reason }
+    PeerRefusal { kind, reason }
     LogReport { end, led_term, is_voter, voters }
 }
 
@@ -487,15 +513,20 @@ numbers! {
     ProblemKind: 0, |kind| *kind as u64, |n| {
         Some(ProblemKind::ALL.iter().copied().find(|kind| *kind as u64 == n).unwrap_or(ProblemKind::Other))
     };
+    RefusalKind: 0, |kind| *kind as u64, |n| {
+        use RefusalKind::*;
+        Some([Fatal, Retired].into_iter().find(|kind| *kind as u64 == n).unwrap_or(Temporary))
+    };
     DataLoss: 0, |loss| *loss as u64, |n| {
         use DataLoss::*;
-        [Empty, Damaged, DamagedAgain, Accepted].into_iter().find(|loss| *loss as u64 == n)
+        [Empty, Damaged, DamagedAgain, Accepted, OtherRelease].into_iter().find(|loss| *loss as u64 == n)
     };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
         use ForwardRefusal::*;
         let all = [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive, StatesDiffer, DiskFullForRecords];
-        all.into_iter().find(|reason| *reason as u64 == n)
+        // Whatever the reason of a later release is, the request had no effect.
+        Some(all.into_iter().find(|reason| *reason as u64 == n).unwrap_or(Overloaded))
     };
 }
 
@@ -644,6 +675,7 @@ mod tests {
             copy_revision: Some(8),
             dialled_name: "n".to_owned(),
             history: vec![Epoch { first_index: 1, term: 3, tag: 5 }],
+            restored_at: 4,
         }
     }
 
@@ -745,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_read_as_they_were_written_and_no_other_bytes_are() {
+    fn messages_are_read_as_they_were_written_even_with_fields_of_a_later_release() {
         for message in messages() {
             let bytes = message.encode();
             assert_eq!(PeerMessage::decode(&bytes), Some(message.clone()));
@@ -758,7 +790,11 @@ mod tests {
                     | PeerMessage::Piece { .. }
                     | PeerMessage::RecordFile { .. }
             );
-            assert_eq!(PeerMessage::decode(&[&bytes[..], &[0]].concat()).is_none(), !open, "{message:?}");
+            assert_eq!(
+                PeerMessage::decode(&[&bytes[..], &[7]].concat()) == Some(message.clone()),
+                !open,
+                "{message:?}"
+            );
             for cut in 0..bytes.len() {
                 let _ = PeerMessage::decode(&bytes[..cut]);
             }
@@ -775,7 +811,7 @@ mod tests {
         assert_eq!(
             hex(hello().encode()),
             "010174ac0207026e3009abababababababababababababababab02039003020\
-             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e01010305"
+             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e0101030504"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(
@@ -814,7 +850,7 @@ mod tests {
         for cut in 0..hello().encode().len() {
             assert_eq!(Hello::decode(&hello().encode()[..cut]), None);
         }
-        let refusal = PeerRefusal { fatal: true, reason: "no".to_owned() };
+        let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "no".to_owned() };
         assert_eq!(PeerRefusal::decode(&refusal.encode()), Some(refusal));
     }
 }

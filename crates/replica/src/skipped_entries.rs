@@ -95,7 +95,7 @@ pub struct LogLookup {
 /// Finds an entry by its index, without changing the directory.
 pub fn find_entry(disk: &mut dyn Disk, index: u64) -> Result<LogLookup, OpenError> {
     let identity = Identity::read(&disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?)?;
-    let recovered = Log::inspect(disk, &identity)?;
+    let recovered = Log::inspect(disk, &identity, 0)?;
     let names = disk.list().during("list the directory of", identity::FILE)?;
     let covered = names.iter().filter_map(|name| snapshot::index_of(name)).max().unwrap_or(0);
     let skipped = SkippedEntries::read(disk)?;

@@ -5,7 +5,10 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
+
+/// The decoder refuses messages that are nested deeper.
+const DEPTH_MAX: u32 = 100;
 
 /// The protobuf descriptors of all APIs.
 pub fn descriptors() -> &'static DescriptorPool {
@@ -124,6 +127,52 @@ impl MessageLayout {
         &LAYOUTS[LAYOUTS.binary_search_by(|layout| (*layout.name).cmp(name)).expect("the name is from the descriptors")]
     }
 
+    /// The layout of the request of a method, by its path, such as `/tenure.v1.Kv/Put`.
+    pub fn of_request(path: &str) -> Option<&'static Self> {
+        static BY_PATH: LazyLock<HashMap<String, &MessageLayout>> = LazyLock::new(|| {
+            let methods = descriptors().services().flat_map(|service| service.methods().collect::<Vec<_>>());
+            let path =
+                |method: &MethodDescriptor| format!("/{}/{}", method.parent_service().full_name(), method.name());
+            methods.map(|method| (path(&method), MessageLayout::named(method.input().full_name()))).collect()
+        });
+        BY_PATH.get(path).copied()
+    }
+
+    /// Finds the first field or enum value of an encoded message that this release does not know, at
+    /// any depth. Returns the name of the field, or `body`, and a description. Malformed messages
+    /// are left to the decoder.
+    pub fn find_unknown(&self, message: &[u8]) -> Option<(&str, String)> {
+        self.find_unknown_within(message, DEPTH_MAX)
+    }
+
+    fn find_unknown_within(&self, mut message: &[u8], depth: u32) -> Option<(&str, String)> {
+        while !message.is_empty() {
+            let (number, wire_type) = decode_key(&mut { message }).ok()?;
+            let Some(field) = self.fields.iter().find(|field| field.number == number) else {
+                return Some(("body", format!("field {number} of {}", self.name)));
+            };
+            // `next_field` would skip these, and no field has them.
+            if matches!(wire_type, WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup) {
+                return None;
+            }
+            let unknown = match (&field.kind, next_field(&mut message)?.1) {
+                (FieldType::Message(inner), RawValue::Bytes(bytes)) => {
+                    inner.layout().find_unknown_within(bytes, depth.checked_sub(1)?)
+                }
+                (FieldType::Enum(kind), RawValue::Number(value)) => unknown_value(field, kind, value),
+                (FieldType::Enum(kind), RawValue::Bytes(mut packed)) => {
+                    std::iter::from_fn(|| decode_varint(&mut packed).ok())
+                        .find_map(|value| unknown_value(field, kind, value))
+                }
+                _ => None,
+            };
+            if unknown.is_some() {
+                return unknown;
+            }
+        }
+        None
+    }
+
     pub fn has(&self, name: &str) -> bool {
         self.fields.iter().any(|field| field.name == name)
     }
@@ -148,6 +197,10 @@ impl MessageLayout {
             _ => Some(raw),
         }
     }
+}
+
+fn unknown_value<'f>(field: &'f Field, kind: &EnumDescriptor, value: u64) -> Option<(&'f str, String)> {
+    kind.get_value(value as i32).is_none().then(|| (&*field.name, format!("value {value} of {}", kind.full_name())))
 }
 
 /// The value of a field in its wire encoding.

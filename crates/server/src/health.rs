@@ -192,7 +192,7 @@ impl Health for MemberHealth {
         out.gauge("tenure_apply_duration_seconds_max", help, &[], applying.longest());
         let help = "Which version is running. 1 for 'server_version' label with current version.";
         out.gauge("etcd_server_version", help, &[("server_version", tenure_http::pages::ETCD_VERSION)], 1.0);
-        let version = [("version", env!("CARGO_PKG_VERSION"))];
+        let version = [("version", tenure_machine::release())];
         out.gauge("tenure_build_info", "The version of the program; always 1.", &version, 1.0);
     }
 }

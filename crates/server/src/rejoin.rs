@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_certs::authority::MEMBER_NAME;
-use tenure_machine::{CLUSTER_VERSION, MemberId};
+use tenure_machine::{MemberId, release, supported_version};
 use tenure_replica::{
     DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
     is_spare_file, is_unused, record_file,
@@ -40,6 +40,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const DIAL_WAIT: Duration = Duration::from_secs(2);
 /// How long a member asks before it tries its own directory again.
 const ROUND: Duration = Duration::from_secs(3);
+/// How many rounds a member asks if its directory needs another release. They outlast an election.
+const RELEASE_ROUNDS: usize = 3;
 /// How long the old member may keep sending messages. A dead or frozen one falls silent sooner. A
 /// second process with the same name must not wait for the first one to restart.
 const CONNECTED_TIMEOUT: Duration = Duration::from_secs(15);
@@ -145,8 +147,8 @@ impl Rejoin {
             name: config.name.clone(),
             peer,
             id: RejoinRequest::new_id(getrandom::u64().map_err(StartError::Random)?),
-            cluster_version: CLUSTER_VERSION,
-            release: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_version: supported_version(),
+            release: release().to_owned(),
             loss: DataLoss::Empty,
             cluster: cluster.unwrap_or(0),
         };
@@ -209,8 +211,9 @@ impl Rejoin {
         }
         let now_s = (config.clock)() / 1_000;
         self.request.loss = match loss {
-            DataLoss::Damaged if config.data_dir.join(FORK_ACCEPTED_FILE).exists() => DataLoss::Accepted,
-            DataLoss::Damaged if is_repeated(&set_aside_times(&config.data_dir), now_s) => DataLoss::DamagedAgain,
+            DataLoss::Empty => loss,
+            _ if config.data_dir.join(FORK_ACCEPTED_FILE).exists() => DataLoss::Accepted,
+            _ if is_repeated(&set_aside_times(&config.data_dir), now_s) => DataLoss::DamagedAgain,
             _ => loss,
         };
         let (join, restrictions) = match self.ask(cause, false).await? {
@@ -233,6 +236,25 @@ impl Rejoin {
         };
         cleared.map_err(failed)?;
         self.accept(config, join, &restrictions).map(|()| true)
+    }
+
+    /// Like [`Self::run`], for a directory that this release replays differently. It is intact for
+    /// another release, so this gives up soon, and returns false if the members refuse.
+    pub(crate) async fn run_for_release(mut self, config: &mut Config, cause: &str) -> Result<bool, StartError> {
+        // No data is lost, so the usual warnings would mislead.
+        self.warn_at = Some(Instant::now() + WARNING_INTERVAL);
+        tracing::warn!("{cause}. Asking the other members whether a majority of them runs this release");
+        for _ in 0..RELEASE_ROUNDS {
+            match self.run(config, DataLoss::OtherRelease, cause).await {
+                Ok(false) => {}
+                Err(StartError::Rejoin { reason, .. }) => {
+                    tracing::warn!("this member cannot rejoin: {reason}");
+                    break;
+                }
+                done => return done,
+            }
+        }
+        Ok(false)
     }
 
     fn accept(&self, config: &mut Config, join: Join, restrictions: &ClientRestrictions) -> Result<(), StartError> {

@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use tenure_http::server::HttpServer;
 use tenure_http::transcode::problem;
 use tenure_machine::{MemberId, Memory};
-use tenure_replica::{CALLED_FILE, DataLoss, Member, Status};
+use tenure_replica::{CALLED_FILE, DataLoss, Member, OpenError, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
@@ -133,6 +133,11 @@ impl Server {
             let (loss, error) = match Self::launch(config.clone()).await {
                 Err(StartError::Member(error)) if error.is_data_loss() => (DataLoss::Damaged, error.into()),
                 Err(error @ StartError::JoinInterrupted) => (DataLoss::Empty, error),
+                Err(StartError::Member(error @ OpenError::OtherResult { .. })) => {
+                    let Some(rejoin) = Rejoin::of(&config, &Vec::new())? else { return Err(error.into()) };
+                    let is_granted = rejoin.run_for_release(&mut config, &error.to_string()).await?;
+                    return if is_granted { Self::launch(config).await } else { Err(error.into()) };
+                }
                 started => return started,
             };
             if waiting.is_none() {
@@ -292,7 +297,7 @@ impl OpenMember {
         let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
         let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
         let (own_id, has_token) = (member_config.member, member_config.join.is_some());
-        let peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
+        let mut peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some() {
             true => Some(listen_for_peers(config, is_secure)?),
             // A single member does not need the port, so another process may have it.
             false if may_have_had_peers(config, &trust, is_new) => {
@@ -314,6 +319,10 @@ impl OpenMember {
             as_etcd::check_list_for_copy(config)?;
         }
         disk.make_private();
+        if peer_listener.is_none() && is_secure && member.machine().restored_at().0 > 0 {
+            // Members of the old cluster learn here that it has been replaced.
+            peer_listener = listen_for_peers(config, is_secure).ok();
+        }
         crash_loop.enable_recording(&disk);
         let status = member.status();
         log_start(config, &status, is_new);
@@ -397,7 +406,7 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
     let mebibytes =
         (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64 / f64::from(1 << 20);
     let state = if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
-    let version = env!("CARGO_PKG_VERSION");
+    let version = tenure_machine::release();
     tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());
 }
 

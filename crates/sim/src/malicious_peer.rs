@@ -14,7 +14,7 @@ use crate::random::Random;
 use crate::trace::Counts;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::*;
-use tenure_replica::{Completion, Config, Effects, Hello, Member, Millis, PeerRefusal, run_job};
+use tenure_replica::{Completion, Config, Effects, Hello, Member, Millis, PeerRefusal, RefusalKind, run_job};
 
 const SIZE: usize = 3;
 const ROUNDS: u64 = 40;
@@ -197,7 +197,7 @@ impl Group {
             }
             Attacker::Member | Attacker::Unrestricted => MemberId(impersonated as u64 + 1),
         };
-        let refusal = PeerRefusal { fatal: true, reason: "refused by the attacker".to_owned() };
+        let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the attacker".to_owned() };
         let bytes = match random.below(8) {
             0 => {
                 // Occasionally, pretend that the sender has refused this member's `Hello`.

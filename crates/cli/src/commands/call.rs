@@ -99,7 +99,7 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let (client, wait) = (common.client()?, Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0)));
     // `leak` is fine, because the program makes only one call.
-    let reply = client.call_encoded(path.leak(), &request, is_write, wait).await?;
+    let reply = client.call_encoded(path.leak(), &request, (is_write, shape.has("namespace")), wait).await?;
     document_of(&method.output(), &[reply.to_vec()])
 }
 

@@ -232,6 +232,24 @@ async fn move_leader(common: &CommonArgs, member: Option<&str>) -> CommandResult
     show::<v1::MoveLeaderReply>(name, || out!("{name} leads"))
 }
 
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Turn on the rules and formats of the new release; members cannot go back afterwards
+    ///
+    /// All members must be up and run the new release. Until this command, the cluster works by
+    /// the rules of the old release, for as long as you like.
+    Finish,
+}
+
+pub(crate) async fn upgrade(common: &CommonArgs, UpgradeCommand::Finish: UpgradeCommand) -> CommandResult {
+    let v1::FinishUpgradeReply { cluster_version, previous_version } =
+        call(common, v1::FinishUpgradeRequest {}).await?;
+    show::<v1::FinishUpgradeReply>(cluster_version, || match cluster_version == previous_version {
+        true => out!("nothing to finish: cluster version {cluster_version} is the newest that the members support"),
+        false => out!("the upgrade is finished: cluster version {previous_version} became {cluster_version}"),
+    })
+}
+
 /// Sends a request to the first member that accepts a connection. It is never retried, because the
 /// change may have been made even if the response was lost.
 async fn call<Q: Method + 'static>(common: &CommonArgs, request: Q) -> Result<Q::Reply, Failure> {

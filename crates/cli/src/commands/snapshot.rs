@@ -454,7 +454,10 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
                 "to keep the old ones, add --cluster-secret-file DIR/cluster-secret, where DIR is the data directory of \
                  any old member"
             );
-            out!("never start a member of the old cluster again: both clusters would issue the same tokens");
+            out!(
+                "with that secret and an old peer address, it retires the old members that reach it. Make sure that no \
+                 other old member starts again: both clusters would run the same work"
+            );
         }
     })
 }

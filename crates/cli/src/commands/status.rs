@@ -11,7 +11,7 @@ use std::time::Duration;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tenure_client::{AuthToken, TlsOptions, grpc};
-use tenure_replica::{Alarm, HealthLevel, ProblemKind};
+use tenure_replica::{HealthLevel, ProblemKind};
 use tenure_wire::tenure::v1::{self, StatusGetReply, StatusGetRequest};
 
 use crate::common::quoted;
@@ -205,8 +205,8 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let transport = match &*members {
         [] | [_] => "",
-        members if members.iter().all(|member| member.encrypted) => ", members speak TLS",
-        _ => ", members speak PLAIN TEXT",
+        members if members.iter().all(|member| member.encrypted) => ", peer TLS on",
+        _ => ", peer TLS OFF",
     };
     let release =
         |member: &v1::Member| response_of(member).map_or(&member.version, |response| &response.version).clone();
@@ -214,7 +214,10 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
     let others = members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
     let others = others.collect::<String>();
-    out!("release {}{others}, rules of version {}{transport}", view.version, view.cluster_version);
+    out!("release {}{others}, cluster version {}{transport}", view.version, view.cluster_version);
+    if !view.upgrade.is_empty() {
+        out!("upgrade: {}", view.upgrade);
+    }
     out!();
     let rows = members.iter().map(|member| row(member, response_of(member), all, view));
     // Keep the table within 80 columns. `-o json` has the remaining fields.
@@ -291,7 +294,8 @@ fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) 
 
 /// Whether the member has stopped because its state differs.
 fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
-    view.alarm_texts.contains(&Alarm::Diverged { member: member.name.clone() }.to_string())
+    let (mut alarms, name) = (view.alarms.iter().zip(&view.alarm_texts), format!("member `{}`", member.name));
+    alarms.any(|(kind, text)| kind == ProblemKind::Diverged.name() && text.contains(&name))
 }
 
 /// Returns a hint on how to restore the members that are down.

@@ -57,6 +57,8 @@ mod tls;
 mod tour;
 mod transports;
 mod txn;
+#[cfg(debug_assertions)]
+mod upgrade;
 mod verbs;
 mod znodes;
 mod zoo_cfg;

@@ -654,7 +654,7 @@ fn one_secret_makes_three_members_speak_tls() {
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
     ok(&endpoint, &["put", "k", "v"]);
     assert!(speak_tls(&endpoint));
-    assert!(ok(&endpoint, &["status"]).contains(", members speak TLS\n"));
+    assert!(ok(&endpoint, &["status"]).contains(", peer TLS on\n"));
     // The secret is now stored in the data directory, so a restart needs no flag for it.
     members[1].server.stop();
     members[1].begin_again(&[]);

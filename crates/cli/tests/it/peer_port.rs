@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tenure_machine::MemberId;
-use tenure_replica::{Hello, PeerRefusal};
+use tenure_replica::{Hello, PeerRefusal, RefusalKind};
 
 use crate::common::{LIMIT, assert_fast, ok, tenure, wait_for};
 use crate::members::{Member, stable_three};
@@ -88,7 +88,7 @@ fn no_message_ends_a_member() {
         MemberId(number_of(&member["id"]))
     });
     let (cluster, term) = (number_of(&list["cluster_id"]), number_of(&list["raft_term"]));
-    let refusal = PeerRefusal { fatal: true, reason: "for a test".to_owned() };
+    let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "for a test".to_owned() };
 
     // A stranger knows the cluster's id, and claims to have the newest log.
     let stranger = Hello {

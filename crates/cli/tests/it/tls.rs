@@ -683,7 +683,7 @@ fn three_members_move_to_tls_while_clients_write() {
         let there = format!("https://{}", member.address());
         wait_for("three members that speak TLS", || {
             let output = tenure(&there, &["--cacert", &ca, "status"]).out;
-            output.contains("3 of 3 voters are up") && output.contains("members speak TLS")
+            output.contains("3 of 3 voters are up") && output.contains("peer TLS on")
         });
     }
     // The TLS-only setting survives a restart, and members without the secret are now refused.

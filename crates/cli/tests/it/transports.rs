@@ -5,7 +5,7 @@
 //! - `f2`: an empty request gets the same code everywhere.
 //! - `f3`: wrong tokens and states get the code in the table with the same facts, and change
 //!   nothing.
-//! - `f4`: unknown protobuf fields are ignored.
+//! - `f4`: unknown protobuf fields are refused in writes, and ignored in reads.
 //!
 //! The calls come from the descriptors, so new ones are tested automatically.
 
@@ -281,7 +281,7 @@ async fn f2_an_empty_request_has_the_same_code_everywhere() {
 }
 
 #[tokio::test]
-async fn f4_unknown_protobuf_fields_are_ignored() {
+async fn f4_only_reads_ignore_unknown_protobuf_fields() {
     let mut transports = Transports::start().await;
     for method in transports.methods() {
         if method.is_client_streaming() || method.is_server_streaming() {
@@ -290,7 +290,8 @@ async fn f4_unknown_protobuf_fields_are_ignored() {
         // The message has only field 1000, a number.
         let plain = transports.raw(&method, Bytes::new()).await.code;
         let more = transports.raw(&method, Bytes::from_static(b"\xc0\x3e\x01")).await.code;
-        assert_eq!(plain, more, "{}", short(&method));
+        let is_read = ["Get", "List", "Range", "Poll", "History", "Status"].iter().any(|it| method.name().contains(it));
+        assert_eq!(more, if is_read { &plain } else { "INVALID" }, "{}", short(&method));
         assert!(!plain.starts_with("gRPC"), "{}: {plain}", short(&method));
     }
 }

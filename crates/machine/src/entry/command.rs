@@ -402,7 +402,7 @@ coded_enum! {
             issuer: [u8; 16],
             cluster_version: u16,
         } = 240,
-        /// Raises the cluster's cluster version once all members support the new one. Later
+        /// Raises the cluster version once all members support the new one. Later
         /// entries are applied under its rules.
         RaiseVersion {
             to: u16,

@@ -300,7 +300,7 @@ coded_enum! {
             current: Record,
             value_size: Option<u64>,
         } = 27,
-        /// The cluster's cluster version does not support this yet.
+        /// The cluster version does not support this yet.
         NotYetSupported {
             cluster_version: u16,
         } = 20,
@@ -463,7 +463,10 @@ impl fmt::Display for Rejection {
             Self::At { reason, .. } => reason.fmt(f),
             Self::KeyConflict { current, .. } => f.write_str(&describe_key(current)),
             Self::NotYetSupported { cluster_version } => {
-                write!(f, "this needs cluster version {cluster_version}, which the cluster has not reached")
+                write!(
+                    f,
+                    "this call needs cluster version {cluster_version}: upgrade all members, then run `tenure upgrade finish`"
+                )
             }
             Self::MemberExists { id, name, removed: true, .. } => {
                 write!(f, "id {:016x} belonged to the removed member `{name}`, and cannot be used again", id.0)

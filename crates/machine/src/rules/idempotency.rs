@@ -75,6 +75,7 @@ use crate::entry::command::{Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
 use crate::entry::texts;
+use crate::release::NextChange;
 use crate::rules::archive::FinishedRecord;
 use crate::rules::calls::Rule;
 use crate::rules::pages::{PAGE_BYTES, page, page_limit};
@@ -1167,6 +1168,7 @@ impl Commit<'_> {
             let given_up = record.unknown_reason().map(Box::from);
             Some(PreviousAttempt { attempt: record.attempt, phase: record.phase()?, had_fingerprint, given_up })
         });
+        let default_ms = RETENTION_DEFAULT_MS << u8::from(self.m.has_next(NextChange::Rule));
         let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
         let record = IdempotencyRecord {
             attempt,
@@ -1174,7 +1176,7 @@ impl Commit<'_> {
             first: before.map_or(now, |record| record.first),
             generation,
             began_with_fingerprint: before.map_or(begin.fingerprint.is_some(), |record| record.began_with_fingerprint),
-            retention_ms: begin.retention_ms.unwrap_or(RETENTION_DEFAULT_MS).max(kept.0),
+            retention_ms: begin.retention_ms.unwrap_or(default_ms).max(kept.0),
             key_retention_ms: begin.key_retention_ms.max(kept.1),
             note: begin.note.as_str().into(),
             fingerprint: stored.or_else(given).unwrap_or_default(),

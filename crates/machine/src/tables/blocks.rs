@@ -3,6 +3,7 @@
 
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::reply::Change;
+use crate::release::is_next_release;
 use crate::tables::keys::SnapshotCursor;
 use crate::types::*;
 
@@ -29,11 +30,13 @@ pub(crate) enum Section {
     Objects = 13,
     Series = 14,
     InSeries = 15,
+    /// Exists only in the stand-in for the next release: see `release.rs`.
+    NextMarks = 255,
 }
 
 impl Section {
     /// All sections, in the order in which they are written.
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::Header,
         Self::Keys,
         Self::Sessions,
@@ -47,6 +50,7 @@ impl Section {
         Self::InSeries,
         Self::Ring,
         Self::Marks,
+        Self::NextMarks,
         Self::Members,
         Self::End,
     ];
@@ -55,7 +59,7 @@ impl Section {
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.format(BLOCK_FORMAT, "a block")?;
         let number = r.byte("a section")?;
-        let found = Self::ALL.into_iter().find(|s| *s as u8 == number);
+        let found = Self::ALL.into_iter().find(|s| *s as u8 == number && (*s != Self::NextMarks || is_next_release()));
         found.ok_or(DecodeError::UnknownNumber { subject: "section", number: u64::from(number) })
     }
 
@@ -81,7 +85,7 @@ pub(crate) struct RunningSnapshot {
     pub(crate) header: Vec<u8>,
     pub(crate) ring: Vec<Change>,
     pub(crate) ring_done: usize,
-    pub(crate) marks: Vec<u8>,
+    pub(crate) marks: (Section, Vec<u8>),
     pub(crate) members: Vec<u8>,
     pub(crate) blocks: u64,
     pub(crate) sum: u64,

@@ -12,7 +12,7 @@
 //! - The last voter cannot be removed or replaced, nor can the last voter that has started.
 //! - A member must register with the data directory that it first started with. A directory that
 //!   has counted fewer starts than the table is an old copy, and is refused.
-//! - A member whose release does not support the cluster's cluster version is refused. The
+//! - A member whose release does not support the cluster version is refused. The
 //!   version is only raised when every live member that has started supports it.
 //!
 //! To make these checks possible, a member generates a random storage id for each new data
@@ -80,7 +80,7 @@ impl Members {
         self.bytes
     }
 
-    /// Applies a membership operation. `cluster_version` is the cluster's current cluster version.
+    /// Applies a membership operation. `cluster_version` is the cluster's current version.
     pub(crate) fn change(&mut self, op: &Op, cluster_version: u16) -> Result<MemberRecord, Rejection> {
         let record = match op {
             Op::MemberAdd { id, name, peer, role, replaces, join } => self.added(MemberRecord {

@@ -114,7 +114,7 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
     check(&log, &[1, 2, 4], [Voter, Voter, Learner, Removed, Removed]);
 }
 
-/// The cluster's cluster version is not raised while a member runs an older release. If that
+/// The cluster version is not raised while a member runs an older release. If that
 /// member is removed and the version is then raised, the member stops.
 #[test]
 fn an_older_release_is_waited_for() {

@@ -13,6 +13,7 @@
 //! - A majority of the voters has this member's checksum: all is well.
 //! - A majority has another one: this member is outvoted. It stops, which also ends its leadership,
 //!   and marks its directory as unusable (`rejoin.rs`). The majority is a quorum, and continues.
+//!   If members run different releases, the directory stays usable (`replay_check.rs`).
 //! - Voters differ, and no checksum has a majority: a stalemate. All stay up, because any state
 //!   may be the right one. Writes are refused until an absent voter returns and breaks the tie, or
 //!   an operator chooses a state (`removals_to_keep`).
@@ -31,11 +32,13 @@
 //! round, the member still serves.
 
 use super::cluster_view::ClusterView;
+use super::replay_check::Checkpoint;
 use crate::effects::Alarm;
 use crate::health::ProblemKind;
+use crate::peer::PeerStats;
 use raft::eraftpb::ConfState;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tenure_machine::{Index, MemberId, Op, Txn};
+use tenure_machine::{Index, MemberId, Op, Position, Term, Txn};
 
 /// How long a round waits for connected voters that have not reported their checksum.
 const ROUND_MS: u64 = 2_000;
@@ -79,6 +82,8 @@ pub(super) enum Verdict {
     NeedsSnapshot,
     /// The majority has another state. The text describes both.
     Outvoted(String),
+    /// Like `Outvoted`, but the majority runs another release. The checkpoint is its result.
+    OutvotedByRelease(String, Checkpoint),
 }
 
 impl Comparison {
@@ -141,8 +146,8 @@ impl Comparison {
         }
         view.links().ids().for_each(|peer| self.compare_with(view, peer));
         self.differing.retain(|id, _| view.raft().is_configured(*id));
-        if let Some(reason) = self.loss_to_confirmed_peer(view) {
-            return Some(Verdict::Outvoted(reason));
+        if let Some(verdict) = self.loss_to_confirmed_peer(view) {
+            return Some(verdict);
         }
         let open = self.rounds.iter().rev().take_while(|round| round.index >= self.ended);
         let (round, votes, winner) = open.copied().find_map(|round| {
@@ -155,7 +160,7 @@ impl Comparison {
         self.ended = round.index;
         match winner {
             Some(winner) if winner != round.checksum => {
-                return Some(Verdict::Outvoted(describe_loss(view, round, &votes, winner)));
+                return Some(loss(view, round, &votes, winner));
             }
             Some(_) => {
                 self.confirmed = round.index;
@@ -175,14 +180,16 @@ impl Comparison {
         None
     }
 
-    /// Returns the reason if this member differs from a peer whose checksum has won.
-    fn loss_to_confirmed_peer(&self, view: ClusterView<'_>) -> Option<String> {
+    /// Returns the verdict if this member differs from a peer whose checksum has won.
+    fn loss_to_confirmed_peer(&self, view: ClusterView<'_>) -> Option<Verdict> {
+        // A member that gets all votes need not take the word of one peer.
+        view.unheard_voters().first()?;
         let mut peers = view.links().iter().filter(|(id, _)| view.raft().is_configured(*id));
         peers.find_map(|(_, link)| {
             let stats = link.stats()?;
             let &(index, winner) = stats.checksums.iter().find(|(index, _)| *index == stats.confirmed)?;
             let round = *self.rounds.iter().find(|round| round.index == index)?;
-            (round.checksum != winner).then(|| describe_loss(view, round, &votes(view, round), winner))
+            (round.checksum != winner).then(|| loss(view, round, &votes(view, round), winner))
         })
     }
 
@@ -212,7 +219,11 @@ impl Comparison {
             Alarm::StatesDiffer { groups: groups.into_iter().collect() }
         });
         let outvoted = self.differing.iter().filter(|(_, since)| **since <= self.confirmed);
-        stalemate.into_iter().chain(outvoted.map(move |(id, _)| Alarm::Diverged { member: view.name_of(*id) }))
+        stalemate.into_iter().chain(outvoted.map(move |(id, _)| {
+            let (own, theirs) = (&view.config().release, view.machine().member(*id).map(|it| &*it.release));
+            let releases = theirs.filter(|it| !it.is_empty() && it != own).map(|it| (it.to_owned(), own.clone()));
+            Alarm::Diverged { member: view.name_of(*id), releases }
+        }))
     }
 }
 
@@ -224,14 +235,27 @@ fn votes(view: ClusterView<'_>, round: Round) -> Votes {
     reported.chain([(view.own(), round.checksum)]).filter(|(id, _)| view.is_voter(*id)).collect()
 }
 
-fn describe_loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> String {
-    let (Round { index, checksum, .. }, name) = (round, &view.config().name);
-    format!(
+fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verdict {
+    let (Round { index, checksum, .. }, name, own) = (round, &view.config().name, &view.config().release);
+    let difference = format!(
         "the state of member `{name}` differs from that of the majority ({}): after entry {index} its checksum is \
-             {checksum:016x}, and theirs is {winner:016x}. The cause is faulty memory or a bug. The other members \
-             continue. Keep this member's files for a bug report",
+         {checksum:016x}, and theirs is {winner:016x}",
         names_with(view, votes, winner).join(", ")
-    )
+    );
+    let has_won = |stats: &PeerStats| stats.checksums.contains(&(index, winner));
+    let winners = view.links().iter().filter(|(_, link)| link.stats().is_some_and(has_won));
+    let Some(release) = winners.map(|(_, link)| link.hello().release.clone()).find(|theirs| theirs != own) else {
+        return Verdict::Outvoted(format!(
+            "{difference}. The cause is faulty memory or a bug. The other members continue. Keep this member's files \
+             for a bug report"
+        ));
+    };
+    let reason = format!(
+        "{difference}. It runs release {own}, and they run {release}. Its log is intact: start it with release \
+         {release}, and report the bug"
+    );
+    let at = Position { index: Index(index), term: Term(view.raft().store().term_of(index).unwrap_or(0)) };
+    Verdict::OutvotedByRelease(reason, Checkpoint { at, checksum: winner, release, is_of_majority: true })
 }
 
 /// The sorted names of the voters that have reported this checksum.

@@ -5,7 +5,7 @@
 //! The directory's identity must match this member. The newest intact snapshot is loaded, then the
 //! log after it, and the entries known to be committed are applied. If a snapshot is damaged, an
 //! older one is used, provided that the log reaches back that far. Otherwise the member does not
-//! start.
+//! start. Another release must first reach the same state as the last one (`replay_check.rs`).
 //!
 //! # A new directory
 //!
@@ -13,6 +13,7 @@
 //! again. A file that contains a log entry is never deleted.
 
 use super::records::RecordStore;
+use super::replay_check::{self, Checkpoint};
 use super::snapshots::Snapshots;
 use crate::backup::write_snapshot;
 use crate::config::Config;
@@ -33,13 +34,15 @@ use std::collections::BTreeMap;
 use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};
 
 /// The files of a member that have a fixed name, other than temporary ones.
-const SMALL_FILES: [&str; 9] = [
+const SMALL_FILES: [&str; 11] = [
     identity::FILE,
     identity::CALLED_FILE,
     identity::DIVERGED_FILE,
     identity::FORK_ACCEPTED_FILE,
     identity::FORKED_FILE,
     identity::REFUSED_START_FILE,
+    identity::RETIRED_FILE,
+    replay_check::FILE,
     skipped_entries::FILE,
     LOSS_ACCEPTED_FILE,
     TORN_LOG_FILE,
@@ -146,32 +149,20 @@ fn read_directory<D: Disk>(
 ) -> Result<DataDirectory, OpenError> {
     let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
     let identity = Identity::check(&bytes, &config.cluster_token, config.member.0, &config.name)?;
-    identity::check_not_diverged(disk)?;
+    identity::check_not_stopped(disk)?;
     let records = find_record_files(disk, names)?;
     let fetched = finish_fetched_rename(disk, &identity, names)?;
     let mut indexes: Vec<u64> = names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();
-    let (mut snapshots, mut damaged) = (Vec::new(), BTreeMap::new());
-    let (mut machine, mut newest) = (None, None);
-    for &index in indexes.iter().rev() {
-        let name = snapshot::file(index);
-        let bytes = disk.len(&name).during("measure", &name)?;
-        if machine.is_none() {
-            match snapshot::load(disk, &name) {
-                Ok((meta, loaded)) => {
-                    machine = Some(loaded);
-                    newest = Some(SnapshotOffer { meta, bytes });
-                }
-                Err(error) => {
-                    damaged.insert(name.clone(), damaged_snapshot(&name, error)?);
-                    continue;
-                }
-            }
-        }
-        snapshots.insert(0, (index, bytes));
+    let skipped_entries = SkippedEntries::read(disk)?;
+    if let Some(checkpoint) = Checkpoint::due(disk, &config.release)? {
+        // Opening the log changes files, so this needs a replay of its own.
+        let machine = Loaded::newest(disk, &indexes)?.machine;
+        let log = Log::inspect(disk, &identity, machine.position().index.0)?;
+        checkpoint.verify(machine, &log, &skipped_entries, &config.release)?;
     }
-    let no_snapshot = machine.is_none();
-    let machine = machine.unwrap_or_default();
+    let Loaded { machine, newest, snapshots, damaged } = Loaded::newest(disk, &indexes)?;
+    let no_snapshot = newest.is_none();
     let covered = machine.position().index.0;
     let opened = Log::open(disk, &identity, sizes, (covered, machine.position().term.0));
     let (mut log, mut recovered) =
@@ -187,8 +178,41 @@ fn read_directory<D: Disk>(
     remove_temporary(disk, names)?;
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, since_snapshot.map(log_bytes).sum());
-    let skipped_entries = SkippedEntries::read(disk)?;
     Ok(DataDirectory { identity, skipped_entries, records, log, recovered, machine, snapshots, newest, damaged })
+}
+
+/// The state of the newest intact snapshot, or the empty state.
+#[derive(Default)]
+struct Loaded {
+    machine: Machine,
+    newest: Option<SnapshotOffer>,
+    /// The index and size of that snapshot and all older ones, oldest first.
+    snapshots: Vec<(u64, u64)>,
+    damaged: BTreeMap<String, Alarm>,
+}
+
+impl Loaded {
+    /// `indexes` lists the snapshots, oldest first.
+    fn newest<D: Disk>(disk: &mut D, indexes: &[u64]) -> Result<Self, OpenError> {
+        let mut loaded = Self::default();
+        for &index in indexes.iter().rev() {
+            let name = snapshot::file(index);
+            let bytes = disk.len(&name).during("measure", &name)?;
+            if loaded.newest.is_none() {
+                match snapshot::load(disk, &name) {
+                    Ok((meta, machine)) => {
+                        (loaded.machine, loaded.newest) = (machine, Some(SnapshotOffer { meta, bytes }))
+                    }
+                    Err(error) => {
+                        loaded.damaged.insert(name.clone(), damaged_snapshot(&name, error)?);
+                        continue;
+                    }
+                }
+            }
+            loaded.snapshots.insert(0, (index, bytes));
+        }
+        Ok(loaded)
+    }
 }
 
 /// Fails if a record file has an unknown format. A file that is damaged or unreadable is repaired
@@ -217,7 +241,7 @@ fn finish_fetched_rename<D: Disk>(
     }
     // Other fetched snapshots may exist that were never installed. Ignore log errors here; they are
     // reported when the log is opened.
-    let Ok(log) = Log::inspect(disk, identity) else { return Ok(None) };
+    let Ok(log) = Log::inspect(disk, identity, 0) else { return Ok(None) };
     let index = log.before.0;
     let (file, name) = (fetched_file(index), snapshot::file(index));
     if !names.contains(&file) || names.contains(&name) {
@@ -270,7 +294,7 @@ fn make_directory<D: Disk>(
     }
     let records = find_record_files(disk, names)?;
     remove_temporary(disk, names)?;
-    for name in names.iter().filter(|n| log::is_log_file(n)) {
+    for name in names.iter().filter(|n| log::is_log_file(n) || *n == replay_check::FILE) {
         disk.remove(name).during("remove", name)?;
     }
     let identity = Identity {
@@ -306,8 +330,8 @@ pub fn is_unused<D: Disk>(disk: &mut D) -> bool {
 /// interrupted first start. A file that contains a log entry is never deleted.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
     let foreign = |reason: &str| Err(OpenError::Foreign { file: name.to_owned(), reason: reason.to_owned() });
-    // The lock file and the admin token contain no data that could be lost.
-    let is_harmless = ["lock", "admin.token", "lost+found"].contains(&name);
+    // These files contain no data that could be lost.
+    let is_harmless = ["lock", "admin.token", "lost+found", replay_check::FILE].contains(&name);
     if is_temporary(name) || is_harmless || name.starts_with('.') {
         return Ok(());
     }

@@ -21,7 +21,7 @@ use super::Member;
 use super::links::Link;
 use crate::disk::Disk;
 use crate::effects::Alarm;
-use crate::peer::{Hello, PeerRefusal};
+use crate::peer::{Hello, PeerRefusal, RefusalKind};
 use raft::eraftpb::{Message, MessageType};
 use tenure_machine::MemberId;
 
@@ -78,7 +78,7 @@ impl<D: Disk> Member<D> {
                 format!("`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside")
             }
         };
-        Err(PeerRefusal { fatal: false, reason })
+        Err(PeerRefusal { kind: RefusalKind::Temporary, reason })
     }
 
     /// Whether this single member must not found a cluster yet.
@@ -104,7 +104,7 @@ impl<D: Disk> Member<D> {
                 "`{own_name}` runs as a cluster of its own: if it had lost its directory, stop it, move the new directory away, and start it with --cluster"
             )
         };
-        Err(PeerRefusal { fatal: false, reason })
+        Err(PeerRefusal { kind: RefusalKind::Temporary, reason })
     }
 
     /// The initial members that have not accepted this one.

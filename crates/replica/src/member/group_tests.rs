@@ -5,7 +5,7 @@ use crate::disk::MemoryDisk;
 use crate::free_space::REFRESH_MS;
 use crate::health::ProblemKind;
 use crate::job::{Job, run_job};
-use crate::peer::{DataLoss, Hello, PeerRefusal, RejoinRequest, RejoinResponse};
+use crate::peer::{DataLoss, Hello, PeerRefusal, RefusalKind, RejoinRequest, RejoinResponse};
 use protobuf::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{LogTime, MemberRole, Op, Reply, Wait, v1};
@@ -1270,7 +1270,7 @@ fn a_refusal_does_not_stop_a_member_that_has_a_leader() {
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     group.agree();
-    let refusal = PeerRefusal { fatal: true, reason: "refused by the test".to_owned() };
+    let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the test".to_owned() };
     for to in [1, 2, 3] {
         for by in [1, 2, 3, 666] {
             group.member(to).handle_refusal(MemberId(by), &refusal);
@@ -1464,7 +1464,7 @@ fn only_the_member_whose_state_differs_stops() {
         assert!(group.fault(wrong).unwrap().contains(&advice), "{:?}", group.fault(wrong));
         group.crash(wrong);
         let others = group.others(wrong);
-        let alarm = Alarm::Diverged { member: format!("n{wrong}") };
+        let alarm = Alarm::Diverged { member: format!("n{wrong}"), releases: None };
         group.until("both report it", |g| others.iter().all(|id| g.member(*id).status().alarms.contains(&alarm)));
         for id in &others {
             group.crash(*id);
@@ -2305,4 +2305,121 @@ fn a_single_member_refuses_requests_while_another_cluster_calls_it() {
     assert!(group.has_problem(alone, ProblemKind::SecondCluster) && !group.member(alone).can_read_now());
     group.pass(6_000);
     assert!(group.value(alone, "a"));
+}
+
+// Upgrades and restores.
+
+impl Group {
+    /// Opens a copy of a member's directory with another release.
+    fn open_as(&self, id: u64, release: &str) -> Result<(), OpenError> {
+        let node = &self.nodes[self.at(id)];
+        let config = Config { release: release.to_owned(), ..node.config.clone() };
+        Member::open(node.disk.copy(), config, Millis(0)).map(drop)
+    }
+}
+
+#[test]
+fn only_an_unreadable_message_of_a_known_type_raises_an_alarm() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let from = MemberId(followers[0]);
+    let stats = PeerMessage::Stats { stats: crate::PeerStats { memory: 77, ..Default::default() } }.encode();
+    group.member(leader).receive(from, &[&stats[..], b"later"].concat());
+    group.member(leader).receive(from, b"\xc8later");
+    assert_eq!(group.member(leader).links.stats(from).unwrap().memory, 77);
+    assert_eq!(group.member(leader).status().alarms, []);
+    group.member(leader).receive(from, &stats[..3]);
+    assert!(matches!(group.member(leader).status().alarms[..], [Alarm::UnreadableMessage { message: "Stats", .. }]));
+}
+
+#[test]
+fn only_another_release_must_reach_the_last_checksum() {
+    let (mut group, id, _) = Group::settled(1, |config| config.release = "old".to_owned());
+    group.done(id, put("a", b"0"));
+    group.open_as(id, "new").unwrap();
+    group.corrupt(id);
+    assert!(matches!(group.open_as(id, "new"), Err(OpenError::OtherResult { .. })));
+    group.open_as(id, "old").expect("a restart cures faulty memory");
+    group.nodes[0].disk.edit(replay_check::FILE, |bytes| bytes[7] ^= 1);
+    group.open_as(id, "new").expect("a damaged file is ignored");
+}
+
+#[test]
+fn a_state_that_another_release_has_outvoted_never_runs_again() {
+    for has_snapshot in [false, true] {
+        let (mut group, _, followers) = Group::settled(3, |config| config.release = format!("r{}", config.member.0));
+        let wrong = followers[0];
+        group.member(wrong).corrupt(&put("wrong", b"1"));
+        if has_snapshot {
+            group.member(wrong).request_snapshot();
+        }
+        group.done(wrong, put("a", b"1"));
+        group.until("it stops", |g| g.fault(wrong).is_some());
+        assert!(group.fault(wrong).unwrap().contains("Its log is intact"));
+        for release in ["r1", "r2", "r3"] {
+            assert_eq!(group.open_as(wrong, release).is_err(), has_snapshot, "{release}");
+        }
+    }
+}
+
+#[test]
+fn an_upgrade_does_not_finish_by_itself() {
+    let (mut group, ..) = Group::settled(3, |_| {});
+    for id in 1..=3 {
+        group.crash(id);
+        let at = group.at(id);
+        group.nodes[at].config.cluster_version += 1;
+        group.start(id);
+    }
+    group.pass(10_000);
+    let machine = group.member(1).machine();
+    assert!(machine.members().all(|it| it.cluster_version == machine.cluster_version() + 1));
+    assert!(!machine.awaits_cluster_version(MemberId(1)));
+}
+
+#[test]
+fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
+    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let restored = Hello { restored_at: 1 << 40, ..group.member(followers[0]).hello(0) };
+    let harmless = [
+        Hello { cluster: 77, ..restored.clone() },
+        Hello { copy_revision: Some(5), ..restored.clone() },
+        Hello { member: MemberId(99), ..restored.clone() },
+    ];
+    for hello in harmless {
+        let _ = group.member(leader).handle_hello(&hello, 0);
+        group.pass(100);
+        assert_eq!(group.fault(leader), None);
+    }
+    group.member(leader).handle_hello(&restored, 0).unwrap_err();
+    group.step();
+    assert!(group.fault(leader).unwrap().contains("retired"));
+    let error = group.open_as(leader, "any").unwrap_err();
+    assert!(matches!(error, OpenError::Retired { .. }) && !error.is_data_loss());
+}
+
+#[test]
+fn a_request_that_a_newer_one_overtakes_at_a_handover_is_refused_at_once() {
+    let (mut group, old, followers) = Group::settled(3, |_| {});
+    let (caller, new) = (followers[0], followers[1]);
+    group.lost.insert((caller, old));
+    let first = group.member(caller).submit(put("first", b"1")).unwrap();
+    group.member(old).transfer_leadership(Some(MemberId(new))).unwrap();
+    group.until("it follows", |g| g.member(caller).leader().0 == Some(MemberId(new)));
+    group.done(caller, put("second", b"1"));
+    let (to_boot, reason) = (first.boot, ForwardRefusal::NotLeader);
+    let refusal = PeerMessage::ForwardRefusal { to_boot, number: first.number, reason };
+    group.member(caller).receive(MemberId(old), &refusal.encode());
+    assert_eq!(group.wait_for_completion(first), Completion::Refused(AdmissionError::NoQuorum));
+}
+
+#[test]
+fn a_member_without_a_state_is_not_healthy() {
+    let (mut group, leader, _) = Group::settled(3, |_| {});
+    group.done(leader, member_add(4, 7, None));
+    group.add(join(4, 7, &[1, 2, 3]));
+    group.until("it has the state", |g| {
+        let health = g.member(4).health();
+        assert!(health.voters > 0 || health.level == crate::HealthLevel::Unavailable, "{health:?}");
+        health.voters > 0
+    });
 }

@@ -391,17 +391,17 @@ fn is_valid_configuration(conf: &ConfState) -> bool {
 }
 
 /// Whether a transaction has an operation that only a leader may propose, or that registers a
-/// member other than the sender. Such transactions must not be forwarded, or a faulty peer could
-/// stop all members.
-pub(super) fn is_leader_only(from: MemberId, txn: &Txn) -> bool {
+/// member other than the sender, or that raises the cluster version above the `supported` one. Such
+/// transactions must not be forwarded, or a faulty peer could stop all members.
+pub(super) fn is_leader_only(from: MemberId, txn: &Txn, supported: u16) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match op {
         Op::Genesis { .. }
-        | Op::RaiseVersion { .. }
         | Op::CutHistory { .. }
         | Op::ReclaimMemory { .. }
         | Op::SessionExpire { .. }
         | Op::SessionCheckpoint { .. }
         | Op::MemberSeen { .. } => true,
+        Op::RaiseVersion { to } => *to > supported,
         Op::MemberRegister { id, .. } => *id != from,
         _ => false,
     })

@@ -6,6 +6,7 @@
 //! - The peer belongs to this cluster. The cluster token separates clusters that were started with
 //!   different tokens, and the cluster id separates clusters whose members were started
 //!   independently.
+//! - Neither side's cluster has been replaced by a restore (`registration.rs`).
 //! - The peer is a member: it is in the membership table or this start's flags, or another member
 //!   lists it.
 //! - The peer has the data directory that is registered in the log. A member has cast votes and
@@ -26,7 +27,7 @@ use super::torn_log::TornLog;
 use super::{Member, join_digest, removed};
 use crate::config::Sabotage;
 use crate::disk::Disk;
-use crate::peer::{ANY_MEMBER, Hello, Lane, PeerMessage, PeerRefusal, PeerStats};
+use crate::peer::{ANY_MEMBER, Hello, Lane, PeerMessage, PeerRefusal, PeerStats, RefusalKind};
 use tenure_machine::{ForkState, Index, MemberId, MemberRecord, Op};
 
 /// How many unknown members may be connected at a time.
@@ -42,12 +43,12 @@ struct RegisteredDirectory {
 }
 
 fn refusal(reason: String) -> Result<(), PeerRefusal> {
-    Err(PeerRefusal { fatal: false, reason })
+    Err(PeerRefusal { kind: RefusalKind::Temporary, reason })
 }
 
 /// Returns a refusal that makes the refused member stop.
 fn fatal(reason: String) -> Result<(), PeerRefusal> {
-    Err(PeerRefusal { fatal: true, reason })
+    Err(PeerRefusal { kind: RefusalKind::Fatal, reason })
 }
 
 impl<D: Disk> Member<D> {
@@ -78,6 +79,7 @@ impl<D: Disk> Member<D> {
             skipped_entries: self.skipped_entries.0.iter().map(|(index, term)| (*index, *term)).collect(),
             applied: (self.machine.position().term.0, self.machine.position().index.0),
             torn_term: self.torn_log.as_ref().map(TornLog::term),
+            restored_at: self.machine.restored_at().0,
         }
     }
 
@@ -89,6 +91,7 @@ impl<D: Disk> Member<D> {
             // The dialling side detects this from the `Hello` that it receives.
             return Ok(());
         }
+        self.compare_restores(hello)?;
         // These two raise alarms of their own.
         self.check_caller(hello)?;
         self.check_history(hello)?;
@@ -161,12 +164,43 @@ impl<D: Disk> Member<D> {
             return;
         }
         self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), true, self.clock.elapsed);
-        if refusal.fatal {
-            self.registration.record_refusal(by, &refusal.reason, self.clock.elapsed);
+        match refusal.kind {
+            RefusalKind::Temporary => {}
+            RefusalKind::Fatal => self.registration.record_refusal(by, &refusal.reason, self.clock.elapsed),
+            RefusalKind::Retired => self.registration.retire(refusal.reason.clone()),
         }
     }
 
     // Validating a peer's `Hello`.
+
+    /// Retires the side whose cluster a later restore has replaced. A clone has another cluster id,
+    /// an empty member has none, and a copy has not become a cluster yet.
+    fn compare_restores(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
+        let own = self.machine.restored_at().0;
+        let is_copy = hello.copy_revision.or(self.copy_revision()).is_some();
+        if hello.cluster == 0 || hello.cluster != self.machine.cluster() || hello.restored_at == own || is_copy {
+            return Ok(());
+        }
+        let replaced = |name: &str, revision: u64| {
+            format!(
+                "`tenure restore --replace` has replaced its cluster, and member `{name}` serves the new one, from \
+                 revision {revision} on"
+            )
+        };
+        let (name, is_known) = (&hello.name, view!(self).is_known(hello.member));
+        if hello.restored_at < own {
+            if !self.links.contains(hello.member) {
+                let problem = format!("`{name}` belongs to the cluster before the restore, so it has been retired");
+                self.links.record_problem(hello.member, problem, false, self.clock.elapsed);
+            }
+            return Err(PeerRefusal { kind: RefusalKind::Retired, reason: replaced(&self.config.name, own) });
+        }
+        // Without TLS, any process could stop the cluster.
+        if self.config.peers_authenticated || is_known {
+            self.registration.retire(replaced(name, hello.restored_at));
+        }
+        refusal(format!("`{}` belongs to the cluster before the restore", self.config.name))
+    }
 
     /// Refuses a peer of this cluster that has applied other entries. This comes before the checks
     /// that make a peer rejoin, because they assume that this member's history is the right one.

@@ -58,6 +58,8 @@ pub(super) struct Link {
     skew_ms: i64,
     /// The boot id of the incarnation that this one has replaced, and when it was last refused.
     replaced: Option<(u64, Option<u64>)>,
+    /// The type of a message that could not be decoded.
+    unreadable: Option<&'static str>,
 }
 
 impl Link {
@@ -83,6 +85,10 @@ impl Link {
 
     pub(super) fn log_report(&self) -> Option<&LogReport> {
         self.log_report.as_ref()
+    }
+
+    pub(super) fn unreadable(&self) -> Option<&'static str> {
+        self.unreadable
     }
 
     pub(super) fn skew_ms(&self) -> i64 {
@@ -167,6 +173,7 @@ impl Links {
             log_report: None,
             skew_ms,
             replaced: self.get(hello.member).map(|old| (old.hello.boot, None)),
+            unreadable: None,
         };
         self.connected.insert(hello.member, link);
     }
@@ -197,6 +204,10 @@ impl Links {
 
     pub(super) fn set_stats(&mut self, from: MemberId, stats: PeerStats) {
         self.connected.entry(from).and_modify(|link| link.stats = Some(stats));
+    }
+
+    pub(super) fn record_unreadable(&mut self, from: MemberId, message: &'static str) {
+        self.connected.entry(from).and_modify(|link| link.unreadable = Some(message));
     }
 
     pub(super) fn set_log_report(&mut self, from: MemberId, report: LogReport) {

@@ -160,7 +160,7 @@ impl<D: Disk> Member<D> {
             return Ok(());
         }
         self.add_founders();
-        self.raise_cluster_version();
+        self.set_first_version();
         if self.is_changing_members() || self.cancel_obsolete_rejoin()? {
             return Ok(());
         }
@@ -198,15 +198,18 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Raises the cluster's cluster version to the newest that all members support. A member that
-    /// has never connected is ignored, because it has no state yet.
-    fn raise_cluster_version(&mut self) {
+    /// Gives a cluster without a version the newest one that all members support. A member that has
+    /// never connected is ignored, because it has no state yet. Later, only an operator raises it.
+    fn set_first_version(&mut self) {
+        if self.machine.cluster_version() > 0 {
+            return;
+        }
         let eligible = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
             let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.cluster_version);
             registered.or_else(|| self.links.get(id).map(|link| link.hello().cluster_version))
         });
         let to = eligible.fold(self.config.cluster_version, u16::min);
-        if to > self.machine.cluster_version() && self.timers.fire_if_due(Timer::RaiseVersion, self.clock.elapsed) {
+        if to > 0 && self.timers.fire_if_due(Timer::RaiseVersion, self.clock.elapsed) {
             self.propose_soon(Op::RaiseVersion { to });
         }
     }

@@ -48,6 +48,7 @@
 //! | `scrubber` (`repair.rs`) | rereading the files, and replacing damaged ones |
 //! | `torn_log` | the restrictions after the end of the log was cut off |
 //! | `comparison` | whether the members have the same state |
+//! | `checkpoint` (`replay_check.rs`) | the state that another release must reach too |
 //! | `forks` | whether they have applied the same history |
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
@@ -86,6 +87,7 @@ use reads::Reads;
 use records::RecordStore;
 use registration::Registration;
 use repair::Scrubber;
+use replay_check::CheckpointFile;
 use requests::{Requests, allowed_on_full_disk, only_replays, weight};
 use sha2::Digest as _;
 use snapshot_fetch::SnapshotFetch;
@@ -137,6 +139,7 @@ mod records;
 mod registration;
 mod rejoin;
 mod repair;
+mod replay_check;
 mod requests;
 mod snapshot_fetch;
 mod snapshot_sender;
@@ -220,6 +223,7 @@ pub struct Member<D: Disk> {
     /// The lists `synced` and `unheard`, and the disk space, in the stats that were sent last.
     sent_stats: ([Vec<u64>; 2], SpaceLevel),
     comparison: Comparison,
+    checkpoint: CheckpointFile,
     forks: Forks,
 
     snapshots: Snapshots,
@@ -280,6 +284,7 @@ impl<D: Disk> Member<D> {
             clock: Clock::new(now, config.tick_ms, config.election_ms()),
             registration: Registration::new(log.life, config.boot, &mut disk)?,
             forks: Forks::new(history, &mut disk),
+            checkpoint: CheckpointFile::open(&mut disk, &machine, &config.release),
             applied: ApplyOutput { callers: Some((config.member, config.boot)), ..ApplyOutput::default() },
             requests: Requests::new(config.member, config.boot),
             outbox: Outbox::new(config.member, config.boot),
@@ -464,11 +469,13 @@ impl<D: Disk> Member<D> {
 
     // Messages from other members.
 
-    /// Receives a message of another member, on either lane. Drops it if it cannot be decoded, or
-    /// if the sender is not connected.
+    /// Receives a message of another member, on either lane. Drops it if the sender is not
+    /// connected, or if its type is unknown. Any other message that cannot be read raises an alarm.
     pub fn receive(&mut self, from: MemberId, message: &[u8]) {
         let (own, now) = (self.config.boot, self.clock.elapsed);
-        let Some(message) = PeerMessage::decode(message).filter(|_| !self.faulty) else { return };
+        let Some(message) = PeerMessage::decode(message).filter(|_| !self.faulty) else {
+            return PeerMessage::type_name(message).into_iter().for_each(|it| self.links.record_unreadable(from, it));
+        };
         let Some(boot) = self.links.record_message(from, now) else { return };
         let is_leader = self.raft.leader() == Some(from);
         if is_leader {
@@ -549,11 +556,14 @@ impl<D: Disk> Member<D> {
         let Ok(batch) = Batch::decode(batch) else {
             return self.inbox.refuse(from, "what it forwards cannot be read");
         };
-        let Origin { member, boot, first } = batch.origin;
+        let (Origin { member, boot, first }, supported) = (batch.origin, self.config.cluster_version);
         if to_boot != self.config.boot || !view!(self).is_known(from) {
             return;
         }
-        if member != from || first >= READ_NUMBERS || batch.txns.iter().any(|txn| guard::is_leader_only(from, txn)) {
+        if member != from
+            || first >= READ_NUMBERS
+            || batch.txns.iter().any(|txn| guard::is_leader_only(from, txn, supported))
+        {
             return self.inbox.refuse(from, "it forwards what only a leader may propose");
         }
         for (number, txn) in (first..).zip(batch.txns) {
@@ -862,21 +872,27 @@ impl<D: Disk> Member<D> {
         if self.comparison.join_rounds(view!(self), begins) {
             self.timers.make_urgent(Timer::SendStats);
         }
-        match self.comparison.end_round(view!(self), is_due, self.snapshots.newest().0) {
-            Some(Verdict::NeedsSnapshot) if !self.snapshots.is_writing() => self.snapshots.request(),
-            Some(Verdict::NeedsSnapshot) | None => {}
-            Some(Verdict::Outvoted(reason)) => {
-                // The others need this member's checksum to report why it has left.
-                self.timers.make_urgent(Timer::SendStats);
-                self.send_stats();
-                self.outbox.send(send);
-                // If the file cannot be written, the first round after a restart has the same
-                // result.
-                let _ = identity::write_atomically(&mut self.disk, identity::DIVERGED_FILE, reason.as_bytes());
-                return Err(Fault::Diverged { reason });
+        // If a file cannot be written, the first round after a restart has the same result.
+        let fault = match self.comparison.end_round(view!(self), is_due, self.snapshots.newest().0) {
+            Some(Verdict::NeedsSnapshot) if !self.snapshots.is_writing() => {
+                self.snapshots.request();
+                return Ok(());
             }
-        }
-        Ok(())
+            Some(Verdict::NeedsSnapshot) | None => return Ok(()),
+            Some(Verdict::Outvoted(reason)) => {
+                let _ = identity::write_atomically(&mut self.disk, identity::DIVERGED_FILE, reason.as_bytes());
+                Fault::Diverged { reason }
+            }
+            Some(Verdict::OutvotedByRelease(reason, majority)) => {
+                self.checkpoint.record_majority(&mut self.disk, &majority);
+                Fault::OtherResult { reason }
+            }
+        };
+        // The others need this member's checksum to report why it has left.
+        self.timers.make_urgent(Timer::SendStats);
+        self.send_stats();
+        self.outbox.send(send);
+        Err(fault)
     }
 
     /// Changes the state without a log entry, as faulty memory would. Only for tests.
@@ -1224,7 +1240,7 @@ impl<D: Disk> Member<D> {
         if tried_before {
             observer.on_idle();
         }
-        result
+        result.map(|()| self.checkpoint.record(&mut self.disk, &self.machine, &self.config.release))
     }
 
     fn apply_entry(&mut self, entry: &Entry, out: &mut Effects) -> Result<(), Fault> {

@@ -16,6 +16,11 @@
 //! At startup one refusal is enough, and the operator sees its reason. Later, a majority of the
 //! other members must refuse it.
 //!
+//! # Retirement
+//!
+//! A cluster that was restored with `--replace` has the id of the old one. An old member that meets
+//! it stops for good, even if it has a majority, and keeps its files.
+//!
 //! # Calls from another cluster
 //!
 //! A founder that has lost its directory, and whose flags name no peers, starts a second cluster.
@@ -55,6 +60,8 @@ pub(super) struct Registration {
     expelled: Option<String>,
     /// Set if this directory is a copy, and a peer has a newer one. Describes both.
     superseded: Option<String>,
+    /// Set if a restore has replaced this cluster. Names the peer that has shown that.
+    retired: Option<String>,
     /// The peers that recently refused this directory, with the time and reason.
     refusals: BTreeMap<MemberId, (u64, String)>,
     /// The ticket number of the pending request that registers this process start with the cluster.
@@ -77,6 +84,7 @@ impl Registration {
             was_refused: refused_start.is_some(),
             expelled: None,
             superseded: None,
+            retired: None,
             refusals: BTreeMap::new(),
             registering: None,
             listed: ("".into(), 0),
@@ -97,6 +105,10 @@ impl Registration {
         self.superseded = Some(reason);
     }
 
+    pub(super) fn retire(&mut self, reason: String) {
+        self.retired = Some(reason);
+    }
+
     pub(super) fn record_refusal(&mut self, by: MemberId, reason: &str, now: u64) {
         self.refusals.insert(by, (now, reason.to_owned()));
     }
@@ -115,6 +127,11 @@ impl Registration {
 
     /// Fails if this member must stop, after recording a refused start on disk.
     pub(super) fn check(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
+        if let Some(reason) = self.retired.take() {
+            // Without the file, the next start is retired in the same way.
+            let _ = identity::write_atomically(disk, identity::RETIRED_FILE, reason.as_bytes());
+            return Err(Fault::Retired { reason });
+        }
         if let Some(reason) = self.superseded.take() {
             return Err(Fault::Superseded { reason });
         }

@@ -173,7 +173,8 @@ impl<D: Disk> Member<D> {
             let (name, is_voter) = (view!(self).name_of(id), conf.voters.contains(&id.0));
             MemberView { id, name, is_voter, is_connected, is_synced: view!(self).is_synced(id), unheard, alarms }
         };
-        let leader = self.raft.leader().filter(|_| self.has_majority());
+        // A member that joins knows the leader before it knows any voter.
+        let leader = self.raft.leader().filter(|_| self.has_majority() && !conf.voters.is_empty());
         assess(leader, ids.into_iter().map(MemberId).map(view).collect())
     }
 
@@ -234,7 +235,12 @@ impl<D: Disk> Member<D> {
         let problems = self.links.problems().filter(|(id, _)| !view.is_removed(*id));
         let problems = problems.map(|(id, reason)| Alarm::Peer { member: view.name_of(id), reason: reason.to_owned() });
         let cloned = self.links.iter().filter(|(_, link)| link.has_clone(view.now()));
-        skewed.chain(problems).chain(cloned.map(|(id, _)| Alarm::Duplicate { member: view.name_of(id) })).collect()
+        let cloned = cloned.map(|(id, _)| Alarm::Duplicate { member: view.name_of(id) });
+        let unreadable = self.links.iter().filter_map(|(id, link)| {
+            let message = link.unreadable()?;
+            Some(Alarm::UnreadableMessage { member: view.name_of(id), release: link.hello().release.clone(), message })
+        });
+        skewed.chain(problems).chain(cloned).chain(unreadable).collect()
     }
 
     /// The status of every member in the table, as this member sees it.
@@ -247,8 +253,17 @@ impl<D: Disk> Member<D> {
             .map(|r| {
                 let link = self.links.get(r.id);
                 let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at()));
+                let mut record = r.clone();
+                // The table learns of another release a moment after the member has connected.
+                let own = (r.id == self.config.member).then_some((&self.config.release, self.config.cluster_version));
+                let running = own.or(link.map(|it| (&it.hello().release, it.hello().cluster_version)));
+                if let Some((release, version)) = running.filter(|_| r.has_registered()) {
+                    // A newer version counts only once it is registered.
+                    (record.release, record.cluster_version) =
+                        (release.as_str().into(), version.min(r.cluster_version));
+                }
                 PeerStatus {
-                    record: r.clone(),
+                    record,
                     is_connected: view!(self).is_connected(r.id),
                     is_synced: view!(self).is_synced(r.id),
                     last_contact_ms,

@@ -161,7 +161,7 @@ impl Rig {
 }
 
 #[test]
-fn a_single_member_completes_a_write_with_one_poll_write_and_sync() {
+fn a_single_member_completes_a_write_with_one_poll_and_one_sync() {
     let mut rig = Rig::new(config(1));
     assert_ne!(rig.member.machine().cluster(), 0);
     assert_eq!(rig.member.machine().issuer(), [9; 16]);
@@ -171,11 +171,11 @@ fn a_single_member_completes_a_write_with_one_poll_write_and_sync() {
     assert_eq!(rig.out.changes.len(), 64);
     let completed: Vec<Ticket> = rig.out.completions.drain(..).map(|(t, _)| t).collect();
     assert_eq!(completed, tickets);
-    assert_eq!(rig.disk.counts(), (before.0 + 1, before.1 + 1));
+    assert_eq!(rig.disk.counts(), (before.0 + 2, before.1 + 1), "the log, and the unsynced checksum");
     let applied = rig.member.status().applied;
     assert_eq!(applied, 3, "the election's entry, the genesis, one batch");
     rig.poll();
-    assert_eq!(rig.disk.counts(), (before.0 + 1, before.1 + 1), "reads and idle rounds write nothing");
+    assert_eq!(rig.disk.counts(), (before.0 + 2, before.1 + 1), "reads and idle rounds write nothing");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_util::future::select_all;
 use tenure_machine::MemberId;
-use tenure_replica::{Hello, Lane, PeerRefusal};
+use tenure_replica::{Hello, Lane, PeerRefusal, RefusalKind};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot};
@@ -277,7 +277,7 @@ async fn negotiate_tls(
 
 /// A non-fatal refusal: a retry may succeed later, or with different settings.
 fn refused(reason: String) -> DisconnectReason {
-    DisconnectReason::Refused(PeerRefusal { fatal: false, reason })
+    DisconnectReason::Refused(PeerRefusal { kind: RefusalKind::Temporary, reason })
 }
 
 /// The last frame to send before closing: the reason for a refusal, or nothing.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tenure_certs::authority::{MEMBER_NAME, Secrets};
 use tenure_machine::MemberRecord;
-use tenure_replica::{Join, Member, PeerRefusal, RejoinRequest, RejoinResponse};
+use tenure_replica::{Join, Member, PeerRefusal, RefusalKind, RejoinRequest, RejoinResponse};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -79,7 +79,7 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
 }
 
 fn refuse<T>(reason: &str) -> Result<T, DisconnectReason> {
-    Err(DisconnectReason::Refused(PeerRefusal { fatal: false, reason: reason.to_owned() }))
+    Err(DisconnectReason::Refused(PeerRefusal { kind: RefusalKind::Temporary, reason: reason.to_owned() }))
 }
 
 const UNREADABLE: &str = "its request cannot be read: run the same release on both members";

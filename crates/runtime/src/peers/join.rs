@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use tenure_certs::authority::{MEMBER_NAME, Secrets};
 use tenure_machine::{MemberId, MemberRecord};
-use tenure_replica::{Lane, PeerRefusal, join_digest};
+use tenure_replica::{Lane, PeerRefusal, RefusalKind, join_digest};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -34,13 +34,19 @@ pub(super) async fn admit(
     identity: PeerIdentity,
     request: &[u8],
 ) -> Result<String, DisconnectReason> {
-    let refuse = |fatal, reason: String| Err(DisconnectReason::Refused(PeerRefusal { fatal, reason }));
+    let refuse = |kind, reason: String| Err(DisconnectReason::Refused(PeerRefusal { kind, reason }));
     let secrets = shared.tls.as_ref().filter(|_| identity == PeerIdentity::NoCertificate).and_then(|tls| tls.secrets());
     let Some(secrets) = secrets else {
-        return refuse(false, "the members here have no cluster secret: use a newer join token".to_owned());
+        return refuse(
+            RefusalKind::Temporary,
+            "the members here have no cluster secret: use a newer join token".to_owned(),
+        );
     };
     let Some((member, secret)) = read_request(request) else {
-        return refuse(false, "its request to join cannot be read: run the same release on both members".to_owned());
+        return refuse(
+            RefusalKind::Temporary,
+            "its request to join cannot be read: run the same release on both members".to_owned(),
+        );
     };
     let record = shared.request(|reply| PeerEvent::Joining { member, reply }).await?;
     match check_token(record.as_ref(), &secrets, secret, crate::clock::unix_ms()) {
@@ -65,10 +71,10 @@ fn check_token<'a>(
         // Not fatal: the joining member may have been added so recently that this member has not
         // applied the change yet.
         let reason = "this member does not know the member that the join token is for".to_owned();
-        return Err(PeerRefusal { fatal: false, reason });
+        return Err(PeerRefusal { kind: RefusalKind::Temporary, reason });
     };
     let name = &record.name;
-    let refuse = |reason: String| Err(PeerRefusal { fatal: true, reason });
+    let refuse = |reason: String| Err(PeerRefusal { kind: RefusalKind::Fatal, reason });
     // Check the secret first, so that a caller without it learns nothing else. The member table has
     // no digest for a member that was added through the etcd API.
     let expected = match record.join == [0; 32] {
@@ -105,7 +111,8 @@ fn read_request(bytes: &[u8]) -> Option<(MemberId, [u8; 16])> {
 /// Asks the members that the token names, until one of them sends the secrets. Returns `None` if
 /// this member cannot join, after sending the reason as an event.
 pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerEvent) + Sync)) -> Option<Secrets> {
-    let refused = |by, reason| send_event(PeerEvent::Refused { by, refusal: PeerRefusal { fatal: true, reason } });
+    let refused =
+        |by, reason| send_event(PeerEvent::Refused { by, refusal: PeerRefusal { kind: RefusalKind::Fatal, reason } });
     let config = match token.authority.map(|key| tls::join_config(&[key])) {
         Some(Ok(config)) => config,
         _ => {
@@ -121,7 +128,7 @@ pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerE
             let result = tokio::time::timeout(ATTEMPT_TIMEOUT, request_secrets(&config, address, token)).await;
             match result.unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT))) {
                 Ok(secrets) => return Some(secrets),
-                Err(DisconnectReason::RefusedByPeer(refusal)) if refusal.fatal => {
+                Err(DisconnectReason::RefusedByPeer(refusal)) if refusal.kind == RefusalKind::Fatal => {
                     refused(*member, refusal.reason);
                     return None;
                 }

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
+use tenure_replica::RefusalKind;
 
 /// The timeout that ends a hanging test.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -288,7 +289,12 @@ async fn data_from_unidentified_connections_is_not_delivered() {
         stranger.write(bytes).await;
         let received = frame::take(&mut stranger.until_closed().await[..].into(), frame::HELLO_MAX).unwrap().unwrap();
         let refusal = PeerRefusal::decode(&received.1).unwrap();
-        assert!(received.0 == frame::kind::REFUSED && !refusal.fatal && refusal.reason.contains(reason), "{refusal:?}");
+        assert!(
+            received.0 == frame::kind::REFUSED
+                && refusal.kind == RefusalKind::Temporary
+                && refusal.reason.contains(reason),
+            "{refusal:?}"
+        );
     }
     assert!(lock(&node.driver.events).is_empty());
     until(|| node.peers.stats().inbound == 0, "all to be closed").await;
@@ -382,7 +388,7 @@ async fn a_newer_connection_replaces_a_hanging_one() {
 #[tokio::test]
 async fn acceptor_and_dialler_send_the_reason_for_a_refusal() {
     let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
-    let refusal = PeerRefusal { fatal: true, reason: "it belongs to another cluster".to_owned() };
+    let refusal = PeerRefusal { kind: RefusalKind::Fatal, reason: "it belongs to another cluster".to_owned() };
     *lock(&b.driver.refuses) = Some(refusal.clone());
     a.set_peers(&[&b]);
     let refused = RecordedEvent::Refused { by: 2, reason: refusal.reason.clone() };

@@ -28,8 +28,17 @@ impl Caller {
         &mut self,
         request: impl IntoRequest<Q>,
     ) -> Result<Response<Q::Reply>, Status> {
+        self.call_at(Q::PATH, request.into_request()).await
+    }
+
+    /// Like [`Self::call`], but with any messages.
+    pub(crate) async fn call_at<Q: Message + 'static, A: Message + Default + 'static>(
+        &mut self,
+        path: &'static str,
+        request: Request<Q>,
+    ) -> Result<Response<A>, Status> {
         self.0.ready().await.unwrap();
-        self.0.unary(request.into_request(), PathAndQuery::from_static(Q::PATH), ProstCodec::default()).await
+        self.0.unary(request, PathAndQuery::from_static(path), ProstCodec::default()).await
     }
 
     /// A call with a token.

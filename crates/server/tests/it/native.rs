@@ -354,6 +354,37 @@ async fn a_renewal_reports_that_a_lock_should_be_released() {
 }
 
 #[tokio::test]
+async fn a_write_with_an_option_of_a_newer_client_is_refused() {
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct NewerRequest {
+        #[prost(string, tag = "1")]
+        name: String,
+        #[prost(bool, tag = "99")]
+        is_safe: bool,
+    }
+    let fixture = Fixture::start().await;
+    let mut caller = Caller::new(fixture.channel().await);
+    let newer = || tonic::Request::new(NewerRequest { name: "k".to_owned(), is_safe: true });
+    for path in ["/tenure.v1.Kv/Put", "/tenure.v1.Counters/Add", "/tenure.v1.Members/Add"] {
+        let refusal = error(&caller.call_at::<_, ()>(path, newer()).await.unwrap_err());
+        assert!(refusal.code == "INVALID" && refusal.message.contains("field 99 of tenure.v1."), "{refusal:?}");
+    }
+    let read = caller.call_at::<_, ()>("/tenure.v1.Kv/Get", newer()).await;
+    assert_eq!(error(&read.unwrap_err()).code, "NOT_FOUND", "a read changes nothing, so it runs");
+
+    // Field 2 has the jobs, and this one has the unknown field 99.
+    let mut nested = piped(1, &v1::EnqueueRequest { queue: "q".to_owned(), ..Default::default() });
+    nested.body = [&nested.body[..], b"\x12\x03\x98\x06\x01"].concat().into();
+    let begin = v1::IdempotencyBeginRequest { key: "k".to_owned(), on_unknown: 77, ..Default::default() };
+    let requests = tokio_stream::iter([v1::Requests { requests: vec![nested, piped(2, &begin)] }]);
+    let mut responses = caller.exchange(requests).await.unwrap().into_inner();
+    let replies = responses.message().await.unwrap().unwrap().replies;
+    let expected = ["field 99 of tenure.v1.NewJob", "value 77 of tenure.v1.OnUnknown"];
+    assert!(expected.iter().all(|it| format!("{replies:?}").contains(it)), "{replies:?}");
+    fixture.server.stop().await;
+}
+
+#[tokio::test]
 async fn waits_use_no_pipeline_slot() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;

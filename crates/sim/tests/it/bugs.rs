@@ -163,7 +163,10 @@ fn a_majority_of_wiped_members_that_founds_a_cluster() {
 
 #[test]
 fn a_connected_member_that_is_replaced() {
-    caught_with_wipes(Bug::Inside(Sabotage::ReplaceConnected), &["replaced while it is connected"]);
+    caught_with_wipes(
+        Bug::Inside(Sabotage::ReplaceConnected),
+        &["replaced while it is connected", "withdrawn its consent"],
+    );
 }
 
 #[test]

@@ -3382,7 +3382,7 @@ pub struct Member {
     pub version: ::prost::alloc::string::String,
     /// The newest version of the state machine's rules that the member supports.
     #[prost(uint32, tag = "17")]
-    pub behaviour_version: u32,
+    pub cluster_version: u32,
     /// How many milliseconds the member's clock is ahead of the responding member's. Negative if it is
     /// behind. For information only.
     #[prost(int64, tag = "18")]
@@ -3534,6 +3534,17 @@ pub struct MemberTokenReply {
     #[prost(string, tag = "1")]
     pub join_token: ::prost::alloc::string::String,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishUpgradeRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishUpgradeReply {
+    /// The cluster version from now on.
+    #[prost(uint32, tag = "1")]
+    pub cluster_version: u32,
+    /// The cluster version before the call. It is the same if there was nothing to finish.
+    #[prost(uint32, tag = "2")]
+    pub previous_version: u32,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum MemberRole {
@@ -3581,6 +3592,8 @@ method!(MoveLeaderRequest, "/tenure.v1.Members/MoveLeader", MoveLeaderReply);
 reply!(MoveLeaderReply, "tenure.v1", "MoveLeaderReply");
 method!(MemberTokenRequest, "/tenure.v1.Members/Token", MemberTokenReply);
 reply!(MemberTokenReply, "tenure.v1", "MemberTokenReply");
+method!(FinishUpgradeRequest, "/tenure.v1.Members/FinishUpgrade", FinishUpgradeReply);
+reply!(FinishUpgradeReply, "tenure.v1", "FinishUpgradeReply");
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NewJob {
     /// The data for the worker: at most 256 KiB.
@@ -6166,9 +6179,9 @@ pub struct StatusGetReply {
     /// The Tenure release that this member runs.
     #[prost(string, tag = "11")]
     pub version: ::prost::alloc::string::String,
-    /// The behaviour version: the version of the state machine's rules that all members apply.
+    /// The cluster version: the version of the state machine's rules that all members apply.
     #[prost(uint32, tag = "12")]
-    pub behaviour_version: u32,
+    pub cluster_version: u32,
     /// The bytes of memory that the state is accounted to use.
     #[prost(uint64, tag = "13")]
     pub memory_used_bytes: u64,
@@ -6261,6 +6274,9 @@ pub struct StatusGetReply {
     /// The health of the whole cluster, as this member judges it.
     #[prost(message, optional, tag = "45")]
     pub health: ::core::option::Option<ClusterHealth>,
+    /// The state of an upgrade that is not finished, as a sentence. Empty if there is none.
+    #[prost(string, tag = "46")]
+    pub upgrade: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

@@ -698,6 +698,11 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             "the files are kept: start the release that wrote them. If this is that release, the format number is \
              damaged: treat the directory as lost",
         ),
+        StartError::Member(OpenError::Retired { .. }) => Some(
+            "to use this machine in the new cluster, run `tenure member add` there, and start it with an empty directory.\n  \
+             If the restore was a mistake, stop the new cluster first. Then delete the file `retired` in each old data \
+             directory, and start the old members",
+        ),
         StartError::CrashLoop(_) => {
             Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
         }
@@ -718,6 +723,12 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         ),
         _ => None,
     };
+    let other_release = match &error {
+        StartError::Member(OpenError::OtherResult { expected, .. }) => {
+            Some(format!("start this member with release {expected}, upgrade no other member, and report the bug"))
+        }
+        _ => None,
+    };
     let own_flag = match &error {
         StartError::Member(OpenError::OtherMember { found_name, .. }) => Some(("--name", found_name)),
         StartError::Member(OpenError::OtherCluster { found, .. }) => Some(("--cluster-token", found)),
@@ -725,7 +736,7 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
     };
     let own_flag = own_flag
         .map(|(flag, value)| format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value)));
-    Failure::new(exit_code_for(&error), error.to_string()).hint_if(hint).hint_if(own_flag)
+    Failure::new(exit_code_for(&error), error.to_string()).hint_if(hint).hint_if(own_flag).hint_if(other_release)
 }
 
 fn exit_code_for(error: &StartError) -> u8 {
@@ -741,6 +752,7 @@ fn exit_code_for(error: &StartError) -> u8 {
         | StartError::ClientTls(_)
         | StartError::Secret(_)
         | StartError::Setting(_)
+        | StartError::Member(OpenError::Retired { .. })
         | StartError::Cluster(_)
         | StartError::Join(_) => exit::USAGE,
         _ => exit::FAILURE,

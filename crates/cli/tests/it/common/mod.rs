@@ -114,6 +114,8 @@ pub(crate) struct Server {
     /// Reserves the port that the server chose, from the first time the server exits until the test
     /// ends.
     reservation: Option<TcpListener>,
+    /// The kind of next release that a restart pretends to be, if any.
+    pub(crate) next_release: Option<&'static str>,
 }
 
 impl Server {
@@ -142,7 +144,7 @@ impl Server {
         // Another log level may hide the line with the address.
         let address = if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
         let process = spawn_by(program, &address, &data, directory.path(), flags);
-        let mut server = Self { process, address, data, directory, reservation: None };
+        let mut server = Self { process, address, data, directory, reservation: None, next_release: None };
         if server.address == ANY_PORT {
             server.address = server.logged_address("serving on ");
         }
@@ -156,7 +158,7 @@ impl Server {
         let directory = tempfile::tempdir().unwrap();
         let (address, data) = (free_address(), directory.path().join("data"));
         let process = spawn(&address, &data, directory.path(), flags);
-        Self { process, address, data, directory, reservation: None }
+        Self { process, address, data, directory, reservation: None, next_release: None }
     }
 
     /// Starts a member with etcd-style `flags`, which must make it listen on `address`.
@@ -164,13 +166,20 @@ impl Server {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
         let process = spawn_etcd(&data, directory.path(), flags);
-        Self { process, address: address.to_owned(), data, directory, reservation: None }
+        Self { process, address: address.to_owned(), data, directory, reservation: None, next_release: None }
     }
 
     /// Starts a member with a custom command. `address` is where the member will listen.
     pub(crate) fn begin_by(command: &mut Command, directory: tempfile::TempDir, address: &str) -> Self {
         let process = spawn_logged(command, directory.path());
-        Self { process, address: address.to_owned(), data: directory.path().to_owned(), directory, reservation: None }
+        Self {
+            process,
+            address: address.to_owned(),
+            data: directory.path().to_owned(),
+            directory,
+            reservation: None,
+            next_release: None,
+        }
     }
 
     pub(crate) fn begin_as_etcd_again(&mut self, flags: &[String]) {
@@ -246,7 +255,9 @@ impl Server {
 
     pub(crate) fn begin_again(&mut self, flags: &[&str]) {
         self.keep_port();
-        self.process = spawn(&self.address, &self.data, self.directory.path(), flags);
+        let mut program = Command::new(TENURE);
+        program.envs(self.next_release.map(|kind| ("TENURE_NEXT_RELEASE", kind)));
+        self.process = spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
     /// Restarts the server without waiting for it, with a clock that is eleven years ahead.

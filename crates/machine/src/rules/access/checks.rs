@@ -547,7 +547,8 @@ impl<'a> Caller<'a> {
             | Op::MemberPromote { .. }
             | Op::MemberRemove { .. }
             | Op::MemberUpdate { .. }
-            | Op::MemberInvite { .. } => {
+            | Op::MemberInvite { .. }
+            | Op::RaiseVersion { .. } => {
                 self.may_in(NamespaceId::DEFAULT, Kind::Members, Verb::Manage, NameSet::Prefix(b""))
             }
             // Only members propose the following operations.
@@ -556,7 +557,6 @@ impl<'a> Caller<'a> {
             | Op::Probed(_)
             | Op::Tick(_)
             | Op::Genesis { .. }
-            | Op::RaiseVersion { .. }
             | Op::SetLimit { .. }
             | Op::SetTokenKey { .. }
             | Op::CutHistory { .. }
