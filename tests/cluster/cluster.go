@@ -65,6 +65,9 @@ func newCluster(o *options, net *network, directory string) (c *cluster, err err
 			return nil, err
 		}
 	}
+	if o.upgrade {
+		return c, nil // the scenario chooses each member's release
+	}
 	return c, servers.Start()
 }
 

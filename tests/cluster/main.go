@@ -18,6 +18,9 @@
 // With TENURE_TIME_LIMITS=1, a majority must serve within ten seconds, refusals must come within
 // two, and an abandoned lease may end at most five seconds late.
 //
+// With -upgrade, there is no nemesis. The members are upgraded, go back, and are upgraded again,
+// under load from all four protocols: see upgrade.go.
+//
 // Jumping clocks, and bugs that need one exact order of packets, are tested by the simulation.
 package main
 
@@ -44,6 +47,9 @@ type options struct {
 	dir       string
 	check     bool
 	rejoin    bool
+	upgrade   bool
+	next      string
+	old       string
 	loopback  bool
 	list      bool
 	etcd      bool
@@ -61,6 +67,9 @@ func main() {
 	flag.StringVar(&o.dir, "dir", os.TempDir(), "directory for the working directory")
 	flag.BoolVar(&o.check, "selfcheck", false, "test the checks: modify a real history in several ways, and require that each modification is detected")
 	flag.BoolVar(&o.rejoin, "rejoin", false, "instead of the usual faults, damage every kind of file, and time the rejoin of a wiped member with 100 MiB of state")
+	flag.BoolVar(&o.upgrade, "upgrade", false, "instead of faults, upgrade three members, go back, upgrade again and finish; implies -loopback. With -selfcheck, require that ungated changes fail")
+	flag.StringVar(&o.next, "next", "gated", "with -upgrade: the value of TENURE_NEXT_RELEASE for the new release")
+	flag.StringVar(&o.old, "old", "", "with -upgrade: the binary of a real earlier release; -cmd is then the new release")
 	flag.BoolVar(&o.loopback, "loopback", false, "use no namespaces, and only the faults that work on loopback")
 	flag.BoolVar(&o.list, "list", false, "list the faults")
 	flag.Parse()
@@ -85,6 +94,10 @@ func start(o *options) (int, error) {
 	if o.members != 3 && o.members != 5 {
 		return 2, errors.New("-members must be 3 or 5")
 	}
+	if o.upgrade && (o.members != 3 || launch.IsEtcd(o.command) || o.check && o.old != "") {
+		return 2, errors.New("-upgrade needs three members of Tenure, and its -selfcheck cannot use -old")
+	}
+	o.loopback = o.loopback || o.upgrade
 	if directory := os.Getenv(insideVariable); directory != "" {
 		return inside(o, directory)
 	}
@@ -118,9 +131,14 @@ func inside(o *options, directory string) (int, error) {
 	defer c.stop()
 	t.cluster = c
 	fmt.Printf("seed %d, %d members, %s\n", o.seed, o.members, c.describeNetwork())
-	if o.check {
+	switch {
+	case o.upgrade && o.check:
+		t.selfcheckUpgrade()
+	case o.upgrade:
+		err = t.upgrade(o.next)
+	case o.check:
 		err = t.selfcheck()
-	} else {
+	default:
 		err = t.soak()
 	}
 	if err != nil {
@@ -160,7 +178,9 @@ func (t *test) check(name string, err error) bool {
 	}
 	t.failed++
 	repeat := fmt.Sprintf("-seed %d -members %d -duration %v -faults '%s'", t.o.seed, t.o.members, t.o.duration, t.o.faults)
-	if t.o.check {
+	if t.o.upgrade {
+		repeat = fmt.Sprintf("-seed %d -upgrade -selfcheck=%v -next %s -old '%s'", t.o.seed, t.o.check, t.o.next, t.o.old)
+	} else if t.o.check {
 		repeat = fmt.Sprintf("-seed %d -selfcheck", t.o.seed)
 	} else if t.o.rejoin {
 		repeat = fmt.Sprintf("-seed %d -members %d -rejoin", t.o.seed, t.o.members)

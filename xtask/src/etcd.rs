@@ -12,6 +12,9 @@ pub(crate) const E2E: Suite = suite("e2e", &[GO, ROOT], "-sample -minimal", e2e)
 pub(crate) const CLUSTER: Suite = suite("cluster", &[GO, IP, ROOT], "-duration 1m", cluster);
 /// Checks that the cluster suite notices planted bugs.
 pub(crate) const CLUSTER_SELFCHECK: Suite = CLUSTER.named("cluster-selfcheck").with_args("-selfcheck");
+/// Upgrades three members under load from all protocols, goes back, and finishes.
+pub(crate) const UPGRADE: Suite = suite("upgrade", &[GO], "-upgrade", cluster);
+pub(crate) const UPGRADE_SELFCHECK: Suite = UPGRADE.named("upgrade-selfcheck").with_args("-upgrade -selfcheck");
 
 pub(crate) const GO_CLIENT: Suite = suite("clients/go", &[GO], "", |t, args| {
     t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run("go", "test -count=1 ./clients/...", args)

@@ -55,6 +55,8 @@ Suites:
   cluster           three members as real processes, under network, disk and process faults:
                     `-duration 30m`, `-seed N`, `-members 5`, `-faults disk,leader`, `-list`
   cluster-selfcheck checks that `cluster` notices planted bugs
+  upgrade           a rolling upgrade and the way back, under load: `-old BINARY`
+  upgrade-selfcheck checks that `upgrade` notices a release without version checks
   tool-tests        the tests of the benchmark program and of the code generator
 
 Other tasks:
@@ -97,6 +99,7 @@ fn tests() -> Vec<Suite> {
         etcd::OTHER_CLIENTS,
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
+        &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
         &[etcd::DIFF, dist::MONITORING, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
     ];
     groups.concat()

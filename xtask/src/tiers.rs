@@ -79,6 +79,7 @@ impl Tier {
             etcd::OTHER_CLIENTS,
             &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py")],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
+            &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
             &[etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];
         Self { suites: groups.concat(), page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE) }
