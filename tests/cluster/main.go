@@ -18,8 +18,9 @@
 // With TENURE_TIME_LIMITS=1, a majority must serve within ten seconds, refusals must come within
 // two, and an abandoned lease may end at most five seconds late.
 //
-// With -upgrade, there is no nemesis. The members are upgraded, go back, and are upgraded again,
-// under load from all four protocols: see upgrade.go.
+// With -upgrade, no faults are injected. The members are upgraded, go back, and are upgraded again,
+// under load from all four protocols: see upgrade.go. With -backup, the program measures a
+// continuous backup instead: see backup.go.
 //
 // Jumping clocks, and bugs that need one exact order of packets, are tested by the simulation.
 package main
@@ -50,6 +51,9 @@ type options struct {
 	upgrade   bool
 	next      string
 	old       string
+	backup    bool
+	rate      int
+	records   int
 	loopback  bool
 	list      bool
 	etcd      bool
@@ -60,7 +64,7 @@ func main() {
 	flag.StringVar(&o.command, "cmd", os.Getenv("CLUSTER_CMD"), "command that starts a member, with {name} {dir} {ip} {port} {peer} {cluster} {cluster_urls}; a path alone is an etcd binary (env CLUSTER_CMD)")
 	flag.IntVar(&o.members, "members", 3, "number of members: 3 or 5")
 	flag.Uint64Var(&o.seed, "seed", uint64(time.Now().UnixNano()), "seed of the faults and of the clients' choices")
-	flag.DurationVar(&o.duration, "duration", 3*time.Minute, "start no further fault after this time")
+	flag.DurationVar(&o.duration, "duration", 3*time.Minute, "start no further fault after this time; with -backup, the length of each paced phase")
 	flag.IntVar(&o.failovers, "failovers", 8, "kills of the leader before the other faults, to measure how long writes stop")
 	flag.DurationVar(&o.refusal, "refusal", launch.Limit(2*time.Second), "without a majority, a call must be refused within this time")
 	flag.StringVar(&o.faults, "faults", "", "only faults whose names contain one of these texts, separated by commas")
@@ -70,6 +74,9 @@ func main() {
 	flag.BoolVar(&o.upgrade, "upgrade", false, "instead of faults, upgrade three members, go back, upgrade again and finish; implies -loopback. With -selfcheck, require that ungated changes fail")
 	flag.StringVar(&o.next, "next", "gated", "with -upgrade: the value of TENURE_NEXT_RELEASE for the new release")
 	flag.StringVar(&o.old, "old", "", "with -upgrade: the binary of a real earlier release; -cmd is then the new release")
+	flag.BoolVar(&o.backup, "backup", false, "instead of faults, measure a continuous backup, kill all three members and restore them; implies -loopback")
+	flag.IntVar(&o.rate, "rate", 500, "with -backup: keyed requests per second")
+	flag.IntVar(&o.records, "records", 1_000_000, "with -backup: idempotency records to create first")
 	flag.BoolVar(&o.loopback, "loopback", false, "use no namespaces, and only the faults that work on loopback")
 	flag.BoolVar(&o.list, "list", false, "list the faults")
 	flag.Parse()
@@ -97,7 +104,10 @@ func start(o *options) (int, error) {
 	if o.upgrade && (o.members != 3 || launch.IsEtcd(o.command) || o.check && o.old != "") {
 		return 2, errors.New("-upgrade needs three members of Tenure, and its -selfcheck cannot use -old")
 	}
-	o.loopback = o.loopback || o.upgrade
+	if o.backup && (o.members != 3 || launch.IsEtcd(o.command) || o.rate < 1 || o.upgrade || o.rejoin || o.check) {
+		return 2, errors.New("-backup needs three members of Tenure and a positive -rate, and excludes other modes")
+	}
+	o.loopback = o.loopback || o.upgrade || o.backup
 	if directory := os.Getenv(insideVariable); directory != "" {
 		return inside(o, directory)
 	}
@@ -136,6 +146,8 @@ func inside(o *options, directory string) (int, error) {
 		t.selfcheckUpgrade()
 	case o.upgrade:
 		err = t.upgrade(o.next)
+	case o.backup:
+		err = t.proveBackup()
 	case o.check:
 		err = t.selfcheck()
 	default:
@@ -182,6 +194,8 @@ func (t *test) check(name string, err error) bool {
 		repeat = fmt.Sprintf("-seed %d -upgrade -selfcheck=%v -next %s -old '%s'", t.o.seed, t.o.check, t.o.next, t.o.old)
 	} else if t.o.check {
 		repeat = fmt.Sprintf("-seed %d -selfcheck", t.o.seed)
+	} else if t.o.backup {
+		repeat = fmt.Sprintf("-seed %d -backup -rate %d -records %d -duration %v", t.o.seed, t.o.rate, t.o.records, t.o.duration)
 	} else if t.o.rejoin {
 		repeat = fmt.Sprintf("-seed %d -members %d -rejoin", t.o.seed, t.o.members)
 	}

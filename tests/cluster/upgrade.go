@@ -241,7 +241,7 @@ func (u *upgrade) incident() error {
 }
 
 // await polls a condition, but gives up at once after an incident.
-func (u *upgrade) await(what string, condition func() error) {
+func (u *upgrade) await(description string, condition func() error) {
 	u.do(func() error {
 		err := launch.Until(launch.Timeout, func() error {
 			if u.err = u.incident(); u.err != nil {
@@ -250,7 +250,7 @@ func (u *upgrade) await(what string, condition func() error) {
 			return condition()
 		})
 		if err != nil {
-			return fmt.Errorf("waiting for %s: %w", what, err)
+			return fmt.Errorf("waiting for %s: %w", description, err)
 		}
 		return u.err
 	})

@@ -54,6 +54,8 @@ CAUSES = {
     "TenureCertificateExpired": problem("CERT_EXPIRED"),
     "TenureAuditLogFails": problem("AUDIT_LOG"),
     "TenureAlarm": problem("CLOCK_SKEW"),
+    "TenureBackupStale": problem("BACKUP_STALE"),
+    "TenureBackupFailed": problem("BACKUP_FAILED"),
     "TenureMemoryFilling": problem("MEMORY_FILLING"),
     "TenureMemoryFullSoon": {"tenure_memory_level": 1, "tenure_memory_full_in_seconds": 600},
     "TenureMemoryFull": problem("MEMORY_DATA_REFUSED"),
@@ -86,10 +88,15 @@ def healthy():
     with Cluster(3) as cluster:
         for path in "v1/kv:put", "v3/kv/put":
             urllib.request.urlopen(f"http://{cluster[0].endpoint}/{path}", b'{"key": "YQ=="}', launch.WAIT).close()
+        report = json.dumps({"name": "offsite", "lag_ms": 700, "verification_error": ""}).encode()
+        headers = {"content-type": "application/json"}
+        request = urllib.request.Request(f"http://{cluster[0].endpoint}/v1/backups:report", report, headers)
+        urllib.request.urlopen(request, timeout=launch.WAIT).close()
 
         def scrape():
             pages = {member.name: "up 1\n" + member.read("metrics") for member in cluster}
-            return all("\ntenure_health_level 0\n" in page for page in pages.values()) and pages
+            lines = "\ntenure_health_level 0\n", "\ntenure_backup_lag_seconds{"
+            return all(line in page for page in pages.values() for line in lines) and pages
 
         pages = launch.until(scrape, "all members to be healthy")
     series = {}

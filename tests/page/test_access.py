@@ -173,7 +173,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
         expect(listing).not_to_contain_text(nothing)
         shot(page, f"hidden-{fragment.replace('?', '-')}")
     page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'bank/transfer')}")
-    expect(page.locator("#open")).to_contain_text("user `ann` may not read locks: `bank/transfer`")
+    expect(page.locator("#open")).to_contain_text("user `ann` needs the permission `read locks` for `bank/transfer`")
     expect(page.locator("#open")).to_contain_text("--name bank/transfer")
     page.locator("#search").fill("transfer")
     expect(page.locator("#found")).to_contain_text("No matches among the names that you can see.")

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The files and directories of each layer, the lowest first.
-const MACHINE: &str = "types entry < tables < state release metrics commit < rules < \
+const MACHINE: &str = "types release entry < tables < state metrics commit < rules < \
     apply query snapshot restore import snapshot_items watched";
 
 /// Returns a message for each violation. `files` are all files of the repository.

@@ -68,7 +68,7 @@ Other tasks:
 Proofs:
   jobs              the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
-  objects           guarded objects in a real store, with workers that are frozen in the middle of a write
+  objects           guarded objects and continuous backups in a real S3 server
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   speed             measures Tenure beside nginx, the clients of Redis, and etcd
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
@@ -80,6 +80,7 @@ Proofs:
   members           2,000 simulated members and 10,000 clusters: an hour or more
   faults            three real members under every fault, for half an hour
   rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
+  backup            what a continuous backup costs, and how much is lost with all members
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd

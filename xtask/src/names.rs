@@ -32,6 +32,7 @@ const VAGUE_TYPES: &str =
 
 /// Names defined by external libraries and protocols, which are exempt from the naming rules.
 const FOREIGN_NAMES: &str = "push_front pop_front pop_front_if front_mut block_in_place bring_to_front LookPath Look \
+    open_in_place seal_in_place_separate_tag \
     look_set_prefix AUTHORITATIVE_ANSWER .front( .tell( .answers";
 
 /// Type names that are conventional in any number of modules.

@@ -55,8 +55,13 @@ pub(crate) const PROOFS: &[Suite] = &[
         .with_environment(&[("GATE_PROOF", "whole")]),
     TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_OBJECTS", "100000")]),
     suite("properties", &[], "", properties),
-    // The test builds its own object store server, which needs Go.
-    suite("objects", &[GO], "", |t, args| t.cargo("test --test objects -- --include-ignored", args)),
+    suite("objects/guards", &[GO], "", |t, args| {
+        t.with("VERSITYGW", &s3_server(t)?).cargo("test --test objects -- --include-ignored", args)
+    }),
+    suite("objects/backups", &[GO], "continuous::", |t, args| {
+        let test = [&s3_server(t)?, "cargo", "test", "--test", "it", "--"];
+        t.run(&crate::run::path("tests/objects/with-s3"), "", &[&test, args].concat())
+    }),
     SIM.named("members/alone").with_args("member --seeds 2000"),
     SIM.named("members/cluster").with_args("cluster --seeds 10000"),
     SIM.named("members/records").with_args("records --seeds 2000"),
@@ -154,4 +159,8 @@ fn deny(t: &Runner, args: &[&str]) -> Result {
     t.print("Advisories are not checked, because their database is a repository that CI cannot reach.");
     t.run(&tools::cargo_deny(t)?, "check bans licenses sources", &[])?;
     std::fs::write(accepted, hashes).map_err(|error| format!("{ACCEPTED}: {error}"))
+}
+
+fn s3_server(t: &Runner) -> Result<String> {
+    crate::tools::build_go(t, "tests/objects", "github.com/versity/versitygw/cmd/versitygw", "versitygw")
 }

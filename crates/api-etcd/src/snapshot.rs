@@ -240,7 +240,7 @@ struct SnapshotScan {
 impl SnapshotScan {
     fn add(&mut self, offset: u64, part: SnapshotItem) {
         match part {
-            SnapshotItem::State { position, revision, compacted } => {
+            SnapshotItem::State { position, revision, compacted, .. } => {
                 (self.metadata.index, self.metadata.term) = (position.index.0, position.term.0);
                 self.metadata.compacted = Some(compacted.0).filter(|revision| *revision > 0);
                 self.revision = revision.0;

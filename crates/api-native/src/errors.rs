@@ -339,10 +339,10 @@ pub(crate) fn session_expired(session: u64) -> v1::Error {
 pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
     let message = match &current {
         Some(record) => format!(
-            "the key is not as expected: it is at version {}, changed at {}",
+            "the key does not meet the condition: it is at version {}, last changed at revision {}",
             record.version, record.mod_revision
         ),
-        None => "the key is not as expected: it does not exist".to_owned(),
+        None => "the key does not meet the condition: it does not exist".to_owned(),
     };
     v1::Error { current, ..error("CONFLICT", message, CallKind::Change) }
 }
@@ -350,7 +350,7 @@ pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
 /// The error for the retry of a call that had a conflict, if the conflicting record was not
 /// retained.
 pub(crate) fn conflict_not_retained() -> v1::Error {
-    let reason = "the key was not as expected when this request was first sent: read it again";
+    let reason = "the key did not meet the condition when this request was first sent: read it again";
     error("CONFLICT", reason.to_owned(), CallKind::Change)
 }
 

@@ -235,7 +235,10 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
             fill_remaining_from_leader(&context, consistency, vec![(session.id, &mut session.remaining_ms)]).await;
             Ok(v1::SessionGetReply { header, session: Some(session) })
         }
-        None => Err(Box::new(errors::not_found("unknown session", &[("session", request.id.to_string())]))),
+        None => Err(Box::new(errors::not_found(
+            &format!("session {} does not exist", request.id),
+            &[("session", request.id.to_string())],
+        ))),
     }
 }
 

@@ -7,28 +7,90 @@
 //! The server does not verify the snapshot, which the disk may have corrupted. The caller can
 //! verify its checksums. Record files are verified, and repaired if necessary. Their deleted and
 //! expired results are left out.
+//!
+//! # Following the log
+//!
+//! A continuous backup also reads the entries after a snapshot. The stream polls the member, which
+//! keeps nothing for it. So a slow caller costs one message, and at worst finds its entries gone.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
+use tenure_machine::{Kind, NameSet, NamespaceId, RuleError, RuleErrorCode};
 use tenure_replica::backup_part;
 use tenure_runtime::call::{Incoming, Outgoing, Status, frame_message};
+use tenure_runtime::driver::handle::View;
 use tenure_runtime::snapshot::{run_blocking, take_snapshot, unreadable};
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
 use crate::sessions::query;
-use crate::{Routes, failed, into_status};
+use crate::{Routes, failed, into_status, to_error};
 
 const CHUNK_BYTES: usize = 256 << 10;
+/// How often a stream that has caught up looks for new entries, and how often it sends a message.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(900);
+/// A member that needs longer to catch up with the leader sends the caller to another one.
+const LAG_MAX: Duration = Duration::from_millis(700);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     crate::stream(router, context, "/tenure.v1.Snapshots/Save", |context, _, incoming, outgoing| {
         save(context, incoming, outgoing)
     });
+    crate::stream(router, context, "/tenure.v1.Snapshots/Follow", |context, _, incoming, outgoing| {
+        follow(context, incoming, outgoing)
+    });
+}
+
+async fn follow(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else { return Ok(()) };
+    let mut next = v1::SnapshotFollowRequest::decode(message?).map_err(|error| Status::undecodable(&error))?.index;
+    // After a linearizable read, an entry that is not applied here is not part of this history.
+    let newest = query(&context, Consistency::Linearizable, |view| view.member.status()).await.map_err(into_status)?;
+    if next > newest.applied {
+        return Err(missing_entry(next));
+    }
+    if next == 0 {
+        next = newest.applied.max(newest.first_index);
+    }
+    let mut sent_at: Option<Instant> = None;
+    loop {
+        // A stale read would make a member that lags look as if it had everything.
+        let asked_at = Instant::now();
+        let read = context.expensive_query(Consistency::Linearizable, move |view| read_log(view, next));
+        let reply = read.await.map_err(failed)??;
+        let is_behind = asked_at.elapsed() > LAG_MAX;
+        next += reply.entries.len() as u64;
+        let is_caught_up = next > reply.applied_index;
+        if !reply.entries.is_empty() || sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
+            send(&outgoing, reply).await?;
+            sent_at = Some(Instant::now());
+        }
+        if is_caught_up && is_behind {
+            return Err(Status::unavailable("this member is behind the leader"));
+        }
+        if is_caught_up {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn read_log(view: &View<'_>, index: u64) -> Result<v1::SnapshotFollowReply, Status> {
+    let View { machine, member, principal, .. } = view;
+    let permitted = machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
+    permitted.map_err(|denial| into_status(to_error(denial)))?;
+    let entries = member.applied_entries(index).ok_or_else(|| missing_entry(index))?;
+    Ok(v1::SnapshotFollowReply { entries, cluster_id: machine.cluster(), applied_index: machine.position().index.0 })
+}
+
+fn missing_entry(index: u64) -> Status {
+    let reason = format!("the member does not have entry {index} of the log");
+    into_status(to_error(RuleError::new(RuleErrorCode::Compacted, reason)))
 }
 
 async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
@@ -60,7 +122,7 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
     send(&outgoing, v1::SnapshotSaveReply { index: 0, total_bytes: total_bytes + bytes.len() as u64, bytes }).await
 }
 
-async fn send(outgoing: &Outgoing, message: v1::SnapshotSaveReply) -> Result<(), Status> {
+async fn send(outgoing: &Outgoing, message: impl prost::Message) -> Result<(), Status> {
     let mut framed = BytesMut::new();
     frame_message(&message, &mut framed);
     outgoing.send_chunk(framed.freeze()).await

@@ -117,6 +117,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             revision: machine.revision().0,
             compact_revision: machine.compacted().0,
             version: tenure_machine::release().to_owned(),
+            backups: if may_see_stats { machine.backups().to_vec() } else { Vec::new() },
             upgrade: crate::upgrade::describe(&status, machine.cluster_version()),
             cluster_version: u32::from(machine.cluster_version()),
             memory_used_bytes: memory.used,

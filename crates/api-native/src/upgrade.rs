@@ -4,7 +4,7 @@
 //! member can go back. Nothing raises the version automatically, except in a new cluster.
 
 use tenure_machine::{Op, Txn};
-use tenure_replica::{PeerStatus, Status};
+use tenure_replica::{Alarm, PeerStatus, Status};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
@@ -27,8 +27,9 @@ fn supported(status: &Status) -> Option<(u16, u16)> {
 pub(crate) fn describe(status: &Status, cluster_version: u16) -> String {
     let mut releases = started(status).map(|peer| &peer.record.release);
     let is_mixed = releases.next().is_some_and(|first| releases.any(|other| other != first));
+    let states_differ = status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
     match supported(status) {
-        _ if cluster_version == 0 => String::new(),
+        _ if cluster_version == 0 || states_differ => String::new(),
         Some((by_all, _)) if by_all > cluster_version => format!(
             "not finished, so every member can still go back to the previous release. `tenure upgrade finish` turns on \
              cluster version {by_all}, and ends that"

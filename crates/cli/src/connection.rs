@@ -460,8 +460,8 @@ pub(crate) async fn dial(
 
 fn report_outage(reason: Option<&str>) {
     match reason {
-        Some(reason) => err!("warning: no server takes requests ({reason}); still trying"),
-        None => err!("a server takes requests again"),
+        Some(reason) => err!("warning: no server is accepting requests ({reason}); still trying"),
+        None => err!("a server is accepting requests again"),
     }
 }
 
@@ -487,7 +487,7 @@ impl Identity {
         }
         let password = match &self.password_file {
             Some(file) => read_password_file(Path::new(file))?,
-            None => prompt(&format!("Password of {user}: "), true)?,
+            None => prompt(&format!("Password for {user}: "), true)?,
         };
         let file = PLATFORM.share_secret(password.as_bytes());
         *cached = Some(CachedPassword { user: user.to_owned(), password: password.clone(), file });
@@ -522,15 +522,15 @@ pub(crate) fn new_password(user: &str, file: Option<&Path>) -> Result<String, Fa
     if let Some(file) = file {
         return read_password_file(file);
     }
-    let mut question = format!("New password of {user}: ");
+    let mut question = format!("New password for {user}: ");
     for _ in 0..3 {
         let first = prompt(&question, true)?;
         let reason = match first.is_empty() {
             true => "The password must not be empty.",
-            false if prompt("The same again: ", true)? == first => return Ok(first),
+            false if prompt("Repeat the password: ", true)? == first => return Ok(first),
             false => "The passwords do not match. Try again.",
         };
-        question = format!("{reason}\nNew password of {user}: ");
+        question = format!("{reason}\nNew password for {user}: ");
     }
     Err(Failure::usage("the passwords did not match; nothing was changed"))
 }
@@ -623,7 +623,7 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
             return Some(format!("a certificate needs a user with its name, which an administrator can add: `{add}`"));
         }
         let user = quoted(fact("user").map_or("NAME", String::as_str));
-        let login = || format!("`{} login {user}` logs you in; or use --user NAME", login_command_prefix());
+        let login = || format!("log in with `{} login {user}`, or use --user NAME", login_command_prefix());
         return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));
     }
     let right = fact("permission")?;

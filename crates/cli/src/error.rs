@@ -103,8 +103,10 @@ pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
     let refusals =
         ["this client's certificate", "takes only TLS", "certificate is not trusted", "use one of these names"];
     let failure = match refusals.iter().any(|words| reason.contains(words)) {
-        true => Failure::new(exit::DENIED, format!("a member responds, but not with these TLS settings ({reason})")),
-        false => Failure::new(exit::UNAVAILABLE, format!("no member responds ({reason})")),
+        true => {
+            Failure::new(exit::DENIED, format!("a member is reachable, but not with these TLS settings ({reason})"))
+        }
+        false => Failure::new(exit::UNAVAILABLE, format!("no member responded ({reason})")),
     };
     failure.hint_if(unreachable_hint(&reason))
 }
@@ -221,8 +223,8 @@ fn hint_for(error: &Error) -> Option<String> {
 /// was stale.
 pub(crate) fn fenced_by_lock(error: Error) -> Failure {
     let hint = error.problem().filter(|problem| problem.code == Code::Fenced).map(|problem| match problem.holder {
-        Some(_) => "another owner has taken over: stop. This token will not become valid again",
-        None => "the lock was lost or freed: stop, and take it again. This token will not become valid again",
+        Some(_) => "another holder has taken over, so stop working. This token will not become valid again",
+        None => "the lock was lost or released: stop, and take it again. This token will not become valid again",
     });
     Failure::from(error).hint_if(hint)
 }

@@ -28,8 +28,8 @@ use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::{verbs, zero};
 use crate::commands::{
-    access, call, certs, completion, config, counter, gate, guard, job, kv, lock, log, member, migrate, namespace,
-    once, pool, queue, reserve, serve, service, session, simulate, snapshot, status, tour, watch, znode,
+    access, backup, call, certs, completion, config, counter, gate, guard, job, kv, lock, log, member, migrate,
+    namespace, once, pool, queue, reserve, serve, service, session, simulate, snapshot, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -151,9 +151,9 @@ enum CliCommand {
     /// Create, show and revoke the cluster's own certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Save and check backups
-    #[command(subcommand)]
-    Snapshot(snapshot::SnapshotCommand),
+    /// Keep a backup up to date, save one file, and verify both
+    #[command(subcommand, alias = "snapshot", after_help = backup::EXAMPLES)]
+    Backup(backup::BackupCommand),
     /// Show or skip an entry of the log, or accept the loss of its end
     #[command(subcommand)]
     Log(log::LogCommand),
@@ -191,7 +191,7 @@ const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settl
     completion, options, man-pages, member secret, \
     login, logout, context use, context put, context delete, \
     certs ca, certs client, certs server, certs show, certs revoke, certs tls-only, \
-    queue work, config run, service run";
+    backup run, queue work, config run, service run";
 
 /// The groups of commands in the help. Each command is in one group.
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -215,7 +215,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "member",
             "upgrade",
             "certs",
-            "snapshot",
+            "backup",
             "log",
             "restore",
             "migrate",
@@ -357,7 +357,11 @@ fn help(all: &[OsString]) -> String {
     let has_connection = found.get_arguments().any(is_connection);
     let options = if has_connection { "`tenure options` lists the connection flags." } else { "" };
     let mut found = found.clone().mut_args(|arg| if is_connection(&arg) { arg.hide(true) } else { arg });
-    if is_short {
+    if is_short && path == "tenure serve" {
+        found = found
+            .mut_args(|arg| if serve::BASIC_FLAGS.contains(&arg.get_id().as_str()) { arg } else { arg.hide(true) });
+        found = found.after_help("`tenure serve --help` has all flags: TLS, other protocols, limits and more.");
+    } else if is_short {
         found = found.after_help(format!("`{path} --help` has examples and details."));
     } else {
         let about = found.get_long_about().or_else(|| found.get_about()).cloned().unwrap_or_default();
@@ -463,9 +467,9 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Logout => block_on(connection::log_out(common)),
         CliCommand::Context(args) => connection::run(common, args),
         CliCommand::Certs(args) => certs::run(args),
-        CliCommand::Snapshot(args) => block_on(snapshot::run(common, args)),
+        CliCommand::Backup(args) => block_on(backup::run(common, args)),
         CliCommand::Log(args) => log::run(args),
-        CliCommand::Restore(args) => snapshot::restore(args),
+        CliCommand::Restore(args) => block_on(snapshot::restore(args)),
         CliCommand::Migrate(args) => block_on(migrate::run(common, args)),
         CliCommand::Tour(args) => block_on(tour::run(*args)),
         CliCommand::Simulate(args) => simulate::run(args),
@@ -614,7 +618,7 @@ mod tests {
         // ZooKeeper client, or never exit.
         let elsewhere = [
             "member",
-            "snapshot",
+            "backup",
             "restore",
             "migrate",
             "service watch",

@@ -513,7 +513,7 @@ impl Client {
                 Ok(Err(SendError::Broken(reason))) => tries.lost(reason),
                 Err(_) => {
                     if self.inner.pipeline.was_disconnected_since(epoch) {
-                        tries.not_sent("no member took the connection in time");
+                        tries.not_sent("timed out connecting to a member");
                     } else {
                         self.inner.pipeline.suspect(sent_at);
                         tries.lost("no response in time".to_owned());

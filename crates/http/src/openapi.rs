@@ -59,6 +59,11 @@ fn native(transcoder: &Transcoder) -> impl Iterator<Item = &HttpRule> {
 /// The descriptions in the proto files, by name.
 type Descriptions = BTreeMap<&'static str, &'static str>;
 
+/// The description of a field. The fields that many messages share are described once, by name.
+fn describe<'d>(descriptions: &'d Descriptions, field: &FieldDescriptor) -> Option<&'d &'static str> {
+    descriptions.get(field.full_name()).or_else(|| descriptions.get(field.name()))
+}
+
 fn with_description(mut value: Value, descriptions: Option<&&str>) -> Value {
     if let Some(descriptions) = descriptions {
         value["description"] = (*descriptions).into();
@@ -174,7 +179,7 @@ fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) ->
                 "required": in_path,
                 "schema": schemas.field(&field, Direction::Request),
             });
-            parameters.push(with_description(parameter, schemas.descriptions.get(field.full_name())));
+            parameters.push(with_description(parameter, describe(schemas.descriptions, &field)));
         }
     }
     if rule.method.input().get_field_by_name("request").is_some() {
@@ -260,8 +265,7 @@ impl<'p> Schemas<'p> {
         let mut properties = Map::new();
         for field in kind.fields() {
             let schema = self.field(&field, direction);
-            properties
-                .insert(field.name().to_owned(), with_description(schema, self.descriptions.get(field.full_name())));
+            properties.insert(field.name().to_owned(), with_description(schema, describe(self.descriptions, &field)));
         }
         let mut schema = json!({ "type": "object", "properties": properties });
         match direction {

@@ -303,7 +303,7 @@ impl Machine {
             let holder = self.locks.get(on).and_then(Lock::holder).cloned();
             return Err(Rejection::TimeoutWaiting { name: name.into(), waited_ms, holder });
         }
-        let reason = format!("waited {waited_ms} ms for `{}` in vain", text(name));
+        let reason = format!("timed out after {waited_ms} ms waiting for `{}`", text(name));
         let refusal = RuleError::new(RuleErrorCode::TimeoutWaiting, reason).fact("name", text(name));
         Err(refusal.fact("waited_ms", waited_ms).into())
     }

@@ -380,6 +380,11 @@ impl Machine {
         (self.objects.indexes.consul_keys, self.objects.indexes.consul_services)
     }
 
+    /// The number of idempotency records in all namespaces, in memory and in files.
+    pub fn record_count(&self) -> u64 {
+        self.objects.indexes.records_in_memory + self.archived_records()
+    }
+
     /// The number of idempotency records, in all namespaces, that wait for a reconciliation.
     pub fn undecided_records(&self) -> u64 {
         self.objects.indexes.undecided_records

@@ -10,8 +10,6 @@
 
 use std::sync::OnceLock;
 
-use crate::state::Machine;
-
 /// The newest cluster version that this release supports.
 pub const CLUSTER_VERSION: u16 = 1;
 
@@ -46,9 +44,9 @@ pub fn supported_version() -> u16 {
     CLUSTER_VERSION + u16::from(is_next_release())
 }
 
-impl Machine {
-    /// Whether a change of the next release is in force.
-    pub(crate) fn has_next(&self, change: NextChange) -> bool {
-        is_next_release() && (self.cluster_version > CLUSTER_VERSION || PRETENDED.get() == Some(&Some(change)))
+impl NextChange {
+    /// Whether this change applies to a state with that cluster version.
+    pub(crate) fn is_in_force(self, cluster_version: u16) -> bool {
+        is_next_release() && (cluster_version > CLUSTER_VERSION || PRETENDED.get() == Some(&Some(self)))
     }
 }

@@ -86,6 +86,8 @@ impl Machine {
         self.advance_numbers(revision.0.saturating_sub(self.gap).max(GAP_MIN));
         if let Some((cluster, issuer)) = identity {
             (self.cluster, self.issuer) = (cluster, issuer);
+            // A replacement keeps them, so that its alarms ask for the backups to be started again.
+            self.backups.clear();
         }
         self.restored_at = revision;
         self.compact_floor = revision.0 as i64;

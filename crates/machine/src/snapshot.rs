@@ -37,7 +37,8 @@ impl Machine {
         self.keys.pin(self.revision);
         self.tables().into_iter().for_each(|table| table.begin());
         let (mut marks, mut last) = (Vec::new(), (0, 0));
-        let marks_section = if self.has_next(NextChange::Format) { Section::NextMarks } else { Section::Marks };
+        let marks_section =
+            if NextChange::Format.is_in_force(self.cluster_version) { Section::NextMarks } else { Section::Marks };
         for (stamp, revision) in self.marks.all() {
             marks.varint(stamp.0 - last.0);
             marks.varint(revision.0 - last.1);
@@ -138,6 +139,9 @@ impl Machine {
             b.varint(compacted.0);
         });
         Vec::from_iter(self.work_debts.clone()).write(&mut b);
+        if !self.backups.is_empty() {
+            self.backups.write(&mut b);
+        }
         b
     }
 
@@ -327,6 +331,10 @@ impl SnapshotLoader {
         }
         self.cuts = r.list(SUBJECT, |r| Ok((NamespaceId(r.u32(SUBJECT)?), Revision(r.varint(SUBJECT)?))))?;
         m.work_debts = Vec::<(Box<str>, u64)>::read(r, SUBJECT)?.into_iter().collect();
+        if !r.is_empty() {
+            m.backups = Coded::read(r, SUBJECT)?;
+            ensure_valid(!m.backups.is_empty(), SUBJECT)?;
+        }
         if self.compacted > m.revision || self.cuts.iter().any(|(_, to)| *to > m.revision) {
             return Err(DecodeError::Malformed { subject: SUBJECT });
         }

@@ -23,6 +23,8 @@ pub enum SnapshotItem {
         position: Position,
         revision: Revision,
         compacted: Revision,
+        wall: WallTime,
+        cluster: u64,
     },
     /// A version of a key. `at` is the offset of its bytes in the block.
     Key {
@@ -50,13 +52,11 @@ impl SnapshotItem {
                 const SUBJECT: &str = "a header";
                 let position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
                 let revision = Revision(r.varint(SUBJECT)?);
-                // Skip log time, wall time, time without a leader, and cluster version.
-                for _ in 0..4 {
-                    r.varint(SUBJECT)?;
-                }
-                // Skip cluster id, issuer and checksum.
-                r.take(8 + 16 + 8, SUBJECT)?;
-                part(Self::State { position, revision, compacted: Revision(r.varint(SUBJECT)?) });
+                let [_stamp, wall, _leaderless_ms, _version] = [(); 4].map(|()| r.varint(SUBJECT));
+                let (wall, cluster) = (WallTime(wall?), r.u64_fixed(SUBJECT)?);
+                // Skip issuer and checksum.
+                r.take(16 + 8, SUBJECT)?;
+                part(Self::State { position, revision, compacted: Revision(r.varint(SUBJECT)?), wall, cluster });
             }
             Section::Keys => {
                 let prefix = Key::new(Space::Keys, NamespaceId::DEFAULT, b"");

@@ -153,6 +153,8 @@ pub struct Machine {
     pub(crate) sums: Checksums,
     /// The recent expensive work of each user, in logical bytes: see `budget.rs`.
     pub(crate) work_debts: BTreeMap<Box<str>, u64>,
+    /// The last report of each continuous backup, sorted by name: see `backups.rs`.
+    pub(crate) backups: Vec<tenure_wire::tenure::v1::BackupStatus>,
     /// The cost of the deadlock searches in the current log entry: see `deadlocks.rs`.
     pub(crate) deadlock_search_cost: (Index, usize),
     // The fields below are local to this member and not replicated. They never affect the result of
@@ -204,6 +206,7 @@ impl Machine {
             marks: CompactionMarks::default(),
             sums: Checksums::new(Index(0), 0),
             work_debts: BTreeMap::new(),
+            backups: Vec::new(),
             memory_limits: MemoryLimits::default(),
             snapshot: None,
             lock_counts: LockCounts::default(),

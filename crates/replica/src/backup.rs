@@ -120,7 +120,7 @@ pub enum BackupError {
     },
     OtherFormat {
         file: String,
-        format: u16,
+        reason: String,
     },
     Damaged {
         file: String,
@@ -143,8 +143,8 @@ impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreadable { file, error } => write!(f, "{file} cannot be read: {error}"),
-            Self::OtherFormat { file, format } => {
-                write!(f, "{file} is of format {format}, which this release does not know: use a newer one")
+            Self::OtherFormat { file, reason } => {
+                write!(f, "{file} needs a newer release of this program ({reason})")
             }
             Self::Damaged { file, offset, reason } => {
                 write!(f, "{file} is not a whole snapshot: damaged at byte {offset}: {reason}")
@@ -179,10 +179,10 @@ fn from_load_error(file: &str, error: LoadError) -> BackupError {
     let file = file.to_owned();
     match error {
         LoadError::Io(error) => BackupError::Unreadable { file, error },
-        LoadError::Format(format) => BackupError::OtherFormat { file, format },
-        LoadError::Damaged { offset, reason } | LoadError::Unknown { offset, reason } => {
-            BackupError::Damaged { file, offset, reason }
+        LoadError::Format(_) | LoadError::Unknown { .. } => {
+            BackupError::OtherFormat { file, reason: error.to_string() }
         }
+        LoadError::Damaged { offset, reason } => BackupError::Damaged { file, offset, reason },
     }
 }
 

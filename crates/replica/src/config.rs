@@ -23,9 +23,8 @@ pub struct Config {
     pub peers: Vec<(MemberId, String, String)>,
     /// Whether a majority of `peers` may found the cluster, instead of all of them.
     pub bootstrap_with_majority: bool,
-    /// Whether a restored backup becomes the first state of a cluster of all `peers`, as imported
-    /// data always does. Otherwise the restored member runs alone.
-    pub shares_restored_state: bool,
+    /// Whether this member has set its copy of migrated or restored data aside for a newer one.
+    pub had_copy: bool,
     /// This member's peer port. If the member's address in `peers` is wrong, other members try this
     /// port at the source IP address of its connections. Zero disables that fallback.
     pub peer_port: u16,
@@ -154,7 +153,7 @@ impl Config {
             cluster_token: "tenure".to_owned(),
             peers: Vec::new(),
             bootstrap_with_majority: false,
-            shares_restored_state: false,
+            had_copy: false,
             peer_port: 0,
             join: None,
             peers_authenticated: true,

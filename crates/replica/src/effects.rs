@@ -98,7 +98,7 @@ impl fmt::Display for AdmissionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Overloaded => write!(f, "too many requests are waiting; try again later"),
-            Self::NoQuorum => write!(f, "no leader with a majority is known"),
+            Self::NoQuorum => write!(f, "no leader: an election is under way, or this member cannot reach a majority"),
             Self::Memory(overload) => write!(f, "{overload}"),
             Self::TooExpensive(rejection) => write!(f, "{rejection}"),
             Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
@@ -181,7 +181,7 @@ pub enum Alarm {
     StatesDiffer { groups: Vec<Vec<String>> },
     /// This member has an empty log, and waits for the `absent` initial members.
     FirstStart { absent: Vec<String> },
-    /// A peer has lost its data, and cannot rejoin without a person.
+    /// A peer cannot use its data directory, and cannot rejoin without a person.
     RejoinRefused { member: String, reason: String },
     /// A peer has applied entries that this member's cluster lacks.
     Fork { member: String },
@@ -191,6 +191,10 @@ pub enum Alarm {
     Duplicate { member: String },
     /// This single member refuses requests, because a member of another cluster dials it by name.
     SecondCluster { caller: String },
+    /// A continuous backup has not reported progress for minutes. `error` is its last one, if any.
+    BackupStale { name: String, error: String },
+    /// A continuous backup has failed its verification, or cannot store or delete bases.
+    BackupFailed { name: String, error: String },
 }
 
 impl fmt::Display for Alarm {
@@ -312,7 +316,7 @@ impl fmt::Display for Alarm {
                 };
                 write!(
                     f,
-                    "no majority of the members has the same state, so writes are refused: start any voter that is down. Otherwise back up each state with `tenure snapshot save --stale FILE`, which `tenure restore` can bring back, and run {}",
+                    "no majority of the members has the same state, so writes are refused: start any voter that is down. Otherwise back up each state with `tenure backup save --stale FILE`, which `tenure restore` can bring back, and run {}",
                     groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
                 )
             }
@@ -322,15 +326,15 @@ impl fmt::Display for Alarm {
                 absent.join(" and ")
             ),
             Self::RejoinRefused { member, reason } => {
-                write!(f, "member `{member}` has lost its data, and cannot rejoin, because {reason}")
+                write!(f, "member `{member}` cannot use its data directory, and cannot rejoin, because {reason}")
             }
             Self::Fork { member } => write!(
                 f,
-                "member `{member}` has applied writes that the other members lack, for example because they were started from old copies of their disks. Finished work may run again, and fencing tokens may repeat. To go back to its state, save it with `tenure snapshot save --stale FILE` at `{member}`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run `tenure log accept-loss --data-dir DIR` on its machine"
+                "member `{member}` has applied writes that the other members lack, for example because they were started from old copies of their disks. Finished work may run again, and fencing tokens may repeat. To go back to its state, save it with `tenure backup save --stale FILE` at `{member}`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run `tenure log accept-loss --data-dir DIR` on its machine"
             ),
             Self::OwnFork { others, data_dir } => write!(
                 f,
-                "this member has applied writes that {} lack, and they have applied others, so it keeps its files until you choose. To go back to its state, save it with `tenure snapshot save --stale FILE`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run this on its machine: `tenure log accept-loss --data-dir {}`",
+                "this member has applied writes that {} lack, and they have applied others, so it keeps its files until you choose. To go back to its state, save it with `tenure backup save --stale FILE`, stop all members, and `tenure restore` it into an empty directory. To give up its writes, run this on its machine: `tenure log accept-loss --data-dir {}`",
                 others.join(" and "),
                 shell_word(data_dir)
             ),
@@ -341,6 +345,15 @@ impl fmt::Display for Alarm {
             Self::SecondCluster { caller } => write!(
                 f,
                 "requests are refused, because member `{caller}` of another cluster expects this member at its address, so this may be a second cluster by mistake. If this member had lost its directory, stop it, move the new directory away, and start it with --cluster. Otherwise correct its address in the other cluster"
+            ),
+            Self::BackupStale { name, error } => write!(
+                f,
+                "backup `{name}` is more than 3 minutes behind{}: check `tenure backup run`. If it has been shut down for good, run `tenure backup forget` with its name",
+                if error.is_empty() { String::new() } else { format!(" ({error})") }
+            ),
+            Self::BackupFailed { name, error } => write!(
+                f,
+                "backup `{name}` has failed ({error}), so none of it expires: see the log of `tenure backup run`, and save a file with `tenure backup save`"
             ),
             Self::UnreadableMessage { member, release, message } => write!(
                 f,

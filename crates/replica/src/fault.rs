@@ -42,7 +42,7 @@ pub enum OpenError {
     Retired {
         reason: String,
     },
-    /// After the entry `index`, the release `own` has another state than the release `expected` had.
+    /// After the entry `index`, release `own` has another state than release `expected` had.
     OtherResult {
         index: u64,
         own: String,

@@ -77,7 +77,7 @@ problem_kinds! {
     2 Stalled "STALLED" Unavailable "{} is stalled"
     3 Down "DOWN" Degraded "{} down"
     4 Behind "BEHIND" Degraded "{} behind"
-    5 Partitioned "PARTITIONED" Degraded "{} cannot hear another voter"
+    5 Partitioned "PARTITIONED" Degraded "{} is cut off from another voter"
     6 LearnerBehind "LEARNER_BEHIND" Warning "learner {} not caught up"
     7 DiskFull "NOSPACE" Degraded "full disk at {}"
     8 DiskLow "DISK_LOW" Warning "nearly full disk at {}"
@@ -101,10 +101,12 @@ problem_kinds! {
     26 ResultsMissing "RESULTS_MISSING" Warning "missing results at {}"
     27 LogIncomplete "LOG_INCOMPLETE" Degraded "possibly incomplete log at {}"
     28 FirstStart "FIRST_START" Warning "first start at {}"
-    29 RejoinRefused "REJOIN_REFUSED" Degraded "a member that lost its data cannot rejoin"
+    29 RejoinRefused "REJOIN_REFUSED" Degraded "a member cannot rejoin"
     30 Forked "FORKED" Degraded "acknowledged writes may be lost"
     31 Duplicate "DUPLICATE_MEMBER" Degraded "two processes run as one member"
     32 SecondCluster "SECOND_CLUSTER" Unavailable "another cluster expects this member"
+    33 BackupStale "BACKUP_STALE" Warning "a backup is behind"
+    34 BackupFailed "BACKUP_FAILED" Warning "a backup has failed"
 }
 
 impl ProblemKind {
@@ -144,6 +146,8 @@ impl Alarm {
             Self::Fork { .. } | Self::OwnFork { .. } => ProblemKind::Forked,
             Self::Duplicate { .. } => ProblemKind::Duplicate,
             Self::SecondCluster { .. } => ProblemKind::SecondCluster,
+            Self::BackupStale { .. } => ProblemKind::BackupStale,
+            Self::BackupFailed { .. } => ProblemKind::BackupFailed,
         }
     }
 }
@@ -252,11 +256,11 @@ pub(crate) fn assess(leader: Option<MemberId>, mut members: Vec<MemberView>) -> 
     let mut parts = phrases(&others);
     let lost = phrases(&of_voters).join(", ");
     match tolerated_failures {
-        _ if of_voters.is_empty() => parts.push(format!("{all} of {all} voters are up")),
+        _ if of_voters.is_empty() => parts.push(format!("{all} of {all} voters up")),
         _ if synced.len() < quorum => parts.insert(0, format!("{lost}, so too few voters store new entries")),
         _ if level == HealthLevel::Unavailable => parts.push(lost),
         0 => parts.insert(0, format!("{lost}, and losing ONE MORE voter stops the cluster")),
-        more => parts.insert(0, format!("{lost}, and {more} more may fail")),
+        more => parts.insert(0, format!("{lost}, and the cluster can lose {more} more")),
     }
     let verdict = match level {
         HealthLevel::Healthy => "healthy,",
@@ -280,11 +284,11 @@ fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health 
     } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete)) {
         format!("they wait for {}, so that no write is lost", names.join(", "))
     } else if up >= quorum {
-        "an election is under way, or the members do not reach each other".to_owned()
+        "an election is under way, or the members cannot reach each other".to_owned()
     } else {
         format!("writes and consistent reads are refused until {quorum} are up")
     };
-    let text = format!("{up} of {all} voters are up{missing}; {consequence}");
+    let text = format!("{up} of {all} voters up{missing}; {consequence}");
     alarms.sort_by_key(|problem| (std::cmp::Reverse(problem.level), problem.kind));
     let summary = [vec![format!("NO MAJORITY: {text}")], phrases(&alarms)].concat().join("; ");
     let mut problems = vec![Problem::new(ProblemKind::NoMajority, "", text)];
@@ -301,10 +305,10 @@ fn not_synced(member: &MemberView) -> Problem {
         (false, _) => ProblemKind::LearnerBehind,
     };
     let text = if member.is_connected {
-        "it does not keep up with the leader's log: if that lasts, check its disk, and that it and the leader can \
+        "it is behind the leader's log: if this continues, check its disk, and that it and the leader can \
          connect to each other"
     } else {
-        "no messages arrive from it: check that it runs, and that it can connect to the peer ports of the others"
+        "it is not responding: check that it is running, and can connect to the other members' peer ports"
     };
     Problem::new(kind, &member.name, text)
 }
@@ -391,16 +395,19 @@ mod tests {
 
     #[test]
     fn only_synced_voters_count() {
-        assert_eq!(assessed(1, |_| {}).summary, "healthy, 1 of 1 voters are up");
+        assert_eq!(assessed(1, |_| {}).summary, "healthy, 1 of 1 voters up");
         let whole = assessed(5, |_| {});
         assert_eq!((whole.level, whole.synced_voters, whole.tolerated_failures), (HealthLevel::Healthy, 5, 2));
-        assert_eq!(assessed(5, |all| stop(&mut all[4])).summary, "DEGRADED: n4 is down, and 1 more may fail");
+        assert_eq!(
+            assessed(5, |all| stop(&mut all[4])).summary,
+            "DEGRADED: n4 is down, and the cluster can lose 1 more"
+        );
         let behind = assessed(3, |all| all[2].is_synced = false);
         assert_eq!(behind.summary, "DEGRADED: n2 is behind, and losing ONE MORE voter stops the cluster");
         let stuck = assessed(3, |all| all[1..].iter_mut().for_each(|member| member.is_synced = false));
         assert_eq!(stuck.summary, "WRITES REFUSED: n1, n2 are behind, so too few voters store new entries");
         let learner = assessed(2, |all| (all[1].is_voter, all[1].is_synced) = (false, false));
-        assert_eq!(learner.summary, "WARNING: learner n1 not caught up; 1 of 1 voters are up");
+        assert_eq!(learner.summary, "WARNING: learner n1 not caught up; 1 of 1 voters up");
     }
 
     #[test]
@@ -438,7 +445,7 @@ mod tests {
     fn full_memory_is_one_problem_of_the_whole_cluster() {
         let report = |member: &mut MemberView| member.alarms.push((ProblemKind::MemoryFull, String::new()));
         let health = assessed(3, |all| all.iter_mut().for_each(report));
-        assert_eq!(health.summary, "WRITES REFUSED: the memory is full; 3 of 3 voters are up");
+        assert_eq!(health.summary, "WRITES REFUSED: the memory is full; 3 of 3 voters up");
         assert!(matches!(&health.problems[..], [only] if only.member.is_empty()), "{health:?}");
         let with_higher_limit = assessed(3, |all| all[1..].iter_mut().for_each(report));
         assert_eq!((with_higher_limit.level, with_higher_limit.tolerated_failures), (HealthLevel::Degraded, 0));
@@ -447,8 +454,8 @@ mod tests {
     #[test]
     fn a_full_disk_stops_writes_only_at_the_leader() {
         let full = |n: usize| assessed(3, |all| all[n].alarms.push((ProblemKind::DiskFull, String::new()))).summary;
-        assert_eq!(full(0), "WRITES REFUSED: full disk at n0; 3 of 3 voters are up");
-        assert_eq!(full(1), "DEGRADED: full disk at n1; 3 of 3 voters are up");
+        assert_eq!(full(0), "WRITES REFUSED: full disk at n0; 3 of 3 voters up");
+        assert_eq!(full(1), "DEGRADED: full disk at n1; 3 of 3 voters up");
         let fill = |member: &mut MemberView| member.alarms.push((ProblemKind::DiskFull, String::new()));
         assert_eq!(
             [2, 1].map(|from| assessed(3, |all| all[from..].iter_mut().for_each(fill)).tolerated_failures),
@@ -468,10 +475,10 @@ mod tests {
         let mut members = voters(3);
         stop(&mut members[2]);
         let summary = assess(None, members.clone()).summary;
-        assert!(summary.starts_with("NO MAJORITY: 2 of 3 voters are up (not n2); an election"), "{summary}");
+        assert!(summary.starts_with("NO MAJORITY: 2 of 3 voters up (not n2); an election"), "{summary}");
         stop(&mut members[1]);
         let health = assess(None, members);
-        assert!(health.summary.starts_with("NO MAJORITY: 1 of 3 voters are up (not n1, n2); writes"), "{health:?}");
+        assert!(health.summary.starts_with("NO MAJORITY: 1 of 3 voters up (not n1, n2); writes"), "{health:?}");
         assert_eq!(health.level, HealthLevel::Unavailable);
     }
 

@@ -850,9 +850,15 @@ impl Log {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for segment in self.segments.iter().skip(position) {
             let file = segment_file(segment.id);
-            let data = Bytes::from(disk.read(&file, 0, segment.end as usize).during("read", &file)?);
+            let (mut base, mut data) = (at, Bytes::new());
             while at < segment.end as usize {
-                let Some(record) = record::record_at(&data, at, self.identity.seed(), segment.id) else {
+                if at == base + data.len() {
+                    // Marks are at the starts of records, so the piece ends with a whole one.
+                    let mut ends = segment.marks.iter().map(|(_, offset)| *offset as usize);
+                    let end = ends.find(|end| *end > at.saturating_add(max_bytes)).unwrap_or(segment.end as usize);
+                    (base, data) = (at, disk.read(&file, at as u64, end - at).during("read", &file)?.into());
+                }
+                let Some(record) = record::record_in(&data, base, at - base, self.identity.seed(), segment.id) else {
                     let reason = "a record that was written is missing".to_owned();
                     return Err(Fault::Damaged { file, offset: at as u64, reason });
                 };

@@ -137,6 +137,11 @@ fn decode_archived(encoded: &[Vec<u8>]) -> Vec<FinishedRecord> {
     encoded.iter().map(|bytes| FinishedRecord::decode(bytes).expect("the state machine has encoded it")).collect()
 }
 
+/// The bytes of the file for records that the state machine has archived.
+pub fn encode_archived(encoded: &[Vec<u8>]) -> Vec<u8> {
+    encode(&decode_archived(encoded))
+}
+
 /// Disk work on one record file.
 #[derive(Debug)]
 pub enum RecordJob {

@@ -114,6 +114,7 @@ fn category_of(path: &str) -> AuditCategory {
         | "/consul/Snapshot"
         | "/zookeeper/Connect"
         | CLEANUP
+        | "/tenure.v1.Snapshots/Follow"
         | "/tenure.v1.Snapshots/Save" => AuditCategory::Notable,
         _ if Query::PATHS.contains(&path) => AuditCategory::Read,
         _ if Call::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => AuditCategory::Change,

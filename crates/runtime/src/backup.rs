@@ -2,8 +2,8 @@
 //! single-member cluster.
 //!
 //! The first revision of a restored state is derived from the clock, but only if the clock is not
-//! behind the time of the backup. Otherwise the caller must choose a revision. For this check,
-//! the time of a backup is that of the file's last change, and a copy must keep it.
+//! behind the time of the backup. Otherwise the caller must choose a revision. The time of a
+//! backup is that of its last log entry. Only etcd's format has none, so the file's time is used.
 //! `tenure_replica::Backup` explains the rest.
 
 use std::fs::File;
@@ -21,7 +21,10 @@ use crate::member_id;
 /// The settings of a restore.
 #[derive(Clone, Debug)]
 pub struct RestoreConfig {
-    pub file: PathBuf,
+    /// The newest time, in ms since 1970, and revision that the old cluster is known to have
+    /// reached, if they are beyond those of the state.
+    pub newest_ms: u64,
+    pub newest_revision: u64,
     pub data_dir: PathBuf,
     /// The name of the new member, as `serve` will use it.
     pub name: String,
@@ -64,10 +67,6 @@ pub enum RestoreError {
         "the clock of this machine gives revision {by_clock}, and the backup is at {backup} already: set the clock, or set the first revision with --revision"
     )]
     ClockTooLow { by_clock: Revision, backup: Revision },
-    #[error(
-        "a pipe does not say when the backup was saved, and the first revision depends on that: restore from a file that has kept its time, or set the first revision with --revision"
-    )]
-    NoTime,
     #[error("the system gives no random numbers: {0}")]
     Random(getrandom::Error),
 }
@@ -109,7 +108,7 @@ fn is_stream(file: &Path) -> bool {
     file.as_os_str() == "-" || std::fs::metadata(file).is_ok_and(|there| !there.is_file() && !there.is_dir())
 }
 
-/// Creates a data directory from `machine`, the state in `config.file`.
+/// Creates a data directory from the state of a backup.
 pub fn restore(
     machine: Machine,
     records: Option<RecordSource>,
@@ -117,9 +116,14 @@ pub fn restore(
 ) -> Result<RestoredMember, RestoreError> {
     let (backup_revision, sessions_ended) = (machine.revision(), machine.counts().sessions);
     let lost_from_ms = Some(machine.wall().0.0).filter(|ms| *ms > 0);
-    let revision = match config.revision {
-        Some(revision) => Revision(revision),
-        None => revision_from_clock(&config.file, backup_revision)?,
+    let newest = backup_revision.max(Revision(config.newest_revision));
+    let revision = match config.revision.map(Revision) {
+        Some(revision) if backup_revision < revision && revision <= newest => {
+            let reason = format!("the restored state must begin above revision {newest}, which the backup has too");
+            return Err(RestoreError::Backup(BackupError::Refused { reason }));
+        }
+        Some(revision) => revision,
+        None => revision_from_clock(config.newest_ms.max(machine.wall().0.0), newest)?,
     };
     check_empty(&config.data_dir)?;
     let identity = if config.clone { Some((cluster_id()?, random()?)) } else { None };
@@ -149,20 +153,12 @@ fn unix_ms(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn revision_from_clock(file: &Path, backup: Revision) -> Result<Revision, RestoreError> {
-    if is_stream(file) {
-        return Err(RestoreError::NoTime);
+fn revision_from_clock(backup_ms: u64, backup: Revision) -> Result<Revision, RestoreError> {
+    let now_ms = unix_ms(SystemTime::now());
+    if now_ms < backup_ms {
+        return Err(RestoreError::ClockBehind(Duration::from_millis(backup_ms - now_ms)));
     }
-    let unreadable = |error| BackupError::Unreadable { file: file.display().to_string(), error };
-    let changed =
-        std::fs::metadata(file).and_then(|m| m.modified()).map_err(unreadable).map_err(RestoreError::Backup)?;
-    let now = SystemTime::now();
-    if let Ok(behind) = changed.duration_since(now)
-        && !behind.is_zero()
-    {
-        return Err(RestoreError::ClockBehind(behind));
-    }
-    let by_clock = revision_at(unix_ms(now));
+    let by_clock = revision_at(now_ms);
     if by_clock <= backup {
         return Err(RestoreError::ClockTooLow { by_clock, backup });
     }
@@ -273,5 +269,17 @@ impl Disk for ReadOnlyDisk {
 
     fn free_bytes(&mut self) -> io::Result<u64> {
         Err(refused())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_behind_the_backup_gives_no_revision() {
+        let now_ms = unix_ms(SystemTime::now());
+        assert!(revision_from_clock(now_ms - 3_600_000, Revision(1)).is_ok());
+        assert!(matches!(revision_from_clock(now_ms + 3_600_000, Revision(1)), Err(RestoreError::ClockBehind(_))));
     }
 }

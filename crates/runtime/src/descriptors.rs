@@ -138,9 +138,9 @@ impl MessageLayout {
         BY_PATH.get(path).copied()
     }
 
-    /// Finds the first field or enum value of an encoded message that this release does not know, at
-    /// any depth. Returns the name of the field, or `body`, and a description. Malformed messages
-    /// are left to the decoder.
+    /// Finds the first field or enum value of an encoded message that this release does not know,
+    /// at any depth. Returns the name of the field, or `body`, and a description. Malformed
+    /// messages are left to the decoder.
     pub fn find_unknown(&self, message: &[u8]) -> Option<(&str, String)> {
         self.find_unknown_within(message, DEPTH_MAX)
     }

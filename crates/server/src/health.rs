@@ -23,6 +23,7 @@ use tenure_runtime::driver::handle::{MemberStats, View};
 use tenure_runtime::metrics::{Exposition, HistogramSnapshot};
 use tenure_runtime::peers::{LaneStats, PeerStats};
 use tenure_runtime::{Config, Consistency, Context};
+use tenure_wire::tenure::v1;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A driver that has published no stats for this long is stalled.
@@ -158,6 +159,7 @@ impl Health for MemberHealth {
         consensus(out, &stats);
         storage(out, &stats);
         primitives(out, &stats);
+        backups(out, &stats, (self.settings.clock)());
         if let Some(peers) = self.peers.get() {
             connections(out, &peers.stats());
         }
@@ -208,6 +210,29 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
     for (name, help, value_of) in all {
         for it in stats.namespaces.iter().filter(|it| is_visible(&it.0)) {
             out.gauge(name, help, &[("namespace", &it.0)], value_of(it) as f64);
+        }
+    }
+}
+
+/// What the continuous backups have reported.
+fn backups(out: &mut Exposition, stats: &MemberStats, now_ms: u64) {
+    type BackupMetric = (&'static str, &'static str, fn(&v1::BackupStatus, u64) -> Option<u64>);
+    let all: [BackupMetric; 3] = [
+        ("tenure_backup_lag_seconds", "How far a backup was behind at its last report.", |it, _| it.lag_ms),
+        (
+            "tenure_backup_age_seconds",
+            "The time since the newest write that a backup is known to have. It reports once a minute.",
+            |it, now_ms| Some(now_ms.saturating_sub(it.stored_unix_ms)),
+        ),
+        (
+            "tenure_backup_verified_timestamp_seconds",
+            "When a backup last passed its verification; 0 if never.",
+            |it, _| Some(it.verified_unix_ms),
+        ),
+    ];
+    for (name, help, ms_of) in all {
+        for (backup, ms) in stats.backups.iter().filter_map(|it| Some((it, ms_of(it, now_ms)?))) {
+            out.gauge(name, help, &[("name", &backup.name)], ms as f64 / 1e3);
         }
     }
 }

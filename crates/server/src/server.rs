@@ -290,7 +290,8 @@ impl OpenMember {
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
         let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
         let mut member_config = member_config(config, &mut disk, ports.address(), ports.numbers(config)?)?;
-        member_config.bootstrap_with_majority &= !had_copy(&config.data_dir);
+        member_config.had_copy = had_copy(&config.data_dir);
+        member_config.bootstrap_with_majority &= !member_config.had_copy;
         member_config.apply_observer = crash_loop.clone();
         let is_migrating = trust.is_migrating(config, is_new);
         member_config.peers_authenticated = is_secure && !is_migrating;

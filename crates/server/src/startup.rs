@@ -186,7 +186,6 @@ pub(crate) fn member_config(
         cluster_token,
         peers,
         join,
-        shares_restored_state: config.as_zookeeper.is_some() || config.as_etcd.is_some(),
         bootstrap_with_majority: config.bootstrap_with_majority || config.as_etcd.is_some(),
         clients: advertise::client_urls(config, address),
         ports,

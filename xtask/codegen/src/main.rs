@@ -103,6 +103,10 @@ fn descriptions(set: &FileDescriptorSet) -> String {
             if let (Some(name), false) = (name_at(file, &location.path), text.is_empty()) {
                 lines.push(format!("{DESCRIBED}.{name}\t{text}\n"));
             }
+            // The header of common.proto has a list with the items "`name`: description".
+            let common = text.split_once("Common fields").and_then(|(_, rest)| rest.split(" Fields:").next());
+            let items = common.into_iter().flat_map(|list| list.split(" - `")).filter_map(|it| it.split_once("`: "));
+            lines.extend(items.map(|(name, text)| format!("{name}\t{text}\n")));
         }
     }
     lines.sort();

@@ -50,7 +50,7 @@ const USELESS_ALONE: &str = "clear free info kill reset rm view watch";
 /// Hints for wrong guesses. Each entry has the command (empty for `tenure` itself), the guessed
 /// words, and the hint.
 const HINTS: [(&str, &str, &str); 29] = [
-    ("", "backup dump", "`tenure snapshot save FILE` saves a backup"),
+    ("", "dump", "`tenure backup save FILE` saves a backup"),
     ("", "recover", "`tenure restore` creates a data directory from a backup"),
     ("", "unlock release", "a lock is released when its command ends; `tenure lock release NAME` takes it away"),
     ("", "ls keys key scan", "`tenure kv list` lists keys"),
@@ -76,8 +76,8 @@ const HINTS: [(&str, &str, &str); 29] = [
     ("queue", "cancel retry job", "`tenure job --help` lists the commands for a single job"),
     ("queue", "dead failed", "`tenure queue jobs QUEUE --state dead` lists the jobs that failed for good"),
     ("sequence", "delete del rm remove reset set", "a sequence only moves forward, so it never repeats a number"),
-    ("snapshot", "restore", "`tenure restore` creates a data directory from a backup"),
-    ("snapshot", "list ls delete del rm", "backups are ordinary files; `tenure snapshot status FILE` checks one"),
+    ("backup", "restore", "`tenure restore` creates a data directory from a backup"),
+    ("backup", "delete del rm", "backups are ordinary files and objects; `tenure backup run` deletes what has expired"),
     ("user", "login logout", "`tenure login` and `tenure logout` are commands of their own"),
 ];
 
@@ -215,7 +215,7 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
     };
     if is_verb(first) {
         let hint = format!("{}\nhint: {}", line.hint([name, first], command, first), verb_as_name_hint(name, first));
-        return Err(Failure::usage(format!("`{first}` is a verb, and is not taken for a name")).hint(hint));
+        return Err(Failure::usage(format!("`{first}` is a reserved word, not a name")).hint(hint));
     }
     match plain.get(1) {
         Some(word) if is_verb(word) && !is_program(word) => {

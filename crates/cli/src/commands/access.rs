@@ -148,7 +148,9 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
             let password = password.read(&name)?;
             let set = v1::UserSetPasswordRequest { name: name.clone(), password, ..Default::default() };
             client.change(set).await.map_err(|error| with_list_hint(error, "user"))?;
-            show::<v1::UserSetPasswordReply>(&name, || out!("changed the password of `{name}`; its logins have ended"))
+            show::<v1::UserSetPasswordReply>(&name, || {
+                out!("changed the password of `{name}`, and logged the user out everywhere")
+            })
         }
         UserCommand::Grant { name, role } => {
             let grant = v1::UserGrantRequest { name: name.clone(), role: role.clone(), request: None };

@@ -75,9 +75,9 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
             let request = v1::RedriveRequest { queue: job.queue, ids: vec![id.clone()], ..Default::default() };
             let reply = client.change(request).await?;
             let reason = match &*reply.key_holder {
-                _ if reply.count > 0 => return show::<v1::SweepReply>(&id, || out!("job {id} is tried again")),
+                _ if reply.count > 0 => return show::<v1::SweepReply>(&id, || out!("job {id} will be retried")),
                 "" if job.state == "dead" => "its queue is full".to_owned(),
-                "" => format!("it is {}, not dead", job.state),
+                "" => format!("its state is {}, and only dead jobs can be retried", job.state),
                 other => format!("job {other} has its key"),
             };
             Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")))

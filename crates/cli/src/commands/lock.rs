@@ -59,7 +59,7 @@ Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) another 
 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 invalid arguments; \
 126, 127 the command cannot be started.
 
-The command finds in its environment TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SLOTS, \
+The command gets the variables TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SLOTS, \
 TENURE_SESSION, TENURE_DEADLINE_MS and TENURE_ENDPOINTS. For scripts written for etcd or Consul \
 it also has ETCD_LOCK_KEY, ETCD_LOCK_REV and CONSUL_LOCK_HELD.
 
@@ -182,7 +182,7 @@ impl HoldArgs {
         }
         if self.grace.is_some_and(|grace| grace > self.ttl / 2) {
             return Err(Failure::usage("--grace must be at most half of --ttl")
-                .hint("give a command that needs longer to stop a longer --ttl"));
+                .hint("if the command needs more time to stop, raise --ttl"));
         }
         Ok(())
     }
@@ -252,7 +252,7 @@ impl LockArgs {
             )));
         }
         if name.is_empty() || name.len() > 1_024 {
-            return Err(Failure::usage("the name of a lock must have 1 to 1,024 bytes"));
+            return Err(Failure::usage("lock names must be 1 to 1,024 bytes long"));
         }
         Ok(())
     }
@@ -311,7 +311,7 @@ Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) there is
 and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 \
 invalid arguments; 126, 127 the command cannot be started.
 
-The command finds in its environment TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SESSION, \
+The command gets the variables TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SESSION, \
 TENURE_DEADLINE_MS and TENURE_ENDPOINTS.
 
 {}", supervise::SUPERVISION_HELP)
@@ -416,11 +416,12 @@ async fn release_after_command(
         Ok(Err(error))
             if matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
         {
-            let hint = "another may have run at the same time: check what it wrote, and let writes carry the token";
+            let hint =
+                "another holder may have run at the same time: check its writes, and fence writes with the token";
             return lost("before the command ended", &error, hint);
         }
-        Ok(Err(error)) => err!("warning: {label} was not released ({error}); it ends after its ttl"),
-        Err(_) => err!("warning: {label} was not released (no response); it ends after its ttl"),
+        Ok(Err(error)) => err!("warning: {label} was not released ({error}); it will expire after its TTL"),
+        Err(_) => err!("warning: {label} was not released (no response); it will expire after its TTL"),
     }
     ended.exit_result()
 }
@@ -485,19 +486,22 @@ impl LockedCommand<'_> {
 
     async fn held_failure(&self, client: &Client, error: &Error) -> Failure {
         let name = self.name;
-        let wait = if self.hold.nonblock { "--wait 30s waits for it" } else { "--wait sets how long to wait" };
+        let wait = if self.hold.nonblock { "to wait for it, use --wait 30s" } else { "to wait longer, raise --wait" };
         let now = client.lock_info(name).await.ok();
         let message = match (now.as_ref().and_then(describe_holders), self.wait) {
             (Some((owner_text, _)), Some(wait)) if !self.hold.nonblock => {
                 format!("lock `{name}` was not free within {}: {owner_text}", format_duration(wait))
             }
+            (Some((owner_text, _)), _) if now.as_ref().and_then(holder).is_none() => {
+                format!("lock `{name}` is {owner_text}")
+            }
             (Some((owner_text, held_ms)), _) => {
-                format!("lock `{name}` is {owner_text} for {}", format_duration_ms(held_ms))
+                format!("lock `{name}` has been {owner_text} for {}", format_duration_ms(held_ms))
             }
             // No holder can be reported, because the lock has just been released.
             (None, _) => error.to_string(),
         };
-        let hint = format!("`{} lock get {}` shows more; {wait}", command_prefix(), quoted(name));
+        let hint = format!("see `{} lock get {}` for details; {wait}", command_prefix(), quoted(name));
         Failure::new(self.hold.conflict_exit_code, message).hint(hint)
     }
 
@@ -596,8 +600,7 @@ async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResu
             let request =
                 v1::LockForceReleaseRequest { name: name.clone(), expected_token: token, reason, ..Default::default() };
             let done = client.change(request).await.map_err(|error| {
-                let hint =
-                    format!("`{} lock get {}` shows who holds it, under which token", command_prefix(), quoted(&name));
+                let hint = format!("`{} lock get {}` shows the holder and its token", command_prefix(), quoted(&name));
                 let is_other = error.code() == Some(Code::Fenced);
                 Failure::from(error).hint_if(is_other.then_some(hint))
             })?;
@@ -611,7 +614,7 @@ async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResu
 async fn resize(client: &Client, name: &str, permits: u32) -> CommandResult {
     let request = v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
     let before = client.change(request).await?.before;
-    show::<v1::LockResizeReply>(name, || out!("lock `{name}` has {permits} permits, {before} before"))
+    show::<v1::LockResizeReply>(name, || out!("lock `{name}` now has {permits} permits (was {before})"))
 }
 
 async fn show_lock(client: &Client, name: &str) -> CommandResult {
@@ -636,7 +639,8 @@ fn print_lock(info: &v1::Lock) {
     };
     let held = match info.holder_count {
         0 => "free".to_owned(),
-        holders => format!("held by {holders}"),
+        1 => "1 holder".to_owned(),
+        holders => format!("{holders} holders"),
     };
     out!("lock `{}`: {held}{free}, {} waiting", single_line(&info.name), info.waiter_count);
     let holders = info.holders.iter().map(|it| {

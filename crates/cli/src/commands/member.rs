@@ -124,7 +124,7 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             })?;
             report_limit(now.members.len(), now.members.len() < count);
             if !now.has_majority {
-                err!("NO MAJORITY: this member knows no leader with a majority");
+                err!("NO MAJORITY: an election is under way, or this member cannot reach a majority");
             }
             Ok(exit_code)
         }

@@ -512,7 +512,7 @@ impl EtcdSource {
 const ALL_KEYS: &[u8] = &[0];
 
 async fn request_with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
-    // Drop the error's hint, which was written for `tenure snapshot save`.
+    // Drop the error's hint, which was written for `tenure backup save`.
     with_timeout(work).await.map_err(|failure| Failure { hint: None, ..failure })
 }
 

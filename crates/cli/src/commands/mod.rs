@@ -2,6 +2,7 @@
 //! a file.
 
 pub(crate) mod access;
+pub(crate) mod backup;
 pub(crate) mod call;
 pub(crate) mod certs;
 pub(crate) mod completion;

@@ -73,7 +73,7 @@ lease has expired; 21 it is done, but its output is not stored (no error with --
 key has no record; 69 no server; 64 invalid \
 arguments; 126, 127 the command cannot be started.
 
-The command finds in its environment TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
+The command gets the variables TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
 TENURE_ONCE_ATTEMPT and TENURE_ENDPOINTS.
 
 {}
@@ -302,7 +302,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
                 && record.state == "running"
             {
                 let reason = format!("`{key}` is running, and without its record a second run could overlap it");
-                let hint = format!("wait for its end, or add --token {}", record.attempt);
+                let hint = format!("wait until it finishes, or add --token {}", record.attempt);
                 return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
             }
             let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
@@ -388,7 +388,7 @@ fn print_record(record: &v1::IdempotencyRecord) {
     }
     out!("key for other systems: {}", record.effect_key);
     if let Some(user) = &record.decided_by {
-        out!("decided by {}", if user.is_empty() { "someone without a login" } else { user });
+        out!("decided by {}", if user.is_empty() { "an anonymous user" } else { user });
     }
     if let Some(result) = &record.result {
         out!("status {}", result.status);

@@ -233,11 +233,11 @@ The exit code of the command decides: 0 acknowledges the job, 75 releases it wit
 attempt, and any other is a failed attempt, with the end of its standard error as the reason. If \
 the command cannot be started, the job is released, and the worker ends with 127 or 126.
 
-Ctrl-C takes no new jobs, and finishes the running ones. A second Ctrl-C stops and releases them. \
-SIGTERM does the first, and the second after --grace. SIGHUP (the terminal was closed) stops and \
-releases them at once.
+On Ctrl-C or SIGTERM, the worker stops taking jobs and finishes the running ones. It stops and \
+releases them on a second Ctrl-C, when --grace has passed after SIGTERM, or at once on SIGHUP \
+(the terminal was closed).
 
-The command finds in its environment TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN, \
+The command gets the variables TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN, \
 TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
 TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.
 
@@ -346,18 +346,19 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
         return show::<v1::SweepReply>(name, || print_deleted(false));
     };
     if queue.leased > 0 && !force {
-        let failure = Failure::new(exit::CONFLICT, format!("queue `{name}` stays, because it has running jobs"));
+        let failure = Failure::new(exit::CONFLICT, format!("cannot delete queue `{name}`: it has running jobs"));
         return Err(failure.hint("stop its workers first, or add --force"));
     }
     let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
     if purged.skipped > 0 {
-        let reason = format!("queue `{name}` stays: some done jobs keep their keys until the end of their --window");
+        let reason =
+            format!("cannot delete queue `{name}`: some finished jobs keep their keys until their --window ends");
         return Err(Failure::new(exit::CONFLICT, reason).hint("its other jobs were deleted; try again after that time"));
     }
     show::<v1::SweepReply>(name, || match purged.count {
         0 => print_deleted(true),
-        1 => out!("deleted, with 1 job"),
-        count => out!("deleted, with {count} jobs"),
+        1 => out!("deleted the queue and 1 job"),
+        count => out!("deleted the queue and {count} jobs"),
     })
 }
 

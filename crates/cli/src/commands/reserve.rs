@@ -47,7 +47,7 @@ Exit code: the command's own, or 128 + the signal that ended it; 1 there are not
 76 the hold was lost while the command ran; 69 no server; 64 invalid arguments; 126, 127 the \
 command cannot be started.
 
-The command finds in its environment TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
+The command gets the variables TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
 TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS.
 
 {}
@@ -258,7 +258,7 @@ async fn run_under(
 
 async fn cancel_hold(hold: Reservation) {
     if let Err(error) = hold.cancel().await {
-        err!("warning: the hold was not cancelled ({error}); it ends after its ttl");
+        err!("warning: the hold was not cancelled ({error}); it will expire after its TTL");
     }
 }
 

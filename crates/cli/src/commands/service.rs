@@ -67,7 +67,7 @@ pub(crate) enum ServiceCommand {
     /// The registration is removed when the command ends or is asked to stop. Without a check, this
     /// program sends the heartbeats. If no server responds, the command still starts, and is
     /// registered as soon as one does.
-    #[command(after_help = format!("The command finds in its environment TENURE_SERVICE, TENURE_INSTANCE, \
+    #[command(after_help = format!("The command gets the variables TENURE_SERVICE, TENURE_INSTANCE, \
 TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if \
 no server responded at the start.\n\n{}", supervise::SUPERVISION_HELP))]
     Run {
@@ -408,7 +408,9 @@ async fn run_registered(
         }
     };
     if timeout(common.scale_timeout(RELEASE_TIMEOUT), removal).await.is_err() {
-        err!("warning: the registration was not removed (no response); it ends with its check or its ttl");
+        err!(
+            "warning: the registration was not removed (no response); it stays until its check fails or its TTL expires"
+        );
     }
     ended?.exit_result()
 }
@@ -454,7 +456,9 @@ async fn warn_replaced(registry: &Registry, registration: &Registration) {
 fn spawn_deregister(registration: Registration) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         if let Err(error) = registration.deregister().await {
-            err!("warning: the registration was not removed ({error}); it ends with its check or its ttl");
+            err!(
+                "warning: the registration was not removed ({error}); it stays until its check fails or its TTL expires"
+            );
         }
     })
 }

@@ -82,7 +82,7 @@ fn session_id(text: &str) -> Result<u64, String> {
     };
     id.ok()
         .filter(|id| *id <= i64::MAX as u64)
-        .ok_or_else(|| format!("`{text}` is not a session id: a number below 2^63"))
+        .ok_or_else(|| format!("`{text}` is not a session id: expected a number below 2^63"))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! `tenure snapshot`: saves a backup of a running member, and shows and checks backups. `tenure
-//! restore` creates the data directory of a single new member from one.
+//! Backups in a single file: `tenure backup save` and `tenure backup inspect`. `tenure restore`
+//! creates the data directory of a new member from such a file, or from a continuous backup.
 //!
 //! A backup gets its file name only after it is completely on disk and every checksum was verified.
 //! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
-//! snapshot status`.
+//! backup inspect`.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,19 +11,23 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
+use tenure_backup::chain::Until;
 use tenure_client::file::NewFile;
 use tenure_client::{AuthToken, grpc};
-use tenure_machine::Machine;
 use tenure_machine::consul::{CatalogService, MEMBERS_SERVICE};
+use tenure_machine::{JOB_STATES, Machine};
 use tenure_migrate::import;
 use tenure_replica::ProblemKind;
-use tenure_runtime::backup::{self, Backup, BackupError, OpenBackup, RestoreConfig, RestoreError, RestoredMember};
+use tenure_runtime::backup::{
+    self, Backup, BackupError, OpenBackup, RecordSource, RestoreConfig, RestoreError, RestoredMember,
+};
 use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
 use tenure_wire::tenure::v1::{SnapshotSaveRequest, StatusGetRequest};
 use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
+use crate::commands::backup::{self as continuous, Intent, SourceArgs};
 use crate::common::quoted;
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
@@ -34,7 +38,7 @@ use crate::output::{format_timestamp, print_fields, show_document};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum SnapshotCommand {
+pub(crate) enum FileCommand {
     /// Save the state of a running member to a file, at one revision; writes continue meanwhile
     Save {
         /// File to write; `-` is standard output. An existing file is replaced when the new one is
@@ -51,9 +55,9 @@ pub(crate) enum SnapshotCommand {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         rotate: Option<u32>,
     },
-    /// Verify every checksum of a backup, and show what it contains
-    #[command(aliases = ["get", "show", "verify"])]
-    Status {
+    /// Check every checksum of a file, and show what it contains
+    #[command(aliases = ["status", "get", "show"])]
+    Inspect {
         /// Backup file; `-` is standard input
         file: PathBuf,
     },
@@ -65,17 +69,17 @@ pub(crate) enum Format {
     Etcd,
 }
 
-pub(crate) async fn run(common: &CommonArgs, command: SnapshotCommand) -> CommandResult {
+pub(crate) async fn run(common: &CommonArgs, command: FileCommand) -> CommandResult {
     match command {
-        SnapshotCommand::Save { file: directory, stale, format, rotate: Some(count) } => {
+        FileCommand::Save { file: directory, stale, format, rotate: Some(count) } => {
             let names = rotation_pattern(common, format).await?;
             let file = directory.join(jiff::Timestamp::now().strftime(&names).to_string());
             let saved = save(common, &file, stale, format).await?;
             delete_older(&directory, &names, &file, count as usize - 1)?;
             Ok(saved)
         }
-        SnapshotCommand::Save { file, stale, format, rotate: None } => save(common, &file, stale, format).await,
-        SnapshotCommand::Status { file } => show(&file, &read(&file)?.backup),
+        FileCommand::Save { file, stale, format, rotate: None } => save(common, &file, stale, format).await,
+        FileCommand::Inspect { file } => show(&file, &read(&file)?.backup),
     }
 }
 
@@ -253,13 +257,16 @@ fn status_failure(status: &tonic::Status) -> Failure {
 
 fn read(file: &Path) -> Result<OpenBackup, Failure> {
     let open = backup::read(file).map_err(|error| backup_failure(&error))?;
-    if open.lost_results > 0 {
+    warn_of_lost_results(open.lost_results);
+    Ok(open)
+}
+
+fn warn_of_lost_results(count: usize) {
+    if count > 0 {
         err!(
-            "warning: the backup lacks the results of {} idempotency records: a retry gets an error, and does not run again",
-            open.lost_results
+            "warning: the backup lacks the results of {count} idempotency records: a retry gets an error, and does not run again"
         );
     }
-    Ok(open)
 }
 
 pub(crate) fn backup_failure(error: &BackupError) -> Failure {
@@ -273,54 +280,69 @@ pub(crate) fn backup_failure(error: &BackupError) -> Failure {
     }
 }
 
-fn document(file: &Path, backup: &Backup) -> Value {
-    let (machine, counts) = (&backup.machine, backup.machine.counts());
-    let members = machine.members().filter(|member| member.is_live()).map(|member| {
-        let is_voter = backup.voters.contains(&member.id);
-        json!({ "id": member.id.0.to_string(), "name": member.name, "peer": member.peer, "voter": is_voter })
-    });
+/// What a state contains, for `-o json`.
+pub(crate) fn contents_document(machine: &Machine) -> Value {
+    let (counts, position) = (machine.counts(), machine.position());
     json!({
-        "file": file.display().to_string(), "time": modification_time(file),
-        "bytes": backup.bytes.to_string(), "sha256": hex(&backup.digest),
+        "time": format_timestamp(machine.wall().0.0),
         "revision": machine.revision().0.to_string(), "compact_revision": machine.compacted().0.to_string(),
-        "index": backup.position.index.0.to_string(), "term": backup.position.term.0.to_string(),
+        "index": position.index.0.to_string(), "term": position.term.0.to_string(),
         "cluster_id": machine.cluster().to_string(), "issuer_id": hex(&machine.issuer()),
         "cluster_version": machine.cluster_version(), "keys": counts.keys.to_string(),
+        "records": machine.record_count().to_string(), "jobs": machine.job_counts().states.iter().sum::<u64>().to_string(),
         "revisions_kept": counts.revisions_kept.to_string(), "sessions": counts.sessions.to_string(),
         "locks": counts.locks_held.to_string(), "waiters": counts.waiters.to_string(),
         "consul_keys": machine.consul_counts().0.to_string(), "consul_services": machine.consul_counts().1.to_string(),
         "znodes": machine.znode_count().to_string(),
-        "members": members.collect::<Vec<_>>(),
     })
 }
 
-fn show(file: &Path, backup: &Backup) -> CommandResult {
-    let (machine, counts) = (&backup.machine, backup.machine.counts());
+/// The number of jobs, and how many are in each state.
+fn jobs(machine: &Machine) -> String {
+    let counts = machine.job_counts().states;
+    let states = counts.iter().zip(JOB_STATES).filter(|(count, _)| **count > 0);
+    let states: Vec<_> = states.map(|(count, state)| format!("{count} {state}")).collect();
+    if states.is_empty() { "0".to_owned() } else { format!("{} ({})", counts.iter().sum::<u64>(), states.join(", ")) }
+}
+
+/// What a state contains, for people.
+pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
+    let (counts, position) = (machine.counts(), machine.position());
     let members = machine.members().filter(|member| member.is_live());
     let members: Vec<_> = members.map(|it| format!("{} ({:016x}, {})", it.name, it.id.0, it.peer)).collect();
-    let fields = [
-        ("file", format!("{}, {} bytes", file.display(), backup.bytes)),
-        ("sha256", hex(&backup.digest)),
-        ("time", modification_time(file)),
+    vec![
+        ("time", format!("{} (the last log entry)", format_timestamp(machine.wall().0.0))),
         ("revision", format!("{} (compacted up to {})", machine.revision(), machine.compacted())),
-        ("log", format!("entry {} of term {}", backup.position.index, backup.position.term)),
+        ("log", format!("entry {} of term {}", position.index, position.term)),
         ("cluster", format!("{:016x}", machine.cluster())),
         ("issuer", hex(&machine.issuer())),
+        ("records", format!("{} idempotency records", machine.record_count())),
+        ("jobs", jobs(machine)),
         ("keys", format!("{} in {} versions", counts.keys, counts.revisions_kept)),
         ("Consul", format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1)),
         ("znodes", machine.znode_count().to_string()),
         ("sessions", counts.sessions.to_string()),
         ("locks", format!("{} held, {} waiting", counts.locks_held, counts.waiters)),
         ("members", members.join(", ")),
-    ];
-    show_document(file.display(), document(file, backup), || print_fields(&fields))
+    ]
 }
 
-/// When the file was written.
-fn modification_time(file: &Path) -> String {
+fn show(file: &Path, backup: &Backup) -> CommandResult {
+    let members = backup.machine.members().filter(|member| member.is_live()).map(|member| {
+        let is_voter = backup.voters.contains(&member.id);
+        json!({ "id": member.id.0.to_string(), "name": member.name, "peer": member.peer, "voter": is_voter })
+    });
+    let mut document = contents_document(&backup.machine);
+    (document["file"], document["bytes"]) = (file.display().to_string().into(), backup.bytes.to_string().into());
+    (document["sha256"], document["members"]) = (hex(&backup.digest).into(), members.collect());
+    let head = vec![("file", format!("{}, {} bytes", file.display(), backup.bytes)), ("sha256", hex(&backup.digest))];
+    show_document(file.display(), document, || print_fields(&[head, contents(&backup.machine)].concat()))
+}
+
+/// When the file was written, in ms since 1970.
+fn modified_ms(file: &Path) -> u64 {
     let written = std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
-    let since_1970 = written.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    since_1970.map_or_else(|| "unknown".to_owned(), |since| format_timestamp(since.as_millis() as u64))
+    written.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).map_or(0, |it| it.as_millis() as u64)
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -332,11 +354,21 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 #[derive(Debug, clap::Args)]
 #[command(
     group(clap::ArgGroup::new("fate").required(true).args(["replace", "clone"])),
-    override_usage = "tenure restore [OPTIONS] --data-dir DIR --name NAME --replace FILE\n       tenure restore [OPTIONS] --data-dir DIR --name NAME --clone FILE"
+    override_usage = "tenure restore [OPTIONS] --data-dir DIR --name NAME --replace BACKUP\n       tenure restore [OPTIONS] --data-dir DIR --name NAME --clone BACKUP"
 )]
 pub(crate) struct RestoreArgs {
-    /// Backup from `tenure snapshot save`; `-` is standard input, and needs --revision
+    /// Directory or s3:// URL of `tenure backup run`, or a file from `tenure backup save`; `-` is
+    /// standard input
+    #[arg(value_name = "BACKUP")]
     file: PathBuf,
+    /// Stop at this time or revision of a continuous backup [default: its last write]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = continuous::parse_until)]
+    until: Option<Until>,
+    /// With --replace, forget the later writes in the backup, whose work can then run again
+    #[arg(long)]
+    accept_loss: bool,
+    #[command(flatten)]
+    source: SourceArgs,
     #[command(flatten)]
     member: NewMemberArgs,
     /// Replace the old cluster, which must never run again: tokens stay comparable, and new ones
@@ -395,25 +427,46 @@ fn read_of_etcd(path: &Path) -> Result<Option<Machine>, Failure> {
     state.into_machine().map(Some).map_err(damaged)
 }
 
-pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
+/// Reads the state to restore, and notes in `config` how far its cluster is known to have come.
+async fn read_source(
+    args: &RestoreArgs,
+    config: &mut RestoreConfig,
+) -> Result<(Machine, Option<RecordSource>), Failure> {
+    if let Some(url) = args.file.to_str().filter(|location| continuous::is_store(location)) {
+        // Replaying may take long.
+        backup::check_empty(&config.data_dir).map_err(restore_failure)?;
+        let intent =
+            Intent { until: args.until.unwrap_or(Until::End), replaces: args.replace, accepts_loss: args.accept_loss };
+        let read = continuous::read(url, &args.source, intent, &config.data_dir).await?;
+        (config.newest_ms, config.newest_revision) = (read.newest_ms, read.newest_revision);
+        let (records, lost) = read.state.records()?;
+        warn_of_lost_results(lost);
+        return Ok((read.state.machine, Some(records)));
+    }
+    if args.until.is_some() {
+        return Err(Failure::usage("--until needs a continuous backup: a file has only one state"));
+    }
+    let Some(machine) = read_of_etcd(&args.file)? else {
+        return read(&args.file).map(|open| (open.backup.machine, Some(open.records)));
+    };
+    err!("warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids");
+    config.newest_ms = modified_ms(&args.file);
+    Ok((machine, None))
+}
+
+pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
-    let config = RestoreConfig {
-        file: args.file,
+    let mut config = RestoreConfig {
+        newest_ms: 0,
+        newest_revision: 0,
         data_dir: data_dir.clone(),
         name: name.clone(),
         cluster_token: cluster_token.clone(),
         clone: args.clone,
         revision: args.revision,
     };
-    let (machine, records) = match read_of_etcd(&config.file)? {
-        Some(machine) => {
-            err!(
-                "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the cluster gets new ids"
-            );
-            (machine, None)
-        }
-        None => read(&config.file).map(|open| (open.backup.machine, Some(open.records)))?,
-    };
+    let (machine, records) = read_source(&args, &mut config).await?;
+    let (record_count, jobs) = (machine.record_count(), jobs(&machine));
     let members: Vec<String> = machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
     let has_services =
         |member: &&String| machine.on_node::<CatalogService>(member).any(|it| &*it.spec.id != MEMBERS_SERVICE);
@@ -423,26 +476,38 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
         );
     }
     let made = backup::restore(machine, records, &config).map_err(restore_failure)?;
-    let (file, directory, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
+    let (file, directory, issuer) = (args.file.display(), data_dir.display(), hex(&made.issuer));
     let (lost_from, lost_until) = (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
     let document = json!({
         "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
         "backup_revision": made.backup_revision.0.to_string(), "revision": made.revision.0.to_string(),
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": issuer,
-        "lost_from": lost_from, "lost_until": lost_until, "sessions_ended": made.sessions_ended.to_string(),
+        "records": record_count.to_string(), "lost_from": lost_from, "lost_until": lost_until, "sessions_ended": made.sessions_ended.to_string(),
     });
     show_document(name, document, || {
         let RestoredMember { member, cluster, revision, backup_revision, .. } = made;
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
+        out!("idempotency records: {record_count}; jobs: {jobs}");
         let lost_from = lost_from.as_deref().unwrap_or("the backup");
-        out!("lost: every change after {lost_from}, until now ({lost_until})");
-        out!("work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key");
+        if args.replace {
+            out!("lost: every change after {lost_from}, until now ({lost_until})");
+            out!("work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key");
+            out!("a gate sends such a request to its application again: check providers without keys for that period");
+        } else {
+            out!("this copy lacks every change after {lost_from}: connect no workers or gates to it");
+        }
         out!(
             "all sessions and leases have ended ({} in the backup): a client learns that at its first contact, and until \
              then only fencing protects its locks",
             made.sessions_ended
         );
+        if members.len() > 1 {
+            out!(
+                "start all members with their usual --cluster, the others restored or empty: they wait for each other"
+            );
+            out!("or let this member run alone, but then no other restored member:");
+        }
         args.member.print_next_steps();
         out!("add the other flags that the old members had, such as --listen, TLS, --zookeeper, --consul and limits");
         out!(
@@ -455,7 +520,7 @@ pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
                  any old member"
             );
             out!(
-                "with that secret and an old peer address, it retires the old members that reach it. Make sure that no \
+                "with that secret and an old peer address, a new cluster that serves retires the old members that reach it. Make sure that no \
                  other old member starts again: both clusters would run the same work"
             );
         }
@@ -469,7 +534,6 @@ fn restore_failure(error: RestoreError) -> Failure {
             Failure::new(exit::CONFLICT, error.to_string())
                 .hint("with a revision that is too low, tokens would be issued twice: when in doubt, correct the clock")
         }
-        RestoreError::NoTime => Failure::usage(error.to_string()),
         RestoreError::Directory(_) | RestoreError::Random(_) => Failure::new(exit::FAILURE, error.to_string()),
     }
 }

@@ -200,7 +200,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let data = [(keys, "key"), (&consul.keys, "Consul key"), (&consul.services, "Consul service"), (&znodes, "znode")];
     let data = data.into_iter().filter(|(count, noun)| **count > 0 || (*noun == "key" && consul.keys + znodes == 0));
     let counts = data.chain([(sessions, "session"), (locks, "lock")]).map(counted).collect::<Vec<_>>().join(", ");
-    out!("revision {revision}, {counts} held (+{waiters} waiting)");
+    out!("revision {revision}, {counts} held, {waiters} waiting");
     let mut members: Vec<&v1::Member> = view.members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let transport = match &*members {
@@ -217,6 +217,16 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     out!("release {}{others}, cluster version {}{transport}", view.version, view.cluster_version);
     if !view.upgrade.is_empty() {
         out!("upgrade: {}", view.upgrade);
+    }
+    for backup in &view.backups {
+        let ago = |ms: u64| format_duration_ms(view.unix_ms.saturating_sub(ms));
+        let progress =
+            match backup.lag_ms.map(|lag_ms| (format_duration_ms(lag_ms), ago(backup.stored_unix_ms + lag_ms))) {
+                Some((lag, reported)) => format!("{lag} behind, as of {reported} ago"),
+                None => "no progress reported".to_owned(),
+            };
+        let verified = Some(backup.verified_unix_ms).filter(|ms| *ms > 0).map(|ms| format!("verified {} ago", ago(ms)));
+        out!("backup {}: {progress}; {}", backup.name, verified.as_deref().unwrap_or("not verified yet"));
     }
     out!();
     let rows = members.iter().map(|member| row(member, response_of(member), all, view));
@@ -277,7 +287,7 @@ fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
     }
     if let Some((_, it)) = members.iter().find(|(_, it)| it.endless_sessions >= MANY_SESSIONS) {
         let (node, address) = (&it.endless_node, if it.address.is_empty() { "127.0.0.1:8500" } else { &it.address });
-        out!("node {node} has {} sessions of Consul without a TTL. To end them:", it.endless_sessions);
+        out!("node {node} has {} Consul sessions without a TTL. To end them:", it.endless_sessions);
         out!("  curl -X PUT {}", quoted(&format!("http://{address}/v1/session/destroy?node={node}")));
     }
 }
@@ -318,7 +328,7 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
             _ if name == old_name => format!("{name} has lost its data, and is rejoining: keep it running"),
             true => format!("{name} replaces {old_name} as soon as it has caught up"),
             false => format!(
-                "{name} is to replace {old_name}, and has not started yet. Another line that starts it:\n  \
+                "{name} will replace {old_name}, but has not started yet. To get a new start command:\n  \
                  {tenure} member token {}",
                 quoted(name)
             ),
@@ -347,7 +357,7 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
         ),
         false => format!(
             "{start}. Only if a majority is gone for good, save what is left, stop this member and restore:\n  \
-             {tenure} snapshot save last --stale\n  \
+             {tenure} backup save last --stale\n  \
              tenure restore last --data-dir restored --name r0 --replace"
         ),
     })
@@ -357,7 +367,7 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
 fn summary_line(view: &StatusGetReply) -> String {
     let summary = view.health.as_ref().map_or("?", |health| &health.summary);
     let leader = view.members.iter().find(|member| member.leader && view.has_majority);
-    let leader = leader.map_or_else(String::new, |it| format!("; {} leads in term {}", it.name, view.raft_term));
+    let leader = leader.map_or_else(String::new, |it| format!("; leader {}, term {}", it.name, view.raft_term));
     format!("cluster {:016x}: {summary}{leader}", view.cluster_id)
 }
 

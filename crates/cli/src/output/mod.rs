@@ -145,13 +145,15 @@ fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
                 let entries = fields(&kind, item).into_iter().filter(|(_, entry)| !entry.is_empty());
                 (name.to_owned(), entries.map(|(name, entry)| format!("{name} {entry}")).collect::<Vec<_>>().join(", "))
             })),
+            (Value::String(word), _) if name == "how" => all.push(("outcome".to_owned(), word.clone())),
             (Value::String(word), _) if field.kind().as_enum().is_some() => {
                 all.push((name.replace('_', " "), word.to_lowercase().replace('_', " ")));
             }
             _ => all.push(match name.strip_suffix("_ms") {
                 Some(name) => {
                     let ms = value.as_str().and_then(|ms| ms.parse().ok()).unwrap_or(0);
-                    (name.replace('_', " "), format_duration_ms(ms))
+                    let suffix = if matches!(name, "began" | "ended") { " ago" } else { "" };
+                    (name.replace('_', " "), format_duration_ms(ms) + suffix)
                 }
                 None => (name.replace('_', " "), text(value)),
             }),
@@ -256,7 +258,7 @@ pub(crate) fn list_names<A: Message + Name>(names: &[impl AsRef<[u8]>], table: i
 /// Prints a note if `--limit` has truncated a list.
 pub(crate) fn report_limit(printed: usize, has_more: bool) {
     if has_more {
-        err!("note: --limit ends the list after {printed}, but there are more");
+        err!("note: showing only the first {printed}; raise --limit to see more");
     }
 }
 

@@ -955,7 +955,7 @@ impl Watchdog<'_> {
         if CAUGHT.map(Signal::as_raw).contains(&signal) {
             // The keeper process installs handlers for these signals before it starts the command.
             // So if one of them killed the keeper, the command has not run.
-            return Err(Failure::new(signal_exit_code(signal), "a signal came before the command was started"));
+            return Err(Failure::new(signal_exit_code(signal), "interrupted by a signal before the command started"));
         }
         if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());

@@ -166,10 +166,10 @@ fn enabling_access_control_does_not_lock_the_user_out() {
     admin.refused(&["access", "enable"], 10, "hint: `tenure user add root`");
 
     let mut terminal = admin.at_terminal("user add root");
-    terminal.respond("New password of root: ", "very secret\n");
-    terminal.respond("The same again: ", "very secrte\n");
-    terminal.respond("New password of root: ", "very secret\n");
-    terminal.respond("The same again: ", "very secrex\u{7f}t\n");
+    terminal.respond("New password for root: ", "very secret\n");
+    terminal.respond("Repeat the password: ", "very secrte\n");
+    terminal.respond("New password for root: ", "very secret\n");
+    terminal.respond("Repeat the password: ", "very secrex\u{7f}t\n");
     let (code, output_text) = terminal.end();
     assert!(
         code == 0 && output_text.contains("added user `root` with role root") && !output_text.contains("secr"),
@@ -180,7 +180,7 @@ fn enabling_access_control_does_not_lock_the_user_out() {
     admin.ok(&["put", "a", "1"]);
     assert!(admin.ok(&["call", "access"]).contains("\"mode\": \"observe\""));
     assert!(admin.ok(&["access", "enable"]).contains("tenure login root"));
-    admin.refused(&["put", "a", "2"], 77, "hint: `tenure login");
+    admin.refused(&["put", "a", "2"], 77, "hint: log in with `tenure login");
 
     // A login must not be written to a file that everyone can read.
     let contexts = admin.home.path().join("tenure/contexts.toml");
@@ -188,7 +188,7 @@ fn enabling_access_control_does_not_lock_the_user_out() {
     fs::File::options().create(true).append(true).open(&contexts).unwrap();
     fs::set_permissions(&contexts, fs::Permissions::from_mode(0o644)).unwrap();
     let mut terminal = admin.at_terminal("login root");
-    terminal.respond("Password of root: ", "very secret\n");
+    terminal.respond("Password for root: ", "very secret\n");
     let (code, output_text) = terminal.end();
     assert!(code == 0 && !output_text.contains("secret"), "{code} {output_text}");
     assert_eq!(fs::metadata(&contexts).unwrap().permissions().mode() & 0o777, 0o600);
@@ -301,7 +301,7 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
     let data = server.data.display().to_string();
     let output = other.run_fed(&["user", "password", "root", "--data-dir", &data, "--password-file", "-"], "new one");
     assert_eq!(output.code, 0, "{}", output.err);
-    admin.refused(&["put", "a", "1"], 77, "hint: `tenure login");
+    admin.refused(&["put", "a", "1"], 77, "hint: log in with `tenure login");
     assert_eq!(other.run_fed(&["login", "root", "--password-file", "-"], "new one").code, 0);
     other.ok(&["put", "a", "1"]);
     // The secret in the member's data directory is not sent to a server that an environment
@@ -443,7 +443,7 @@ fn the_password_file_of_a_context_is_not_used_for_another_user() {
     admin.ok(&["call", "access"]);
     for line in ["--user root put a 2", "login root"] {
         let mut terminal = admin.at_terminal(line);
-        terminal.respond("Password of root: ", "very secret\n");
+        terminal.respond("Password for root: ", "very secret\n");
         let (code, output_text) = terminal.end();
         assert_eq!(code, 0, "{line}: {output_text}");
     }
@@ -484,7 +484,7 @@ fn teams_share_a_cluster() {
     let login = ann.run_fed(&["-n", "team-a", "login", "ann", "--password-file", "-"], "pass word");
     assert_eq!(login.code, 0, "{}", login.err);
     ann.ok(&["put", "a", "hers"]);
-    ann.refused(&["put", "a", "1", "-n", ""], 77, "may not write keys");
+    ann.refused(&["put", "a", "1", "-n", ""], 77, "needs the permission `write keys`");
     let delete = ["call", "namespaces:delete", r#"{"name":"team-a"}"#];
     admin.refused(&delete, 10, "not empty");
     admin.ok(&["del", "a", "-n", "team-a"]);

@@ -336,8 +336,6 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
         "mkdir vault; ln -s vault/today latest; \"$T\" snapshot save latest; test -L latest; \"$T\" snapshot status vault/today",
     );
     run("\"$T\" snapshot save /dev/stdout > out; \"$T\" snapshot status out; test ! -e ./-");
-    // The first revision of a restored state is derived from the file's time, which a pipe does not
-    // have.
     let (piped, data) = (fs::read(directory.join("out")).unwrap(), directory.join("restored"));
     let restore = |more: &[&str]| {
         let args = ["restore", "-", "--data-dir", data.to_str().unwrap(), "--name", "r", "--replace"];
@@ -350,8 +348,7 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let (code, output) = restore(&[]);
-    assert!(code == Some(64) && output.contains("--revision"), "{code:?}: {output}");
-    assert_eq!(restore(&["--revision", "1000000"]).0, Some(0));
+    assert_eq!(code, Some(0), "{output}");
 }
 
 #[test]
@@ -385,7 +382,8 @@ fn an_unsafe_restore_is_refused_with_the_reason() {
     fs::copy(&file, &later).unwrap();
     let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
     fs::File::options().write(true).open(&later).unwrap().set_modified(tomorrow).unwrap();
-    refuse(&later, &["--replace"], 10, "behind the time of the backup");
+    // The time of a backup is in its contents.
+    restored(&later, &["--replace"]);
 
     // Simulate a cluster that was restored on a machine whose clock was in the year 2100. Its
     // fencing tokens are higher than the revision that a restore derives from our clock.

@@ -254,7 +254,7 @@ fn unsupported_flags_are_refused_at_once() {
         run_to_exit(command.arg("etcd").args(flags).env(variable.0, variable.1).current_dir(directory.path()))
     };
     for (flags, expected) in [
-        (&["--force-new-cluster"][..], "`tenure snapshot save FILE --stale`"),
+        (&["--force-new-cluster"][..], "`tenure backup save FILE --stale`"),
         (&["--nmae=a"], "etcd 3.7 has no flag --nmae"),
         (&["--config-file=nowhere.yml"], "nowhere.yml"),
     ] {

@@ -16,8 +16,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::common::{COMMAND_TIMEOUT, Server, TENURE, free_address, isolated, wait_for};
 
 /// Examples that are only parsed. They need another system, a fixed port, a person, or much time.
-const ONLY_PARSED: [&str; 6] = [
+const ONLY_PARSED: [&str; 8] = [
     "tenure agent",
+    "tenure backup run",
+    "tenure backup verify",
     "tenure zookeeper",
     "tenure migrate",
     "tenure completion fish",

@@ -39,7 +39,7 @@ pub(crate) fn four_letter_word(address: &str, word: &str) -> String {
 fn a_frozen_follower_counts_nowhere() {
     let (mut members, _) = stable_three(&[NO_FSYNC, ZOOKEEPER]);
     for member in &members {
-        await_health(member.address(), ": healthy, 3 of 3 voters are up", 0, 0.0);
+        await_health(member.address(), ": healthy, 3 of 3 voters up", 0, 0.0);
     }
     members.sort_by_cached_key(|member| metric(member.address(), "etcd_server_is_leader ") == 0.0);
     let zookeeper = members[0].server.logged_address(ZOOKEEPER_LINE);
@@ -53,7 +53,7 @@ fn a_frozen_follower_counts_nowhere() {
     }
     wait_for("one synced follower", || four_letter_word(&zookeeper, "mntr").contains("zk_synced_followers\t1\n"));
     members[2].server.thaw();
-    await_health(members[1].address(), ": healthy, 3 of 3 voters are up", 0, 0.0);
+    await_health(members[1].address(), ": healthy, 3 of 3 voters up", 0, 0.0);
 }
 
 #[test]

@@ -384,7 +384,7 @@ fn readers_and_permit_holders_run_concurrently_and_are_listed() {
     );
     let out = server.run(&["p", "--permits", "1", "--of", "2"], &script);
     let said = text(&out.stdout);
-    let printed = ["held by 1, 1 of 2 permits free", "granted", "released", "lock `p` has 3 permits, 2 before"];
+    let printed = ["1 holder, 1 of 2 permits free", "granted", "released", "lock `p` now has 3 permits (was 2)"];
     for expected in ["out 0", "in 1", "third 1", "other 15"].into_iter().chain(printed) {
         assert!(said.contains(expected), "`{expected}` in {said} {}", text(&out.stderr));
     }

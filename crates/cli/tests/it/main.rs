@@ -17,6 +17,7 @@ mod caller_rights;
 mod commands;
 mod completion;
 mod config;
+mod continuous;
 mod counter;
 mod disks;
 mod divergence;

@@ -222,7 +222,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     wait_for("a healthy cluster", || {
         output = ok(&endpoints[1], &["status"]);
         let rows = |word: &str| output.lines().filter(|line| line.contains(word)).count();
-        output.contains(": healthy, 3 of 3 voters are up; ") && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
+        output.contains(": healthy, 3 of 3 voters up; ") && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
     });
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
     let status = json(&endpoints[2], &["status"]);
@@ -238,8 +238,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     let output = tenure(&endpoints[0], &["status"]);
     assert!(output.err.contains("start n1 and n2 again, with the same flags and directory"), "{}", output.err);
     let output = output.out;
-    let verdict =
-        "NO MAJORITY: 1 of 3 voters are up (not n1, n2); writes and consistent reads are refused until 2 are up";
+    let verdict = "NO MAJORITY: 1 of 3 voters up (not n1, n2); writes and consistent reads are refused until 2 are up";
     assert!(output.contains(verdict), "{output}");
     assert!(output.contains(" DOWN "), "{output}");
     let add = tenure(&endpoints[0], &["member", "add", "n3", "--peer", "127.0.0.1:1"]);
@@ -695,7 +694,7 @@ fn a_member_restarts_at_another_address() {
     members[0].server.await_ready();
     ok(members[0].address(), &["put", "k", "v"]);
     wait_for("a healthy cluster", || {
-        tenure(members[1].address(), &["status"]).out.contains(": healthy, 3 of 3 voters are up; ")
+        tenure(members[1].address(), &["status"]).out.contains(": healthy, 3 of 3 voters up; ")
     });
 }
 

@@ -154,11 +154,11 @@ fn a_worker_reports_the_start_and_end_of_an_outage_once() {
     server.kill();
     let began = Instant::now();
     let works = worker(&server.address, &["-j", "4", "true"]);
-    works.await_stderr("no server takes requests");
+    works.await_stderr("no server is accepting requests");
     assert_fast("the warning", began.elapsed(), Duration::from_secs(2));
     server.start_again(&[]);
-    works.await_stderr("a server takes requests again");
-    assert_eq!(works.stderr().matches("no server takes requests").count(), 1);
+    works.await_stderr("a server is accepting requests again");
+    assert_eq!(works.stderr().matches("no server is accepting requests").count(), 1);
 }
 
 /// A worker of the queue `q`.
@@ -310,13 +310,13 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     std::fs::write(&go, "").unwrap();
     // This outage is the injected fault: it outlasts both the job's lease and the call timeout.
     std::thread::sleep(SHORT_LEASE + Duration::from_millis(500));
-    second.await_stderr("no server takes requests");
+    second.await_stderr("no server is accepting requests");
     server.start_again(&[]);
     wait_for("the ack", || count(&at, "done") == 1);
     assert_eq!(lines(&began), runs + 1, "it did not run again");
     // The ack is combined with a wait for the next job, so its response arrives only with that job.
     ok(&at, &["queue", "put", "q", "two"]);
-    second.await_stderr("takes requests again");
+    second.await_stderr("is accepting requests again");
     second.signal(Signal::TERM);
     assert_eq!(second.wait(), Some(0));
 }

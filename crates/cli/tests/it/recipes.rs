@@ -167,13 +167,13 @@ fn the_operating_guides_work_one_after_the_other() {
     operator.destroy("n2");
     operator.follow("operating/members.md", "## Replace a dead member", 0..1);
     operator.run("[ -s n4-data/revoked.crl ]");
-    operator.follow("operating/backup.md", "## Back up", 0..1);
+    operator.follow("operating/backup.md", "## Save a single file", 0..1);
     operator.await_work();
     operator.run("cat failures; [ ! -s failures ]");
 
     ["n0", "n1", "n4"].into_iter().for_each(|name| operator.destroy(name));
     operator.run("rm -r /var/lib/tenure n?-data");
-    operator.follow("operating/backup.md", "## Restore", 0..2);
+    operator.follow("operating/restore.md", "## Begin with one member", 0..2);
     operator.await_work();
 }
 

@@ -96,7 +96,7 @@ fn every_watcher_says_that_it_reaches_no_server() {
         &["queue", "work", "q", "true"],
     ];
     for (args, watcher) in watchers.map(|args| (args, Background::start(&unused, args))) {
-        wait_for(&format!("a warning from {args:?}"), || watcher.errors().contains("no server takes requests"));
+        wait_for(&format!("a warning from {args:?}"), || watcher.errors().contains("no server is accepting requests"));
     }
 }
 
@@ -105,9 +105,9 @@ fn a_watcher_waits_for_its_server_and_reports_it() {
     let mut server = Server::start(&[]);
     server.stop();
     let mut watcher = Background::start(&server.address, &["watch", "k", "--limit", "1"]);
-    wait_for("the warning about the outage", || watcher.errors().contains("no server takes requests"));
+    wait_for("the warning about the outage", || watcher.errors().contains("no server is accepting requests"));
     server.start_again(&[]);
-    wait_for("the line about its end", || watcher.errors().contains("a server takes requests again"));
+    wait_for("the line about its end", || watcher.errors().contains("a server is accepting requests again"));
     wait_for("the change", || {
         ok(&server.address, &["put", "k", "v"]);
         watcher.process.try_wait().unwrap().is_some()
@@ -217,6 +217,8 @@ fn running_without_arguments_prints_an_overview() {
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.out.contains("\n  Run a command      lock ") && output.out.lines().count() <= 24, "{}", output.out);
     assert_eq!(tenure("127.0.0.1:1", &["-h"]).out, output.out);
+    let [short, long] = ["-h", "--help"].map(|flag| tenure("127.0.0.1:1", &["serve", flag]).out);
+    assert!(short.lines().count() <= 30 && !short.contains("--auto-tls") && long.contains("--auto-tls"), "{short}");
     let all = tenure("127.0.0.1:1", &["--help"]).out;
     assert!(all.contains("Run a command:\n  lock "), "{all}");
     assert_eq!(tenure("127.0.0.1:1", &["help"]).out, all);

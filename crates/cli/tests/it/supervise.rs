@@ -709,7 +709,7 @@ fn a_command_that_is_never_retried_outlives_an_outage() {
     server.kill();
     // The supervisor prints this when its heartbeats have failed for a second, so its lease has
     // ended.
-    supervisor.await_stderr("no server takes requests");
+    supervisor.await_stderr("no server is accepting requests");
     server.start_again(&[]);
     fs::write(directory.path().join("go"), "x").unwrap();
     assert_eq!(supervisor.wait(), Some(0));

@@ -157,7 +157,7 @@ fn one_flag_is_enough_for_tls() {
     let there = format!("https://{}", server.address);
     ok(&there, &[&ca[..], &["put", "k", "v"]].concat());
     assert_eq!(ok(&there, &[&ca[..], &["get", "k"]].concat()), "v");
-    assert!(ok(&there, &[&ca[..], &["status"]].concat()).contains("1 of 1 voters are up"));
+    assert!(ok(&there, &[&ca[..], &["status"]].concat()).contains("1 of 1 voters up"));
     assert!(
         ok(&there, &[&ca[..], &["member", "list"]].concat()).contains(&there),
         "clients get the address with https"
@@ -683,7 +683,7 @@ fn three_members_move_to_tls_while_clients_write() {
         let there = format!("https://{}", member.address());
         wait_for("three members that speak TLS", || {
             let output = tenure(&there, &["--cacert", &ca, "status"]).out;
-            output.contains("3 of 3 voters are up") && output.contains("peer TLS on")
+            output.contains("3 of 3 voters up") && output.contains("peer TLS on")
         });
     }
     // The TLS-only setting survives a restart, and members without the secret are now refused.

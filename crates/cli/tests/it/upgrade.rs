@@ -64,7 +64,6 @@ fn a_member_that_another_release_outvotes_goes_back_with_its_directory() {
     assert!(begin(&members[0].server, "pay").contains("granted"));
     let advice = format!("start it with release {RELEASE},");
     assert!(members[2].server.await_end().1.contains(&advice));
-    members[0].server.await_log(&advice);
     // A supervisor restarts it, but it must not serve its own state again.
     restart(&mut members[2], Some("ungated-rule"), &flags);
     assert!(members[2].server.await_end().1.contains("replays the log differently"));
@@ -97,7 +96,7 @@ fn only_the_release_of_the_majority_may_rejoin() {
     assert!(begin(&members[2].server, "next").contains("granted"));
     restart(&mut members[2], Some("ungated-rule"), &flags);
     let (_, log) = members[2].server.await_end();
-    assert!(log.contains("but the majority runs") && !log.contains("the old files are in"), "{log}");
+    assert!(log.contains("no majority of the others runs") && !log.contains("the old files are in"), "{log}");
 }
 
 #[test]
@@ -155,9 +154,9 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
         fs::remove_dir_all(&new.server.data).unwrap();
         let data = new.server.data.to_str().unwrap();
         ok(new.address(), &["restore", backup.to_str().unwrap(), "--data-dir", data, "--name", "n0", fate]);
-        new.begin_again(&flags);
+        new.begin_again(&flags[2..]);
         if fate == "--clone" {
-            members[1].server.await_log("they were started separately");
+            members[1].server.await_log("runs as a cluster of its own");
             wait_for("a write", || tenure(members[1].address(), &["put", "k", "old"]).code == 0);
         }
     }

@@ -124,7 +124,7 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
 /// another kind of object must not suggest those commands.
 #[test]
 fn a_hint_stays_with_the_kind_of_object() {
-    for kind in ["sequence", "session", "role", "member", "snapshot"] {
+    for kind in ["sequence", "session", "role", "member", "backup"] {
         for word in ["put", "set", "write", "del", "run", "send", "watch"] {
             if tenure::command_line().find_subcommand(kind).unwrap().find_subcommand(word).is_some() {
                 continue;
@@ -206,7 +206,7 @@ fn jobs_are_listed_in_every_state() {
     }
     assert!(run(&server, "queue jobs q").err.contains("1000 of 1101 ready jobs"));
     assert!(run(&server, "queue delete q").err.contains("--force"), "a job is running");
-    assert_eq!(out(&server, "queue delete q --force"), "deleted, with 1108 jobs\n");
+    assert_eq!(out(&server, "queue delete q --force"), "deleted the queue and 1108 jobs\n");
     assert_eq!(run(&server, "queue get q").code, 19);
 }
 

@@ -258,10 +258,10 @@ fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
     acl_holds("dev");
     denied(ask("", "nodes:get", json!({"path": "/app"})), "login");
     assert_eq!(paths(&serde_json::from_str(&ask("dev", "nodes", json!({})).out).unwrap()), ["/app", "/other"]);
-    denied(ask("ops", "nodes:get", json!({"path": "/other"})), "may not read nodes");
-    denied(ask("dev", "nodes:delete", json!({"path": "/other", "recursive": true})), "everything below `/other/`");
+    denied(ask("ops", "nodes:get", json!({"path": "/other"})), "needs the permission `read nodes`");
+    denied(ask("dev", "nodes:delete", json!({"path": "/other", "recursive": true})), "names that begin with `/other/`");
     let forced = json!({"path": "/app/locked", "recursive": true, "ignore_acl": true});
-    denied(ask("dev", "nodes:delete", forced.clone()), "may not manage nodes");
+    denied(ask("dev", "nodes:delete", forced.clone()), "needs the permission `manage nodes`");
     let read = ask("ops", "nodes:get", json!({"path": "/app/locked/key"}));
     assert!(read.out.contains("hidden") && read.out.contains("\"digest:super:x:cdrwa\""), "{read:?}");
     assert_eq!(ask("ops", "nodes:delete", forced).code, 0);

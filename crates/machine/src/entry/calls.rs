@@ -104,6 +104,8 @@ macro_rules! list_of_changes {
                 NamespaceConfigure(NamespaceConfigureRequest) = 152: root;
                 NamespaceDelete(NamespaceDeleteRequest) = 153: root;
                 ZnodeDelete(ZnodeDeleteRequest) = 160: itself;
+                BackupReport(BackupReportRequest) = 170: itself;
+                BackupForget(BackupForgetRequest) = 171: itself;
             }
         }
     };

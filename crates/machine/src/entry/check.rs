@@ -12,7 +12,7 @@ use crate::types::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The total number of operations and compares, over all nesting levels, that is always allowed.
-/// etcd only limits each level separately, so its limit of 128 per list allows 79,507 in total.
+/// etcd only limits the sum of the nested lists' lengths, so four levels of 18 allow 104,976.
 const OPS_OF_ALL_LEVELS: u64 = 4_096;
 /// The limit on the total is at least this multiple of `Limit::TxnOps`, because a flat transaction
 /// can have three full lists.

@@ -162,8 +162,8 @@ macro_rules! coded_messages {
 }
 
 coded_messages!(
-    ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest RegisteredInstance Schedule ScheduleAt
-    ServiceInstance
+    BackupStatus ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest RegisteredInstance
+    Schedule ScheduleAt ServiceInstance
 );
 
 /// Reads a protobuf message. If re-encoding it would be shorter than the input, the input has a

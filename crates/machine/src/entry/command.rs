@@ -54,6 +54,14 @@ impl Batch {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         decode_all(bytes, BATCH_FORMAT, "a batch")
     }
+
+    /// The leader's wall-clock time in a log entry, without decoding its transactions. `None` if
+    /// the entry is not a batch.
+    pub fn time_of(bytes: &[u8]) -> Option<WallTime> {
+        let mut r = Reader::new(bytes.strip_prefix(&[BATCH_FORMAT])?);
+        let ((_version, _stamp), wall): ((u16, LogTime), WallTime) = Coded::read(&mut r, "a batch").ok()?;
+        Some(wall)
+    }
 }
 
 coded_struct! {

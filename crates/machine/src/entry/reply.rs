@@ -434,10 +434,10 @@ impl fmt::Display for Rejection {
             Self::Mismatch => write!(f, "this request id was first used for a different request"),
             Self::Held { name, holder, waiters } => {
                 write!(f, "lock `{}` is held by session {} under token {}", text(name), holder.session, holder.token)?;
-                if *waiters > 0 { write!(f, ", {waiters} wait for it") } else { Ok(()) }
+                if *waiters > 0 { write!(f, ", {waiters} waiting") } else { Ok(()) }
             }
             Self::TimeoutWaiting { name, waited_ms, .. } => {
-                write!(f, "waited {waited_ms} ms for lock `{}` in vain", text(name))
+                write!(f, "timed out after {waited_ms} ms waiting for lock `{}`", text(name))
             }
             Self::Cancelled { name } => write!(f, "the wait for lock `{}` was cancelled", text(name)),
             Self::Deadlock { name, holder } => {

@@ -1168,7 +1168,7 @@ impl Commit<'_> {
             let given_up = record.unknown_reason().map(Box::from);
             Some(PreviousAttempt { attempt: record.attempt, phase: record.phase()?, had_fingerprint, given_up })
         });
-        let default_ms = RETENTION_DEFAULT_MS << u8::from(self.m.has_next(NextChange::Rule));
+        let default_ms = RETENTION_DEFAULT_MS << u8::from(NextChange::Rule.is_in_force(self.m.cluster_version));
         let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
         let record = IdempotencyRecord {
             attempt,

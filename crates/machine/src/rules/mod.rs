@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 pub(crate) mod archive;
+pub(crate) mod backups;
 pub(crate) mod budget;
 pub(crate) mod calls;
 pub(crate) mod conditions;

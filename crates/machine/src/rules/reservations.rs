@@ -213,7 +213,7 @@ impl Rule for v1::ReserveRequest {
     fn timeout_reply(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
         let pool = machine.objects.get::<Pool>(waiter.on.first()?)?;
         let waited_ms = machine.stamp.0 - waiter.since.0;
-        let reason = format!("waited {waited_ms} ms for {} of `{}` in vain", self.quantity, self.pool);
+        let reason = format!("timed out after {waited_ms} ms waiting for {} of `{}`", self.quantity, self.pool);
         let refusal = pool.refuse(RuleErrorCode::TimeoutWaiting, &self.pool, reason);
         Some(Err(refusal.fact("waited_ms", waited_ms).into()))
     }

@@ -30,6 +30,8 @@ pub(crate) struct Indexes {
     pub(crate) consul_services: u64,
     /// The number of idempotency records that wait for a reconciliation.
     pub(crate) undecided_records: u64,
+    /// The number of idempotency records that are not archived.
+    pub(crate) records_in_memory: u64,
 }
 
 impl Indexes {
@@ -75,6 +77,8 @@ impl Indexes {
                 let (old, new) = both(old, new);
                 self.undecided_records += u64::from(new.is_some_and(is_undecided));
                 subtract(&mut self.undecided_records, u64::from(old.is_some_and(is_undecided)));
+                self.records_in_memory += u64::from(new.is_some());
+                subtract(&mut self.records_in_memory, u64::from(old.is_some()));
                 self.records.update_record(key, old, new);
             }
             RecordFile::KIND => self.records.update_file(key, new.and_then(RecordFile::shared)),

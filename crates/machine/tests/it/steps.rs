@@ -572,6 +572,8 @@ fn consul(w: &mut World) {
 fn access(w: &mut World) {
     w.user = ROOT;
     let permission = || m!(Permission, kind: "locks", write: true);
+    w.call(FEW, m!(BackupReportRequest, name: "b"));
+    w.call(FEW, m!(BackupForgetRequest, name: "b"));
     w.call(FEW, m!(RoleAddRequest, name: "new"));
     w.call(FEW, m!(UserAddRequest, name: "new", no_password: true));
     w.call(FEW, m!(UserGrantRequest, name: "new", role: "new"));

@@ -77,12 +77,12 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Makes all initial members the voters of a directory that `tenure migrate` has created,
-    /// unless it has run already. Otherwise each copy would be a cluster of its own.
+    /// Makes all initial members the voters of a directory that a migration or a restore has
+    /// created, unless it has run already.
+    /// Otherwise each copy would be a cluster of its own.
     fn share_copy<D: Disk>(&mut self, disk: &mut D, config: &Config) -> Result<(), OpenError> {
         let Self { machine, recovered, newest: Some(newest), .. } = self else { return Ok(()) };
-        // Only imported data has never had an entry with a time.
-        let is_shared = config.voters().len() > 1 && (config.shares_restored_state || machine.wall().0.0 == 0);
+        let is_shared = config.voters().len() > 1;
         let has_run = machine.members().next().is_some()
             || recovered.hard_state.term > newest.meta.term
             || !recovered.entries.is_empty();
@@ -155,7 +155,7 @@ fn read_directory<D: Disk>(
     let mut indexes: Vec<u64> = names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();
     let skipped_entries = SkippedEntries::read(disk)?;
-    if let Some(checkpoint) = Checkpoint::due(disk, &config.release)? {
+    if let Some(checkpoint) = Checkpoint::due(disk, &config.release) {
         // Opening the log changes files, so this needs a replay of its own.
         let machine = Loaded::newest(disk, &indexes)?.machine;
         let log = Log::inspect(disk, &identity, machine.position().index.0)?;

@@ -13,7 +13,7 @@
 //!
 //! # Copies
 //!
-//! After a migration, some initial members start with a copy of the old system's data, and the
+//! After a migration or a restore, some initial members start with a copy of the old data, and the
 //! copies may differ. A member that meets a newer copy gives up its own, and starts again empty.
 //! The last copy waits for all others, is the only log that they elect, and becomes their snapshot.
 
@@ -70,10 +70,12 @@ impl<D: Disk> Member<D> {
                 "`{own_name}` has a new copy of the data, but `{name}` has run with its own: keep only one of the two data directories"
             ),
             Some(theirs) => {
-                if (theirs, hello.member) > (own, self.config.member) {
-                    self.registration.supersede(format!(
-                        "member `{name}` has a copy up to revision {theirs}, and this member up to {own}"
-                    ));
+                // The revision of a restored copy only shows when the restore ran.
+                if (hello.applied_wall_ms, theirs, hello.member) > (self.machine.wall().0.0, own, self.config.member) {
+                    self.registration.supersede(match hello.restored_at {
+                        0 => format!("member `{name}` has a copy up to revision {theirs}, and this member up to {own}"),
+                        _ => format!("member `{name}` was restored from a backup that is at least as new"),
+                    });
                 }
                 format!("`{own_name}` and `{name}` both have a copy of the data, and the older copy will be set aside")
             }

@@ -2336,6 +2336,10 @@ fn only_another_release_must_reach_the_last_checksum() {
     let (mut group, id, _) = Group::settled(1, |config| config.release = "old".to_owned());
     group.done(id, put("a", b"0"));
     group.open_as(id, "new").unwrap();
+    // An entry that has changed nothing is checked too.
+    group.done(id, Txn::of(Op::RaiseVersion { to: 0 }));
+    let checkpoint = replay_check::Checkpoint::due(&mut group.nodes[0].disk, "new").unwrap();
+    assert_eq!(checkpoint.at, group.member(id).machine().position());
     group.corrupt(id);
     assert!(matches!(group.open_as(id, "new"), Err(OpenError::OtherResult { .. })));
     group.open_as(id, "old").expect("a restart cures faulty memory");
@@ -2355,6 +2359,8 @@ fn a_state_that_another_release_has_outvoted_never_runs_again() {
         group.done(wrong, put("a", b"1"));
         group.until("it stops", |g| g.fault(wrong).is_some());
         assert!(group.fault(wrong).unwrap().contains("Its log is intact"));
+        let names_release = |alarm: &Alarm| matches!(alarm, Alarm::Diverged { releases: Some(_), .. });
+        group.until("the others report it", |g| g.member(followers[1]).status().alarms.iter().any(names_release));
         for release in ["r1", "r2", "r3"] {
             assert_eq!(group.open_as(wrong, release).is_err(), has_snapshot, "{release}");
         }
@@ -2378,27 +2384,26 @@ fn an_upgrade_does_not_finish_by_itself() {
 
 #[test]
 fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
-    let (mut group, leader, followers) = Group::settled(3, |_| {});
+    let (mut group, leader, followers) = Group::settled(3, |config| config.peers_authenticated = true);
     let restored = Hello { restored_at: 1 << 40, ..group.member(followers[0]).hello(0) };
-    let harmless = [
-        Hello { cluster: 77, ..restored.clone() },
-        Hello { copy_revision: Some(5), ..restored.clone() },
-        Hello { member: MemberId(99), ..restored.clone() },
-    ];
+    let harmless = [Hello { cluster: 77, ..restored.clone() }, Hello { copy_revision: Some(5), ..restored.clone() }];
     for hello in harmless {
         let _ = group.member(leader).handle_hello(&hello, 0);
         group.pass(100);
         assert_eq!(group.fault(leader), None);
     }
-    group.member(leader).handle_hello(&restored, 0).unwrap_err();
-    group.step();
-    assert!(group.fault(leader).unwrap().contains("retired"));
+    for is_authenticated in [false, true] {
+        group.member(leader).config.peers_authenticated = is_authenticated;
+        group.member(leader).handle_hello(&restored, 0).unwrap_err();
+        group.step();
+        assert_eq!(group.fault(leader).is_some_and(|fault| fault.contains("retired")), is_authenticated);
+    }
     let error = group.open_as(leader, "any").unwrap_err();
     assert!(matches!(error, OpenError::Retired { .. }) && !error.is_data_loss());
 }
 
 #[test]
-fn a_request_that_a_newer_one_overtakes_at_a_handover_is_refused_at_once() {
+fn a_request_that_a_newer_one_overtakes_at_a_new_leader_is_refused_at_once() {
     let (mut group, old, followers) = Group::settled(3, |_| {});
     let (caller, new) = (followers[0], followers[1]);
     group.lost.insert((caller, old));

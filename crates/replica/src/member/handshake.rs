@@ -51,6 +51,14 @@ fn fatal(reason: String) -> Result<(), PeerRefusal> {
     Err(PeerRefusal { kind: RefusalKind::Fatal, reason })
 }
 
+/// Explains why a member with a restored copy waits for a member of the old cluster.
+fn keep_one(restored: &str, old: &str) -> String {
+    format!(
+        "`{restored}` was restored, but `{old}` has a directory of the old cluster. To continue the restore, start \
+         `{old}` with an empty directory. To keep the old cluster, start `{restored}` with an empty one"
+    )
+}
+
 impl<D: Disk> Member<D> {
     /// The first message that this member sends on each peer connection.
     pub fn hello(&self, wall_ms: u64) -> Hello {
@@ -80,6 +88,7 @@ impl<D: Disk> Member<D> {
             applied: (self.machine.position().term.0, self.machine.position().index.0),
             torn_term: self.torn_log.as_ref().map(TornLog::term),
             restored_at: self.machine.restored_at().0,
+            applied_wall_ms: self.machine.wall().0.0,
         }
     }
 
@@ -163,6 +172,18 @@ impl<D: Disk> Member<D> {
         if !view!(self).is_known(by) {
             return;
         }
+        // Rejoining would silently undo the restore. Retiring the others would stop a healthy
+        // cluster, if the restore was meant to repair this member.
+        let is_restored = self.copy_revision().is_some() && self.machine.restored_at().0 > 0;
+        let awaits_copy = self.config.had_copy && self.is_empty() && self.config.join.is_none();
+        if refusal.kind == RefusalKind::Fatal && (is_restored || awaits_copy) {
+            return self.links.record_problem(
+                by,
+                keep_one(&self.config.name, &view!(self).name_of(by)),
+                true,
+                self.clock.elapsed,
+            );
+        }
         self.links.record_problem(by, format!("refuses this member: {}", refusal.reason), true, self.clock.elapsed);
         match refusal.kind {
             RefusalKind::Temporary => {}
@@ -187,7 +208,7 @@ impl<D: Disk> Member<D> {
                  revision {revision} on"
             )
         };
-        let (name, is_known) = (&hello.name, view!(self).is_known(hello.member));
+        let name = &hello.name;
         if hello.restored_at < own {
             if !self.links.contains(hello.member) {
                 let problem = format!("`{name}` belongs to the cluster before the restore, so it has been retired");
@@ -195,8 +216,8 @@ impl<D: Disk> Member<D> {
             }
             return Err(PeerRefusal { kind: RefusalKind::Retired, reason: replaced(&self.config.name, own) });
         }
-        // Without TLS, any process could stop the cluster.
-        if self.config.peers_authenticated || is_known {
+        // Without TLS, any process could send this. Only the response to a dial counts then.
+        if self.config.peers_authenticated {
             self.registration.retire(replaced(name, hello.restored_at));
         }
         refusal(format!("`{}` belongs to the cluster before the restore", self.config.name))
@@ -250,6 +271,14 @@ impl<D: Disk> Member<D> {
         }
         if hello.member.0 == raft::INVALID_ID {
             return refusal(format!("`{name}` has the id 0, which no member may have"));
+        }
+        if hello.cluster_version < self.machine.cluster_version() {
+            return refusal(format!(
+                "member `{name}` runs release {}, which is too old for cluster version {}: start it with release {}",
+                hello.release,
+                self.machine.cluster_version(),
+                self.config.release
+            ));
         }
         let own = self.machine.cluster();
         let expected = if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };

@@ -198,7 +198,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Gives a cluster without a version the newest one that all members support. A member that has
+    /// Gives a new cluster the newest version that all of its members support. A member that has
     /// never connected is ignored, because it has no state yet. Later, only an operator raises it.
     fn set_first_version(&mut self) {
         if self.machine.cluster_version() > 0 {

@@ -132,25 +132,28 @@ impl<D: Disk> Member<D> {
     /// Why a rejoin would not help, so that a person is needed.
     fn obstacle(&self, request: &RejoinRequest, old: &MemberRecord) -> Option<String> {
         let voters = &self.raft.conf().voters;
+        let others = || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
+        // Its own vote does not count, or a faulty release would spread by rejoins.
+        let with_release = others().filter(|it| *it.release == *request.release).count();
+        if request.loss == DataLoss::OtherRelease && with_release <= voters.len() / 2 {
+            return Some(format!(
+                "its files are intact, but release {} replays them differently, and no majority of the others runs that release: start it with the release that its error names",
+                request.release
+            ));
+        }
         if voters.len() <= 2 && voters.contains(&old.id.0) {
-            return Some("the other voters are not a majority without it: restore the cluster from the state of one of them (`tenure snapshot save --stale`, `tenure restore`)".to_owned());
+            return Some("the other voters are not a majority without it: restore the cluster from the state of one of them (`tenure backup save --stale`, `tenure restore`)".to_owned());
         }
         let has_files = matches!(request.loss, DataLoss::Damaged | DataLoss::DamagedAgain | DataLoss::OtherRelease);
         if has_files && self.forks.is_open(view!(self), old) {
             return Some("it has applied writes that the others lack: save what you need from its directory. To give them up, empty the directory and start it".to_owned());
         }
-        let others = || self.machine.members().filter(|it| it.name != old.name && voters.contains(&it.id.0));
         let differing: Vec<_> = others().filter(|it| it.has_registered() && *it.release != *request.release).collect();
         // A release that misreads or misapplies the log would do so again.
-        let is_suspect = match request.loss {
-            DataLoss::Empty => false,
-            // Its own vote does not count, or a faulty release would spread by rejoins.
-            DataLoss::OtherRelease => others().filter(|it| *it.release == *request.release).count() <= voters.len() / 2,
-            _ => differing.len() > voters.len() / 2,
-        };
+        let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
         if is_suspect || request.cluster_version < self.machine.cluster_version() {
             let (own, theirs) = (&request.release, differing.first().map_or(&*self.config.release, |it| &it.release));
-            return Some(format!("it runs release {own}, but the majority runs {theirs}: start it with that release"));
+            return Some(format!("it runs release {own}, but the majority runs {theirs}: start it with {theirs}"));
         }
         (request.loss == DataLoss::DamagedAgain).then(|| {
             "its data is damaged again after a rejoin: check its disk and its memory. To let it rejoin once more, \

@@ -2,8 +2,8 @@
 //!
 //! A start replays the log. If another release has changed a rule without waiting for the cluster
 //! version, it reaches another state, and a finished payment may be forgotten. So the file
-//! `checksum` records what the log has led to: the newest entry that changed the state, the
-//! checksum after it, and the release. Another release first replays the log in memory, and refuses
+//! `checksum` records what the log has led to: the newest applied entry, the checksum after
+//! it, and the release. Another release first replays the log in memory, and refuses
 //! to start if its checksum differs.
 //!
 //! The same release is not checked, because a restart must cure a state that was wrong only in
@@ -41,9 +41,9 @@ pub(super) struct Checkpoint {
 
 impl Checkpoint {
     /// The stored checkpoint, if `release` must be verified against it.
-    pub(super) fn due(disk: &mut dyn Disk, release: &str) -> Result<Option<Self>, OpenError> {
-        let stored = read_if_exists(disk, FILE)?.and_then(|bytes| Self::decode(&bytes));
-        Ok(stored.filter(|it| it.is_of_majority || it.release != release))
+    pub(super) fn due(disk: &mut dyn Disk, release: &str) -> Option<Self> {
+        let stored = Self::decode(&read_if_exists(disk, FILE).ok()??);
+        stored.filter(|it| it.is_of_majority || it.release != release)
     }
 
     /// Replays `log` onto `machine`, which is the newest snapshot, and fails if the result differs.
@@ -104,8 +104,8 @@ impl Checkpoint {
 
 /// Keeps the file up to date. It ignores errors, because a member works without the file.
 pub(super) struct CheckpointFile {
-    /// The checksum that was written last.
-    written: u64,
+    /// The position that was written last.
+    written: Option<Position>,
     /// The length of the file, which is overwritten in place and so never shrinks.
     len: usize,
 }
@@ -117,7 +117,7 @@ impl CheckpointFile {
         if old.is_none() {
             let _ = disk.create(FILE, 0);
         }
-        let mut file = Self { written: !machine.checksum(), len: old.as_ref().map_or(0, Vec::len) };
+        let mut file = Self { written: None, len: old.as_ref().map_or(0, Vec::len) };
         file.record(disk, machine, release);
         // Otherwise a power loss could bring the majority's checkpoint back, behind a new snapshot.
         if old.and_then(|bytes| Checkpoint::decode(&bytes)).is_some_and(|it| it.is_of_majority) {
@@ -126,10 +126,11 @@ impl CheckpointFile {
         file
     }
 
-    /// Records the checksum of the state, if it has changed.
+    /// Records the checksum after the newest entry. That includes an entry without a change,
+    /// such as a retry: another release might run it again.
     pub(super) fn record(&mut self, disk: &mut dyn Disk, machine: &Machine, release: &str) {
         let (at, checksum) = (machine.position(), machine.checksum());
-        if checksum != self.written {
+        if Some(at) != self.written {
             self.write(disk, &Checkpoint { at, checksum, release: release.to_owned(), is_of_majority: false });
         }
     }
@@ -142,7 +143,7 @@ impl CheckpointFile {
 
     fn write(&mut self, disk: &mut dyn Disk, checkpoint: &Checkpoint) {
         let mut bytes = checkpoint.encode();
-        (self.written, self.len) = (checkpoint.checksum, self.len.max(bytes.len()));
+        (self.written, self.len) = (Some(checkpoint.at), self.len.max(bytes.len()));
         bytes.resize(self.len, b'\n');
         let _ = disk.write(FILE, 0, &bytes);
     }

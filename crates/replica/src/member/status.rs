@@ -3,7 +3,7 @@
 use super::leading::LeaderState;
 use super::links::Link;
 use super::timers::Timer;
-use super::{Member, records};
+use super::{MESSAGE_BYTES, Member, records};
 use crate::clock::Millis;
 use crate::disk::Disk;
 use crate::effects::{Alarm, PeerStatus, Role, Status};
@@ -11,18 +11,43 @@ use crate::health::{Health, MemberView, ProblemKind, assess};
 use crate::peer::{ALARMS_MAX, Lane, MEMBERS_MAX, PeerMessage, PeerStats, TEXT_MAX};
 use crate::store::all_members;
 use raft::StateRole;
+use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{Machine, MemberId, MemoryLevel, SessionId, WallTime};
+use tenure_machine::{Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1};
 
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
 /// itself, or the cluster would never be healthy again.
 const TORN_TAIL_ALARM_MS: u64 = 600_000;
 /// A disk is nearly full if it has less space than this many reserves and another snapshot.
 const DISK_LOW_RESERVES: u64 = 4;
+/// A backup reports once a minute, so it may miss two reports before it counts as stale.
+const BACKUP_STALE_MS: u64 = 180_000;
 
 impl<D: Disk> Member<D> {
     pub fn machine(&self) -> &Machine {
         &self.machine
+    }
+
+    /// Reads applied entries from `index` on, about one message full, for a backup. Returns `None`
+    /// if the log does not have that entry. The index after the newest applied entry gives none.
+    pub fn applied_entries(&self, index: u64) -> Option<Vec<v1::LogEntry>>
+    where
+        D: Clone,
+    {
+        let (store, end) = (self.raft.store(), self.machine.position().index.0 + 1);
+        if index == end || !(store.first_index()..end).contains(&index) {
+            return (index == end).then(Vec::new);
+        }
+        let read = self.log.read(&mut self.disk.clone(), index, end, MESSAGE_BYTES as usize, |it| store.term_of(it));
+        let to_message = |entry: Entry| v1::LogEntry {
+            index: entry.index,
+            term: entry.term,
+            skipped: self.skipped_entries.contains(entry.index, entry.term),
+            checksum: self.machine.checksum_at(Index(entry.index)),
+            data: if entry.entry_type == EntryType::EntryNormal { entry.data } else { Default::default() },
+        };
+        // The scrubber finds and repairs any damage. Until then, other members have the entry.
+        read.ok().filter(|entries| !entries.is_empty()).map(|entries| entries.into_iter().map(to_message).collect())
     }
 
     /// How much time a session has left, if this member leads.
@@ -103,8 +128,20 @@ impl<D: Disk> Member<D> {
         alarms.extend(self.torn_log.as_ref().and_then(|torn| torn.alarm(view!(self))));
         alarms.extend(self.first_start_alarm().into_iter().chain(self.rejoin_alarms()));
         alarms.extend(self.scrubber.alarms().chain(self.records.alarm(&self.machine)));
+        alarms.extend(self.backup_alarms());
         alarms.extend(self.disk.slow_sync_ms().map(|ms| Alarm::SlowDisk { ms }));
         alarms
+    }
+
+    fn backup_alarms(&self) -> impl Iterator<Item = Alarm> {
+        self.machine.backups().iter().flat_map(|backup| {
+            let (name, age_ms) = (&backup.name, self.clock.wall.0.saturating_sub(backup.stored_unix_ms));
+            let stale = || Alarm::BackupStale { name: name.clone(), error: backup.error.clone() };
+            let failed = || Alarm::BackupFailed { name: name.clone(), error: backup.verification_error.clone() };
+            [(age_ms > BACKUP_STALE_MS).then(stale), (!backup.verification_error.is_empty()).then(failed)]
+                .into_iter()
+                .flatten()
+        })
     }
 
     fn memory_full_in_s(&self) -> Option<u64> {

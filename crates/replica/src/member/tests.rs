@@ -185,8 +185,8 @@ fn the_start_of_a_cluster_is_one_sync() {
     let before = disk.counts();
     member.poll(Millis(0), &mut Effects::default(), &mut no_messages).unwrap();
     assert!(member.is_leader());
-    // The two copies of the vote span pages, which takes two writes.
-    assert_eq!(disk.counts(), (before.0 + 2, before.1 + 1));
+    // The two copies of the vote span pages, which takes two writes. The checksum takes one.
+    assert_eq!(disk.counts(), (before.0 + 3, before.1 + 1));
 }
 
 #[test]

@@ -109,7 +109,7 @@ impl AuthError {
                 "this member only serves other machines when access control is on and they log in: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
             }
             Self::Token => "this token is not valid, or it has expired: log in again",
-            Self::Password => "the name or the password is wrong",
+            Self::Password => "wrong user name or password",
             Self::Busy => "too many logins at once: try again later",
             Self::NoSigner => {
                 "this member can only check tokens, because --auth-token has no priv-key: get one from their issuer"
@@ -151,7 +151,7 @@ fn required_access(path: &str) -> Option<RequiredAccess> {
         | ("tenure.v1.Members", "List")
         | ("tenure.v1.Access", "Logout")
         | ("tenure.v1.Sessions" | "tenure.v1.Pipeline" | "tenure.v1.Status", _) => RequiredAccess::Login,
-        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", "Save") => RequiredAccess::Read(Kind::Backups),
+        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", _) => RequiredAccess::Read(Kind::Backups),
         ("etcdserverpb.Maintenance" | "etcdserverpb.Cluster" | "tenure.v1.Members", _) => RequiredAccess::Manage(Kind::Members),
         _ => return None,
     })

@@ -728,6 +728,7 @@ impl DriverLoop {
             memory: machine.memory(),
             memory_by_kind: machine.memory_by_kind(),
             undecided_records: machine.undecided_records(),
+            backups: machine.backups().to_vec(),
             znodes: machine.znode_count(),
             znode_watches: self.dispatcher.znode_watch_count(),
             namespaces: namespaces.collect(),

@@ -60,7 +60,9 @@ impl std::fmt::Display for RequestError {
             }
             Self::Stopping | Self::Refused(AdmissionError::Stopping) => f.write_str("this member is stopping"),
             Self::Unknown => f.write_str("the response was lost: the call may or may not have taken effect"),
-            Self::Refused(AdmissionError::NoQuorum) => f.write_str("this member knows no leader with a majority"),
+            Self::Refused(AdmissionError::NoQuorum) => {
+                f.write_str("no leader: an election is under way, or this member cannot reach a majority")
+            }
             Self::Refused(AdmissionError::Memory(overload)) => {
                 write!(
                     f,
@@ -299,6 +301,7 @@ pub struct MemberStats {
     pub memory: Memory,
     pub memory_by_kind: [(&'static str, u64); 10],
     pub undecided_records: u64,
+    pub backups: Vec<tenure_machine::v1::BackupStatus>,
     pub znodes: u64,
     pub znode_watches: u64,
     /// Name, usage and open jobs of each namespace except `default`.

@@ -80,7 +80,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Saves a snapshot, like `tenure snapshot save`.
+/// Saves a snapshot, like `tenure backup save`.
 async fn save(server: &Server, file: &Path) -> Result<()> {
     let channel = Endpoint::from_shared(format!("http://{}", server.address()))?.connect().await?;
     let mut pieces = grpc::stream(channel, &None, SnapshotSaveRequest { stale: false }).await?;
@@ -94,8 +94,9 @@ async fn save(server: &Server, file: &Path) -> Result<()> {
 /// Restores a snapshot, like `tenure restore --replace`.
 fn restore(file: PathBuf, data_dir: PathBuf) -> Result<PathBuf> {
     let Config { name, cluster_token, .. } = Config::default();
-    let config = RestoreConfig { file, data_dir, name, cluster_token, clone: false, revision: None };
-    let saved = backup::read(&config.file)?;
+    let config =
+        RestoreConfig { newest_ms: 0, newest_revision: 0, data_dir, name, cluster_token, clone: false, revision: None };
+    let saved = backup::read(&file)?;
     backup::restore(saved.backup.machine, Some(saved.records), &config)?;
     Ok(config.data_dir)
 }

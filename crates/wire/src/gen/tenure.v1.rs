@@ -6132,8 +6132,114 @@ pub struct SnapshotSaveReply {
     #[prost(bytes = "bytes", tag = "3")]
     pub bytes: ::prost::bytes::Bytes,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotFollowRequest {
+    /// The index of the first entry. Default: the newest entry.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotFollowReply {
+    /// The next entries, without a gap.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<LogEntry>,
+    /// The id of the member's cluster.
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+    /// The index of the newest entry that the member has applied.
+    #[prost(uint64, tag = "3")]
+    pub applied_index: u64,
+}
+/// An entry of the Raft log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogEntry {
+    /// Its position in the log.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The Raft term of the leader that proposed it.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// A batch of transactions, as in docs/formats.md. Empty if the entry has none.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub data: ::prost::bytes::Bytes,
+    /// An operator has made the members skip this entry.
+    #[prost(bool, tag = "4")]
+    pub skipped: bool,
+    /// The checksum of the state after this entry. Absent if the member no longer knows it.
+    #[prost(fixed64, optional, tag = "5")]
+    pub checksum: ::core::option::Option<u64>,
+}
+/// What a continuous backup has last reported.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStatus {
+    /// The name of the backup, by default its URL.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// All writes before this time can be restored, in milliseconds since 1970. Until the first base
+    /// is stored, this is the time of the first report.
+    #[prost(uint64, tag = "2")]
+    pub stored_unix_ms: u64,
+    /// How many milliseconds the backup was behind. Absent if its process had stored nothing yet.
+    #[prost(uint64, optional, tag = "3")]
+    pub lag_ms: ::core::option::Option<u64>,
+    /// Why reading the log or writing to the store fails. Empty if both work.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+    /// When a verification last succeeded, in milliseconds since 1970. 0: never.
+    #[prost(uint64, tag = "5")]
+    pub verified_unix_ms: u64,
+    /// Why the newest verification has failed, or why bases cannot be stored or deleted. Empty if
+    /// all is well.
+    #[prost(string, tag = "6")]
+    pub verification_error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupReportRequest {
+    /// Required. The name of the backup, up to 512 bytes. A cluster can have 16 backups.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// All writes up to this many milliseconds ago can be restored. Default: no new progress.
+    #[prost(uint64, optional, tag = "2")]
+    pub lag_ms: ::core::option::Option<u64>,
+    /// Why reading the log or writing to the store fails, up to 512 bytes. Default: both work.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+    /// The result of a new verification: why it failed, up to 512 bytes, or an empty text. Default:
+    /// the last result stays.
+    #[prost(string, optional, tag = "4")]
+    pub verification_error: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupReportReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupForgetRequest {
+    /// Required. The name of the backup.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupForgetReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The cluster knew a backup with this name.
+    #[prost(bool, tag = "2")]
+    pub existed: bool,
+}
 method!(SnapshotSaveRequest, "/tenure.v1.Snapshots/Save", SnapshotSaveReply);
 reply!(SnapshotSaveReply, "tenure.v1", "SnapshotSaveReply");
+method!(SnapshotFollowRequest, "/tenure.v1.Snapshots/Follow", SnapshotFollowReply);
+reply!(SnapshotFollowReply, "tenure.v1", "SnapshotFollowReply");
+method!(BackupReportRequest, "/tenure.v1.Backups/Report", BackupReportReply);
+reply!(BackupReportReply, "tenure.v1", "BackupReportReply", header);
+method!(BackupForgetRequest, "/tenure.v1.Backups/Forget", BackupForgetReply);
+reply!(BackupForgetReply, "tenure.v1", "BackupForgetReply", header);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusGetRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6277,6 +6383,9 @@ pub struct StatusGetReply {
     /// The state of an upgrade that is not finished, as a sentence. Empty if there is none.
     #[prost(string, tag = "46")]
     pub upgrade: ::prost::alloc::string::String,
+    /// The continuous backups, by name. Empty for callers who may not manage members.
+    #[prost(message, repeated, tag = "47")]
+    pub backups: ::prost::alloc::vec::Vec<BackupStatus>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

@@ -40,6 +40,9 @@ use crate::error::{CommandResult, Failure, exit};
 use crate::output::single_line;
 use crate::supervise::signals::{mark_handled, on_signals};
 
+/// The flags that `-h` shows, so that it fits on a screen.
+pub(crate) const BASIC_FLAGS: [&str; 7] = ["help", "dev", "config", "name", "data_dir", "listen", "cluster"];
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServeCommand {
     /// Start an empty server for tests, print its address, and delete its data when it stops
@@ -491,6 +494,8 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
                 Some(DriverExit::Superseded(reason)) => server.restart_empty(config.clone(), reason),
                 Some(fault) => {
                     tracing::error!("stopped: {fault}");
+                    // The last messages of an outvoted member show the others why it has left.
+                    tokio::time::sleep(Duration::from_millis(100)).await;
                     return Ok(ExitCode::from(exit::FAILURE));
                 }
             };

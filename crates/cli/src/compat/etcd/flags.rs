@@ -66,7 +66,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "force-new-cluster",
         Only(
             "false",
-            "the directory of one member may lack what the others acknowledged. Save what it has with `tenure snapshot save FILE --stale`, and make a new cluster of that with `tenure restore`",
+            "the directory of one member may lack what the others acknowledged. Save what it has with `tenure backup save FILE --stale`, and make a new cluster of that with `tenure restore`",
         ),
     ),
     (

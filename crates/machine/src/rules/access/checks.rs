@@ -302,7 +302,13 @@ impl<'a> Caller<'a> {
         })
     }
 
-    fn may_in(&self, namespace: NamespaceId, kind: Kind, verb: Verb, names: NameSet<'_>) -> Result<(), RuleError> {
+    pub(crate) fn may_in(
+        &self,
+        namespace: NamespaceId,
+        kind: Kind,
+        verb: Verb,
+        names: NameSet<'_>,
+    ) -> Result<(), RuleError> {
         let permissions = match self.allowed {
             AccessLevel::Everything => return Ok(()),
             AccessLevel::Only(permissions) => permissions,
@@ -322,13 +328,13 @@ impl<'a> Caller<'a> {
         }
         let (scope, fact, name) = match names {
             NameSet::One(name) => ("", "name", name),
-            NameSet::Prefix(name) => ("everything below ", "prefix", name),
-            NameSet::Range(name, _) => ("everything from ", "prefix", name),
+            NameSet::Prefix(name) => ("names that begin with ", "prefix", name),
+            NameSet::Range(name, _) => ("the range that starts at ", "prefix", name),
         };
         let (verb, kind, name) = (verb.name(), kind.name(), name.escape_ascii().to_string());
         let reason = match &*name {
-            "" => format!("user `{}` may not {verb} all {kind}", self.user),
-            _ => format!("user `{}` may not {verb} {kind}: {scope}`{name}`", self.user),
+            "" => format!("user `{}` needs the permission `{verb} {kind}` for all names", self.user),
+            _ => format!("user `{}` needs the permission `{verb} {kind}` for {scope}`{name}`", self.user),
         };
         let refusal = RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user);
         let refusal = refusal.fact("permission", format!("{verb} {kind}")).fact(fact, name);
@@ -449,7 +455,7 @@ impl<'a> Caller<'a> {
             "" => "default",
             name => name,
         };
-        let reason = format!("user `{}` has no right in namespace `{name}`", self.user);
+        let reason = format!("user `{}` has no permissions in namespace `{name}`", self.user);
         self.denied(RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("namespace", name))
     }
 

@@ -140,7 +140,7 @@ pub(super) fn check_group(field: &str, name: &str) -> Result<(), RuleError> {
 
 /// Parses the id of a job.
 pub(super) fn job_id(field: &str, id: &str) -> Result<JobId, RuleError> {
-    JobId::parse(id).ok_or_else(|| RuleError::invalid(field, format!("`{id}` is not the id of a job, such as 1042-0")))
+    JobId::parse(id).ok_or_else(|| RuleError::invalid(field, format!("`{id}` is not a job id, such as 1042-0")))
 }
 
 /// Parses the `after` pagination cursor, which is a job id. Returns `None` if it is empty.

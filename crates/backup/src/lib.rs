@@ -1,0 +1,34 @@
+//! Continuous backups: a base and the log after it, in a directory or in S3.
+//!
+//! The state is a function of the log. So a backup is restored by replaying it, and it proves
+//! itself: each entry carries the cluster's own checksum, which the replay must reach.
+//!
+//! - [`store`] reads and writes objects, which never change, and encrypts them.
+//! - [`chain`] gives them names, and decides which to restore and which have expired.
+//! - [`writer`] is `tenure backup run`: it follows a member, and uploads.
+//! - [`replay`] restores and verifies.
+//!
+//! `docs/design/0011-continuous-backups.md` has the reasons.
+
+pub mod chain;
+pub mod replay;
+mod s3;
+pub mod store;
+pub mod writer;
+
+/// Why a backup could not be read or written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The store, the cluster or the local disk has failed. That may pass.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The location, the key or another setting is wrong.
+    #[error("{0}")]
+    Setting(String),
+    /// An object is damaged or missing, or leads to another state than the cluster had.
+    #[error("{0}")]
+    Damaged(String),
+    /// Like `Damaged`, but everything up to this time, in ms since 1970, can be restored.
+    #[error("{reason}")]
+    Incomplete { reason: String, until_ms: u64 },
+}

@@ -1,0 +1,344 @@
+//! Rebuilds a state from a chain: loads a base, and applies the log after it.
+//!
+//! After each entry, the checksum must equal the cluster's. So a replay that succeeds
+//! proves that the objects are intact, and that this release applies them as the cluster did.
+//!
+//! The base and the record files that the log produces go into one unnamed temporary file.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _};
+use prost::Message as _;
+use tenure_machine::{ApplyOutput, Batch, Call, Index, Machine, MemberId, Op, Position, Term};
+use tenure_replica::{Backup, BackupError, RecordSource, count_lost_results, record_file};
+use tenure_runtime::backup::ReadOnlyDisk;
+use tenure_wire::tenure::v1::{LogEntry, SnapshotFollowReply};
+
+use crate::Error;
+use crate::chain::{Base, Chain, PART_BYTES, Segment, Until, segments};
+use crate::store::Store;
+
+/// How many objects are read at a time.
+const PREFETCH: usize = 8;
+/// How many old versions are removed from memory after each entry.
+const MAINTAIN_BUDGET: usize = 10_000;
+
+/// What a replay reports while it runs.
+pub enum Event<'a> {
+    /// This many bytes of a base, or entries of the log, are done.
+    Progress { unit: &'static str, done: u64, total: u64 },
+    /// Something is damaged, but other objects make up for it.
+    Warning(&'a str),
+}
+
+/// Replays the chains of a store.
+pub struct Replayer<'a> {
+    pub store: &'a Store,
+    /// Where the temporary file goes. It becomes as large as the base and the new results.
+    pub temp_dir: &'a Path,
+    pub on_event: &'a dyn Fn(Event<'_>),
+}
+
+/// A state with its record files.
+pub struct Replayed {
+    pub machine: Machine,
+    file: File,
+    len: u64,
+    /// The offset and the length of each record file in `file`.
+    record_files: BTreeMap<u64, (u64, usize)>,
+}
+
+/// The requests in the log after the point to which it is restored.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LaterWork {
+    pub finished_records: u64,
+    pub added_jobs: u64,
+    pub finished_jobs: u64,
+}
+
+fn temp_failed(error: std::io::Error) -> Error {
+    Error::Unavailable(format!("cannot use the temporary file: {error}"))
+}
+
+impl Replayed {
+    /// The record files, and the number of records whose results they lack.
+    ///
+    /// # Errors
+    /// If the temporary file cannot be read.
+    pub fn records(&self) -> Result<(RecordSource, usize), Error> {
+        let (file, extents) = (self.file.try_clone().map_err(temp_failed)?, self.record_files.clone());
+        let mut source: RecordSource = Box::new(move |id| {
+            let (offset, len) = extents.get(&id).copied().unwrap_or_default();
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, offset).map(|()| bytes)
+        });
+        let lost = count_lost_results(&self.machine, &mut source).map_err(temp_failed)?;
+        Ok((source, lost))
+    }
+
+    fn apply(&mut self, entry: &LogEntry, output: &mut ApplyOutput) -> Result<(), Error> {
+        let at = Position { index: Index(entry.index), term: Term(entry.term) };
+        if entry.skipped {
+            self.machine.skip_by_operator(at);
+        } else if entry.data.is_empty() {
+            self.machine.skip(at);
+        } else {
+            let applied = self.machine.apply_encoded(at, &entry.data, output);
+            applied.map_err(|fault| Error::Damaged(format!("this release cannot apply the log: {fault}")))?;
+            for (id, records) in output.archived.drain(..) {
+                let bytes = record_file::encode_archived(&records);
+                self.file.write_all_at(&bytes, self.len).map_err(temp_failed)?;
+                self.record_files.insert(id, (self.len, bytes.len()));
+                self.len += bytes.len() as u64;
+            }
+            self.machine.maintain(MAINTAIN_BUDGET);
+        }
+        Ok(())
+    }
+
+    /// Fails unless the state has the checksum that the cluster had after `entry`.
+    fn check(&self, entry: &LogEntry) -> Result<(), Error> {
+        match entry.checksum {
+            Some(expected) if expected != self.machine.checksum() => Err(Error::Damaged(format!(
+                "after entry {}, release {} has another state than the cluster had",
+                entry.index,
+                tenure_machine::release()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// A digest of the whole state. Unlike the checksum, it covers the bytes in memory.
+    fn digest(&mut self) -> u32 {
+        self.machine.snapshot_begin();
+        let blocks = std::iter::from_fn(|| self.machine.snapshot_next(1 << 20));
+        blocks.fold(0, |crc, block| crc32c::crc32c_append(crc, &block))
+    }
+}
+
+pub(crate) fn decode_segment(name: &str, content: Bytes) -> Result<Vec<LogEntry>, Error> {
+    let decoded = SnapshotFollowReply::decode(content);
+    decoded.map(|it| it.entries).map_err(|error| Error::Damaged(format!("{name} cannot be read: {error}")))
+}
+
+impl Replayer<'_> {
+    /// Rebuilds the state at `until`. If a base is damaged, it begins with an older one.
+    ///
+    /// # Errors
+    /// [`Error::Incomplete`] if the log has a gap or damage before that point.
+    pub async fn restore(&self, chain: &Chain, until: Until) -> Result<Replayed, Error> {
+        let mut damage = "no base is old enough".to_owned();
+        for base in chain.bases.iter().rev().filter(|base| until.includes(base)) {
+            let mut state = match self.load(chain, base).await {
+                Err(Error::Damaged(reason)) => {
+                    (self.on_event)(Event::Warning(&format!("{reason}; looking for an older base")));
+                    damage = reason;
+                    continue;
+                }
+                loaded => loaded?,
+            };
+            self.advance(chain, &mut state, until).await?;
+            if matches!(until, Until::Revision(revision) if state.machine.revision().0 > revision) {
+                // Only applying an entry shows how many revisions it takes.
+                let before = Until::Index(state.machine.position().index.0 - 1);
+                drop(state);
+                return Box::pin(self.restore(chain, before)).await;
+            }
+            return Ok(state);
+        }
+        Err(Error::Damaged(damage))
+    }
+
+    /// Restores each of the newest `count` bases, replays the log up to the next base, and compares
+    /// the two states. Returns the state at the end of the log. Only one is in memory at a time.
+    ///
+    /// # Errors
+    /// If anything on that way is damaged or differs.
+    pub async fn verify(&self, chain: &Chain, count: usize) -> Result<Replayed, Error> {
+        let mut bases = chain.bases[chain.bases.len().saturating_sub(count)..].iter().peekable();
+        let mut replayed_digest = None;
+        while let Some(base) = bases.next() {
+            let mut state = self.load(chain, base).await?;
+            if replayed_digest.is_some_and(|digest| digest != state.digest()) {
+                let name = base.name(&chain.name);
+                return Err(Error::Damaged(format!("{name} differs from the state to which the log leads")));
+            }
+            self.advance(chain, &mut state, bases.peek().map_or(Until::End, |next| Until::Index(next.index))).await?;
+            if bases.peek().is_none() {
+                return Ok(state);
+            }
+            replayed_digest = Some(state.digest());
+        }
+        Err(Error::Damaged(format!("{} has no base", chain.name)))
+    }
+
+    /// Counts the requests after the entry `index`, as far as the logs can be read.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn later_work(&self, chains: &[Chain], mut index: u64) -> Result<LaterWork, Error> {
+        let mut work = LaterWork::default();
+        for chain in chains {
+            let mut objects =
+                std::pin::pin!(self.read_segments(chain, segments(self.store, &chain.name, index).await?));
+            while let Some((_, entries)) = objects.next().await {
+                let entries = match entries {
+                    Err(Error::Damaged(_)) => continue,
+                    entries => entries?,
+                };
+                for entry in &entries {
+                    let batch = Batch::decode(&entry.data).ok().filter(|_| entry.index > index && !entry.skipped);
+                    batch.iter().flat_map(|batch| &batch.txns).for_each(|txn| work.count(&txn.then));
+                    index = index.max(entry.index);
+                }
+            }
+        }
+        Ok(work)
+    }
+
+    async fn load(&self, chain: &Chain, base: &Base) -> Result<Replayed, Error> {
+        let name = base.name(&chain.name);
+        self.store.get(&name).await?;
+        let (file, mut len) = (tempfile::tempfile_in(self.temp_dir).map_err(temp_failed)?, 0);
+        let names = (0..base.bytes.div_ceil(PART_BYTES)).map(|number| base.part_name(&chain.name, number));
+        let mut parts = std::pin::pin!(self.fetch(names));
+        while let Some(part) = parts.next().await.transpose()? {
+            file.write_all_at(&part, len).map_err(temp_failed)?;
+            len += part.len() as u64;
+            (self.on_event)(Event::Progress { unit: "bytes of the base", done: len, total: base.bytes });
+        }
+        let mut disk = ReadOnlyDisk::File(file.try_clone().map_err(temp_failed)?);
+        let Backup { machine, record_files, .. } = Backup::read(&mut disk, &name).map_err(|error| match error {
+            BackupError::Unreadable { error, .. } => temp_failed(error),
+            error @ BackupError::OtherFormat { .. } => Error::Setting(error.to_string()),
+            error => Error::Damaged(error.to_string()),
+        })?;
+        Ok(Replayed { machine, file, len, record_files: record_files.unwrap_or_default() })
+    }
+
+    /// Applies the log up to `until`, or one entry further if that is a revision.
+    async fn advance(&self, chain: &Chain, state: &mut Replayed, until: Until) -> Result<(), Error> {
+        let start = state.machine.position().index.0;
+        let end = if let Until::Index(index) = until { index } else { chain.last_index };
+        let mut wanted = segments(self.store, &chain.name, start).await?;
+        wanted.retain(|segment| segment.first <= end);
+        let mut objects = std::pin::pin!(self.read_segments(chain, wanted));
+        let mut output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
+        // The digests of the newest applied entries, for segments that overlap.
+        let mut applied: VecDeque<(u64, u32)> = VecDeque::new();
+        let (mut damage, mut proven_ms) = (None, state.machine.wall().0.0);
+        let is_reached = |machine: &Machine| match until {
+            Until::Time(ms) => machine.wall().0.0 >= ms,
+            Until::Revision(revision) => machine.revision().0 >= revision,
+            Until::End | Until::Index(_) => false,
+        };
+        while let Some((segment, entries)) = objects.next().await {
+            let entries = match entries {
+                _ if segment.first > state.machine.position().index.0 + 1 => {
+                    let first = state.machine.position().index.0 + 1;
+                    damage.get_or_insert(format!("entries {first} to {} of the log are missing", segment.first - 1));
+                    break;
+                }
+                Err(Error::Damaged(reason)) => {
+                    damage = Some(reason);
+                    continue;
+                }
+                entries => entries?,
+            };
+            applied.drain(..applied.partition_point(|(index, _)| *index < segment.first));
+            for entry in entries.iter().take_while(|entry| entry.index <= end) {
+                let (position, digest) = (state.machine.position().index.0, digest_of(entry));
+                let is_past = match until {
+                    Until::Time(ms) => Batch::time_of(&entry.data).is_some_and(|time| time.0 > ms),
+                    _ => is_reached(&state.machine),
+                };
+                let result = match applied.binary_search_by_key(&entry.index, |(index, _)| *index) {
+                    Ok(at) if applied[at].1 != digest => {
+                        Err(Error::Damaged(format!("the log has two different entries {}", entry.index)))
+                    }
+                    _ if entry.index < position => Ok(()),
+                    _ if entry.index == position => state.check(entry),
+                    _ if is_past => return Ok(()),
+                    _ => {
+                        applied.push_back((entry.index, digest));
+                        state.apply(entry, &mut output).and_then(|()| state.check(entry))
+                    }
+                };
+                match result {
+                    // The time must exclude this entry, even if the one before has the same.
+                    Err(Error::Damaged(reason)) => {
+                        let time_ms = Batch::time_of(&entry.data).map_or(u64::MAX, |time| time.0.saturating_sub(1));
+                        return Err(Error::Incomplete { reason, until_ms: proven_ms.min(time_ms) });
+                    }
+                    result => result?,
+                }
+                proven_ms = state.machine.wall().0.0;
+            }
+            let (done, total) = (state.machine.position().index.0 - start, end.saturating_sub(start));
+            (self.on_event)(Event::Progress { unit: "entries of the log", done, total });
+        }
+        let position = state.machine.position().index.0;
+        if position >= end || is_reached(&state.machine) {
+            damage.iter().filter(|_| position >= end).for_each(|reason| (self.on_event)(Event::Warning(reason)));
+            return Ok(());
+        }
+        let reason = damage.unwrap_or_else(|| format!("entries {} to {end} of the log are missing", position + 1));
+        Err(Error::Incomplete { reason, until_ms: proven_ms })
+    }
+
+    fn read_segments(
+        &self,
+        chain: &Chain,
+        segments: Vec<Segment>,
+    ) -> impl Stream<Item = (Segment, Result<Vec<LogEntry>, Error>)> {
+        let (name, listed) = (|segment: &Segment| segment.name(&chain.name), segments.clone());
+        let contents = self.fetch(listed.into_iter().map(move |segment| name(&segment)));
+        futures_util::stream::iter(segments).zip(contents).map(move |(segment, content)| {
+            let entries = content.and_then(|content| decode_segment(&name(&segment), content));
+            let is_whole = |entries: &[LogEntry]| entries.iter().map(|it| it.index).eq(segment.first..=segment.last);
+            match entries {
+                Ok(entries) if !is_whole(&entries) => {
+                    (segment, Err(Error::Damaged(format!("{} has other entries than its name says", name(&segment)))))
+                }
+                entries => (segment, entries),
+            }
+        })
+    }
+
+    /// Reads objects in order. Other threads fetch the next ones while the caller computes.
+    fn fetch(&self, names: impl Iterator<Item = String>) -> impl Stream<Item = Result<Bytes, Error>> {
+        let get = |name: String| {
+            let store = self.store.clone();
+            tokio::spawn(async move { store.get(&name).await })
+        };
+        let fetched = futures_util::stream::iter(names).map(get).buffered(PREFETCH);
+        fetched.map(|joined| joined.unwrap_or_else(|error| Err(Error::Unavailable(error.to_string()))))
+    }
+}
+
+/// A digest of what identifies an entry. Whether a member still knew its checksum does not.
+pub(crate) fn digest_of(entry: &LogEntry) -> u32 {
+    let head = [entry.index, entry.term, u64::from(entry.skipped)].map(u64::to_le_bytes).concat();
+    crc32c::crc32c_append(crc32c::crc32c(&head), &entry.data)
+}
+
+impl LaterWork {
+    fn count(&mut self, ops: &[Op]) {
+        for op in ops {
+            match op {
+                Op::Txn(nested) => self.count(&nested.then),
+                Op::Call(logged) => match &logged.call {
+                    Call::IdempotencyComplete(_) | Call::IdempotencyOnce(_) => self.finished_records += 1,
+                    Call::JobEnqueue(call) => self.added_jobs += call.jobs.len() as u64,
+                    Call::JobAck(call) => self.finished_jobs += call.receipts.len() as u64,
+                    _ => {}
+                },
+                _ => {}
+            }
+        }
+    }
+}

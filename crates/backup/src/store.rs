@@ -1,0 +1,244 @@
+//! The objects of a backup: put, get, list and delete, in a directory or in S3.
+//!
+//! # Layout of an object
+//!
+//! 1. Magic (8 bytes), format (u16, little endian), and cipher (1 byte): 0 none, 1 AES-256-GCM.
+//! 2. The content. If encrypted: a random salt (32 bytes), the ciphertext and its tag. HKDF-SHA256
+//!    derives the object's own key from the salt and the user's key, so the nonce is zero.
+//! 3. A CRC32C (u32, little endian) over the object's name and all of the above.
+//!
+//! The name is also authenticated, so no object can stand in for another. The CRC distinguishes
+//! damage from a wrong key.
+
+use std::os::unix::fs::DirBuilderExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::hkdf::{HKDF_SHA256, Salt};
+
+use crate::Error;
+
+const MAGIC: &[u8; 8] = b"TENUREBK";
+const FORMAT: u16 = 1;
+const HEADER_BYTES: usize = 11;
+const SALT_BYTES: usize = 32;
+const KEY_BYTES_MIN: usize = 32;
+/// The time limit of a put, a get or a delete. Objects have a few MiB.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Small objects get less time, so that a connection that hangs is soon replaced.
+const SMALL: (usize, Duration) = (1 << 20, Duration::from_secs(20));
+const LIST_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The secret from which the key of each object is derived.
+#[derive(Clone)]
+pub struct Key(Vec<u8>);
+
+impl Key {
+    /// Takes the contents of a key file. Whitespace at its ends is ignored.
+    ///
+    /// # Errors
+    /// If it has fewer than 32 bytes.
+    pub fn new(file: &[u8]) -> Result<Self, Error> {
+        match file.trim_ascii() {
+            key if key.len() >= KEY_BYTES_MIN => Ok(Self(key.to_vec())),
+            _ => Err(Error::Setting(format!(
+                "the key must have at least {KEY_BYTES_MIN} random characters: `openssl rand -hex 32` prints one"
+            ))),
+        }
+    }
+
+    fn derive(&self, salt: &[u8]) -> (LessSafeKey, Nonce) {
+        let secret = Salt::new(HKDF_SHA256, salt).extract(&self.0);
+        let key = secret.expand(&[b"tenure backup object"], &AES_256_GCM).expect("one key is not too long");
+        (LessSafeKey::new(UnboundKey::from(key)), Nonce::assume_unique_for_key([0; 12]))
+    }
+}
+
+/// Decides whether an operation fails. It is called before and after each one.
+pub type FaultHook = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// A directory or a prefix in a bucket. Cheap to clone.
+#[derive(Clone)]
+pub struct Store {
+    objects: Arc<dyn ObjectStore>,
+    location: Arc<str>,
+    key: Option<Key>,
+    hook: Option<FaultHook>,
+}
+
+impl Store {
+    /// Whether a location is a URL, as opposed to a path.
+    pub fn is_url(location: &str) -> bool {
+        location.contains("://")
+    }
+
+    /// Opens `s3://BUCKET/PREFIX` or a directory. If `creates`, a missing directory is created, for
+    /// its owner only.
+    ///
+    /// # Errors
+    /// If the location is invalid. The store itself is not contacted yet.
+    pub fn open(location: &str, key: Option<Key>, creates: bool) -> Result<Self, Error> {
+        let invalid = |error: &dyn std::fmt::Display| Error::Setting(format!("cannot use {location}: {error}"));
+        let (objects, location): (Arc<dyn ObjectStore>, String) = match location.split_once("://") {
+            Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
+                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                let s3 = crate::s3::open(bucket).map_err(|error| invalid(&error))?;
+                let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
+                (Arc::new(PrefixStore::new(s3, prefix)), location.trim_end_matches('/').to_owned())
+            }
+            Some(_) => return Err(invalid(&"specify a directory, or s3://BUCKET/PREFIX")),
+            None => {
+                if creates {
+                    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(location);
+                    created.map_err(|error| invalid(&error))?;
+                }
+                let path = std::fs::canonicalize(location).map_err(|error| invalid(&error))?;
+                let files = LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
+                (Arc::new(files.with_fsync(true)), path.display().to_string())
+            }
+        };
+        Ok(Self { objects, location: location.into(), key, hook: None })
+    }
+
+    /// Makes operations fail, before or after they have taken effect. Only for tests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_faults(self, hook: FaultHook) -> Self {
+        Self { hook: Some(hook), ..self }
+    }
+
+    /// The URL, or the absolute path.
+    pub fn location(&self) -> &str {
+        &self.location
+    }
+
+    /// Stores an object durably. It is either complete or absent.
+    pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<(), Error> {
+        let timeout = if content.len() <= SMALL.0 { SMALL.1 } else { TIMEOUT };
+        let object = self.seal(name, content)?;
+        self.run("write", name, timeout, self.objects.put(&name.into(), object.into())).await.map(drop)
+    }
+
+    /// Reads and checks an object.
+    pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
+        let read = async { absent_as_none(async { self.objects.get(&name.into()).await?.bytes().await }.await) };
+        let object = self.run("read", name, TIMEOUT, read).await?;
+        self.unseal(name, object.ok_or_else(|| Error::Damaged(format!("{name} is missing")))?)
+    }
+
+    /// Deletes an object. It need not exist.
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
+        let delete = async { absent_as_none(self.objects.delete(&name.into()).await) };
+        self.run("delete", name, TIMEOUT, delete).await.map(drop)
+    }
+
+    /// The objects in a directory whose names sort after `after`, in any order. `parse` gets each
+    /// file name and size, and returns `None` for the files of other programs.
+    pub(crate) async fn list<T>(
+        &self,
+        directory: &str,
+        after: &str,
+        parse: impl Fn(&str, u64) -> Option<T>,
+    ) -> Result<Vec<T>, Error> {
+        let (prefix, offset) = (Path::from(directory), Path::from(format!("{directory}/{after}")));
+        let found = self.objects.list_with_offset(Some(&prefix), &offset).try_filter_map(|object| {
+            std::future::ready(Ok(object.location.filename().and_then(|name| parse(name, object.size))))
+        });
+        self.run("list", directory, LIST_TIMEOUT, found.try_collect()).await
+    }
+
+    /// The names of the directories in a directory, sorted.
+    pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>, Error> {
+        let prefix = Path::from(directory);
+        let found = self.run("list", directory, TIMEOUT, self.objects.list_with_delimiter(Some(&prefix))).await?;
+        let mut names: Vec<_> = found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    async fn run<T>(
+        &self,
+        verb: &str,
+        name: &str,
+        timeout: Duration,
+        operation: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        let failed = |reason: String| Error::Unavailable(format!("cannot {verb} {}/{name}: {reason}", self.location));
+        let check = || match &self.hook {
+            Some(fails) if fails() => Err(failed("a planted fault".to_owned())),
+            _ => Ok(()),
+        };
+        check()?;
+        let result = tokio::time::timeout(timeout, operation).await;
+        check()?;
+        let late = |_| failed(format!("no response within {} s", timeout.as_secs()));
+        result.map_err(late)?.map_err(|error| failed(describe(&error)))
+    }
+
+    fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>, Error> {
+        let mut object = Vec::with_capacity(content.len() + 64);
+        object.extend([&MAGIC[..], &FORMAT.to_le_bytes(), &[u8::from(self.key.is_some())]].concat());
+        if let Some(key) = &self.key {
+            let mut salt = [0; SALT_BYTES];
+            getrandom::fill(&mut salt).map_err(|error| Error::Unavailable(format!("no random numbers: {error}")))?;
+            object.extend(salt.iter().chain(content));
+            let (key, nonce) = key.derive(&salt);
+            let tag = key.seal_in_place_separate_tag(nonce, Aad::from(name), &mut object[HEADER_BYTES + SALT_BYTES..]);
+            object.extend(tag.expect("an object is far below the limit of the cipher").as_ref());
+        } else {
+            object.extend(content);
+        }
+        object.extend(checksum(name, &object));
+        Ok(object)
+    }
+
+    fn unseal(&self, name: &str, object: Bytes) -> Result<Bytes, Error> {
+        let is_intact = |(body, crc): &(&[u8], &[u8; 4])| **crc == checksum(name, body) && body.starts_with(MAGIC);
+        let body = object.split_last_chunk().filter(is_intact).map(|(body, _)| body);
+        let Some((&[.., low, high, cipher], content)) = body.and_then(<[u8]>::split_first_chunk::<HEADER_BYTES>) else {
+            return Err(Error::Damaged(format!("{name} is damaged: its checksum is wrong")));
+        };
+        let refuse = |reason: &str| Err(Error::Setting(format!("cannot read {}/{name}: {reason}", self.location)));
+        match (u16::from_le_bytes([low, high]), cipher, &self.key) {
+            (FORMAT, 0, None) => Ok(object.slice_ref(content)),
+            // Otherwise anyone who can write to the store could plant a state.
+            (FORMAT, 0, Some(_)) => refuse("it is not encrypted, but --key-file is set"),
+            (FORMAT, 1, None) => refuse("it is encrypted, so --key-file is needed"),
+            (FORMAT, 1, Some(key)) => {
+                let (salt, sealed) = content.split_at(SALT_BYTES.min(content.len()));
+                let ((key, nonce), mut bytes) = (key.derive(salt), sealed.to_vec());
+                let Ok(len) = key.open_in_place(nonce, Aad::from(name), &mut bytes).map(|plain| plain.len()) else {
+                    return refuse("the key in --key-file is wrong, or the object was forged");
+                };
+                Ok(Bytes::from(bytes).slice(..len))
+            }
+            _ => refuse("it has the format of a newer release"),
+        }
+    }
+}
+
+fn checksum(name: &str, body: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), body).to_le_bytes()
+}
+
+fn absent_as_none<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// An error on one line, with its root cause, such as a refused connection.
+fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let text = error.to_string();
+    let root = std::iter::successors(Some(error), |error| error.source()).last().map(ToString::to_string);
+    let root = root.filter(|root| !text.contains(root)).map(|root| format!(": {root}"));
+    format!("{text}{}", root.unwrap_or_default()).replace('\n', " ")
+}

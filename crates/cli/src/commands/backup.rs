@@ -1,0 +1,380 @@
+//! `tenure backup`: runs, lists and verifies continuous backups, and reads one for `tenure
+//! restore`. `snapshot.rs` has the commands for single files.
+
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, Stdio};
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use serde_json::json;
+use tenure_backup::Error;
+use tenure_backup::chain::{Chain, Until, choose};
+use tenure_backup::replay::{Event, LaterWork, Replayed, Replayer};
+use tenure_backup::store::{Key, Store};
+use tenure_backup::writer::{Environment, Options, Writer};
+use tenure_client::AuthToken;
+use tenure_client::units::duration;
+use tenure_machine::format_size;
+use tenure_platform::PLATFORM;
+use tenure_wire::tenure::v1;
+use tonic::transport::Channel;
+
+use crate::commands::serve::notify_systemd;
+use crate::commands::snapshot::{self, FileCommand};
+use crate::common::read_file;
+use crate::connection::{CommonArgs, dial};
+use crate::error::{CommandResult, Failure, exit};
+use crate::output::{format_timestamp, print_fields, print_table, show, show_all, show_document};
+
+/// The time between two reports to the cluster.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a member may take to accept a connection, before the next one is tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a restore watches a backup with recent writes, to see whether its cluster still runs.
+const GROWTH_WAIT: Duration = Duration::from_millis(2_500);
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tenure backup run /backup/tenure        keep a backup up to date
+  tenure backup verify /backup/tenure     restore it in memory, and compare
+  tenure backup save monday.backup        save one file, now
+
+`tenure restore` creates a data directory from either kind.";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Keep a backup up to date: store a base, and then the log as it grows
+    ///
+    /// Each base is verified before older ones expire. The cluster raises an alarm if the backup
+    /// falls behind or fails. List all members in --endpoints.
+    Run(RunArgs),
+    /// Show the chains of a continuous backup, and the times that each can restore
+    List {
+        /// Directory, or s3://BUCKET/PREFIX
+        url: String,
+    },
+    /// Restore a backup in memory, and compare it with the cluster's checksums
+    ///
+    /// Exits with 65 if it is damaged or differs. Run it with the binary of the next release to
+    /// check an upgrade against your own traffic.
+    Verify {
+        /// Directory, s3://BUCKET/PREFIX, or a file from `tenure backup save`
+        url: String,
+        #[command(flatten)]
+        source: SourceArgs,
+        /// Check only the newest N bases and the log after them [default: all]
+        #[arg(long, value_name = "N")]
+        bases: Option<std::num::NonZeroUsize>,
+    },
+    /// Stop the alarms of a continuous backup that no longer runs; its objects stay
+    Forget {
+        /// The name in `tenure status`
+        name: String,
+    },
+    #[command(flatten)]
+    File(FileCommand),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RunArgs {
+    /// Directory, or s3://BUCKET/PREFIX; the AWS_* variables give endpoint and credentials
+    url: String,
+    #[command(flatten)]
+    key: KeyArg,
+    /// Store the backup in S3 without encryption
+    #[arg(long, conflicts_with = "key_file")]
+    unencrypted: bool,
+    /// How far back the backup reaches
+    #[arg(long, default_value = "7d", value_name = "DURATION", value_parser = duration)]
+    retention: Duration,
+    /// Time between two bases; one is also taken when the log outgrows the last
+    #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = duration)]
+    base_interval: Duration,
+    /// Time between two uploads of the log, at most 1m
+    #[arg(long, default_value = "1s", value_name = "DURATION", value_parser = duration)]
+    interval: Duration,
+    /// Name in the status and the alarms [default: the URL]
+    #[arg(long)]
+    name: Option<String>,
+    /// Lowest level of log lines: error, warn, info, debug or trace
+    #[arg(long, env = "TENURE_LOG", default_value = "info", value_name = "LEVEL")]
+    log_level: tracing::Level,
+}
+
+#[derive(Debug, clap::Args)]
+struct KeyArg {
+    /// File with the encryption key of a continuous backup: at least 32 random characters
+    #[arg(long, env = "TENURE_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+/// The flags for reading a continuous backup.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SourceArgs {
+    #[command(flatten)]
+    key: KeyArg,
+    /// Cluster id or chain from `tenure backup list`, if there is more than one choice
+    #[arg(long, value_name = "NAME")]
+    chain: Option<String>,
+}
+
+impl KeyArg {
+    fn read(&self) -> Result<Option<Key>, Failure> {
+        self.key_file.as_deref().map(|file| Ok(Key::new(&read_file(file)?)?)).transpose()
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unavailable(reason) => Self::new(exit::UNAVAILABLE, reason),
+            Error::Setting(reason) => Self::usage(reason),
+            Error::Damaged(reason) => Self::new(exit::DAMAGED, reason),
+            Error::Incomplete { reason, until_ms } => {
+                let time = exact_time(until_ms);
+                Self::new(exit::DAMAGED, format!("{reason}; the last time that can be restored is {time}"))
+                    .hint(format!("`tenure restore --until {time}` stops there"))
+            }
+        }
+    }
+}
+
+/// A time with its milliseconds, so that `--until` means the same.
+fn exact_time(unix_ms: u64) -> String {
+    Timestamp::from_millisecond(unix_ms as i64).map_or_else(|_| "?".to_owned(), |time| format!("{time:.3}"))
+}
+
+pub(crate) fn parse_until(text: &str) -> Result<Until, String> {
+    let time = || text.parse::<Timestamp>().ok().map(|time| Until::Time(time.as_millisecond().max(0) as u64));
+    let parsed = text.parse().ok().map(Until::Revision).or_else(time);
+    parsed
+        .ok_or_else(|| "expected a revision, or a time such as 2030-01-31T08:00Z or 2030-01-31T09:00+01:00".to_owned())
+}
+
+/// Whether a location is that of a continuous backup, as opposed to a file.
+pub(crate) fn is_store(location: &str) -> bool {
+    Store::is_url(location) || Path::new(location).is_dir()
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandResult {
+    match command {
+        BackupCommand::Run(args) => keep_up_to_date(common, &args).await,
+        BackupCommand::List { url } => list(&url).await,
+        BackupCommand::Verify { url, source, bases } if is_store(&url) => {
+            verify(&url, &source, bases.map_or(usize::MAX, Into::into)).await
+        }
+        BackupCommand::Verify { url, .. } => snapshot::run(common, FileCommand::Inspect { file: url.into() }).await,
+        BackupCommand::Forget { name } => {
+            let request = v1::BackupForgetRequest { name: name.clone(), ..Default::default() };
+            if !common.client()?.change(request).await?.existed {
+                let failure = Failure::new(exit::NOT_FOUND, format!("the cluster knows no backup `{name}`"));
+                return Err(failure.hint("`tenure status` shows the names"));
+            }
+            show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
+        }
+        BackupCommand::File(command) => snapshot::run(common, command).await,
+    }
+}
+
+struct Process<'a> {
+    common: &'a CommonArgs,
+    args: &'a RunArgs,
+}
+
+impl Environment for Process<'_> {
+    fn member_count(&self) -> usize {
+        self.common.endpoints.len().max(1)
+    }
+
+    async fn connect(&self, member: usize) -> Result<(Channel, AuthToken), Error> {
+        let failed = |failure: Failure| match failure.exit {
+            exit::DENIED => Error::Setting(failure.message),
+            _ => Error::Unavailable(failure.message),
+        };
+        let (endpoint, tls) = (&self.common.endpoints[member], self.common.tls().map_err(failed)?);
+        // The writer has its own time limits for calls.
+        let dialled = dial(endpoint, tls.as_ref(), CONNECT_TIMEOUT, Duration::from_secs(3_600)).await;
+        let (_, channel) = dialled.map_err(|reason| Error::Unavailable(format!("{endpoint}: {reason}")))?;
+        let client = self.common.quiet_client(std::slice::from_ref(endpoint)).map_err(failed)?;
+        let token = tokio::time::timeout(self.common.command_timeout, client.auth_token()).await;
+        let token = token.map_err(|_| Error::Unavailable(format!("{endpoint}: no response to the login")))?;
+        Ok((channel, token.map_err(|error| failed(error.into()))?))
+    }
+
+    async fn verify(&self, chain: &str) -> Result<(), Error> {
+        let mut child = tokio::process::Command::new(PLATFORM.current_exe());
+        child.args(["backup", "verify", "--bases=2", "--chain", chain]);
+        if let Some(file) = &self.args.key.key_file {
+            child.arg("--key-file").arg(file);
+        }
+        let output = child.args(["--", &self.args.url]).stdin(Stdio::null()).kill_on_drop(true).output().await;
+        let output = output.map_err(|error| Error::Unavailable(format!("cannot start the verification: {error}")))?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let reason = errors.lines().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned);
+        let reason = reason.unwrap_or_else(|| format!("it ended with {}; it may need more memory", output.status));
+        match output.status.code() {
+            Some(0) => Ok(()),
+            Some(code) if code == i32::from(exit::DAMAGED) => Err(Error::Damaged(reason)),
+            _ => Err(Error::Unavailable(reason)),
+        }
+    }
+}
+
+async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
+    let key = args.key.read()?;
+    if Store::is_url(&args.url) && key.is_none() && !args.unencrypted {
+        return Err(Failure::usage("a backup contains all data, so S3 needs --key-file FILE or --unencrypted")
+            .hint("`openssl rand -hex 32 > FILE` makes a key; keep a copy where the loss of the members spares it"));
+    }
+    if !(Duration::from_millis(10)..=REPORT_INTERVAL).contains(&args.interval) || args.base_interval < args.interval {
+        return Err(Failure::usage("--interval must be from 10ms to 1m, and --base-interval at least as long"));
+    }
+    // A wrong setting must fail now, instead of being retried.
+    common.client()?;
+    let store = Store::open(&args.url, key, true)?;
+    tracing_subscriber::fmt()
+        .with_max_level(args.log_level)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .with_target(false)
+        .log_internal_errors(false)
+        .init();
+    let RunArgs { retention, base_interval, interval, .. } = *args;
+    let name = args.name.clone().unwrap_or_else(|| store.location().to_owned());
+    let options = Options { name, interval, base_interval, retention, report_interval: REPORT_INTERVAL };
+    let writer = Writer::new(store, Process { common, args }, options);
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    crate::supervise::signals::mark_handled(&[rustix::process::Signal::TERM]);
+    notify_systemd("READY=1");
+    let stop = async {
+        terminate.recv().await;
+        writer.flushed().await;
+    };
+    tokio::select! {
+        error = writer.run() => Err(error.into()),
+        () = stop => Ok(ExitCode::SUCCESS),
+    }
+}
+
+async fn list(url: &str) -> CommandResult {
+    let chains = Chain::list(&Store::open(url, None, false)?).await?;
+    let from = |chain: &Chain| chain.bases.first().map(|base| exact_time(base.time_ms));
+    let newest = |chain: &Chain| chain.bases.last().map_or(0, |base| base.bytes);
+    let document = |chain: &Chain| {
+        json!({
+            "chain": chain.name, "from": from(chain), "until": exact_time(chain.last_time_ms),
+            "last_index": chain.last_index.to_string(), "bases": chain.bases.len(), "base_bytes": newest(chain).to_string(),
+        })
+    };
+    let row = |chain: &Chain| {
+        let from = from(chain).unwrap_or_else(|| "no base yet".to_owned());
+        row![chain.name, from, exact_time(chain.last_time_ms), chain.bases.len(), format_size(newest(chain))]
+    };
+    show_all("chain", &chains.iter().map(document).collect::<Vec<_>>(), || {
+        print_table("CHAIN, FROM, UNTIL, BASES, BASE SIZE", chains.iter().map(row));
+    })
+}
+
+/// Returns a handler that prints warnings, and the progress of work that takes long.
+fn print_events() -> impl Fn(Event<'_>) {
+    let printed_at = Cell::new(Instant::now());
+    move |event| match event {
+        Event::Warning(text) => err!("warning: {text}"),
+        Event::Progress { unit, done, total } if printed_at.get().elapsed() >= PROGRESS_INTERVAL => {
+            printed_at.set(Instant::now());
+            err!("read {done} of {total} {unit}");
+        }
+        Event::Progress { .. } => {}
+    }
+}
+
+async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
+    let store = Store::open(url, source.key.read()?, false)?;
+    let chains = Chain::list(&store).await?;
+    let chain = choose(&chains, source.chain.as_deref().unwrap_or_default(), Until::End)?;
+    let replayer = Replayer { store: &store, temp_dir: &std::env::temp_dir(), on_event: &print_events() };
+    let state = replayer.verify(chain, bases).await?;
+    let (machine, lost) = (&state.machine, state.records()?.1);
+    if lost > 0 {
+        return Err(Failure::new(exit::DAMAGED, format!("the backup lacks the results of {lost} idempotency records")));
+    }
+    let verdict = format!("release {} reaches the cluster's checksums", tenure_machine::release());
+    let mut document = snapshot::contents_document(machine);
+    document["chain"] = chain.name.clone().into();
+    let fields = [vec![("verified", verdict), ("chain", chain.name.clone())], snapshot::contents(machine)].concat();
+    show_document(&chain.name, document, || print_fields(&fields))
+}
+
+/// The state that a restore begins with, and how far the store knows its cluster to have come.
+pub(crate) struct Restorable {
+    pub(crate) state: Replayed,
+    pub(crate) newest_ms: u64,
+    pub(crate) newest_revision: u64,
+}
+
+/// What the operator has said about the old cluster.
+pub(crate) struct Intent {
+    pub(crate) until: Until,
+    pub(crate) replaces: bool,
+    pub(crate) accepts_loss: bool,
+}
+
+/// Replays a continuous backup for a restore. The temporary file goes into `data_dir`.
+pub(crate) async fn read(
+    url: &str,
+    source: &SourceArgs,
+    intent: Intent,
+    data_dir: &Path,
+) -> Result<Restorable, Failure> {
+    let store = Store::open(url, source.key.read()?, false)?;
+    let chains = Chain::list(&store).await?;
+    let chain = choose(&chains, source.chain.as_deref().unwrap_or_default(), intent.until)?;
+    let listed_at = tokio::time::Instant::now();
+    let of_cluster =
+        |chains: &[Chain]| Vec::from_iter(chains.iter().filter(|it| it.cluster() == chain.cluster()).cloned());
+    let related = of_cluster(&chains);
+    let temp_dir = std::path::absolute(data_dir)?;
+    let temp_dir = temp_dir.ancestors().find(|it| it.is_dir()).unwrap_or(&temp_dir);
+    let replayer = Replayer { store: &store, temp_dir, on_event: &print_events() };
+    let state = replayer.restore(chain, intent.until).await?;
+    let newest_ms = related.iter().map(|it| it.last_time_ms).max().unwrap_or(0);
+    if intent.replaces && tenure_runtime::clock::unix_ms() < newest_ms + REPORT_INTERVAL.as_millis() as u64 {
+        tokio::time::sleep_until(listed_at + GROWTH_WAIT).await;
+    }
+    if let Until::Revision(wanted) = intent.until
+        && state.machine.position().index.0 == chain.last_index
+        && state.machine.revision().0 < wanted
+    {
+        let reason = format!("--until {wanted} is a revision, and the backup ends at {}", state.machine.revision());
+        return Err(
+            Failure::usage(reason).hint("write a time like 2030-01-31T08:00Z; without --until, all is restored")
+        );
+    }
+    let index = state.machine.position().index.0;
+    if intent.replaces
+        && of_cluster(&Chain::list(&store).await?)
+            .iter()
+            .map(|it| it.last_index)
+            .ne(related.iter().map(|it| it.last_index))
+    {
+        return Err(Failure::new(exit::CONFLICT, "the backup has grown during the restore, so its cluster still runs")
+            .hint("stop the old members first. To look at old data beside a running cluster, use --clone"));
+    }
+    if intent.replaces && related.iter().any(|it| it.last_index > index) {
+        let LaterWork { finished_records, added_jobs, finished_jobs } = replayer.later_work(&related, index).await?;
+        let loss = format!(
+            "the backup has writes after {} that this restore forgets (finished idempotency records: \
+             {finished_records}, finished jobs: {finished_jobs}, added jobs: {added_jobs}). Finished work can run again",
+            format_timestamp(state.machine.wall().0.0)
+        );
+        if !intent.accepts_loss {
+            return Err(Failure::new(exit::CONFLICT, loss).hint(
+                "to recover deleted data, restore with --clone and copy it from there. --accept-loss forgets them",
+            ));
+        }
+        err!("warning: {loss}");
+    }
+    let newest_revision = related.iter().flat_map(|it| &it.bases).map(|base| base.revision).max().unwrap_or(0);
+    Ok(Restorable { state, newest_ms, newest_revision })
+}

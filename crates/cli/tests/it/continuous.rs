@@ -1,0 +1,486 @@
+//! Continuous backups of real members. Most tests run the writer in this process, where its store
+//! can fail and its intervals are short.
+//!
+//! `cargo xtask proof objects` sets `BACKUP_TEST_URL`, and so runs them with S3.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use serde_json::json;
+use tenure_backup::Error;
+use tenure_backup::chain::{Chain, Until, choose};
+use tenure_backup::replay::{Replayed, Replayer};
+use tenure_backup::store::{Key, Store};
+use tenure_backup::writer::{Environment, Options, Writer};
+use tenure_client::{AuthToken, grpc};
+use tenure_wire::tenure::v1;
+use tonic::transport::Channel;
+
+use crate::common::{LIMIT, NO_FSYNC, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
+use crate::members::{secret_in, stable_three, wait_for_roles};
+
+const KEY: &str = "0123456789abcdef0123456789abcdef";
+const TICK: Duration = Duration::from_millis(20);
+const FOREVER: Duration = Duration::from_secs(1 << 30);
+
+/// A new location for a backup, and the file with its key.
+struct Location {
+    url: String,
+    key_file: String,
+    directory: tempfile::TempDir,
+}
+
+impl Location {
+    fn in_directory() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let [url, key_file] = ["backup", "key"].map(|name| directory.path().join(name).display().to_string());
+        fs::write(&key_file, format!("{KEY}\n")).unwrap();
+        Self { url, key_file, directory }
+    }
+
+    fn new() -> Self {
+        let local = Self::in_directory();
+        let name = local.directory.path().file_name().unwrap().to_str().unwrap().trim_start_matches('.');
+        let url = std::env::var("BACKUP_TEST_URL").map_or(local.url.clone(), |bucket| format!("{bucket}/{name}"));
+        Self { url, ..local }
+    }
+
+    fn store(&self) -> Store {
+        Store::open(&self.url, Some(Key::new(KEY.as_bytes()).unwrap()), true).unwrap()
+    }
+
+    async fn chains(&self) -> Vec<Chain> {
+        Chain::list(&self.store()).await.unwrap()
+    }
+
+    async fn restore(&self, until: Until) -> Result<Replayed, Error> {
+        let (store, chains) = (self.store(), self.chains().await);
+        replayer(&store).restore(choose(&chains, "", until)?, until).await
+    }
+
+    /// Waits until the backup restores to a revision, or to a later one.
+    async fn reach(&self, revision: u64) {
+        // Objects may expire while they are read.
+        until(async || self.restore(Until::End).await.is_ok_and(|it| it.machine.revision().0 >= revision)).await;
+    }
+
+    /// The files of the objects, sorted.
+    fn objects(&self) -> Vec<PathBuf> {
+        let inside = |path: PathBuf| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+        let mut all: Vec<_> =
+            inside(self.url.clone().into()).flat_map(inside).flat_map(inside).flat_map(inside).collect();
+        all.sort();
+        all
+    }
+}
+
+fn replayer(store: &Store) -> Replayer<'_> {
+    Replayer { store, temp_dir: Path::new(env!("CARGO_TARGET_TMPDIR")), on_event: &|_| {} }
+}
+
+async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !holds().await {
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, wait).await.expect("the condition never held");
+}
+
+async fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
+    Channel::from_shared(format!("http://{address}")).unwrap().connect().await
+}
+
+/// Writes a key, and returns the revision.
+async fn put(server: &Server) -> u64 {
+    let request = v1::PutRequest { key: "k".to_owned(), value: "v".to_owned(), ..Default::default() };
+    grpc::call(channel(&server.address).await.unwrap(), &None, request).await.unwrap().header.unwrap().revision
+}
+
+struct InProcess(String, Store);
+
+impl Environment for InProcess {
+    fn member_count(&self) -> usize {
+        1
+    }
+
+    async fn connect(&self, _: usize) -> Result<(Channel, AuthToken), Error> {
+        Ok((channel(&self.0).await.map_err(|error| Error::Unavailable(error.to_string()))?, None))
+    }
+
+    async fn verify(&self, chain: &str) -> Result<(), Error> {
+        replayer(&self.1).verify(&Chain::read(&self.1, chain).await?, 2).await.map(drop)
+    }
+}
+
+/// Runs a writer until `work` ends. `period` is the time between bases, and how long they are kept.
+async fn with_writer<T>(address: &str, store: Store, period: Duration, work: impl Future<Output = T>) -> T {
+    let name = "test".to_owned();
+    let options = Options { name, interval: TICK, base_interval: period, retention: period, report_interval: 5 * TICK };
+    let writer = Writer::new(store.clone(), InProcess(address.to_owned(), store), options);
+    tokio::select! {
+        error = writer.run() => panic!("{error}"),
+        done = work => done,
+    }
+}
+
+/// Finishes an idempotency record.
+fn pay(server: &Server, key: &str, result: &str) {
+    let begun = server.post("/v1/idempotency:begin", json!({ "key": key }).to_string());
+    let attempt = &serde_json::from_str::<serde_json::Value>(&begun.body).unwrap()["granted"]["attempt"];
+    let complete = json!({ "key": key, "attempt": attempt, "result": { "body": result } });
+    assert_eq!(server.post("/v1/idempotency:complete", complete.to_string()).status, 200, "{begun:?}");
+}
+
+/// A fault comes before or after an operation. The writer then either continues, or crashes.
+#[tokio::test]
+async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
+    // Two bases, their verifications and the first deletions take fewer steps than this.
+    const STEPS: usize = 110;
+    let server = &Server::start(&[NO_FSYNC]);
+    let run = |(step, crashes): (usize, bool)| async move {
+        let (location, steps) = (Location::new(), Arc::new(AtomicUsize::new(0)));
+        let failed = Arc::new(tokio::sync::Notify::new());
+        let (counter, notify) = (steps.clone(), failed.clone());
+        let fails = move || (counter.fetch_add(1, Ordering::Relaxed) == step).then(|| notify.notify_one()).is_some();
+        let store = location.store().with_faults(Arc::new(fails));
+        let load = async {
+            until(async || put(server).await > 0 && steps.load(Ordering::Relaxed) > step).await;
+            location.reach(put(server).await).await;
+        };
+        tokio::select! {
+            biased;
+            () = failed.notified(), if crashes => {}
+            () = with_writer(&server.address, store.clone(), TICK, load) => {}
+        }
+        let last = async { location.reach(put(server).await).await };
+        with_writer(&server.address, store.clone(), FOREVER, last).await;
+        let chains = location.chains().await;
+        replayer(&store).verify(choose(&chains, "", Until::End).unwrap(), usize::MAX).await.unwrap();
+    };
+    let cases = (0..STEPS).flat_map(|step| [(step, false), (step, true)]);
+    futures_util::stream::iter(cases).for_each_concurrent(8, run).await;
+}
+
+/// Stores a history with record files, and returns the checksum that the member had after each of
+/// its entries.
+async fn store_history(server: &Server, location: &Location) -> Vec<v1::LogEntry> {
+    let large = "r".repeat(250_000);
+    (0..12).for_each(|n| pay(server, &format!("early-{n}"), &large));
+    let work = async {
+        location.reach(0).await;
+        for n in 0..12 {
+            pay(server, &format!("late-{n}"), &large);
+            ok(&server.address, &["queue", "put", "mails", "hello"]);
+            location.reach(put(server).await).await;
+        }
+    };
+    with_writer(&server.address, location.store(), FOREVER, work).await;
+    let chain = location.chains().await.remove(0);
+    let request = v1::SnapshotFollowRequest { index: chain.bases[0].index };
+    let mut replies = grpc::stream(channel(&server.address).await.unwrap(), &None, request).await.unwrap();
+    let mut entries: Vec<v1::LogEntry> = Vec::new();
+    while entries.last().is_none_or(|entry| entry.index < chain.last_index) {
+        entries.extend(replies.message().await.unwrap().unwrap().entries);
+    }
+    entries.retain(|entry| entry.index <= chain.last_index);
+    entries
+}
+
+#[tokio::test]
+async fn every_entry_restores_to_its_checksum() {
+    let (server, location) = (Server::start(&[NO_FSYNC]), Location::new());
+    let (mut files, mut last_revision) = (Vec::new(), 0);
+    for entry in store_history(&server, &location).await {
+        let state = location.restore(Until::Index(entry.index)).await.unwrap();
+        let (machine, lost_results) = (&state.machine, state.records().unwrap().1);
+        assert_eq!(
+            (machine.position().index.0, Some(machine.checksum()), lost_results),
+            (entry.index, entry.checksum, 0)
+        );
+        files.push(machine.record_files().count());
+        if machine.revision().0 > last_revision + 1 && last_revision > 0 {
+            let inside = location.restore(Until::Revision(last_revision + 1)).await.unwrap();
+            assert_eq!(inside.machine.revision().0, last_revision, "a restore stops between entries");
+        }
+        last_revision = machine.revision().0;
+    }
+    assert!(0 < files[0] && Some(&files[0]) < files.last(), "both the base and the log have record files: {files:?}");
+}
+
+#[tokio::test]
+async fn damage_to_any_object_names_a_time_that_can_be_restored() {
+    let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
+    let entries = store_history(&server, &location).await;
+    let (objects, mut incomplete) = (location.objects(), 0);
+    for (path, is_deleted) in objects.iter().flat_map(|path| [(path, false), (path, true)]) {
+        let bytes = fs::read(path).unwrap();
+        assert!(!bytes.windows(9).any(|it| it == b"rrrrrrrrr"), "{path:?} is not encrypted");
+        match is_deleted {
+            true => fs::remove_file(path).unwrap(),
+            false => fs::write(
+                path,
+                [&bytes[..bytes.len() - 5], &[!bytes[bytes.len() - 5]], &bytes[bytes.len() - 4..]].concat(),
+            )
+            .unwrap(),
+        }
+        match location.restore(Until::End).await {
+            Ok(state) => {
+                // Nothing shows that the newest object is missing.
+                let is_newest = is_deleted
+                    && path.to_str().unwrap().contains(&format!("/log/{:016x}", entries.last().unwrap().index));
+                assert!(is_newest || Some(state.machine.checksum()) == entries.last().unwrap().checksum, "{path:?}");
+            }
+            Err(Error::Incomplete { until_ms, .. }) => {
+                assert_eq!(location.restore(Until::Time(until_ms)).await.unwrap().machine.wall().0.0, until_ms);
+                incomplete += 1;
+            }
+            Err(error) => assert!(!path.parent().unwrap().ends_with("log"), "{path:?}: {error}"),
+        }
+        fs::write(path, bytes).unwrap();
+    }
+    assert!(incomplete >= 14, "{incomplete}");
+}
+
+#[tokio::test]
+async fn an_idle_cluster_writes_nothing_unless_the_store_is_emptied() {
+    let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
+    let number = |field: &str| json(&server.address, &["status"])[0][field].as_str().unwrap().parse::<u64>().unwrap();
+    let work = async {
+        location.reach(put(&server).await).await;
+        until(async || ok(&server.address, &["status"]).contains("; verified")).await;
+        let (objects, index) = (location.objects(), number("applied_index"));
+        // These entries are the backup's own reports.
+        until(async || number("applied_index") > index + 5).await;
+        assert_eq!(location.objects(), objects);
+        fs::remove_dir_all(objects[0].ancestors().nth(3).unwrap()).unwrap();
+        location.reach(0).await;
+    };
+    with_writer(&server.address, location.store(), FOREVER, work).await;
+}
+
+#[tokio::test]
+async fn old_bases_expire_only_after_a_verification() {
+    struct Unverified(InProcess);
+    impl Environment for Unverified {
+        fn member_count(&self) -> usize {
+            1
+        }
+
+        async fn connect(&self, member: usize) -> Result<(Channel, AuthToken), Error> {
+            self.0.connect(member).await
+        }
+
+        async fn verify(&self, _: &str) -> Result<(), Error> {
+            Err(Error::Damaged("planted".to_owned()))
+        }
+    }
+    let (server, location) = (Server::start(&[NO_FSYNC]), Location::new());
+    let bases =
+        async || (put(&server).await, location.chains().await.pop().map(|chain| chain.bases).unwrap_or_default()).1;
+    let options = Options {
+        name: "test".to_owned(),
+        interval: TICK,
+        base_interval: TICK,
+        retention: TICK,
+        report_interval: TICK,
+    };
+    let writer =
+        Writer::new(location.store(), Unverified(InProcess(server.address.clone(), location.store())), options);
+    let has_alarm = || ok(&server.address, &["status"]).contains("has failed (verification: planted)");
+    tokio::select! {
+        error = writer.run() => panic!("{error}"),
+        () = until(async || bases().await.len() >= 5 && has_alarm()) => {}
+    }
+    let oldest = bases().await[0];
+    let expired = until(async || bases().await.first().is_some_and(|it| *it > oldest) && !has_alarm());
+    with_writer(&server.address, location.store(), TICK, expired).await;
+}
+
+#[tokio::test]
+async fn another_history_or_a_lost_log_begins_a_new_chain() {
+    let (mut server, location) = (Server::start(&[NO_FSYNC]), Location::new());
+    let back_up = async |server: &Server| {
+        let stored = async {
+            let (revision, now) = (put(server).await, jiff::Timestamp::now().as_millisecond() as u64);
+            let is_stored = |chain: &Chain| !chain.bases.is_empty() && chain.last_time_ms > now;
+            until(async || put(server).await > revision && location.chains().await.last().is_some_and(is_stored)).await;
+        };
+        with_writer(&server.address, location.store(), FOREVER, stored).await;
+        location.chains().await.len()
+    };
+    assert_eq!([back_up(&server).await, back_up(&server).await], [1, 1]);
+    // The log reaches back to the older of two snapshots.
+    for _ in 0..4 {
+        put(&server).await;
+        ok(&server.address, &["backup", "save", "/dev/null"]);
+    }
+    assert_eq!(back_up(&server).await, 2);
+    let image = location.directory.path().join("image");
+    server.stop();
+    assert!(Command::new("cp").arg("-a").arg(&server.data).arg(&image).status().unwrap().success());
+    server.start_again(&[NO_FSYNC]);
+    for _ in 0..300 {
+        put(&server).await;
+    }
+    assert_eq!(back_up(&server).await, 2);
+    server.stop();
+    server.data = image;
+    server.start_again(&[NO_FSYNC]);
+    assert_eq!(back_up(&server).await, 3);
+    let refusal = location.restore(Until::End).await.err().unwrap();
+    assert!(refusal.to_string().contains("different histories"), "{refusal}");
+    // A cluster that has started empty must not replace the backup of the real one.
+    let emptied = Server::start(&[NO_FSYNC]);
+    with_writer(&emptied.address, location.store(), TICK, until(async || location.chains().await.len() == 4)).await;
+    assert!(location.restore(Until::End).await.err().unwrap().to_string().contains("several clusters"));
+}
+
+/// The checksums of a member that is later outvoted would stop every replay.
+#[tokio::test]
+#[cfg(debug_assertions)]
+async fn a_wrong_checksum_ends_the_chain() {
+    let (mut server, location) = (Server::start(&[NO_FSYNC]), Location::new());
+    for (next_release, chains) in [(Some("ungated-rule"), 1), (None, 2)] {
+        server.stop();
+        fs::remove_file(server.data.join("checksum")).unwrap();
+        server.next_release = next_release;
+        server.start_again(&[NO_FSYNC]);
+        let work = async {
+            until(async || location.chains().await.iter().filter(|it| !it.bases.is_empty()).count() == chains).await;
+            pay(&server, &format!("key-{chains}"), "paid");
+            let index = json(&server.address, &["status"])[0]["applied_index"].as_str().unwrap().parse().unwrap();
+            until(async || put(&server).await > 0 && location.chains().await.last().unwrap().last_index > index).await;
+        };
+        with_writer(&server.address, location.store(), FOREVER, work).await;
+    }
+    assert_eq!(location.restore(Until::End).await.unwrap().machine.record_count(), 2);
+}
+
+/// `tenure backup run`, which ends with the test.
+struct Uploader(Child);
+
+impl Uploader {
+    fn start(endpoints: &str, location: &Location) -> Self {
+        let mut command = Command::new(TENURE);
+        command.args(["backup", "run", &location.url, "--key-file", &location.key_file, "--interval=50ms"]);
+        Self(isolated(command.args(["--endpoints", endpoints])).stderr(std::process::Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Uploader {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[tokio::test]
+async fn three_members_come_back_with_one_command_each() {
+    let location = Location::new();
+    let secret = secret_in(location.directory.path());
+    let (mut members, list) = stable_three(&["--cluster-secret-file", &secret]);
+    let all = members.iter().map(|member| member.address()).collect::<Vec<_>>().join(",");
+    let first = Uploader::start(&all, &location);
+    wait_for("a verification", || tenure(&all, &["status"]).out.contains("; verified"));
+    let source = [&location.url, "--key-file", &location.key_file];
+    let second = Uploader::start(&all, &location);
+    // The member that the uploaders follow leads, and stops.
+    ok(&all, &["member", "move-leader", "n0"]);
+    pay(&members[1].server, "before", "paid");
+    members[0].server.stop();
+    ok(&all, &["queue", "put", "mails", "hello"]);
+    drop(first);
+    pay(&members[1].server, "after", "paid");
+    let third = Uploader::start(&all, &location);
+    location.reach(put(&members[1].server).await).await;
+    members[1..].iter_mut().for_each(|member| member.server.kill());
+    drop((second, third));
+    assert_eq!(location.chains().await.len(), 1);
+
+    let verified = ok(&all, &[&["backup", "verify"], &source[..]].concat());
+    assert!(verified.contains("2 idempotency records") && verified.contains("1 (1 ready)"), "{verified}");
+    let mut next = Command::new(TENURE);
+    let next =
+        next.args(["backup", "verify"]).args(source).env("TENURE_NEXT_RELEASE", "ungated-rule").output().unwrap();
+    assert_eq!(next.status.code(), Some(if cfg!(debug_assertions) { 65 } else { 0 }), "{next:?}");
+    for member in &mut members {
+        fs::rename(&member.server.data, member.server.data.with_extension("old")).unwrap();
+        let target = ["--data-dir", member.server.data.to_str().unwrap(), "--name", &member.name, "--replace"];
+        // One of them starts empty.
+        if member.name != "n1" {
+            ok(&all, &[&["restore"], &source[..], &target].concat());
+        }
+    }
+    // The restored members wait if an old one returns, and its own directory is then emptied.
+    let (flags, data) = (["--cluster", &list, "--cluster-secret-file", &secret], members[1].server.data.clone());
+    fs::rename(data.with_extension("old"), &data).unwrap();
+    members.iter_mut().for_each(|member| member.begin_again(&flags));
+    wait_for("the advice", || [0, 2].iter().any(|n| members[*n].server.log().contains("`n1` with an empty directory")));
+    members[1].server.kill();
+    fs::remove_dir_all(&data).unwrap();
+    members[1].begin_again(&flags);
+    for member in &mut members {
+        member.server.await_ready();
+        assert!(member.server.post("/v1/idempotency:begin", r#"{"key": "after"}"#).body.contains("paid"));
+    }
+    wait_for_roles(&all, "n0 voter, n1 voter, n2 voter");
+}
+
+#[tokio::test]
+async fn a_restore_forgets_finished_work_only_if_asked() {
+    let (server, location) = (Server::start(&[NO_FSYNC]), Location::new());
+    let work = async {
+        location.reach(0).await;
+        let before = put(&server).await;
+        pay(&server, "late", "paid");
+        location.reach(put(&server).await).await;
+        before.to_string()
+    };
+    let before = with_writer(&server.address, location.store(), FOREVER, work).await;
+    let restore = |key_file: &str, flags: &[&str]| {
+        let directory = tempfile::tempdir().unwrap();
+        let common = ["restore", &location.url, "--key-file", key_file, "--name=n0", "--data-dir"];
+        tenure(&server.address, &[&common[..], &[directory.path().to_str().unwrap()], flags].concat())
+    };
+    let refused = restore(&location.key_file, &["--replace", "--until", &before]);
+    assert!(refused.code == 10 && refused.err.contains("finished idempotency records: 1,"), "{refused:?}");
+    for flags in [&["--clone"][..], &["--replace", "--accept-loss"]] {
+        let restored = restore(&location.key_file, &[flags, &["--until", &before]].concat());
+        assert!(restored.out.contains(&format!("revision {before} became")), "{restored:?}");
+    }
+    assert!(restore(&location.key_file, &["--clone", "--until", "1798676452"]).err.contains("is a revision"));
+    assert!(restore(&location.key_file, &["--clone", "--until", "2020-01-01T00:00Z"]).err.contains("oldest base"));
+    fs::write(&location.key_file, KEY.to_uppercase()).unwrap();
+    for refused in [
+        restore(&location.key_file, &["--clone"]),
+        tenure(&server.address, &["backup", "run", &location.url, "--key-file", &location.key_file]),
+    ] {
+        assert!(refused.code == 64 && refused.err.contains("the key in --key-file is wrong"), "{refused:?}");
+    }
+    assert!(tenure(&server.address, &["backup", "run", "s3://bucket"]).err.contains("--unencrypted"));
+}
+
+#[test]
+fn a_backup_that_stops_raises_an_alarm_until_it_is_forgotten() {
+    let mut server = Server::start(&[]);
+    let report = |server: &Server, body: &str| assert_eq!(server.post("/v1/backups:report", body).status, 200);
+    report(&server, r#"{"name": "s3://b", "lag_ms": 900}"#);
+    assert!(ok(&server.address, &["status", "--check"]).contains("backup s3://b: 900ms behind"));
+    report(&server, r#"{"name": "s3://b", "lag_ms": 3600000}"#);
+    // A process that restarts, and stores nothing, does not end the alarm.
+    report(&server, r#"{"name": "s3://b", "error": "the store is down"}"#);
+    ok(&server.address, &["backup", "save", "/dev/null"]);
+    server.kill();
+    server.start_again(&[]);
+    let status = tenure(&server.address, &["status", "--check"]);
+    assert!(status.code == 22 && status.out.contains("3 minutes behind (the store is down)"), "{status:?}");
+    wait_for("the metric", || metric(&server.address, "tenure_backup_age_seconds{name=\"s3://b\"}") >= 3_600.0);
+    ok(&server.address, &["backup", "forget", "s3://b"]);
+    ok(&server.address, &["status", "--check"]);
+    assert_eq!(tenure(&server.address, &["backup", "forget", "s3://b"]).code, 19);
+}
