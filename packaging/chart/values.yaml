@@ -11,13 +11,8 @@ replicas: null
 #   kubectl create secret generic tenure-cluster --from-literal=secret="$(tenure member secret)"
 clusterSecret: tenure-cluster
 
-# Join tokens for members that are added after the restore of a backup. README.md of this chart has
-# the steps. A member that has lost its volume needs no token.
-join: {}
-  # tenure-1: tenure1-...
-
-# The name of a backup, from which the first member is restored into its empty volume. README.md has
-# the steps.
+# Flags of `tenure restore`, such as "--replace". While this is set, the first member is restored from
+# the backup into its empty volume. README.md of this chart has the steps.
 restore: ""
 
 image:
@@ -45,6 +40,7 @@ storage:
 # The state is kept in memory: at most 4 GiB, or settings.memory-hard-limit. While a member loads
 # the state, it needs twice as much. A pod that exceeds its memory limit is killed again after every
 # restart. So if you set limits.memory, make it 1 GiB more than twice settings.memory-hard-limit.
+# The backup gets the same resources, because it loads the state to verify it.
 resources:
   requests:
     cpu: 250m
@@ -55,15 +51,20 @@ resources:
 pod: {}
 
 backup:
-  # When to save a backup, in cron format. Empty: never.
-  schedule: "0 3 * * *"
-  # How many backups to keep. An old one is deleted only after a new one is complete.
-  rotate: 7
-  # The volume for the backups. Each of them is about as large as the state plus the record files.
-  size: 10Gi
+  # Run `tenure backup run`, which stores every write within seconds. See docs/operating/backup.md.
+  enabled: true
+  # s3://BUCKET/PREFIX. By default, the backup is in a volume.
+  url: ""
+  # A secret with the encryption key as `key`, and the AWS_* variables. Required with `url`.
+  secret: ""
+  # How far back the backup reaches.
+  retention: 7d
+  # The volume. It holds the log and the bases of the retention, and two more bases. There is at least
+  # one base a day, about as large as the state plus the record files.
+  size: 20Gi
   # An existing volume claim. By default the chart creates one, and never deletes it.
   claim: ""
-  # With `tls`: a secret with tls.crt, tls.key and ca.crt, for the client that saves the backup.
+  # With `tls`: a secret with tls.crt, tls.key and ca.crt, for the backup's connection to the members.
   certificate: ""
   # If the cluster has users: a secret with `user` and `password` of a user with the permission
   # `read backups`.

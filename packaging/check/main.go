@@ -28,9 +28,6 @@ import (
 	"k8s.io/kubernetes/pkg/apis/apps"
 	_ "k8s.io/kubernetes/pkg/apis/apps/install"
 	appsrules "k8s.io/kubernetes/pkg/apis/apps/validation"
-	"k8s.io/kubernetes/pkg/apis/batch"
-	_ "k8s.io/kubernetes/pkg/apis/batch/install"
-	batchrules "k8s.io/kubernetes/pkg/apis/batch/validation"
 	"k8s.io/kubernetes/pkg/apis/core"
 	_ "k8s.io/kubernetes/pkg/apis/core/install"
 	corerules "k8s.io/kubernetes/pkg/apis/core/validation"
@@ -154,20 +151,18 @@ func validate(object, old runtime.Object) field.ErrorList {
 			wrong = append(wrong, appsrules.ValidateStatefulSetUpdate(new, old, set, options)...)
 		}
 		return wrong
-	case *batch.CronJob:
-		options := pod.GetValidationOptionsFromPodTemplate(&new.Spec.JobTemplate.Spec.Template, nil)
-		return batchrules.ValidateCronJobCreate(new, options)
+	case *apps.Deployment:
+		options := pod.GetValidationOptionsFromPodTemplate(&new.Spec.Template, nil)
+		wrong := appsrules.ValidateDeployment(new, options)
+		if old, ok := old.(*apps.Deployment); ok {
+			wrong = append(wrong, appsrules.ValidateDeploymentUpdate(new, old, options)...)
+		}
+		return wrong
 	case *core.PersistentVolumeClaim:
 		options := corerules.ValidationOptionsForPersistentVolumeClaimCreate()
 		wrong := corerules.ValidatePersistentVolumeClaim(new, options)
 		if old, ok := old.(*core.PersistentVolumeClaim); ok {
 			wrong = append(wrong, corerules.ValidatePersistentVolumeClaimUpdate(new, old, options)...)
-		}
-		return wrong
-	case *core.Secret:
-		wrong := corerules.ValidateSecret(new)
-		if old, ok := old.(*core.Secret); ok {
-			wrong = append(wrong, corerules.ValidateSecretUpdate(new, old)...)
 		}
 		return wrong
 	case *core.Service:

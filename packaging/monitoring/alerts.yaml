@@ -153,6 +153,22 @@ groups:
         annotations:
           summary: "A member of {{ $labels.job }} has the alarm {{ $labels.kind }}."
           runbook_url: docs/operating/health.md#alarms
+  - name: tenure-backups
+    rules:
+      - alert: TenureBackupStale
+        expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_STALE"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup of {{ $labels.job }} is stale. Recent writes would be lost with the members."
+          runbook_url: docs/operating/backup.md#watch-the-backup
+      - alert: TenureBackupFailed
+        expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_FAILED"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup of {{ $labels.job }} has failed, and may not be restorable."
+          runbook_url: docs/operating/backup.md#watch-the-backup
   - name: tenure-memory
     rules:
       - alert: TenureMemoryFilling

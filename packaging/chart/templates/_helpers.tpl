@@ -1,4 +1,4 @@
-{{/* The name of everything. A CronJob has at most 52 letters. */}}
+{{/* The name of everything. Kubernetes appends suffixes to it, and allows 63 letters. */}}
 {{- define "tenure.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-tenure" .Release.Name) (contains "tenure" .Release.Name) -}}
 {{- $name | trunc 40 | trimSuffix "-" -}}
@@ -23,9 +23,32 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* The claim that backups are in. */}}
-{{- define "tenure.backups" -}}
-{{ .Values.backup.claim | default (printf "%s-backup" (include "tenure.name" .)) }}
+{{/* The location of the backup. It is a subdirectory, because the volume itself belongs to root. */}}
+{{- define "tenure.backupUrl" -}}
+{{ .Values.backup.url | default "/backup/tenure" | quote }}
+{{- end }}
+
+{{/* The mounts of a container that writes or restores the backup, and their volumes. */}}
+{{- define "tenure.backupMounts" -}}
+- {name: tmp, mountPath: /tmp}
+{{- if not .Values.backup.url }}
+- {name: backup, mountPath: /backup}
+{{- end }}
+{{- if .Values.backup.secret }}
+- {name: key, mountPath: /key, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{- define "tenure.backupVolumes" -}}
+- {name: tmp, emptyDir: {}}
+{{- if not .Values.backup.url }}
+- name: backup
+  persistentVolumeClaim: {claimName: {{ .Values.backup.claim | default (printf "%s-backup" (include "tenure.name" .)) }}}
+{{- end }}
+{{- with .Values.backup.secret }}
+- name: key
+  secret: {secretName: {{ . }}, defaultMode: 0440}
+{{- end }}
 {{- end }}
 
 {{/* The security context of all containers, with minimal privileges. */}}

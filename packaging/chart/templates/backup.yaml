@@ -1,74 +1,79 @@
-{{- if .Values.backup.schedule }}
+{{- if .Values.backup.enabled }}
 {{- $name := include "tenure.name" . }}
 {{- if and .Values.tls (not .Values.backup.certificate) }}
-  {{- fail "backup.certificate: with tls a backup needs a certificate; backup.schedule=\"\" saves none" }}
+  {{- fail "backup.certificate: with tls, the backup needs a certificate; or set backup.enabled=false" }}
 {{- end }}
-apiVersion: batch/v1
-kind: CronJob
+{{- if and .Values.backup.url (not .Values.backup.secret) }}
+  {{- fail "backup.secret: a backup in S3 needs a secret with the encryption key" }}
+{{- end }}
+{{- $endpoints := list }}
+{{- range until (int .Values.members) }}
+  {{- $endpoints = append $endpoints (printf "%s://%s-%d.%s-peers.%s.svc:2379" (ternary "https" "http" $.Values.tls) $name . $name $.Release.Namespace) }}
+{{- end }}
+{{- $selector := include "tenure.selector" . | replace "component: member" "component: backup" }}
+apiVersion: apps/v1
+kind: Deployment
 metadata:
   name: {{ $name }}-backup
   labels: {{- include "tenure.labels" . | nindent 4 }}
 spec:
-  schedule: {{ .Values.backup.schedule | quote }}
-  concurrencyPolicy: Forbid
-  jobTemplate:
+  # Only one node can mount the volume. So this pod stops for a restore, and before its successor starts.
+  replicas: {{ if or .Values.restore (eq (toString .Values.replicas) "0") }}0{{ else }}1{{ end }}
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {{- $selector | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $selector | nindent 8 }}
     spec:
-      backoffLimit: 3
-      # A job that hangs would block all later ones.
-      activeDeadlineSeconds: 3600
-      template:
-        metadata:
-          labels:
-            app.kubernetes.io/name: tenure
-            app.kubernetes.io/instance: {{ .Release.Name }}
-            app.kubernetes.io/component: backup
-        spec:
-          restartPolicy: Never
-          enableServiceLinks: false
-          automountServiceAccountToken: false
-          securityContext: {{- include "tenure.user" . | nindent 12 }}
-          {{- with .Values.pod.imagePullSecrets }}
-          imagePullSecrets: {{- toYaml . | nindent 12 }}
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext: {{- include "tenure.user" . | nindent 8 }}
+      {{- with .Values.pod.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: backup
+          image: {{ include "tenure.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: [backup, run, {{ include "tenure.backupUrl" . }}, --retention={{ .Values.backup.retention }}]
+          {{- with .Values.backup.secret }}
+          envFrom: [{secretRef: {name: {{ . }}}}]
           {{- end }}
-          containers:
-            - name: backup
-              image: {{ include "tenure.image" . }}
-              imagePullPolicy: {{ .Values.image.pullPolicy }}
-              args: [snapshot, save, /backup, --rotate, {{ .Values.backup.rotate | quote }}]
-              env:
-                - name: TENURE_ENDPOINTS
-                  value: {{ printf "%s://%s.%s.svc:2379" (ternary "https" "http" .Values.tls) $name .Release.Namespace }}
-                {{- if .Values.tls }}
-                - {name: TENURE_CACERT, value: /certificate/ca.crt}
-                - {name: TENURE_CERT, value: /certificate/tls.crt}
-                - {name: TENURE_CERT_KEY, value: /certificate/tls.key}
-                {{- end }}
-                {{- with .Values.backup.login }}
-                - name: TENURE_USER
-                  valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
-                - {name: TENURE_PASSWORD_FILE, value: /login/password}
-                {{- end }}
-              securityContext: {{- include "tenure.confined" . | nindent 16 }}
-              volumeMounts:
-                - {name: backup, mountPath: /backup}
-                {{- if .Values.tls }}
-                - {name: certificate, mountPath: /certificate, readOnly: true}
-                {{- end }}
-                {{- if .Values.backup.login }}
-                - {name: login, mountPath: /login, readOnly: true}
-                {{- end }}
-          volumes:
-            - name: backup
-              persistentVolumeClaim: {claimName: {{ include "tenure.backups" . }}}
+          env:
+            - {name: TENURE_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+            {{- if .Values.backup.secret }}
+            - {name: TENURE_BACKUP_KEY_FILE, value: /key/key}
+            {{- end }}
             {{- if .Values.tls }}
-            - name: certificate
-              secret: {secretName: {{ .Values.backup.certificate }}, defaultMode: 0440}
+            - {name: TENURE_CACERT, value: /certificate/ca.crt}
+            - {name: TENURE_CERT, value: /certificate/tls.crt}
+            - {name: TENURE_CERT_KEY, value: /certificate/tls.key}
             {{- end }}
             {{- with .Values.backup.login }}
-            - name: login
-              secret: {secretName: {{ . }}, defaultMode: 0440}
+            - name: TENURE_USER
+              valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
+            - {name: TENURE_PASSWORD_FILE, value: /login/password}
             {{- end }}
-{{- if not .Values.backup.claim }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          securityContext: {{- include "tenure.confined" . | nindent 12 }}
+          volumeMounts: {{- include "tenure.backupMounts" . | nindent 12 }}
+            {{- if .Values.tls }}
+            - {name: certificate, mountPath: /certificate, readOnly: true}
+            {{- end }}
+            {{- if .Values.backup.login }}
+            - {name: login, mountPath: /login, readOnly: true}
+            {{- end }}
+      volumes: {{- include "tenure.backupVolumes" . | nindent 8 }}
+        {{- if .Values.tls }}
+        - name: certificate
+          secret: {secretName: {{ .Values.backup.certificate }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.backup.login }}
+        - name: login
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
+{{- if not (or .Values.backup.url .Values.backup.claim) }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -5,35 +5,13 @@
   {{- fail (printf "replicas: the cluster has %d members, so at most %d can run" $members $members) }}
 {{- end }}
 {{- if and .Values.restore (ne $replicas 1) }}
-  {{- fail "restore: a backup becomes the first member, and the others join it: set replicas=1" }}
+  {{- fail "restore: only the first member is restored, and the others receive its data later: set replicas=1" }}
 {{- end }}
 {{- $peers := printf "%s-peers.%s.svc" $name .Release.Namespace }}
 {{- $service := printf "%s.%s" $name .Release.Namespace }}
-{{- $names := list }}
 {{- $cluster := list }}
 {{- range until $members }}
-  {{- $names = append $names (printf "%s-%d" $name .) }}
   {{- $cluster = append $cluster (printf "%s-%d=%s-%d.%s:2380" $name . $name . $peers) }}
-{{- end }}
-{{- range $pod, $token := .Values.join }}
-  {{- if not (has $pod $names) }}
-    {{- fail (printf "join: unknown pod %s: use one of %s" $pod (join ", " $names)) }}
-  {{- end }}
-{{- end }}
-{{- if gt $members 1 }}
-# The settings with which each member starts in an empty volume. Pods do not restart when this
-# changes, because a member with data does not need it.
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ $name }}-start
-  labels: {{- include "tenure.labels" . | nindent 4 }}
-stringData:
-  {{- range $names }}
-  {{- $token := get $.Values.join . }}
-  {{ . }}: {{ ternary (printf "join = %q" $token) (printf "cluster = %q" (join "," $cluster)) (ne $token "") | quote }}
-  {{- end }}
----
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -77,12 +55,22 @@ spec:
         - name: restore
           image: {{ include "tenure.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [restore, {{ printf "/backup/%s" .Values.restore | quote }}, --data-dir=/data/tenure, --name={{ $name }}-0, --replace]
+          args:
+            - restore
+            - {{ include "tenure.backupUrl" . }}
+            - --data-dir=/data/tenure
+            - --name={{ $name }}-0
+            {{- range regexSplit " +" (trim .Values.restore) -1 }}
+            - {{ quote . }}
+            {{- end }}
+            {{- with .Values.backup.secret }}
+            - --key-file=/key/key
+          envFrom: [{secretRef: {name: {{ . }}}}]
+            {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- include "tenure.confined" . | nindent 12 }}
-          volumeMounts:
+          volumeMounts: {{- include "tenure.backupMounts" . | nindent 12 }}
             - {name: data, mountPath: /data}
-            - {name: backup, mountPath: /backup, readOnly: true}
       {{- end }}
       containers:
         - name: tenure
@@ -101,7 +89,7 @@ spec:
             - --peer-listen=0.0.0.0:2380
             - --peer-advertise=$(POD).{{ $peers }}:2380
             {{- if gt $members 1 }}
-            - --config=/start/$(POD)
+            - --cluster={{ join "," $cluster }}
             - --cluster-secret-file=/secret/secret
             {{- end }}
             {{- if .Values.tls }}
@@ -145,19 +133,15 @@ spec:
             - {name: data, mountPath: /data}
             {{- if gt $members 1 }}
             - {name: secret, mountPath: /secret, readOnly: true}
-            - {name: start, mountPath: /start, readOnly: true}
             {{- end }}
       {{- if or (gt $members 1) .Values.restore }}
       volumes:
         {{- if gt $members 1 }}
         - name: secret
           secret: {secretName: {{ .Values.clusterSecret }}, defaultMode: 0440}
-        - name: start
-          secret: {secretName: {{ $name }}-start, defaultMode: 0440}
         {{- end }}
         {{- if .Values.restore }}
-        - name: backup
-          persistentVolumeClaim: {claimName: {{ include "tenure.backups" . }}}
+        {{- include "tenure.backupVolumes" . | nindent 8 }}
         {{- end }}
       {{- end }}
   volumeClaimTemplates:
