@@ -170,6 +170,11 @@ EXAMPLES = {
         'batch {"calls": [{"path": "/v1/kv:put", "body": {"key": "color", "value": "blue"}}, '
         '{"path": "/v1/counters:add", "body": {"name": "visits", "delta": 1}}]} show replies status body counter value',
     ],
+    "Backups": [
+        "End the alarms of a backup that has been shut down.",
+        'backups:report {"name": "s3://old-bucket", "lag_ms": 900}',
+        'backups:forget {"name": "s3://old-bucket"}',
+    ],
     "Configs": [
         "Publish a configuration, and read its current version.",
         'configs:publish {"key": "shop/banner", "content": "Free shipping", "author": "ana"}',
@@ -395,12 +400,13 @@ def api(document):
         """A table with the required fields first, then a line that names the common fields."""
         rows, shared = [], []
         for name, it in properties:
-            if text := it.get("description"):
-                meaning = re.sub(r"^Required\.", r"**\g<0>**", prose(f"{text} {values(it)}"))
-                rows.append([f"`{name}`", type_of(it), meaning])
-            elif name in common:
+            text = it.get("description", "")
+            if name in common and text == common[name]:
                 common_types[name] = type_of(it)
                 shared.append(f"`{name}`")
+            elif text:
+                meaning = re.sub(r"^Required\.", r"**\g<0>**", prose(f"{text} {values(it)}"))
+                rows.append([f"`{name}`", type_of(it), meaning])
             else:
                 sys.exit(f"/openapi.json does not describe `{name}`. Run `cargo xtask codegen`, and build again.")
         rows.sort(key=lambda row: not row[2].startswith("**Required"))
@@ -479,6 +485,7 @@ METRICS = {
     "Requests": "^grpc_|^tenure_(request|remembered|client|watch|unread|apply)",
     "Memory and disk": "^tenure_(memory|buffer|disk|log|snapshot)",
     "Peers": "^tenure_peer",
+    "Backups": "^tenure_backup",
     "Namespaces and audit log": "^tenure_(namespace|audit)",
     "With etcd's names": "^etcd_",
     "ZooKeeper, Consul and DNS": "^tenure_(zookeeper|consul|dns)",
@@ -521,9 +528,11 @@ def metrics(cluster, gate):
     found, expected = {}, metrics_in_source()
 
     def is_complete():
-        # Some metrics need a namespace, a finished call, or a growing state.
-        for call, field in ("namespaces:create", "name"), ("kv:put", "key"):
-            request = json.dumps({field: f"n{uuid.uuid4().hex}"}).encode()
+        # Some metrics need a namespace, a finished call, a growing state, or a backup.
+        name = f"n{uuid.uuid4().hex}"
+        calls = {"namespaces:create": {"name": name}, "kv:put": {"key": name}}
+        for call, fields in (calls | {"backups:report": {"name": "backup", "lag_ms": 900}}).items():
+            request = json.dumps(fields).encode()
             urllib.request.urlopen(f"http://{cluster[0].endpoint}/v1/{call}", request, launch.WAIT).close()
         for server in *cluster, gate:
             families = re.findall(r"# HELP (\w+) (.*)\n# TYPE \w+ (\w+)\n((?:\w.*\n)*)", server.read("metrics"))
@@ -543,8 +552,8 @@ def metrics(cluster, gate):
 
     introduction = (
         "Each member serves `/metrics` on its client port, and the gate on the port of `--admin-listen`.\n"
-        "The metrics of peers, namespaces, the audit log, ZooKeeper and Consul appear when you use those\n"
-        "features. Tenure comes with [alert rules](../../packaging/monitoring/alerts.yaml) and a\n"
+        "The metrics of peers, backups, namespaces, the audit log, ZooKeeper and Consul appear when you use\n"
+        "those features. Tenure comes with [alert rules](../../packaging/monitoring/alerts.yaml) and a\n"
         "[dashboard](../../packaging/monitoring/dashboard.json)."
     )
     groups = sections(METRICS, sorted(found), str)
