@@ -46,8 +46,11 @@ type release struct{ name, program string }
 type memberStatus struct {
 	ClusterVersion int `json:"cluster_version"`
 	Upgrade        string
-	Members        []struct{ Name, Version string }
-	Health         struct {
+	Members        []struct {
+		Name, Version  string
+		ClusterVersion int `json:"cluster_version"`
+	}
+	Health struct {
 		Level, Summary string
 		Voters         int
 	}
@@ -319,12 +322,14 @@ func (u *upgrade) awaitHealthy() {
 		if !u.pretends {
 			continue
 		}
-		// A member announces its release through the log, shortly after its start.
+		// A member's release shows at once, but the cluster version that it supports only counts
+		// when it has passed through the log, shortly after the start.
 		u.await("the members' releases at "+m.Name, func() (err error) {
 			status, err = m.status()
 			for _, it := range status.Members {
 				index := slices.IndexFunc(u.cluster.members, func(m *member) bool { return m.Name == it.Name })
-				if it.Version == "" || strings.HasSuffix(it.Version, "+next") != (u.releases[index] == u.new) {
+				isNew := u.releases[index] == u.new
+				if it.Version == "" || strings.HasSuffix(it.Version, "+next") != isNew || (it.ClusterVersion > 1) != isNew {
 					err = fmt.Errorf("it reports %+v", status.Members)
 				}
 			}
