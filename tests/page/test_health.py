@@ -45,7 +45,7 @@ def test_a_frozen_follower_does_not_count(browser):
         expect(page.locator("#health")).to_have_text(re.compile("healthy$"))
 
 
-def test_the_members_view_shows_backups_and_an_unfinished_upgrade(browser, monkeypatch):
+def test_the_members_view_shows_backups_and_an_unfinished_upgrade(browser, monkeypatch, shot):
     browser.expects("ERR_")
     with Member(stable=True) as member:
         member.kill()
@@ -61,5 +61,6 @@ def test_the_members_view_shows_backups_and_an_unfinished_upgrade(browser, monke
         member.call("backups:report", name="offsite", lag_ms=0, verification_error="a base is damaged")
         expect(row).to_contain_text("a base is damaged")
         expect(page.locator("#health")).to_have_text(re.compile("warning$"))
+        shot(page, "backups")
         member.call("backups:forget", name="offsite")
         expect(row).to_have_count(0)

@@ -1,4 +1,4 @@
-//! Keeps a backup up to date. Four loops share one [`Progress`]:
+//! Keeps a backup up to date. Four loops share one `Progress`:
 //!
 //! - `follow` reads the log from any member into a bounded buffer.
 //! - `upload` stores the buffer as a segment, once an interval, if the state has changed.
