@@ -362,6 +362,8 @@ pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError>
         return Ok(());
     }
     let address = advertise::resolve(&config.peer_listen).ok().filter(|address| address.port() != 0);
+    // Consul's `testutil` sets such a port, and gives up on a server that takes two seconds.
+    let address = address.filter(|address| !(config.as_consul.is_some() && address.ip().is_loopback()));
     let Some(listener) = address.and_then(|it| advertise::listen(it, "--peer-listen").ok()) else { return Ok(()) };
     let call = async {
         loop {
