@@ -1193,7 +1193,7 @@ def test_a_snapshot_that_could_not_be_restored_is_not_written(start):
                 break
             put(member, "/v1/snapshot", saved.body)
     assert_no_memory(saved)
-    assert n > 3 and "tenure snapshot save" in saved.text
+    assert n > 3 and "tenure backup save" in saved.text
 
 
 def test_a_small_snapshot_file_cannot_fill_the_memory(start):
