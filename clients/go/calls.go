@@ -78,7 +78,8 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 	waits := r.tryTime > 0
 	if waits {
 		timeout, pool = timeout+min(r.maxWait, 100*365*24*time.Hour), c.waits
-	} else if deadline, ok := ctx.Deadline(); ok {
+	} else if deadline, ok := ctx.Deadline(); ok && deadline != ctx.Value(jobDeadlineKey{}) {
+		// A job's deadline does not count: it would make every call of a handler retry for minutes.
 		timeout = min(time.Until(deadline), retryMax)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)

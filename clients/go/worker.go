@@ -20,11 +20,13 @@ const (
 	// reasonMax is the number of bytes of an error message that the server stores. A message may
 	// contain another service's response, which could make the whole call too large.
 	reasonMax = 1024
+	// abandonAfter is how long a handler may take to return after its attempt has timed out.
+	abandonAfter = 5 * time.Second
 )
 
 // Worker runs a handler for each job of a queue.
 //
-//   - While the handler runs, no other worker gets the job.
+//   - While the handler runs, no other worker gets the job. JobTimeout limits that time.
 //   - When its context ends, Run takes no new jobs, and finishes the running ones.
 //   - The outcome of a job is sent repeatedly until a server responds.
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
@@ -38,9 +40,11 @@ type Worker struct {
 	concurrency int
 	visibility  time.Duration
 	grace       time.Duration
+	jobTimeout  time.Duration
 	onError     func(error, *Job)
 
-	isDisconnected atomic.Bool // no server is reachable, and the outage has been logged
+	abandonAfter   time.Duration // equal to the constant abandonAfter, except in tests
+	isDisconnected atomic.Bool   // no server is reachable, and the outage has been logged
 }
 
 // WorkerOption is a setting of a Worker.
@@ -60,8 +64,44 @@ func Visibility(visibility time.Duration) WorkerOption {
 // losing an attempt.
 func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace = grace } }
 
-// OnError calls report for each error of the handler, for example to send it to an error tracker.
-// After a panic, the error is a *PanicError. A panic of report is only logged.
+// JobTimeout is the time limit of each attempt, by default 30 minutes. With 0, only the server's
+// limit of 12 hours applies.
+//
+// The limit is the deadline of the handler's context. When it passes, the handler has 5 more
+// seconds to return, during which no other worker gets the job:
+//   - If it returns nil, the job is done. So a handler that gives up must return an error, such as
+//     ctx.Err().
+//   - Reject, RetryIn and ErrNotNow apply as usual.
+//   - After any other error, the attempt fails with ErrJobTimeout.
+//
+// A handler that is still running then is abandoned. The attempt fails with ErrJobTimeout, the
+// job's Check returns ErrLost, and the worker takes the next job. Go cannot stop a goroutine, so
+// the handler may overlap the next attempt. Its result is discarded.
+//
+// A timeout does not prove that nothing was done. Protect effects with the job's Key or Token.
+func JobTimeout(limit time.Duration) WorkerOption {
+	return func(w *Worker) { w.jobTimeout = limit }
+}
+
+// ErrJobTimeout means that an attempt has exceeded its JobTimeout. The cause of the handler's
+// context wraps it, and so does the error that OnError gets.
+var ErrJobTimeout = errors.New("the attempt timed out")
+
+type jobTimeoutError time.Duration
+
+func (e jobTimeoutError) Error() string {
+	return fmt.Sprintf("%v after %v", ErrJobTimeout, time.Duration(e))
+}
+
+// Unwrap includes DeadlineExceeded, because net/http returns a context's cause instead of its
+// error.
+func (jobTimeoutError) Unwrap() []error { return []error{ErrJobTimeout, context.DeadlineExceeded} }
+
+// jobDeadlineKey is the context key of the deadline that JobTimeout has set.
+type jobDeadlineKey struct{}
+
+// OnError calls report for each error of the handler and for each timeout, for example to send it
+// to an error tracker. After a panic, the error is a *PanicError. A panic of report is only logged.
 func OnError(report func(err error, job *Job)) WorkerOption {
 	return func(w *Worker) { w.onError = report }
 }
@@ -88,7 +128,8 @@ func (p *PanicError) Unwrap() error {
 func (c *Client) Worker(
 	queue string, handle func(context.Context, *Job) error, options ...WorkerOption,
 ) *Worker {
-	w := &Worker{client: c, queue: queue, handle: handle, concurrency: 1, grace: 30 * time.Second}
+	w := &Worker{client: c, queue: queue, handle: handle, concurrency: 1, grace: 30 * time.Second,
+		jobTimeout: 30 * time.Minute, abandonAfter: abandonAfter}
 	for _, option := range options {
 		option(w)
 	}
@@ -127,13 +168,17 @@ func (v verdict) Error() string {
 // errStopping cancels a job's context when the worker's grace period is over.
 var errStopping = errors.New("tenure: the worker stops")
 
-// Run runs until ctx has ended and all handlers have returned. The context of a handler does not
-// end with ctx. Run returns an error only if no later call could succeed, for example if the name
-// of the queue is invalid.
+// Run runs until ctx has ended and all handlers have returned or were abandoned. The context of a
+// handler does not end with ctx. Run returns an error only if no later call could succeed, for
+// example if the name of the queue is invalid.
 func (w *Worker) Run(ctx context.Context) error {
 	if w.concurrency < 1 || w.visibility != 0 && w.visibility < time.Second || w.grace < 0 {
 		return invalid("a worker needs Concurrency >= 1, Visibility >= 1s and Grace >= 0, not %d, %v and %v",
 			w.concurrency, w.visibility, w.grace)
+	}
+	if w.jobTimeout != 0 && w.jobTimeout < time.Millisecond {
+		return invalid("JobTimeout must be at least 1ms, or 0 for no limit, not %v: "+
+			"write tenure.JobTimeout(10 * time.Minute)", w.jobTimeout)
 	}
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -272,7 +317,7 @@ func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, erro
 	return reply.Jobs, nil
 }
 
-// process runs the handler, and extends the job's visibility until the outcome is stored.
+// process runs an attempt, and extends the job's visibility until the outcome is stored.
 func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
 	working, stop := context.WithCancelCause(graceCtx)
 	defer stop(nil)
@@ -280,24 +325,63 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
 	defer settled()
 	go job.heartbeat(beating, stop)
 
-	err := recovering(func() error { return w.handle(working, job) })
-	isInterrupted := working.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, context.Cause(working)))
-	if err != nil && !errors.Is(err, ErrNotNow) && !isInterrupted {
-		w.report(err, job)
-	}
+	err, stopped := w.runHandler(working, job)
 	// Report the handler's explicit decision even if the worker is stopping. The server uses the
 	// token to check whether another worker has the job.
-	var decided verdict
-	isVerdict := errors.As(err, &decided) || errors.Is(err, ErrNotNow)
-	if stopped := context.Cause(working); err != nil && stopped != nil && !isVerdict {
-		if errors.Is(stopped, ErrLost) {
-			w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
-				"queue", w.queue, "job", job.ID, "error", stopped)
-			return
+	isVerdict := errors.As(err, new(verdict)) || errors.Is(err, ErrNotNow)
+	isTimeout := errors.Is(stopped, ErrJobTimeout)
+	isInterrupted := stopped != nil &&
+		(errors.Is(err, context.Canceled) || errors.Is(err, stopped))
+	switch {
+	case err == nil || errors.Is(err, ErrNotNow):
+	case isTimeout && !isVerdict:
+		// Keep what the handler adds, such as the call that hung.
+		if err != stopped && err != context.DeadlineExceeded {
+			stopped = fmt.Errorf("%w: %w", stopped, err)
 		}
-		err = stopped
+		w.report(stopped, job)
+	case isTimeout || !isInterrupted:
+		w.report(err, job)
+	}
+	isLost := false
+	if err != nil && stopped != nil && !isVerdict {
+		err, isLost = stopped, !isTimeout && errors.Is(stopped, ErrLost)
+	}
+	if isLost {
+		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
+			"queue", w.queue, "job", job.ID, "error", err)
+		return
 	}
 	w.sendOutcome(ctx, job, err)
+}
+
+// runHandler runs the handler under the time limit. It returns the handler's error, and the reason
+// why its context has ended, if it has. For an abandoned handler, both are the timeout.
+func (w *Worker) runHandler(ctx context.Context, job *Job) (err, stopped error) {
+	if w.jobTimeout == 0 {
+		err = recovering(func() error { return w.handle(ctx, job) })
+		return err, context.Cause(ctx)
+	}
+	deadline, timeout := time.Now().Add(w.jobTimeout), jobTimeoutError(w.jobTimeout)
+	ctx = context.WithValue(ctx, jobDeadlineKey{}, deadline)
+	ctx, cancel := context.WithDeadlineCause(ctx, deadline, timeout)
+	defer cancel()
+	returned := make(chan error, 1)
+	go func() { returned <- recovering(func() error { return w.handle(ctx, job) }) }()
+	select {
+	case err = <-returned:
+		// A socket with the same deadline may time out just before the context does.
+		if !time.Now().Before(deadline) {
+			<-ctx.Done()
+		}
+		return err, context.Cause(ctx)
+	case <-time.After(time.Until(deadline.Add(w.abandonAfter))):
+		job.isAbandoned.Store(true)
+		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
+			"and may overlap the next attempt",
+			"queue", w.queue, "job", job.ID, "attempt", job.Attempt)
+		return timeout, timeout
+	}
 }
 
 // report logs an error of the handler, and passes it to the hook.
@@ -398,6 +482,8 @@ type Job struct {
 	mu         sync.Mutex
 	began      time.Duration // when the last successful heartbeat was sent, as a bootTime value
 	visibility time.Duration
+
+	isAbandoned atomic.Bool
 }
 
 // UnmarshalJSON decodes a job in the format of the server.
@@ -426,6 +512,9 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 // Check returns ErrLost if another worker may have the job. It reads the clock, so call it before
 // each effect on other systems.
 func (j *Job) Check() error {
+	if j.isAbandoned.Load() {
+		return fmt.Errorf("tenure: %w: job %s was abandoned after its timeout", ErrLost, j.ID)
+	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if bootTime() < j.began+usable(j.visibility) {

@@ -210,6 +210,8 @@ func TestAWorkerWithAnInvalidQueueReturnsAnError(t *testing.T) {
 	nothing := func(context.Context, *Job) error { return nil }
 	wants(t, connect(t).Worker("", nothing).Run(t.Context()), ErrInvalid)
 	wants(t, connect(t).Worker("a", nothing, Visibility(30)).Run(t.Context()), ErrInvalid)
+	wants(t, connect(t).Worker("a", nothing, JobTimeout(30)).Run(t.Context()), ErrInvalid)
+	wants(t, connect(t).Worker("a", nothing, JobTimeout(-time.Hour)).Run(t.Context()), ErrInvalid)
 }
 
 func TestJobsOfAGroupKeepTheirOrder(t *testing.T) {
@@ -353,4 +355,154 @@ func TestAMalformedJobKeyIsRefused(t *testing.T) {
 			t.Errorf("%q: %v", key, err)
 		}
 	}
+}
+
+// lastError reads why the last attempt of a job has failed.
+func lastError(t *testing.T, client *Client, id string) string {
+	t.Helper()
+	var reply struct {
+		Job struct{ Attempts []struct{ Error string } }
+	}
+	check(t, client.Read(t.Context(), "jobs:get", Fields{"id": id}, &reply))
+	if attempts := reply.Job.Attempts; len(attempts) > 0 {
+		return attempts[len(attempts)-1].Error
+	}
+	return ""
+}
+
+// withLongBackoff creates a queue whose failed jobs stay in their backoff during the test.
+func withLongBackoff(t *testing.T, client *Client) (queue string) {
+	settings := Fields{"backoff_first_ms": 3_600_000, "backoff_max_ms": 3_600_000, "jitter": false}
+	body := Fields{"queue": t.Name(), "settings": settings}
+	check(t, client.Change(t.Context(), "queues:configure", body, nil))
+	return t.Name()
+}
+
+func awaitState(t *testing.T, client *Client, id, want string) {
+	t.Helper()
+	eventually(t, "the job is "+want, func() bool {
+		state, _ := job(t, client, id)
+		return state == want
+	})
+}
+
+func TestWhatAHandlerReturnsAfterItsTimeoutDecidesAboutTheJob(t *testing.T) {
+	t.Parallel()
+	const timedOut = "the attempt timed out after 20ms"
+	for name, c := range map[string]struct {
+		returns       error
+		state, reason string
+	}{
+		"cancelled": {context.DeadlineExceeded, "backoff", timedOut},
+		"failed":    {errors.New("no route"), "backoff", timedOut + ": no route"},
+		"lost lock": {ErrLost, "backoff", timedOut + ": lost"},
+		"succeeded": {nil, "done", ""},
+		"rejected":  {Reject(errors.New("too large")), "dead", "too large"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			client := connect(t)
+			queue, log, reported := withLongBackoff(t, client), logOf(client), error(nil)
+			worker := client.Worker(queue, func(ctx context.Context, job *Job) error {
+				<-ctx.Done()
+				if _, ok := ctx.Deadline(); !ok || !errors.Is(context.Cause(ctx), ErrJobTimeout) {
+					t.Error("the context has ended with", context.Cause(ctx))
+				}
+				return c.returns
+			}, JobTimeout(20*time.Millisecond), OnError(func(err error, _ *Job) { reported = err }))
+			worker.abandonAfter = time.Hour
+			stop := started(t, worker)
+			id, err := client.Enqueue(t.Context(), queue, nil)
+			check(t, err)
+			awaitState(t, client, id, c.state)
+			stop()
+			if reason := lastError(t, client, id); reason != c.reason {
+				t.Errorf("the reason is %q", reason)
+			}
+			isTimeout := c.state == "backoff"
+			isLogged := log.count("job="+id+` attempt=1 error="`+timedOut) == 1
+			if errors.Is(reported, ErrJobTimeout) != isTimeout || isLogged != isTimeout {
+				t.Error(reported, log.text.String())
+			}
+		})
+	}
+}
+
+func TestAHandlerKeepsItsJobWhileItEndsAfterItsTimeout(t *testing.T) {
+	t.Parallel()
+	client, timedOut := connect(t), make(chan *Job, 1)
+	finishing, finish := context.WithCancel(t.Context())
+	defer finish()
+	worker := client.Worker(t.Name(), func(ctx context.Context, job *Job) error {
+		<-ctx.Done()
+		timedOut <- job
+		<-finishing.Done()
+		return nil
+	}, JobTimeout(time.Millisecond), Visibility(renewedTTL))
+	worker.abandonAfter = time.Hour
+	started(t, worker)
+	_, err := client.Enqueue(t.Context(), t.Name(), nil)
+	check(t, err)
+	running, since := <-timedOut, bootTime()
+	eventually(t, "the job is extended", func() bool {
+		check(t, running.Check())
+		running.mu.Lock()
+		defer running.mu.Unlock()
+		return running.began > since
+	})
+}
+
+func TestAHandlerThatIgnoresItsTimeoutIsAbandoned(t *testing.T) {
+	t.Parallel()
+	client, hanging, reports := connect(t), make(chan *Job, 1), make(chan error, 1)
+	queue, log := withLongBackoff(t, client), logOf(client)
+	worker := client.Worker(queue, func(_ context.Context, job *Job) error {
+		hanging <- job
+		<-t.Context().Done()
+		panic("too late")
+	}, JobTimeout(time.Millisecond), OnError(func(err error, _ *Job) { reports <- err }))
+	worker.abandonAfter = time.Millisecond
+	stop := started(t, worker)
+	for range 2 { // the only slot takes the second job while the first handler hangs
+		id, err := client.Enqueue(t.Context(), queue, nil)
+		check(t, err)
+		awaitState(t, client, id, "backoff")
+		wants(t, (<-hanging).Check(), ErrLost)
+		wants(t, <-reports, ErrJobTimeout)
+		if reason := lastError(t, client, id); reason != "the attempt timed out after 1ms" {
+			t.Errorf("the reason is %q", reason)
+		}
+	}
+	stop()
+	if log.count("still running") != 2 {
+		t.Error(log.text.String())
+	}
+}
+
+func TestAJobTimeoutOfZeroSetsNoDeadline(t *testing.T) {
+	t.Parallel()
+	client, hasDeadline := connect(t), make(chan bool, 1)
+	started(t, client.Worker(t.Name(), func(ctx context.Context, _ *Job) error {
+		_, ok := ctx.Deadline()
+		hasDeadline <- ok
+		return nil
+	}, JobTimeout(0)))
+	_, err := client.Enqueue(t.Context(), t.Name(), nil)
+	check(t, err)
+	if <-hasDeadline {
+		t.Fatal("the handler has a deadline")
+	}
+}
+
+func TestACallOfAHandlerKeepsTheTimeoutOfItsClient(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	away, err := New(Options{Endpoints: []string{nowhere}, Timeout: time.Millisecond})
+	check(t, err)
+	started(t, client.Worker(t.Name(), func(ctx context.Context, _ *Job) error {
+		away.Get(ctx, "a") // under the job's deadline, this would outlast the test's wait
+		return nil
+	}, Grace(0)))
+	id, err := client.Enqueue(t.Context(), t.Name(), nil)
+	check(t, err)
+	awaitState(t, client, id, "done")
 }
