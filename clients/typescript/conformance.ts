@@ -75,11 +75,12 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   idempotent: pay,
 
   enqueue: async ({ queue, body }) => ({ id: await client.enqueue(queue, body) }),
-  work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms }) => {
+  work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms, job_timeout_ms, ignores_cancel, slow }) => {
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
-    const options = { visibility: ms(visibility_ms), signal: stop.signal };
+    const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
     const done = within(timeout_ms).worker(queue, options, async (job) => {
-      await sleep(work_ms);
+      const signal = ignores_cancel ? undefined : job.signal;
+      if (slow === undefined || slow === job.text) await sleep(work_ms, undefined, { signal });
       if (fail) throw new Error("the scenario wants this");
       bodies.push(job.text);
     });

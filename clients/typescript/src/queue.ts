@@ -7,7 +7,8 @@
 // are logged to the console.
 //
 // A job can run more than once: it is delivered again if its worker was too slow or lost its
-// connection. A handler cannot be stopped from outside, so it has to watch `job.signal`.
+// connection. A handler cannot be stopped from outside, so it has to watch `job.signal`. If it
+// ignores its time limit, the worker abandons it and takes the next job.
 
 import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
@@ -23,6 +24,7 @@ import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
 import { isError } from "./outcome.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 
 export interface EnqueueOptions extends CallOptions {
   /** Delivers the job after this delay. */
@@ -59,6 +61,17 @@ export interface WorkerOptions {
    */
   visibility?: Duration | undefined;
   /**
+   * The time limit of each attempt. `Infinity` leaves only the server's limit of 12 hours. Default:
+   * 30 minutes.
+   *
+   * When it passes, `job.signal` is aborted with a `TimeoutError`, and the handler has 5 s to end.
+   * If it returns, the job is done, so a handler that stops early must throw. If it is still
+   * running, the attempt fails and the handler is abandoned: it may overlap the next attempt.
+   *
+   * A timeout does not prove that nothing was done. Use `job.effectKey` or `job.token`.
+   */
+  jobTimeout?: Duration | number | undefined;
+  /**
    * How long handlers can continue after `signal`, before `job.signal` is aborted. Default: 30 s.
    */
   grace?: Duration | undefined;
@@ -94,8 +107,10 @@ const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 5000];
 const PROBE_EVERY_MS = 500;
 /** The pause between the tries of a stopping worker to end its wait for jobs. */
 const LEAVE_AGAIN_MS = 300;
-/** How long a stopping worker waits for a handler after it aborted its signal. */
+/** How long a worker waits for a handler after its grace period or its time limit. */
 const STOP_MS = 5000;
+/** A timer with a longer delay fires at once. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The longest failure reason that servers accept. */
 const REASON_MAX = 1024;
 /** How many jobs a worker remembers that succeeded after their lease had ended. */
@@ -164,7 +179,10 @@ export class Job {
     return JSON.parse(this.text) as T;
   }
 
-  /** Aborted when the work should end: the job is lost or cancelled, or the worker stops. */
+  /**
+   * Aborted when the work should end: the job is lost or cancelled, its time limit has passed, or
+   * the worker stops. To end early, throw: a handler that returns has done its job.
+   */
   get signal(): AbortSignal {
     return this.#stop.signal;
   }
@@ -200,6 +218,16 @@ export class Job {
   /** @internal */
   stop(reason: string): void {
     this.#stop.abort(new LostError(`job ${this.id}`, reason));
+  }
+
+  /** @internal */
+  timeOut(error: Error): void {
+    this.#stop.abort(error);
+  }
+
+  /** @internal Stops the job's heartbeats and makes `check` throw, while its handler still runs. */
+  abandon(): void {
+    this.#lease.end("its handler was abandoned after the time limit");
   }
 
   /**
@@ -261,6 +289,9 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
 
 type Handler = (job: Job) => unknown;
 
+/** The result of an attempt. */
+type Outcome = "done" | { error: unknown; isTimeout?: boolean };
+
 /** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
 export async function work(calls: Calls, queue: string, options: WorkerOptions, handler: Handler): Promise<WorkStats> {
   const { concurrency = 1 } = options;
@@ -297,6 +328,8 @@ class Worker {
   readonly #receive: Body;
   readonly #handler: Handler;
   readonly #onError: WorkerOptions["onError"];
+  readonly #timeoutMs: number;
+  readonly #timeoutReason: string;
   #isCheckingConnection = false;
 
   constructor(calls: Calls, queue: string, options: WorkerOptions, handler: Handler) {
@@ -304,6 +337,10 @@ class Worker {
     this.#queue = queue;
     this.#handler = handler;
     this.#onError = options.onError;
+    const { jobTimeout = "30m" } = options;
+    this.#timeoutMs = timeoutMillis(jobTimeout);
+    const limit = typeof jobTimeout === "string" ? jobTimeout : `${this.#timeoutMs}ms`;
+    this.#timeoutReason = `the attempt timed out after ${limit}`;
     const graceMs = millisOr(options.grace, "grace", 30_000);
     const visibility_ms = millisOr(options.visibility, "visibility");
     const worker = `${hostname()}/${process.pid}`;
@@ -423,6 +460,9 @@ class Worker {
       // Report the handler's explicit decision even if the worker is stopping. The server checks
       // the token, and ignores the report if another worker has the job.
       await this.#settle(job, "nack", failure(job, outcome.error));
+    } else if (outcome !== "left" && outcome.isTimeout) {
+      // A timeout uses up an attempt, even if the worker is stopping.
+      await this.#settle(job, "nack", failure(job, this.#timeoutReason));
     } else if (outcome === "left" || job.isLost) {
       // The handler may still be running, so another worker must not get the job at once.
       job.settled();
@@ -435,7 +475,7 @@ class Worker {
     return false;
   }
 
-  #run(job: Job): Promise<"done" | "left" | { error: unknown }> {
+  #run(job: Job): Promise<Outcome | "left"> {
     return new Promise((resolve) => {
       const forget = onAbort(this.#leaving.signal, () => resolve("left"));
       void this.#handle(job).then((outcome) => {
@@ -450,17 +490,51 @@ class Worker {
     });
   }
 
-  async #handle(job: Job): Promise<"done" | { error: unknown }> {
+  async #handle(job: Job): Promise<Outcome> {
+    let timeout: Error | undefined;
+    const timedOut = () => (timeout ??= new DOMException(this.#timeoutReason, "TimeoutError"));
     try {
-      await alive(() => this.#handler(job));
+      await alive(() => this.#callWithinLimit(job, timedOut));
       if (job.isLost && this.#late.size < LATE_MAX) this.#late.add(job.id);
       return "done";
     } catch (error) {
-      // A handler that was asked to stop, and did, has not failed.
       const causes = [error, types.isNativeError(error) ? error.cause : undefined];
+      // The signal has another reason if the job was cancelled or lost before its time limit.
+      if (timeout && (error === timeout || job.signal.reason === timeout) && !(error instanceof JobError)) {
+        // Keep an unrelated error of the handler, which may explain the delay.
+        const reported = causes.includes(timeout)
+          ? timeout
+          : Object.assign(new DOMException(timeout.message, timeout.name), { cause: error });
+        await this.#publishError(reported, job);
+        return { error: reported, isTimeout: true };
+      }
+      // A handler that was asked to stop, and did, has not failed.
       const hasObeyed = job.signal.aborted && !job.isLost && causes.includes(job.signal.reason);
       if (!hasObeyed) await this.#publishError(error, job);
       return { error };
+    }
+  }
+
+  /** Calls the handler. If it has to be abandoned, this throws, and discards its later result. */
+  async #callWithinLimit(job: Job, timedOut: () => Error): Promise<unknown> {
+    if (this.#timeoutMs > TIMER_MAX_MS) return this.#handler(job);
+    let timer;
+    const abandoned = new Promise((_, reject) => {
+      const abandon = () => {
+        job.abandon();
+        const attempt = `attempt ${job.attempt} of job ${job.id} of \`${job.queue}\``;
+        log(`the handler of ${attempt} is still running after its time limit, and is abandoned`);
+        reject(timedOut());
+      };
+      timer = setTimeout(() => {
+        timer = setTimeout(abandon, STOP_MS);
+        job.timeOut(timedOut());
+      }, this.#timeoutMs);
+    });
+    try {
+      return await Promise.race([this.#handler(job), abandoned]);
+    } finally {
+      clearTimeout(timer);
     }
   }
 
@@ -521,6 +595,13 @@ class Worker {
       job.settled();
     }
   }
+}
+
+function timeoutMillis(jobTimeout: Duration | number): number {
+  if (jobTimeout === Infinity) return Infinity;
+  const ms = jobTimeout === 0 ? 0 : millis(jobTimeout as Duration, "jobTimeout");
+  if (ms === 0) throw new InvalidError("jobTimeout: it must be at least 1ms. For no limit, use Infinity");
+  return ms;
 }
 
 function failure(job: Job, error: unknown): Body {

@@ -18,7 +18,7 @@ import {
 } from "tenure-client";
 
 import { LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
-import { block, serve, soon, until, TestProxy } from "./server.js";
+import { block, Program, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 
@@ -220,6 +220,100 @@ describe("workers", { concurrency: true }, () => {
       /whole number from 1/,
     );
     await assert.rejects(client.enqueue("q", undefined), /payload/);
+  });
+});
+
+describe("the time limit", { concurrency: true }, () => {
+  const aborted = (job: Job) => new Promise((over) => job.signal.addEventListener("abort", over));
+
+  /** Runs one attempt with a short limit, on a worker that is stopping. */
+  async function attempt(queue: string, handler: (job: Job) => unknown) {
+    const [id, stop, errors] = [await client.enqueue(queue, ""), new AbortController(), [] as any[]];
+    const onError = (error: unknown) => errors.push(error);
+    const options = { jobTimeout: "10ms", grace: LONG, visibility: LONG, signal: stop.signal, onError };
+    const stats = await client.worker(queue, options, (job) => {
+      stop.abort();
+      return handler(job);
+    });
+    return { stats, errors, job: await jobOf(id) };
+  }
+
+  test("a handler is cancelled, and its attempt fails with that reason", async () => {
+    const { stats, errors, job } = await attempt("slow", ({ signal }) => sleep(LONG_MS, undefined, { signal }));
+    assert.deepEqual(stats, { done: 0, failed: 1, lost: 0, released: 0 });
+    assert.equal(job.attempts[0].error, "the attempt timed out after 10ms");
+    assert.deepEqual(errors.map(String), ["TimeoutError: the attempt timed out after 10ms"]);
+    assert.match(logOf("slow").join(), new RegExp(`job ${job.id} .* attempt 1 .*timed out after 10ms`));
+  });
+
+  test("another error of a cancelled handler becomes the cause of the timeout", async () => {
+    const closed = new Error("the socket was closed");
+    const { errors, job } = await attempt("closing", (job) => aborted(job).then(() => Promise.reject(closed)));
+    assert.equal(job.attempts[0].error, "the attempt timed out after 10ms");
+    assert.equal(errors[0].cause, closed);
+  });
+
+  test("a cancelled handler keeps its job while it ends, and can still succeed", async () => {
+    const { errors, job } = await attempt("finishing", (job) => aborted(job).then(() => job.check()));
+    assert.deepEqual([job.state, errors], ["done", []]);
+  });
+
+  test("the decision of a cancelled handler counts", async () => {
+    const { job } = await attempt("deciding", async (job) => {
+      await aborted(job);
+      throw new JobError("too large", "never");
+    });
+    assert.deepEqual([job.state, job.attempts[0].error], ["dead", "too large"]);
+  });
+
+  for (const ending of ["resolve", "reject"] as const) {
+    test(`a handler that ignores it is abandoned, and a later ${ending} is discarded`, async () => {
+      const [queue, stop] = [`deaf-${ending}`, new AbortController()];
+      await client.change("queues:configure", { queue, settings: { backoff_first_ms: 10 } });
+      const id = await client.enqueue(queue, "");
+      const jobs: Job[] = [];
+      let end = () => {};
+      const options = { jobTimeout: { ms: 10 }, visibility: LONG, signal: stop.signal };
+      const working = client.worker(queue, options, (job) => {
+        jobs.push(job);
+        if (job.attempt === 1) return new Promise<void>((resolve, reject) => (end = { resolve, reject }[ending]));
+        if (job.attempt === 3) return stop.abort();
+        end();
+        throw new JobError("once more", "10ms");
+      });
+      assert.deepEqual(await soon("the third attempt", working), { done: 1, failed: 2, lost: 0, released: 0 });
+      assert.deepEqual(jobs.map((job) => job.lastError), [undefined, "the attempt timed out after 10ms", "once more"]);
+      assert.throws(() => jobs[0]?.check(), /abandoned/);
+      assert.match(logOf(queue)[0] ?? "", new RegExp(`attempt 1 of job ${id} .* still running`));
+    });
+  }
+
+  test("an abandoned handler does not keep the process alive", async () => {
+    await client.enqueue("hung", "");
+    const code = `const stop = new AbortController();
+      const hang = () => new Promise(() => stop.abort());
+      new (require("tenure-client").Client)().worker("hung", { jobTimeout: "10ms", signal: stop.signal }, hang)`;
+    const program = new Program(["-e", code], "survives", { TENURE_ENDPOINTS: address }, import.meta.dirname);
+    assert.equal(await program.ended, 0, program.out);
+    assert.match(program.out, /still running/);
+  });
+
+  test("it can be turned off, or be longer than a timer allows", async () => {
+    for (const jobTimeout of [Infinity, "100d"]) {
+      const stop = new AbortController();
+      await client.enqueue("unlimited", "");
+      const stats = await client.worker("unlimited", { jobTimeout, signal: stop.signal }, async (job) => {
+        stop.abort();
+        await sleep(1, undefined, { signal: job.signal });
+      });
+      assert.equal(stats.done, 1);
+    }
+  });
+
+  test("bad values are refused", async () => {
+    for (const jobTimeout of [0, "0s", 30, NaN, "soon", { ms: -1 }]) {
+      await assert.rejects(client.worker("q", { jobTimeout }, () => {}), /^InvalidError: jobTimeout: /);
+    }
   });
 });
 
