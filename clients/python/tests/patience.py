@@ -21,6 +21,7 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_core), "FORK_TIMEOUT", SOON),
     (vars(_core), "STOP_TIMEOUT", SOON),
     (vars(_http), "CONNECT_TIMEOUT", SOON),
+    (vars(_queue), "ABANDON_AFTER", SOON),
     (vars(_queue), "REPORT_TIMEOUT", SOON),
     (vars(_queue), "STOP_TIMEOUT", SOON),
     (vars(_settings), "START_TIMEOUT", SOON),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import io
 import logging
+import math
 import re
 import signal
 import sys
@@ -17,6 +19,7 @@ import pytest
 import tenure
 from conftest import Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
+from tenure import _queue
 
 
 def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
@@ -404,3 +407,213 @@ def test_a_job_that_succeeds_late_is_done(client: tenure.Client, name: str, is_a
 def test_a_refused_worker_raises_the_error(client: tenure.Client) -> None:
     with pytest.raises(tenure.RefusedError):
         client.worker("x" * 300, print).run()
+
+
+both_workers = pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+TIMED_OUT = "the attempt timed out after 0.2 s"
+
+
+def await_state(client: tenure.Client, job: str, state: str) -> None:
+    until(lambda: read_job(client, job)["state"] == state, f"the state {state}")
+
+
+def after_timeout(then: Any, is_async: bool) -> Any:
+    """Returns a handler that waits for its cancellation, and then calls `then`."""
+
+    def in_thread(job: tenure.Job) -> None:
+        until(lambda: job.cancelled, "the timeout")
+        then(job)
+
+    async def in_task(job: tenure.Job) -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(LONG)
+        then(job)
+
+    return in_task if is_async else in_thread
+
+
+@both_workers
+def test_an_attempt_that_times_out_fails_and_is_reported(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    errors: List[Exception] = []
+    work = (lambda job: asyncio.sleep(LONG)) if is_async else lambda job: until(job.check)
+    client.change("queues:configure", {"queue": name, "settings": {"backoff_first_ms": 10}})
+    id = client.enqueue(name, "", max_attempts=2)
+    with working(name, work, is_async, job_timeout=0.2, on_error=lambda e, job: errors.append(e)):
+        await_state(client, id, "dead")
+    assert [one["error"] for one in read_job(client, id)["attempts"]] == [TIMED_OUT] * 2
+    assert [type(error) for error in errors] == [tenure.JobTimeout] * 2
+    assert f"job {id} of `{name}` has failed in attempt 2 of 2" in caplog.text
+    assert TIMED_OUT in caplog.text and "still running" not in caplog.text
+
+
+@both_workers
+@pytest.mark.parametrize(
+    ("error", "state", "reason"),
+    [
+        (None, "done", None),
+        (tenure.Reject("too large"), "dead", "Reject: too large"),
+        (tenure.Retry("busy", delay=LONG), "backoff", "Retry: busy"),
+        (OSError("closed"), "backoff", TIMED_OUT),
+    ],
+    ids=["returns", "rejects", "retries", "raises"],
+)
+def test_a_handler_that_ends_soon_after_its_timeout_decides_the_outcome(
+    client: tenure.Client,
+    name: str,
+    is_async: bool,
+    error: Optional[Exception],
+    state: str,
+    reason: Optional[str],
+) -> None:
+    def end(job: tenure.Job) -> None:
+        if error:
+            raise error
+
+    settings = {"backoff_first_ms": int(LONG * 1000), "jitter": False}
+    client.change("queues:configure", {"queue": name, "settings": settings})
+    id = client.enqueue(name, "")
+    with working(name, after_timeout(end, is_async), is_async, job_timeout=0.2):
+        await_state(client, id, state)
+    assert reason is None or read_job(client, id)["attempts"][0]["error"] == reason
+
+
+@both_workers
+def test_heartbeats_continue_while_a_handler_ends(
+    client: tenure.Client, name: str, is_async: bool, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(_queue, "ABANDON_AFTER", math.inf)
+    id = client.enqueue(name, "", max_attempts=1)
+    work = after_timeout(lambda job: outlive(job._lease), is_async)
+    with working(name, work, is_async, job_timeout=0.2, visibility=LONG):
+        await_state(client, id, "done")
+
+
+@both_workers
+def test_a_handler_that_ignores_its_timeout_is_abandoned(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    hung: List[tenure.Job] = []
+    errors: List[Exception] = []
+    threads: List[threading.Thread] = []
+    may_end = threading.Event()
+
+    def in_thread(job: tenure.Job) -> None:
+        if job.text == "hangs":
+            threads.append(threading.current_thread())
+            hung.append(job)
+            may_end.wait(SOON)
+            raise tenure.Reject("too late")
+
+    async def in_task(job: tenure.Job) -> None:
+        if job.text == "hangs":
+            hung.append(job)
+            while not may_end.is_set():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0.02)
+            raise tenure.Reject("too late")
+
+    first = client.enqueue(name, "hangs", max_attempts=1)
+    second = client.enqueue(name, "")
+    options: Dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
+    with working(name, in_task if is_async else in_thread, is_async, visibility=LONG, **options):
+        until(lambda: hung, "the handler")
+        skip(60 + _queue.ABANDON_AFTER)
+        await_state(client, second, "done")
+        assert hung[0]._lease.lost()
+        with pytest.raises(tenure.JobTimeout):
+            hung[0].check()
+        may_end.set()
+        until(lambda: not _queue._disowned, "the end of the task")
+        for thread in threads:
+            thread.join()
+    gc.collect()
+    [attempt] = read_job(client, first)["attempts"]
+    assert attempt["error"] == "the attempt timed out after 60 s"
+    assert [type(error) for error in errors] == [tenure.JobTimeout]
+    assert f"job {first} of `{name}` is still running after attempt 1 timed out" in caplog.text
+    assert "too late" not in caplog.text
+
+
+@pytest.mark.parametrize("run", ["in_threads()", "asyncio.run(in_tasks())"])
+def test_a_program_ends_without_waiting_for_an_abandoned_handler(
+    client: tenure.Client, programs: Programs, name: str, run: str
+) -> None:
+    text = """
+import asyncio, contextlib, sys, threading, tenure
+tenure._queue.ABANDON_AFTER = 0.1
+def in_threads():
+    def work(job):
+        worker.stop()
+        threading.Event().wait()
+    worker = tenure.worker(sys.argv[1], work, job_timeout=0.2)
+    worker.run()
+async def in_tasks():
+    async def work(job):
+        worker.stop()
+        while True:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+    async with tenure.AsyncClient() as client:
+        worker = client.worker(sys.argv[1], work, job_timeout=0.2)
+        await worker.run()
+"""
+    id = client.enqueue(name, "")
+    assert programs.start("-c", text + run, name).wait(SOON) == 0
+    assert read_job(client, id)["attempts"][0]["error"] == TIMED_OUT
+
+
+def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
+    client: tenure.Client, name: str, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(_queue, "ABANDON_AFTER", 0.1)
+    id = client.enqueue(name, "", max_attempts=1)
+    expired = threading.Event()
+
+    def work(job: tenure.Job) -> None:
+        await_state(client, id, "dead")
+        expired.set()
+
+    with working(name, work, is_async=True, job_timeout=0.2, visibility=1):
+        assert expired.wait(SOON)
+
+
+def test_a_worker_with_too_many_abandoned_threads_stops(
+    client: tenure.Client, name: str, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(_queue, "ABANDON_AFTER", 0)
+    limits.setattr(_queue, "ABANDONED_MAX", 3)
+    ids = [client.enqueue(name, "", max_attempts=1) for _ in range(4)]
+    may_end = threading.Event()
+    worker = client.worker(name, lambda job: may_end.wait(SOON), job_timeout=0.01)
+    with pytest.raises(tenure.Error, match="3 handlers are still running after their timeout"):
+        worker.run()
+    may_end.set()
+    for thread in worker._abandoned:
+        thread.join()
+    assert [read_job(client, id)["state"] for id in ids] == ["dead", "dead", "dead", "ready"]
+
+
+@pytest.mark.parametrize(
+    ("options", "cancelled"),
+    [({}, True), ({"job_timeout": None}, False), ({"job_timeout": math.inf}, False)],
+)
+def test_the_time_limit_is_30_minutes_unless_it_is_turned_off(
+    client: tenure.Client, name: str, options: Dict[str, Any], cancelled: bool
+) -> None:
+    seen: List[bool] = []
+
+    def work(job: tenure.Job) -> None:
+        skip(1800)
+        seen.append(job.cancelled)
+
+    client.enqueue(name, "")
+    with Running(client.worker(name, work, **options)):
+        assert until(lambda: seen, "the job") == [cancelled]
+
+
+@pytest.mark.parametrize("value", [0, -1, math.nan, "30m"])
+def test_an_invalid_time_limit_is_refused(client: tenure.Client, value: Any) -> None:
+    with pytest.raises(tenure.Invalid, match="job_timeout is"):
+        client.worker("mails", print, job_timeout=value)

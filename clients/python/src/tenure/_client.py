@@ -32,7 +32,7 @@ from ._idempotent import KEY_RETENTION, RETENTION, WAIT, Rule
 from ._idempotent import TTL as ATTEMPT_TTL
 from ._locks import AsyncLock, Lock, LockBase
 from ._middleware import MAX_BODY
-from ._queue import GRACE, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
+from ._queue import GRACE, JOB_TIMEOUT, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
@@ -183,6 +183,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         *,
         concurrency: int = 1,
         visibility: Optional[float] = None,
+        job_timeout: Optional[float] = JOB_TIMEOUT,
         grace: float = GRACE,
         on_error: Optional[ErrorHook] = None,
     ) -> W:
@@ -194,10 +195,18 @@ class ClientBase(Redirectable, Generic[L, W]):
 
         concurrency: how many jobs run at the same time.
         visibility: how soon another worker gets the job if this one dies.
+        job_timeout: how many seconds an attempt may take. `None` or `math.inf` leaves only the
+            server's limit of 12 hours. At the limit, `job.cancelled` becomes true, `job.check()`
+            raises `JobTimeout`, and an asyncio handler is cancelled. A handler that stops early
+            must raise, because returning still means that the job is done. After 5 more seconds,
+            the worker abandons the handler, which may then overlap the next attempt. A timeout
+            does not prove that nothing was done: use `job.effect_key` or `job.token`.
         grace: how long running jobs may continue when the worker is interrupted.
         on_error: called with each exception of the handler and its job, for an error tracker.
         """
-        return self._worker(self._core, queue, handler, concurrency, visibility, grace, on_error)
+        return self._worker(
+            self._core, queue, handler, concurrency, visibility, job_timeout, grace, on_error
+        )
 
     def idempotent(
         self,

@@ -39,6 +39,10 @@ class Lost(Error):
     """This process must stop: its session, lock, job or attempt has ended."""
 
 
+class JobTimeout(Lost):
+    """An attempt of a job has exceeded the worker's `job_timeout`. It may have done its work."""
+
+
 class Failed(Error):
     """The work of this key has run before, and its failure is stored. It does not run again."""
 

@@ -4,8 +4,12 @@ A worker receives jobs, extends the visibility of each job while its handler run
 outcome until a server has received it. A worker that is stopped finishes its jobs, and takes no new
 ones. Failed handlers and outages are logged to the logger `tenure`.
 
+Each attempt has a time limit. When it passes, the handler is cancelled, and the heartbeats continue
+for a few seconds while it ends. Python cannot kill a thread or a task, so a handler that keeps
+running is abandoned: the attempt fails, and the worker takes the next job.
+
 A job can run twice: a worker may die after the work, or be frozen while another one takes over.
-Have the job's token checked where the job writes, or use `once`.
+Send the job's effect key to other systems, or have its token checked where the job writes.
 """
 
 from __future__ import annotations
@@ -20,11 +24,21 @@ import os
 import secrets
 import threading
 import traceback
-from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
+from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple, Union
 
 from . import _databases
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
-from ._errors import Error, Invalid, Lost, RefusedError, TooMuch, Unavailable, Unknown, describe
+from ._errors import (
+    Error,
+    Invalid,
+    JobTimeout,
+    Lost,
+    RefusedError,
+    TooMuch,
+    Unavailable,
+    Unknown,
+    describe,
+)
 from ._keys import Id, id_text
 from ._lease import Lease, now
 from ._session import process
@@ -37,6 +51,11 @@ RECEIVE_WAIT = 10.0
 PAUSE_MAX = 1.0
 RETRY_PAUSE = 0.3
 GRACE = 30.0
+JOB_TIMEOUT = 1800.0
+# How long a handler may take to end after its attempt has timed out.
+ABANDON_AFTER = 5.0
+# With this many abandoned threads, a worker stops, because only a restart frees what they hold.
+ABANDONED_MAX = 100
 # How long a worker that is stopped waits for its open receive calls, or a tenth of the client's
 # timeout if that is longer. A job that is delivered later stays leased for its visibility.
 STOP_TIMEOUT = 0.5
@@ -93,10 +112,14 @@ class Reject(Exception):
     """Raise this in a handler if no attempt can succeed. The job becomes a dead letter."""
 
 
+class _Abandoned(BaseException):
+    """Ends the thread of an abandoned handler. Another thread has taken over its job and slot."""
+
+
 class Job:
     """A job that this worker has received."""
 
-    def __init__(self, core: Core, job: Json, began: float) -> None:
+    def __init__(self, core: Core, job: Json, began: float, timeout: float) -> None:
         self.id: str = job["id"]
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
@@ -107,16 +130,16 @@ class Job:
         self.max_attempts: int = job["max_attempts"]
         self.headers: Dict[str, str] = job["headers"]
         self.last_error: str = job["last_error"]
-        self.cancelled = False
+        self._cancel_requested = False
         """An operator or a program has cancelled the job."""
+        self._timeout, self._deadline = timeout, now() + timeout
         self._lease = Lease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._stop: Callable[[], None] = lambda: None
         self._exits = False
         """The handler has called `sys.exit`."""
-        self._is_abandoned = False
+        self._is_interrupted = False
         """The worker has stopped, and no longer waits for the handler."""
-        receipt = {"id": self.id, "token": self.token}
-        core.background.spawn(self._keep(core, receipt))
+        core.background.spawn(self._keep(core, _receipt(self)))
 
     @property
     def text(self) -> str:
@@ -125,21 +148,42 @@ class Job:
     def json(self) -> Any:
         return json.loads(self.body)
 
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job is cancelled, or this attempt has timed out. To stop early, call
+        `check()`: if the handler returns, the job counts as done."""
+        return self._cancel_requested or self._has_timed_out()
+
     def check(self) -> None:
-        """Raises `Lost` if another worker may have the job, or if the job is cancelled. Call it
-        before each step that matters."""
+        """Raises `Lost` if another worker may have the job, or if the job is cancelled. After the
+        time limit, the error is a `JobTimeout`. Call it before each step that matters."""
+        if self._has_timed_out():
+            raise self._timeout_error()
         self._lease.check()
-        if self.cancelled:
+        if self._cancel_requested:
             raise Lost(f"job {self.id} is cancelled")
+
+    def _has_timed_out(self) -> bool:
+        return now() >= self._deadline
+
+    def _is_overdue(self) -> bool:
+        """Whether it is time to abandon the handler."""
+        return now() >= self._deadline + ABANDON_AFTER
+
+    def _timeout_error(self) -> JobTimeout:
+        return JobTimeout(f"the attempt timed out after {self._timeout:g} s")
 
     def _keep(self, core: Core, receipt: Json) -> Steps[None]:
         yield from core.keep(self._lease, "/v1/queues:heartbeat", receipt, self._extended)
         self._stop()
 
     def _extended(self, heartbeat: Json) -> int:
-        if heartbeat["cancel_requested"] and not self.cancelled:
-            self.cancelled = True
+        if heartbeat["cancel_requested"] and not self._cancel_requested:
+            self._cancel_requested = True
             self._stop()
+        if self._is_overdue():
+            # The worker cannot abandon a handler that blocks its event loop, so give up the job.
+            self._lease.end("it has timed out")
         return int(heartbeat["remaining_ms"])
 
     def __repr__(self) -> str:
@@ -160,11 +204,15 @@ class WorkerBase(HasCore):
         handler: Handler,
         concurrency: int = 1,
         visibility: Optional[float] = None,
+        job_timeout: Optional[float] = JOB_TIMEOUT,
         grace: float = GRACE,
         on_error: Optional[ErrorHook] = None,
     ) -> None:
         if concurrency < 1:
             raise Invalid(f"concurrency is {concurrency}: it must be at least 1")
+        self._job_timeout = math.inf if job_timeout is None else job_timeout
+        if not (isinstance(self._job_timeout, (int, float)) and self._job_timeout > 0):
+            raise Invalid(f"job_timeout is {job_timeout!r}: use seconds greater than 0, or None")
         # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
         self._core = self._client_core = core
         self._handler, self._grace = handler, grace
@@ -218,10 +266,7 @@ class WorkerBase(HasCore):
                 self._waiting.discard(receiver)
             pause = PAUSE_MIN
             for job in jobs:
-                try:
-                    yield from self._process(job)
-                finally:
-                    job._lease.end("this worker is done with it")
+                yield from self._process(job)
 
     def _check_connection(self) -> Steps[None]:
         """Logs the beginning and the end of an outage, if there is one. No job waits for this.
@@ -264,68 +309,76 @@ class WorkerBase(HasCore):
         timeout = RECEIVE_WAIT + core.timeout
         response = yield from core.read("/v1/queues:receive", body, timeout, timeout, retry=False)
         began = sent + int(response["waited_ms"]) / 1000
-        return [Job(core, job, began) for job in response["jobs"]]
+        return [Job(core, job, began, self._job_timeout) for job in response["jobs"]]
 
     def _handle(self, job: Job) -> object:
         """Calls the handler."""
-        _databases.close_old()
-        _databases.close_broken()
-        try:
-            return has_run(self._handler(job))
-        except SystemExit as error:
-            # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
-            # after another.
-            raise RuntimeError(f"the handler has called sys.exit({error.code!r})") from error
-        finally:
-            _databases.close_old()
+        raise NotImplementedError
 
     def _process(self, job: Job) -> Steps[None]:
         """Runs the handler, and reports the outcome."""
-        receipt: Json = {"id": job.id, "token": job.token}
-        # The call that returns the job to the queue without counting the attempt.
-        put_back = ("/v1/queues:release", {**receipt, "stopping": True})
         if self._stopping:
             self._quiet_since = now()
-            yield from self._report(job, *put_back)
-            return
+            yield from self._report(job, *_put_back(job))
+            job._lease.end("this worker is done with it")
+        else:
+            yield from self._attempt(job, self._handle)
+
+    def _attempt(self, job: Job, call: Handler) -> Steps[None]:
+        """Reports what `call` returns or raises as the outcome of the attempt."""
+        receipt = _receipt(job)
         try:
-            self._running.add(job)
-            try:
-                yield Do(lambda: self._handle(job))
-            except Exception as error:
-                yield from self._publish_error(error, job)
-                raise
-            finally:
-                # Update `_quiet_since` first, or `run` could see no running handler and return
-                # before the job's outcome is reported.
-                self._quiet_since = now()
-                self._running.discard(job)
+            yield from self._call(job, call)
+        except _Abandoned:
+            raise
         except Exception as error:
-            is_decision = isinstance(error, (Retry, Reject))
-            if job._is_abandoned and not is_decision:
+            if job._is_interrupted and not isinstance(error, (Retry, Reject, JobTimeout)):
                 # The worker has stopped the handler, so the attempt does not count.
-                self._core.deliver_later(*put_back)
+                self._core.deliver_later(*_put_back(job))
                 return
-            reason = "cancelled" if job.cancelled else _describe(error)
+            reason = "cancelled" if job._cancel_requested else _describe(error)
             nack: Json = {**receipt, "reason": reason, "dead": isinstance(error, Reject)}
             if isinstance(error, Retry) and error._delay_ms is not None:
                 nack["delay_ms"] = error._delay_ms
             yield from self._report(job, "/v1/queues:nack", nack)
         except BaseException:
             if job._exits:
-                # Count `sys.exit` as a failed attempt, as in `_handle`.
+                # Count `sys.exit` as a failed attempt, as in `Worker._handle`.
                 nack = {**receipt, "reason": "the handler has called sys.exit"}
                 self._core.deliver_later("/v1/queues:nack", nack)
             else:
                 # The handler was stopped from outside, so the attempt does not count.
-                self._core.deliver_later(*put_back)
+                self._core.deliver_later(*_put_back(job))
             raise
         else:
             yield from self._report(job, _ACK, {"receipts": [receipt]})
+        finally:
+            job._lease.end("this worker is done with it")
+
+    def _call(self, job: Job, call: Handler) -> Steps[None]:
+        """Calls `call`, and publishes its error. After the time limit, any error other than an
+        explicit decision counts as the timeout."""
+        self._running.add(job)
+        try:
+            yield Do(lambda: call(job))
+        except Exception as error:
+            if isinstance(error, (Retry, Reject, JobTimeout)) or not job._has_timed_out():
+                yield from self._publish_error(error, job)
+                raise
+            timeout = job._timeout_error()
+            timeout.__cause__ = error
+            yield from self._publish_error(timeout, job)
+            raise timeout from error
+        finally:
+            # Update `_quiet_since` first, or `run` could see no running handler and return before
+            # the job's outcome is reported.
+            self._quiet_since = now()
+            self._running.discard(job)
 
     def _publish_error(self, error: Exception, job: Job) -> Steps[None]:
         """Logs the error of a handler, and passes it to `on_error`."""
-        if isinstance(error, Lost) and (job._is_abandoned or job.cancelled):
+        is_requested = job._is_interrupted or job._cancel_requested
+        if is_requested and isinstance(error, Lost) and not isinstance(error, JobTimeout):
             return  # The handler stopped on request, which is not a failure.
         _log_failure(error, job)
         hook = self._on_error
@@ -339,16 +392,16 @@ class WorkerBase(HasCore):
         """Reports the outcome of a job, even after the worker has stopped. The server refuses it if
         another worker has the job: then the token is stale."""
         self._unreported[job] = (path, body)
-        if not job._is_abandoned:
+        if not job._is_interrupted:
             try:
                 yield from self._core.change(path, body, retry=False)
             except Error:
                 self._core.background.spawn(self._check_connection())
                 # An ack is still accepted after the lease has ended, unless the job was delivered
-                # again.
-                lease = None if path == _ACK else job._lease
+                # again. After a timeout, the lease ends here earlier than on the server.
+                lease = None if path == _ACK or job._has_timed_out() else job._lease
                 yield from self._core.retry_until_response(path, body, lease)
-        if job._is_abandoned:
+        if job._is_interrupted:
             self._core.deliver_later(path, body)
         self._unreported.pop(job, None)
 
@@ -364,6 +417,23 @@ class WorkerBase(HasCore):
             self._core.deliver_later(path, body, self._quiet_since)
 
 
+def _receipt(job: Job) -> Json:
+    return {"id": job.id, "token": job.token}
+
+
+def _put_back(job: Job) -> Tuple[str, Json]:
+    """The call that returns a job to the queue without counting the attempt."""
+    return "/v1/queues:release", {**_receipt(job), "stopping": True}
+
+
+def _abandon(job: Job) -> NoReturn:
+    """Stops the heartbeats of a job whose handler does not end, and raises the timeout."""
+    job._lease.end("it has timed out")
+    message = "the handler of job %s of `%s` is still running after attempt %d timed out"
+    log.error(message + ", and may overlap the next attempt", job.id, job.queue, job.attempt)
+    raise job._timeout_error()
+
+
 def _log_failure(error: BaseException, job: Job) -> None:
     level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
     message = "job %s of `%s` has failed in attempt %d of %d"
@@ -371,6 +441,8 @@ def _log_failure(error: BaseException, job: Job) -> None:
 
 
 def _describe(error: Exception) -> str:
+    if isinstance(error, JobTimeout):
+        return str(error)
     location = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
     return describe(error, 1000 - len(location)) + location.encode(errors="replace").decode()
 
@@ -387,36 +459,87 @@ def _origin(error: Exception) -> str:
 class Worker(WorkerBase):
     """Runs the jobs of a queue in threads. See `Client.worker`."""
 
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._threads: Dict[Job, threading.Thread] = {}
+        """The thread of each running handler. Removing a job claims the right to report its
+        outcome, so a handler that ends just as it is abandoned has only one."""
+        self._abandoned: List[threading.Thread] = []
+
+    def _handle(self, job: Job) -> object:
+        self._threads[job] = threading.current_thread()
+        try:
+            _databases.close_old()
+            _databases.close_broken()
+            return has_run(self._handler(job))
+        except SystemExit as error:
+            # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
+            # after another.
+            raise RuntimeError(f"the handler has called sys.exit({error.code!r})") from error
+        finally:
+            _databases.close_old()
+            if self._threads.pop(job, None) is None:
+                raise _Abandoned
+
+    def _claim_overdue(self) -> List[Tuple[Job, str]]:
+        """Takes the jobs away from handlers that have ignored their timeout. Returns each job with
+        the name of its thread."""
+        claimed = []
+        for job in self._threads.copy():
+            if job._is_overdue() and (thread := self._threads.pop(job, None)):
+                self._abandoned = [one for one in (*self._abandoned, thread) if one.is_alive()]
+                claimed.append((job, thread.name))
+        return claimed
+
     def run(self) -> None:
         """Runs jobs until `stop()`. After Ctrl-C, or SIGTERM if the program has called
-        `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker."""
-        self._core = self._client_core.active
-        ended, failures = threading.Semaphore(0), []
+        `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
 
-        def one() -> None:
+        Raises `Error` if 100 abandoned handlers are still running. Restart the process then."""
+        self._core = self._client_core.active
+        ended = threading.Semaphore(0)
+        failures: List[BaseException] = []
+
+        def slot(overdue: Optional[Job] = None) -> None:
             try:
+                if overdue is not None:
+                    self._core.run(self._attempt(overdue, _abandon))
                 self._core.run(self._loop())
+            except _Abandoned:
+                return
             except BaseException as error:
                 failures.append(error)
                 self.stop()
-            finally:
-                ended.release()
+            ended.release()
+
+        def supervise(timeout: float) -> bool:
+            """Replaces the threads of overdue handlers, and waits for a slot to end."""
+            for job, name in self._claim_overdue():
+                if len(self._abandoned) >= ABANDONED_MAX and not self._stopping:
+                    message = (
+                        f"the worker of `{self._queue}` has stopped, because {ABANDONED_MAX} "
+                        "handlers are still running after their timeout: restart this process"
+                    )
+                    failures.append(Error(message))
+                    self.stop()
+                threading.Thread(target=slot, args=[job], name=name, daemon=True).start()
+            return ended.acquire(timeout=timeout)
 
         left = self._concurrency
         try:
             for number in range(self._concurrency):
-                threading.Thread(target=one, name=f"tenure-worker-{number}", daemon=True).start()
+                threading.Thread(target=slot, name=f"tenure-worker-{number}", daemon=True).start()
             while left and self._has_time(math.inf):
-                left -= ended.acquire(timeout=0.02 if self._stopping else 0.2)
+                left -= supervise(0.02 if self._stopping else 0.2)
         except BaseException:  # Ctrl-C or a signal.
             self.stop()
             while left and self._has_time(self._grace):
-                left -= ended.acquire(timeout=0.02)
+                left -= supervise(0.02)
             # Threads cannot be stopped from outside. But `check` raises in them, and they have a
             # moment to report. Otherwise the job is delivered again after its visibility.
             running = list(self._running)
             for job in running:
-                job._is_abandoned = True
+                job._is_interrupted = True
                 job._lease.end("the worker has stopped")
             end = now() + REPORT_TIMEOUT
             while running and left and now() < end:
@@ -428,13 +551,28 @@ class Worker(WorkerBase):
             raise failures[0]
 
 
+# The tasks of abandoned handlers. An event loop keeps only weak references to its tasks.
+_disowned: Set[asyncio.Task[None]] = set()
+
+
+def _disown(task: asyncio.Task[None]) -> None:
+    """Lets a task continue, but discards its result, and keeps `asyncio.run` from waiting for it
+    when the program ends."""
+    _disowned.add(task)
+    task.add_done_callback(_disowned.discard)
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+    # Despite its name, this function is documented: see "Extending" in the manual of asyncio.
+    asyncio.tasks._unregister_task(task)
+
+
 class AsyncWorker(WorkerBase):
     """Runs the jobs of a queue in tasks. See `AsyncClient.worker`."""
 
     _database_check: Optional[asyncio.Future[None]] = None
 
     async def _handle(self, job: Job) -> None:
-        """Calls the handler in its own task, which ends when the job is lost or cancelled."""
+        """Calls the handler in its own task, which is cancelled when the job is lost or cancelled,
+        or when the attempt times out."""
         # All tasks share Django's connections, so only broken ones may be closed. The job need not
         # wait: its queries run in the same thread, after the check.
         check = self._database_check
@@ -448,14 +586,21 @@ class AsyncWorker(WorkerBase):
 
         job._stop = stop
         is_stopped = False
-        try:
-            # Unlike `await task`, this raises only if the worker is cancelled, not the handler.
-            await asyncio.wait([task])
-        except asyncio.CancelledError:
-            is_stopped = True
-            if job._exits:
-                raise
+        for until in (job._deadline, job._deadline + ABANDON_AFTER):
+            while not task.done() and now() < until:
+                try:
+                    # Unlike `await task`, this raises only if the worker is cancelled, not the
+                    # handler. It waits in steps, because the loop's clock stops during a suspend.
+                    await asyncio.wait([task], timeout=min(until - now(), PAUSE_MAX))
+                except asyncio.CancelledError:
+                    is_stopped = True
+                    if job._exits:
+                        raise
+                    task.cancel()
             task.cancel()
+        if not task.done():
+            _disown(task)
+            _abandon(job)
         try:
             await task
         except asyncio.CancelledError as error:
@@ -495,7 +640,7 @@ class AsyncWorker(WorkerBase):
                 _, left = await asyncio.wait(left, timeout=0.02)
             self._report_later()
             for job in self._running:
-                job._is_abandoned = True
+                job._is_interrupted = True
             for loop in loops:
                 loop.cancel()
             results = await asyncio.gather(*loops, return_exceptions=True)
