@@ -6,7 +6,11 @@ import type { AddressInfo } from "node:net";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { context, propagation, trace } from "@opentelemetry/api";
+import { NodeTracerProvider } from "@opentelemetry/sdk-trace-node";
 import * as tenure from "tenure-client";
+
+new NodeTracerProvider().register();
 
 type Args = Record<string, any>;
 /** The results of earlier calls, by their names. */
@@ -74,19 +78,25 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     }),
   idempotent: pay,
 
-  enqueue: async ({ queue, body }) => ({ id: await client.enqueue(queue, body) }),
+  enqueue: async ({ queue, body, traceparent }) => {
+    const caller = propagation.extract(context.active(), { traceparent });
+    return { id: await context.with(caller, () => client.enqueue(queue, body)) };
+  },
   work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms, job_timeout_ms, ignores_cancel, slow }) => {
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
+    const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
     const done = within(timeout_ms).worker(queue, options, async (job) => {
+      trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       const signal = ignores_cancel ? undefined : job.signal;
       if (slow === undefined || slow === job.text) await sleep(work_ms, undefined, { signal });
       if (fail) throw new Error("the scenario wants this");
       bodies.push(job.text);
     });
-    return [{ bodies, stop, done }, {}];
+    return [{ bodies, trace_ids, stop, done }, {}];
   },
   "work.done": (_, { bodies }) => ({ bodies }),
+  "work.traces": (_, { trace_ids }) => ({ trace_ids }),
   "work.stop": async (_, { bodies, stop, done }) => {
     stop.abort();
     await done;

@@ -17,6 +17,7 @@ import { type Wait, waitMillis } from "./duration.js";
 import { HeldError, LostError, NotFoundError, RefusedError } from "./errors.js";
 import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 import { alive, idle, link } from "./signals.js";
+import { Span } from "./tracing.js";
 
 /** The pause between two tries to leave a queue or to release a lock. */
 const RETRY_MS = 300;
@@ -160,7 +161,16 @@ export class LockGuard implements AsyncDisposable {
 
 brand({ LockGuard });
 
-export async function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
+export function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
+  const span = new Span("lock", "INTERNAL", { "tenure.lock.name": name });
+  return span.endAfter(async () => {
+    const held = await acquireLock(calls, name, options);
+    span.set("tenure.token", held.token);
+    return held;
+  });
+}
+
+async function acquireLock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
   const { shared, permits, priority, value, signal } = options;
   const waitMs = waitMillis(options.wait);
   const mode = permits ? "PERMITS" : shared ? "SHARED" : "EXCLUSIVE";

@@ -16,6 +16,7 @@ import { bodyOf, decode, encode } from "./results.js";
 import { PROCESS } from "./session.js";
 import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 import { alive } from "./signals.js";
+import { Span } from "./tracing.js";
 
 export interface OnceOptions<T = any> {
   /** How soon others notice that the process has died. Default: 15 s. */
@@ -71,6 +72,21 @@ export async function once<T>(
   if (types.isGeneratorFunction(work as unknown)) {
     throw new InvalidError("the function is a generator, so nothing of it would run: use an async function");
   }
+  const text = keyText(key);
+  const span = new Span("once", "INTERNAL", { "tenure.once.key": text, "tenure.once.ran": false });
+  const workInSpan = (attempt: Attempt) => {
+    span.set("tenure.once.ran", true);
+    return span.run(() => work(attempt));
+  };
+  return span.endAfter(() => runOrReplay(calls, text, options, workInSpan));
+}
+
+async function runOrReplay<T>(
+  calls: Calls,
+  key: string,
+  options: OnceOptions<T>,
+  work: (attempt: Attempt) => T | Promise<T>,
+): Promise<Once<T>> {
   const { retention, settle, signal } = options;
   const settings = {
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
@@ -78,7 +94,7 @@ export async function once<T>(
     on_unknown: unknownPolicy(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
   };
-  const name = { key: keyText(key) };
+  const name = { key };
   const hook = settle && { ask: settle, encode: (result: unknown) => encodeOrWarn(name.key, result).result };
   let attempt: Attempt | Replay;
   try {

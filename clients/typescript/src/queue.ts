@@ -25,6 +25,7 @@ import { type Id, idText } from "./once-keys.js";
 import { isError } from "./outcome.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
+import { messagingSpan, type TraceFields, traceFields } from "./tracing.js";
 
 export interface EnqueueOptions extends CallOptions {
   /** Delivers the job after this delay. */
@@ -129,6 +130,8 @@ interface WireJob {
   visibility_ms: string;
   headers: Record<string, string>;
   last_error: string;
+  traceparent: string;
+  tracestate: string;
 }
 
 /** A job that this process has received. */
@@ -145,6 +148,8 @@ export class Job {
   readonly lastError: string | undefined;
   /** The payload. */
   readonly bytes: Uint8Array;
+  /** @internal The trace context of the job's producer. */
+  readonly trace: TraceFields;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
   readonly #lease: Lease;
@@ -162,6 +167,7 @@ export class Job {
     this.headers = job.headers;
     this.lastError = job.last_error || undefined;
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
+    this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
     this.#calls = calls;
     this.#visibilityMs = Number(job.visibility_ms);
     this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent);
@@ -283,8 +289,14 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
     headers,
   };
   type EnqueueResponse = { jobs: { id: string }[] };
-  const added = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs: [job] }, { signal });
-  return added.jobs[0]?.id ?? "";
+  const span = messagingSpan("send", queue);
+  return span.endAfter(async () => {
+    const jobs = [Object.assign(job, span.run(() => traceFields(headers)))];
+    const added = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs }, { signal });
+    const id = added.jobs[0]?.id ?? "";
+    span.set("messaging.message.id", id);
+    return id;
+  });
 }
 
 type Handler = (job: Job) => unknown;
@@ -449,7 +461,7 @@ class Worker {
       return false;
     }
     this.#running.add(job);
-    const outcome = await this.#run(job);
+    const outcome = await this.#runInSpan(job);
     this.#running.delete(job);
     if (outcome === "done") {
       job.handled();
@@ -473,6 +485,17 @@ class Worker {
       await this.#settle(job, "nack", failure(job, outcome.error));
     }
     return false;
+  }
+
+  #runInSpan(job: Job): Promise<Outcome | "left"> {
+    const attributes = { "messaging.message.id": job.id, "tenure.job.attempt": job.attempt };
+    const span = messagingSpan("process", job.queue, attributes, job.trace);
+    return span.endAfter(async () => {
+      const outcome = await span.run(() => this.#run(job));
+      if (outcome === "left") span.fail(job.signal.reason);
+      else if (outcome !== "done") span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
+      return outcome;
+    });
   }
 
   #run(job: Job): Promise<Outcome | "left"> {

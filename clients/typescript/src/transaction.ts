@@ -5,6 +5,8 @@ import type { LockGuard } from "./lock.js";
 import { lockHeld, type WireRecord } from "./keys.js";
 import { withCheckedKeys } from "./once-keys.js";
 import { Job } from "./queue.js";
+import { isPlainObject } from "./results.js";
+import { traceFields } from "./tracing.js";
 
 /**
  * One condition, with the names of the HTTP API: `{ key: { key: "a", value: "1" } }` compares the
@@ -66,7 +68,23 @@ export interface TransactionResult {
 
 export function wire(transaction: Transaction): Body {
   const { require = [], if: compares = [], then = [], else: otherwise = [] } = transaction;
-  return { requires: require.map(required), ...(withCheckedKeys({ compares, then, otherwise }) as Body) };
+  const copy = withCheckedKeys({ compares, then, otherwise }) as Body;
+  addTraceFields(copy);
+  return { requires: require.map(required), ...copy };
+}
+
+/** Adds the current trace context to each new job that has none, even in nested changes. */
+function addTraceFields(body: any): void {
+  for (const change of [body?.then, body?.otherwise, body?.ops].flat()) {
+    if (!isPlainObject(change)) continue;
+    const { txn, once, job_enqueue } = change as any;
+    if (txn ?? once) addTraceFields(txn ?? once);
+    for (const job of [job_enqueue?.jobs].flat()) {
+      // Only plain objects were copied. Any other object still belongs to the caller.
+      if (!isPlainObject(job) || job["traceparent"] || job["tracestate"]) continue;
+      Object.assign(job, traceFields(job["headers"] as object | undefined));
+    }
+  }
 }
 
 function required(it: LockGuard | Job): Condition {

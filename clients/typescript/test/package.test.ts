@@ -8,6 +8,8 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 import { promisify } from "node:util";
 
+import { build } from "esbuild";
+
 import { serve } from "./server.js";
 
 const run = promisify(execFile);
@@ -30,6 +32,18 @@ test("the package is installed into an empty directory, and the first program of
   // Jest, and Node.js before 20.19, cannot `require` an ES module.
   const early = ["--no-experimental-require-module", "-e", 'new (require("tenure-client").Client)()'];
   await run(process.execPath, early, { cwd: directory });
+  // OpenTelemetry is optional: npm has not installed it, and neither calls nor bundles need it.
+  assert.deepEqual(readdirSync(join(directory, "node_modules")), [".package-lock.json", "tenure-client"]);
+  const jobs = `const [client, stop] = [new (require("tenure-client").Client)(), new AbortController()];
+    const handler = (job) => client.once({ job: job.id }, () => stop.abort());
+    client.enqueue("mails", "").then(() => client.worker("mails", { signal: stop.signal }, handler))
+      .then(({ done }) => console.log("done: " + done));`;
+  writeFileSync(join(directory, "jobs.cjs"), jobs);
+  const files = { absWorkingDir: directory, entryPoints: ["jobs.cjs"], outfile: "bundle.cjs" };
+  assert.deepEqual((await build({ ...files, bundle: true, platform: "node" })).warnings, []);
+  for (const file of ["jobs.cjs", "bundle.cjs"]) {
+    assert.equal((await run(process.execPath, [file], { cwd: directory, env })).stdout, "done: 1\n");
+  }
   // Older compilers and bundlers read `main` and `types`, and not `exports`.
   const { main, types } = JSON.parse(readFileSync(join(directory, "node_modules/tenure-client/package.json"), "utf8"));
   for (const file of [main, types]) accessSync(join(directory, "node_modules/tenure-client", file));
