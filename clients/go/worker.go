@@ -31,8 +31,8 @@ const (
 //   - The outcome of a job is sent repeatedly until a server responds.
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
-// If a worker dies, its job is delivered again, so a handler may run twice for one job. Use Once or
-// OpOnce for effects that must not happen twice.
+// If a worker dies, its job is delivered again, so a handler may run twice for one job. For effects
+// that must not happen twice, use the job's Key, Once or OpOnce.
 type Worker struct {
 	client      *Client
 	queue       string
@@ -469,7 +469,11 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 
 // Job is a job that was delivered to this process.
 type Job struct {
-	ID          string
+	ID string
+	// Key is the effect key. It is the same for all attempts of this job, even after a redrive or a
+	// restore, and no other job has it. If you send it to a provider that supports idempotency
+	// keys, the effect happens once even if the job runs again.
+	Key         string
 	Token       uint64 // fencing token, larger than that of every earlier delivery
 	Queue       string
 	Payload     []byte
@@ -490,6 +494,7 @@ type Job struct {
 func (j *Job) UnmarshalJSON(text []byte) error {
 	var wire struct {
 		ID, Queue    string
+		Key          string `json:"effect_key"`
 		Token        uint64 `json:"token,string"`
 		Payload      string
 		PayloadBytes []byte `json:"payload_bytes"`
@@ -505,7 +510,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.ID, j.Queue, j.Token, j.Headers = wire.ID, wire.Queue, wire.Token, wire.Headers
 	j.Payload = []byte(either(wire.Payload, wire.PayloadBytes))
 	j.Attempt, j.MaxAttempts, j.LastError = wire.Attempt, wire.MaxAttempts, wire.LastError
-	j.visibility = millis(wire.Visibility)
+	j.Key, j.visibility = wire.Key, millis(wire.Visibility)
 	return nil
 }
 

@@ -1,6 +1,7 @@
 package recipes
 
 import (
+	"cmp"
 	"net"
 	"os"
 	"os/exec"
@@ -11,6 +12,7 @@ import (
 	"syscall"
 	"testing"
 
+	"tenure"
 	"tenure/internal/member"
 )
 
@@ -52,7 +54,7 @@ func startPostgres(t *testing.T) (query func(string) string) {
 		server.Wait()
 	})
 	url := "postgres://postgres@127.0.0.1:" + port + "/postgres"
-	os.Setenv("DATABASE_URL", url) // only one recipe reads this variable
+	os.Setenv("DATABASE_URL", url) // so only one of these tests may be parallel
 	psql := func(sql string) ([]byte, error) {
 		command := exec.Command(filepath.Join(programs, "psql"), "-qAt", "-v", "ON_ERROR_STOP=1", url)
 		command.Stdin = strings.NewReader(sql)
@@ -73,14 +75,51 @@ func startPostgres(t *testing.T) (query func(string) string) {
 	return query
 }
 
-func TestCronOncePostgres(t *testing.T) {
-	t.Parallel()
-	query, directory := startPostgres(t), t.TempDir()
+// buildModule builds a recipe that is a separate module.
+func buildModule(t *testing.T, recipe string) {
+	t.Helper()
 	build := exec.Command("sh", "-c", `go vet . && go build -o "$0" .`, binaries)
-	build.Dir = "cron-once-postgres"
+	build.Dir = recipe
 	if text, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, text)
 	}
+}
+
+func TestOutboxPostgres(t *testing.T) {
+	query, directory := startPostgres(t), t.TempDir()
+	buildModule(t, "outbox-postgres")
+	query("create table orders (id text primary key)")
+	sibling := filepath.Join(filepath.Dir(os.Getenv("TENURE")), "tenure-relay")
+	relay := exec.Command(cmp.Or(os.Getenv("TENURE_RELAY"), sibling))
+	relay.Stderr, relay.SysProcAttr = os.Stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if err := relay.Start(); err != nil {
+		t.Fatalf("this test needs tenure-relay: build it, or set TENURE_RELAY: %v", err)
+	}
+	t.Cleanup(func() {
+		relay.Process.Kill()
+		relay.Wait()
+	})
+
+	first := startPaused(t, directory, "outbox-postgres", "43")
+	begun(t, directory, "edits.log")
+	first.kill(t) // after both inserts, but before the commit
+	start(t, directory, "outbox-postgres", "44").end(t)
+	eventually(t, "the outbox is empty", func() bool {
+		return query("select count(*) from tenure_outbox") == "0"
+	})
+	var reply struct{ Jobs []*tenure.Job }
+	receive := tenure.Fields{"queues": []string{"shipments"}, "max": 10}
+	check(t, client.Change(t.Context(), "queues:receive", receive, &reply))
+	orders := query("select * from orders")
+	if orders != "44" || len(reply.Jobs) != 1 || string(reply.Jobs[0].Payload) != "44" {
+		t.Fatalf("the orders %q have %d jobs", orders, len(reply.Jobs))
+	}
+}
+
+func TestCronOncePostgres(t *testing.T) {
+	t.Parallel()
+	query, directory := startPostgres(t), t.TempDir()
+	buildModule(t, "cron-once-postgres")
 	query("create table report (day text, sold int)")
 	sales := filepath.Join(directory, "sales.log")
 	check(t, os.WriteFile(sales, []byte("a book\n"), 0o644))

@@ -221,17 +221,37 @@ func TestWorkerPool(t *testing.T) {
 	begun(t, directory, "mails.log")
 	first.kill(t)
 	next := start(t, directory, "worker-pool")
-	eventually(t, "the job is done", func() bool {
-		var reply struct{ Job struct{ State string } }
-		check(t, client.Read(t.Context(), "jobs:get", tenure.Fields{"id": id}, &reply))
-		return reply.Job.State == "done"
-	})
+	eventually(t, "the job is done", func() bool { return isDone(t, id) })
 	check(t, next.Process.Signal(syscall.SIGTERM))
 	next.end(t)
 	mails := strings.Count(fmt.Sprint(lines(directory, "mails.log")), "ada@example.org")
 	if mails != 1 || !strings.Contains(next.says(), "stopped <nil>") {
 		t.Fatal(mails, next.says())
 	}
+}
+
+func TestChargeQueue(t *testing.T) {
+	t.Parallel()
+	directory := t.TempDir()
+	first := startPaused(t, directory, "charge-queue")
+	id, err := client.Enqueue(t.Context(), "charges", []byte("43"))
+	check(t, err)
+	begun(t, directory, "charges.log")
+	first.kill(t)
+	other, err := client.Enqueue(t.Context(), "charges", []byte("44"))
+	check(t, err)
+	start(t, directory, "charge-queue")
+	eventually(t, "both jobs are done", func() bool { return isDone(t, id) && isDone(t, other) })
+	charges := strings.Join(lines(directory, "charges.log"), " ")
+	if !regexp.MustCompile(`^order_43_under_key_\w{64} order_44_under_key_\w{64}$`).MatchString(charges) {
+		t.Fatal(charges)
+	}
+}
+
+func isDone(t *testing.T, id string) bool {
+	var reply struct{ Job struct{ State string } }
+	check(t, client.Read(t.Context(), "jobs:get", tenure.Fields{"id": id}, &reply))
+	return reply.Job.State == "done"
 }
 
 func TestWelcomeOnce(t *testing.T) {

@@ -3,6 +3,7 @@
 package world
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"os"
@@ -14,6 +15,15 @@ import (
 func Charge(key, order string) string {
 	write("charges.log", "order "+order+" under key "+key)
 	return "receipt for order " + order
+}
+
+// ChargeIdempotently is a payment provider that supports idempotency keys: it charges once for each
+// key.
+func ChargeIdempotently(ctx context.Context, key, order string) error {
+	if _, found := FindCharge(key); !found && ctx.Err() == nil {
+		Charge(key, order)
+	}
+	return ctx.Err()
 }
 
 // FindCharge asks the payment provider for the charge with a key.
