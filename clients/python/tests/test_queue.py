@@ -617,3 +617,38 @@ def test_the_time_limit_is_30_minutes_unless_it_is_turned_off(
 def test_an_invalid_time_limit_is_refused(client: tenure.Client, value: Any) -> None:
     with pytest.raises(tenure.Invalid, match="job_timeout is"):
         client.worker("mails", print, job_timeout=value)
+
+
+def test_the_effect_key_is_the_same_for_all_attempts_of_one_job(
+    client: tenure.Client, name: str
+) -> None:
+    keys: Dict[str, List[str]] = {client.enqueue(name, "", max_attempts=2): [] for _ in range(2)}
+
+    def work(job: tenure.Job) -> None:
+        keys[job.id].append(job.effect_key)
+        raise tenure.Retry(delay=0)
+
+    with Running(client.worker(name, work)):
+        for id in keys:
+            await_state(client, id, "dead")
+    [first, again], [other, _] = keys.values()
+    assert first == again != other and re.fullmatch("[0-9a-f]{64}", first)
+
+
+def test_a_body_is_text_bytes_or_json(client: tenure.Client, name: str) -> None:
+    values = [{"to": ["zoë", "\udcff"]}, [], 1.5, 0, False, None]
+    jobs: List[tenure.Job] = []
+    for body in ["text", b"\xff", *values]:
+        client.enqueue(name, body)
+    client.run(tenure.Txn().enqueue(name, {"a": 1}))
+    with Running(client.worker(name, jobs.append)):
+        until(lambda: len(jobs) == len(values) + 3, "the jobs")
+    text, binary, *others, last = jobs
+    assert (text.text, binary.body, last.text) == ("text", b"\xff", '{"a":1}')
+    assert [job.json() for job in others] == values
+
+
+@pytest.mark.parametrize("body", [{1}, math.nan, print])
+def test_a_body_that_json_cannot_hold_is_refused(client: tenure.Client, body: object) -> None:
+    with pytest.raises(tenure.Invalid, match="JSON"):
+        client.enqueue("mails", body)

@@ -17,7 +17,7 @@ from typing import Any, Dict, Iterator
 import psycopg
 import pytest
 import tenure
-from conftest import HERE, Programs
+from conftest import HERE, Programs, Server
 from patience import SOON, until
 from tenure import testing
 
@@ -98,6 +98,20 @@ def test_charge_web(programs: Programs, client: tenure.Client, name: str) -> Non
     assert len(programs.lines("charges.log")) == 2
 
 
+def test_charge_queue(programs: Programs, client: tenure.Client, name: str) -> None:
+    shorten_backoff(client, "charges")
+    job = client.enqueue("charges", {"order": name}, key=name)
+    first = programs.start(recipe("charge_queue"), role="dies")
+    until(lambda: programs.lines("charges.log"), "the charge")
+    assert client.enqueue("charges", {"order": name}, key=name) == job
+    first.kill()
+    programs.start(recipe("charge_queue"))
+    await_done(client, job)
+    assert len(programs.lines("charges.log")) == 1
+    await_done(client, client.enqueue("charges", {"order": f"{name}-2"}))
+    assert len(programs.lines("charges.log")) == 2
+
+
 def test_cron_once(programs: Programs, client: tenure.Client) -> None:
     first = programs.start(recipe("cron_once"), role="dies")
     until(lambda: programs.lines("reports.log"), "the report")
@@ -173,6 +187,29 @@ def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.C
         # A later run finds that the work is done.
         assert programs.run(recipe("cron_once_postgres")) == ""
         assert db.execute("select total from report").fetchall() == [(150,)]
+
+
+def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Server) -> None:
+    binary = os.environ.get("TENURE", "tenure")
+    relay = os.environ.get("TENURE_RELAY", f"{binary}-relay")
+    assert shutil.which(relay), "this test needs tenure-relay next to tenure, or in TENURE_RELAY"
+    programs.environment["TENURE_ENDPOINTS"] = own_server.address
+    with psycopg.connect(autocommit=True) as db:
+        db.execute(subprocess.check_output([binary, "guard", "sql", "postgres"]))
+        db.execute("create table orders (id text primary key)")
+        command = [relay, "--database", "postgres:///postgres"]
+        programs.started.append(subprocess.Popen(command, env=programs.environment, text=True))
+        killed = programs.start(recipe("enqueue_on_commit"), "1", role="dies")
+        inserted = """select from pg_stat_activity
+            where state = 'idle in transaction' and query like 'insert into tenure_outbox%'"""
+        until(lambda: db.execute(inserted).rowcount, "the insert")
+        killed.kill()
+        assert programs.run(recipe("enqueue_on_commit"), "2") == ""
+        until(lambda: not db.execute("select from tenure_outbox").rowcount, "the relay")
+        assert db.execute("select id from orders").fetchall() == [("2",)]
+    with tenure.Client(own_server.address) as client:
+        jobs = client.change("queues:receive", {"queues": ["charges"], "max": 10})["jobs"]
+    assert [json.loads(job["payload"]) for job in jobs] == [{"order": "2"}]
 
 
 def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> None:

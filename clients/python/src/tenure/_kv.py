@@ -9,6 +9,7 @@ from ._core import Json, named, payload, read_payload
 from ._errors import Invalid, NotFound, Unavailable, Unknown
 from ._keys import with_checked_keys
 from ._locks import GrantBase
+from ._queue import job_payload
 from ._session import SessionBase
 from ._steps import HasCore, Steps
 
@@ -207,8 +208,8 @@ class Txn:
     ) -> Txn:
         return self.then({"counter_add": _add(counter, by, min, max)})
 
-    def enqueue(self, queue: str, body: Value) -> Txn:
-        return self.then({"job_enqueue": {"queue": queue, "jobs": [payload("payload", body)]}})
+    def enqueue(self, queue: str, body: object) -> Txn:
+        return self.then({"job_enqueue": {"queue": queue, "jobs": [job_payload(body)]}})
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ import os
 import secrets
 import threading
 import traceback
-from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple, Union
+from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple
 
 from . import _databases
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
@@ -41,6 +41,7 @@ from ._errors import (
 )
 from ._keys import Id, id_text
 from ._lease import Lease, now
+from ._results import to_json
 from ._session import process
 from ._steps import Do, HasCore, Pause, Steps, has_run
 
@@ -68,7 +69,7 @@ _ACK = "/v1/queues:ack"
 def enqueue(
     on: HasCore,
     queue: str,
-    body: Union[str, bytes],
+    body: object,
     *,
     delay: float = 0,
     key: Optional[Id] = None,
@@ -79,6 +80,8 @@ def enqueue(
 ) -> Steps[str]:
     """Adds a job, and returns its id.
 
+    body: text, bytes, or anything that JSON can hold. The handler reads it as `job.text`,
+    `job.body` or `job.json()`. Text is sent unchanged, not as a JSON string.
     delay: how many seconds to wait before the job may run.
     key: while a job with this key is not done, no second one is added, and its id is returned.
     As in `once`, a key that looks like a mistake raises `Invalid`.
@@ -86,7 +89,7 @@ def enqueue(
     priority: -8 to 7. Jobs with a higher priority run first.
     """
     job = {
-        **payload("payload", body),
+        **job_payload(body),
         "delay_ms": milliseconds(delay, "delay"),
         "priority": priority,
         "headers": headers or {},
@@ -96,6 +99,16 @@ def enqueue(
     job.update({name: value for name, value in given.items() if value is not None})
     response = yield from on._core.change("/v1/queues:enqueue", {"queue": queue, "jobs": [job]})
     return str(response["jobs"][0]["id"])
+
+
+def job_payload(body: object) -> Json:
+    """The body of a job as a field of the API."""
+    if isinstance(body, (str, bytes, bytearray, memoryview)):
+        return payload("payload", body if isinstance(body, str) else bytes(body))
+    try:
+        return payload("payload", to_json(body).decode())
+    except (TypeError, ValueError, RecursionError) as error:
+        raise Invalid(f"the body must be text, bytes or a JSON value: {error}") from None
 
 
 class Retry(Exception):
@@ -123,6 +136,7 @@ class Job:
         self.id: str = job["id"]
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
+        self._effect_key: str = job.get("effect_key", "")
         self.queue: str = job["queue"]
         self.body = read_payload(job, "payload")
         self.attempt: int = job["attempt"]
@@ -142,10 +156,20 @@ class Job:
         core.background.spawn(self._keep(core, _receipt(self)))
 
     @property
+    def effect_key(self) -> str:
+        """Send this key to other systems as their idempotency key. It is the same for each attempt,
+        even after a redrive or a restore, and differs between jobs."""
+        if not self._effect_key:
+            # A provider might ignore an empty key, and charge twice.
+            raise Error(f"job {self.id} has no effect key: upgrade the server")
+        return self._effect_key
+
+    @property
     def text(self) -> str:
         return self.body.decode()
 
     def json(self) -> Any:
+        """The body, read as JSON."""
         return json.loads(self.body)
 
     @property

@@ -57,9 +57,14 @@ def _serialize(value: object) -> Tuple[bytes, Optional[str]]:
             return value.encode(), None
     if value is None:
         return b"", JSON
+    return to_json(value), JSON
+
+
+def to_json(value: object) -> bytes:
+    """Encodes a value as JSON that every language can read, or raises."""
     text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
     json.loads(text, object_pairs_hook=_check_names)
-    return text.encode(errors="backslashreplace"), JSON
+    return text.encode(errors="backslashreplace")
 
 
 def _check_names(pairs: List[Tuple[str, Any]]) -> Dict[str, Any]:

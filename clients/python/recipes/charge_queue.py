@@ -1,0 +1,10 @@
+import tenure
+from shop import charge
+
+
+def collect(job: tenure.Job) -> None:
+    charge(job.json()["order"], job.effect_key)
+
+
+tenure.exit_on_sigterm()
+tenure.worker("charges", collect, visibility=5, job_timeout=60).run()
