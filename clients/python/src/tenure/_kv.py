@@ -12,6 +12,7 @@ from ._locks import GrantBase
 from ._queue import job_payload
 from ._session import SessionBase
 from ._steps import HasCore, Steps
+from ._traces import with_current_context
 
 Value = Union[str, bytes]
 
@@ -228,7 +229,7 @@ class TxnResult:
 
 def run(on: HasCore, txn: Txn, *, timeout: Optional[float] = None) -> Steps[TxnResult]:
     """Runs a transaction in one step."""
-    response = yield from on._core.change("/v1/txn:run", txn._body, timeout)
+    response = yield from on._core.change("/v1/txn:run", with_current_context(txn._body), timeout)
     return TxnResult(response["succeeded"], response["replies"], response.get("failed"))
 
 

@@ -29,6 +29,7 @@ from ._requests import Request
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start, start_with
 from ._session import end as end_session
 from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
+from ._traces import Span
 
 log = logging.getLogger("tenure")
 
@@ -227,6 +228,13 @@ class LockBase(Redirectable):
 def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
     if not lock._allow_transaction:
         refuse_transaction(lock._call, lock.name, _STALE_READ)
+    with Span("lock", {"tenure.lock.name": lock.name}) as span:
+        held = yield from _acquire(lock, kind)
+        span.set("tenure.token", held.token)
+    return held
+
+
+def _acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
     core = lock._core
     # Each acquire is its own owner, so two parts of a program can share a session and still exclude
     # each other.

@@ -42,6 +42,7 @@ from ._results import decode, encode
 from ._session import TTL, process
 from ._settle import SettleResult, UnknownAttempt, check_settle, run_settle
 from ._steps import Do, HasCore, Pause, Steps, has_run
+from ._traces import Span
 
 log = logging.getLogger("tenure")
 
@@ -251,7 +252,19 @@ def once(
     if retention is not None:
         is_forever = retention * 1000 >= FOREVER_MS
         body["retention_ms"] = FOREVER_MS if is_forever else milliseconds(retention, "retention")
+    span = Span("once", {"tenure.once.key": body["key"], "tenure.once.ran": False})
+    with span, span.current():
+        return (yield from _run_or_replay(core, body, work, settle, until, span))
 
+
+def _run_or_replay(
+    core: Core,
+    body: Json,
+    work: Callable[[Attempt], object],
+    settle: Optional[Callable[[UnknownAttempt], SettleResult]],
+    until: float,
+    span: Span,
+) -> Steps[Once]:
     def ask(attempt: UnknownAttempt) -> Steps[object]:
         return has_run((yield Do(lambda: settle and settle(attempt))))
 
@@ -281,6 +294,7 @@ def once(
         if begun["failed"]:
             raise Failed(body["key"], stored["status"], read_payload(stored, "body"))
         return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
+    span.set("tenure.once.ran", True)
     attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
     try:
         result = yield Do(lambda: work(attempt))

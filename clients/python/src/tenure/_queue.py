@@ -26,7 +26,7 @@ import threading
 import traceback
 from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple
 
-from . import _databases
+from . import _databases, _traces
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
 from ._errors import (
     Error,
@@ -97,8 +97,12 @@ def enqueue(
     dedup_key = None if key is None else id_text(key)
     given = {"dedup_key": dedup_key, "group": group, "max_attempts": max_attempts}
     job.update({name: value for name, value in given.items() if value is not None})
-    response = yield from on._core.change("/v1/queues:enqueue", {"queue": queue, "jobs": [job]})
-    return str(response["jobs"][0]["id"])
+    with _traces.send_span(queue) as span:
+        request = {"queue": queue, "jobs": [span.inject(job)]}
+        response = yield from on._core.change("/v1/queues:enqueue", request)
+        id = str(response["jobs"][0]["id"])
+        span.set("messaging.message.id", id)
+    return id
 
 
 def job_payload(body: object) -> Json:
@@ -136,6 +140,7 @@ class Job:
         self.id: str = job["id"]
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
+        self._trace_context = _traces.carrier_of(job)
         self._effect_key: str = job.get("effect_key", "")
         self.queue: str = job["queue"]
         self.body = read_payload(job, "payload")
@@ -149,6 +154,8 @@ class Job:
         self._timeout, self._deadline = timeout, now() + timeout
         self._lease = Lease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._stop: Callable[[], None] = lambda: None
+        self._span: _traces.Span
+        """The span of the attempt, once the worker has started it."""
         self._exits = False
         """The handler has called `sys.exit`."""
         self._is_interrupted = False
@@ -346,13 +353,14 @@ class WorkerBase(HasCore):
             yield from self._report(job, *_put_back(job))
             job._lease.end("this worker is done with it")
         else:
+            job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
             yield from self._attempt(job, self._handle)
 
     def _attempt(self, job: Job, call: Handler) -> Steps[None]:
         """Reports what `call` returns or raises as the outcome of the attempt."""
         receipt = _receipt(job)
         try:
-            yield from self._call(job, call)
+            yield from self._traced_call(job, call)
         except _Abandoned:
             raise
         except Exception as error:
@@ -378,6 +386,17 @@ class WorkerBase(HasCore):
             yield from self._report(job, _ACK, {"receipts": [receipt]})
         finally:
             job._lease.end("this worker is done with it")
+
+    def _traced_call(self, job: Job, call: Handler) -> Steps[None]:
+        try:
+            with job._span.current():
+                yield from self._call(job, call)
+        except _Abandoned:
+            raise  # The thread that has taken over ends the span.
+        except BaseException as error:
+            job._span.end(error)
+            raise
+        job._span.end()
 
     def _call(self, job: Job, call: Handler) -> Steps[None]:
         """Calls `call`, and publishes its error. After the time limit, any error other than an
