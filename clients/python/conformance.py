@@ -15,9 +15,13 @@ import urllib.request
 from typing import Any, Callable, Dict, List, Optional, Tuple
 
 import tenure
+from opentelemetry import context, trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 Args = Dict[str, Any]
 
+trace.set_tracer_provider(TracerProvider())
 client = tenure.Client()
 # The objects that calls have created, keyed by the name in each call's `as` field.
 made: Dict[str, Any] = {}
@@ -132,21 +136,43 @@ def once_charge(a: Args) -> Any:
     return {"result": done.result, "ran": done.ran}
 
 
+def enqueue(a: Args) -> Any:
+    token = context.attach(TraceContextTextMapPropagator().extract(a))
+    try:
+        return {"id": client.enqueue(a["queue"], a["body"])}
+    finally:
+        context.detach(token)
+
+
 class Work:
     """A worker in a thread, with the bodies of the jobs that it has done."""
 
     def __init__(self, a: Args) -> None:
         self.a = a
         self.bodies: List[str] = []
-        visibility = a["visibility_ms"] / 1000
+        self.trace_ids: List[str] = []
+        options: Args = {"visibility": a["visibility_ms"] / 1000}
+        if "job_timeout_ms" in a:
+            options["job_timeout"] = a["job_timeout_ms"] / 1000
         own = tenure.Client(timeout=a["timeout_ms"] / 1000) if "timeout_ms" in a else client
-        self.worker = own.worker(a["queue"], self.handle, visibility=visibility)
+        self.worker = own.worker(a["queue"], self.handle, **options)
         self.thread = threading.Thread(target=self.worker.run, daemon=True)
         self.thread.start()
 
     def handle(self, job: tenure.Job) -> None:
-        time.sleep(self.a["work_ms"] / 1000)
-        if self.a.get("fail"):
+        a = self.a
+        self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
+        work_ms = a["work_ms"] if a.get("slow", job.text) == job.text else 0
+        end = time.monotonic() + work_ms / 1000
+        while (left := end - time.monotonic()) > 0:
+            if job.cancelled and not a.get("ignores_cancel"):
+                job.check()
+            time.sleep(min(left, 0.02))
+        if "url" in a:
+            _, status = fetch({"url": a["url"]}, job.effect_key)
+            if not 200 <= status < 300:
+                raise StatusError(status)
+        if a.get("fail"):
             raise RuntimeError("the scenario wants this error")
         self.bodies.append(job.text)
 
@@ -218,7 +244,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "once.charge": once_charge,
     "once.json": once_json,
     "idempotent": idempotent,
-    "enqueue": lambda a: {"id": client.enqueue(a["queue"], a["body"])},
+    "enqueue": enqueue,
     "work": Work,
     "settings": settings,
     "pool": lambda a: client.create_pool(a["name"], a["size"]),
@@ -236,6 +262,7 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "leader.resign": lambda it, a: it.release(),
     "leader.put": put_under,
     "work.done": lambda it, a: {"bodies": it.bodies},
+    "work.traces": lambda it, a: {"trace_ids": it.trace_ids},
     "work.stop": lambda it, a: {"bodies": it.stop()},
     "settings.get": lambda it, a: {"value": it.value},
     "reserve.confirm": lambda it, a: it.confirm(),
