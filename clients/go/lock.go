@@ -34,6 +34,24 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	if err != nil {
 		return nil, err
 	}
+	return c.traceLock(ctx, name, func() (*Lock, error) { return c.lock(ctx, name, o) })
+}
+
+// traceLock runs acquire in a span.
+func (c *Client) traceLock(
+	ctx context.Context, name string, acquire func() (*Lock, error),
+) (*Lock, error) {
+	endSpan := c.tracer.StartLock(ctx, name)
+	lock, err := acquire()
+	if err != nil {
+		endSpan(0, err)
+		return nil, err
+	}
+	endSpan(lock.token, nil)
+	return lock, nil
+}
+
+func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error) {
 	// The server refuses this try if others are waiting, so it does not jump the queue.
 	lock, err := c.lockAtOnce(ctx, name, o)
 	if o.wait == 0 || !errors.Is(err, ErrHeld) {
@@ -91,7 +109,8 @@ func (s *Session) Lock(ctx context.Context, name string, options ...LockOption) 
 	if o.hasTTL {
 		return nil, invalid("lock %q ends with its session: set the TTL of the session instead", name)
 	}
-	return s.lock(ctx, name, o, false)
+	acquire := func() (*Lock, error) { return s.lock(ctx, name, o, false) }
+	return s.client.traceLock(ctx, name, acquire)
 }
 
 func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) (*Lock, error) {

@@ -84,6 +84,23 @@ func OnceJSON[T any](
 	if err != nil {
 		return Done[T]{}, err
 	}
+	ctx, endSpan := c.tracer.StartOnce(ctx, name)
+	ran, failure := false, errPanicked
+	defer func() { endSpan(ran, failure) }()
+	done, failure := runOnce(ctx, c, name, o, func(ctx context.Context, a Attempt) (T, error) {
+		ran = true
+		return work(ctx, a)
+	})
+	return done, failure
+}
+
+// errPanicked ends the span of work that never returns.
+var errPanicked = errors.New("the work has panicked or ended its goroutine")
+
+func runOnce[T any](
+	ctx context.Context, c *Client, name string, o options,
+	work func(context.Context, Attempt) (T, error),
+) (Done[T], error) {
 	o.encodeSettled = encodeSettledResult[T]
 	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, Fields{"note": processName()}, o)
 	var refused *RefusedError

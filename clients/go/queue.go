@@ -37,6 +37,9 @@ func (c *Client) Enqueue(
 			return "", err
 		}
 	}
+	ctx, endSpan := c.tracer.StartSend(ctx, queue)
+	defer func() { endSpan(id, err) }()
+	job = c.traceContext(ctx).addToJob(job)
 	var reply struct{ Jobs []struct{ ID string } }
 	err = c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": []Fields{job}}, &reply)
 	if err != nil || len(reply.Jobs) == 0 {

@@ -59,6 +59,9 @@ type Options struct {
 	Timeout time.Duration
 	// Logger gets warnings. Default: slog.Default().
 	Logger *slog.Logger
+	// Tracer records spans, and lets a trace follow a request into its job. For OpenTelemetry, use
+	// the module tenure/oteltenure. Default: no tracing.
+	Tracer Tracer
 }
 
 // Client is a client of one cluster. Goroutines can share it.
@@ -71,6 +74,7 @@ type Client struct {
 	namespace string
 	timeout   time.Duration
 	log       *slog.Logger
+	tracer    Tracer
 
 	// For tenuretest:
 	givenNamespace string      // the namespace that the program has set, if any
@@ -112,6 +116,7 @@ func New(options Options) (*Client, error) {
 		namespace: options.Namespace,
 		timeout:   options.Timeout,
 		log:       options.Logger,
+		tracer:    given.Tracer,
 		calls:     transport(config, connectionsMax),
 		waits:     transport(config, 0), // unlimited: the caller's goroutines bound the number of waits
 		renewals:  transport(config, 0),
@@ -162,6 +167,9 @@ func New(options Options) (*Client, error) {
 	}
 	if c.log == nil {
 		c.log = slog.Default()
+	}
+	if c.tracer == nil {
+		c.tracer = noTracer{}
 	}
 	return c, nil
 }

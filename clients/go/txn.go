@@ -54,7 +54,7 @@ func (t *Txn) Commit(ctx context.Context) (held bool, err error) {
 		return false, t.err
 	}
 	var reply struct{ Succeeded bool }
-	err = t.client.Change(ctx, "txn:run", t.body, &reply)
+	err = t.client.Change(ctx, "txn:run", t.client.traceContext(ctx).addToTxn(t.body), &reply)
 	return reply.Succeeded, withCallName("commit", err)
 }
 
@@ -112,7 +112,7 @@ func OpAdd(counter Counter, delta int64, bounds ...Bound) Op {
 	return Op{"counter_add": counter.addition(delta, bounds)}
 }
 
-// OpEnqueue adds a job to a queue.
+// OpEnqueue adds a job to a queue. The job carries the trace of the context passed to Commit.
 func OpEnqueue(queue string, payload []byte) Op {
 	return Op{"job_enqueue": Fields{"queue": queue, "jobs": []Fields{Fields{}.set("payload", payload)}}}
 }

@@ -319,7 +319,8 @@ func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, erro
 
 // process runs an attempt, and extends the job's visibility until the outcome is stored.
 func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
-	working, stop := context.WithCancelCause(graceCtx)
+	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
+	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
 	beating, settled := context.WithCancel(context.WithoutCancel(graceCtx))
 	defer settled()
@@ -346,6 +347,11 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
 	isLost := false
 	if err != nil && stopped != nil && !isVerdict {
 		err, isLost = stopped, !isTimeout && errors.Is(stopped, ErrLost)
+	}
+	if errors.Is(err, ErrNotNow) {
+		endSpan(nil) // the attempt has not failed
+	} else {
+		endSpan(err)
 	}
 	if isLost {
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
@@ -481,6 +487,8 @@ type Job struct {
 	MaxAttempts int
 	LastError   string // the error of the previous attempt
 	Headers     map[string]string
+	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
+	Traceparent, Tracestate string
 
 	client     *Client
 	mu         sync.Mutex
@@ -503,6 +511,8 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 		LastError    string `json:"last_error"`
 		Headers      map[string]string
 		Visibility   int64 `json:"visibility_ms,string"`
+		Traceparent  string
+		Tracestate   string
 	}
 	if err := json.Unmarshal(text, &wire); err != nil {
 		return err
@@ -510,6 +520,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.ID, j.Queue, j.Token, j.Headers = wire.ID, wire.Queue, wire.Token, wire.Headers
 	j.Payload = []byte(either(wire.Payload, wire.PayloadBytes))
 	j.Attempt, j.MaxAttempts, j.LastError = wire.Attempt, wire.MaxAttempts, wire.LastError
+	j.Traceparent, j.Tracestate = wire.Traceparent, wire.Tracestate
 	j.Key, j.visibility = wire.Key, millis(wire.Visibility)
 	return nil
 }

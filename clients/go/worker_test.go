@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"os"
 	"runtime"
 	"slices"
 	"strings"
@@ -505,4 +506,23 @@ func TestACallOfAHandlerKeepsTheTimeoutOfItsClient(t *testing.T) {
 	id, err := client.Enqueue(t.Context(), t.Name(), nil)
 	check(t, err)
 	awaitState(t, client, id, "done")
+}
+
+func TestJobsNeedNoTracerAndNoOtherModule(t *testing.T) {
+	t.Parallel()
+	module, err := os.ReadFile("go.mod")
+	check(t, err)
+	if strings.Contains(string(module), "require") {
+		t.Errorf("the client has a dependency:\n%s", module)
+	}
+	client, jobs := connect(t), make(chan *Job, 1)
+	started(t, client.Worker(t.Name(), func(_ context.Context, job *Job) error {
+		jobs <- job
+		return nil
+	}))
+	_, err = client.Enqueue(t.Context(), t.Name(), nil)
+	check(t, err)
+	if job := <-jobs; job.Traceparent != "" {
+		t.Error(job.Traceparent)
+	}
 }

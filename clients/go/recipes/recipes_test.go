@@ -243,7 +243,8 @@ func TestChargeQueue(t *testing.T) {
 	start(t, directory, "charge-queue")
 	eventually(t, "both jobs are done", func() bool { return isDone(t, id) && isDone(t, other) })
 	charges := strings.Join(lines(directory, "charges.log"), " ")
-	if !regexp.MustCompile(`^order_43_under_key_\w{64} order_44_under_key_\w{64}$`).MatchString(charges) {
+	wanted := regexp.MustCompile(`^order_43_under_key_\w{64} order_44_under_key_\w{64}$`)
+	if !wanted.MatchString(charges) {
 		t.Fatal(charges)
 	}
 }

@@ -17,7 +17,12 @@ import (
 	"sync"
 	"time"
 
+	"go.opentelemetry.io/otel/propagation"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/trace"
+
 	"tenure"
+	"tenure/oteltenure"
 )
 
 // line is one input line, which describes a call. One struct holds the arguments of all calls,
@@ -32,11 +37,15 @@ type line struct {
 		Caller, Default, File, URL, Profile    string
 		Retention                              ms `json:"retention_ms"`
 		Body, Result                           any
-		TTL                                    ms `json:"ttl_ms"`
-		Wait                                   ms `json:"wait_ms"`
-		Work                                   ms `json:"work_ms"`
-		Timeout                                ms `json:"timeout_ms"`
-		Visibility                             ms `json:"visibility_ms"`
+		TTL                                    ms   `json:"ttl_ms"`
+		Wait                                   ms   `json:"wait_ms"`
+		Work                                   ms   `json:"work_ms"`
+		Timeout                                ms   `json:"timeout_ms"`
+		Visibility                             ms   `json:"visibility_ms"`
+		JobTimeout                             *ms  `json:"job_timeout_ms"`
+		IgnoresCancel                          bool `json:"ignores_cancel"`
+		Slow                                   any
+		Traceparent                            string
 		By                                     int64
 		Status, Size, Amount, Repeat           int
 		After, Settle                          string
@@ -73,8 +82,10 @@ type driver struct {
 	objects map[string]any
 }
 
+var tracer = oteltenure.New(sdktrace.NewTracerProvider())
+
 func main() {
-	client, err := tenure.New(tenure.Options{})
+	client, err := tenure.New(tenure.Options{Tracer: tracer})
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
@@ -288,28 +299,27 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 	case "idempotent":
 		return d.idempotent(l)
 	case "enqueue":
+		carrier := propagation.MapCarrier{"traceparent": a.Traceparent}
+		ctx = propagation.TraceContext{}.Extract(ctx, carrier)
 		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)))
 		return response{"id": id}, err
 	case "work":
 		if a.Timeout > 0 {
 			var err error
-			if c, err = tenure.New(tenure.Options{Timeout: a.Timeout.duration()}); err != nil {
+			options := tenure.Options{Timeout: a.Timeout.duration(), Tracer: tracer}
+			if c, err = tenure.New(options); err != nil {
 				return nil, err
 			}
 		}
 		w := &runningWorker{stopped: make(chan error, 1)}
 		var running context.Context
 		running, w.stop = context.WithCancel(context.Background())
-		worker := c.Worker(a.Queue, func(_ context.Context, job *tenure.Job) error {
-			time.Sleep(a.Work.duration())
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			w.bodies = append(w.bodies, string(job.Payload))
-			if a.Fail {
-				return errors.New("failed on request")
-			}
-			return nil
-		}, tenure.Visibility(a.Visibility.duration()))
+		options := []tenure.WorkerOption{tenure.Visibility(a.Visibility.duration())}
+		if a.JobTimeout != nil {
+			options = append(options, tenure.JobTimeout(a.JobTimeout.duration()))
+		}
+		handle := func(ctx context.Context, job *tenure.Job) error { return w.handle(ctx, job, l) }
+		worker := c.Worker(a.Queue, handle, options...)
 		go func() { w.stopped <- worker.Run(running) }()
 		d.keep(l.As, w)
 		return nil, nil
@@ -325,6 +335,14 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		return response{"bodies": append([]string{}, w.bodies...)}, err
+	case "work.traces":
+		w, err := on[*runningWorker](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		return response{"trace_ids": append([]string{}, w.traces...)}, nil
 	case "settings":
 		var options []tenure.SettingsOption
 		if a.File != "" {
@@ -461,4 +479,39 @@ type runningWorker struct {
 	stopped chan error
 	mu      sync.Mutex
 	bodies  []string
+	traces  []string // the trace id of each handler call
+}
+
+// handle runs a job as the call `work` describes.
+func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) error {
+	a := l.Args
+	w.mu.Lock()
+	w.traces = append(w.traces, trace.SpanContextFromContext(ctx).TraceID().String())
+	w.mu.Unlock()
+	if a.IgnoresCancel {
+		ctx = context.WithoutCancel(ctx)
+	}
+	if a.Slow == nil || text(a.Slow) == string(job.Payload) {
+		select {
+		case <-time.After(a.Work.duration()):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	if a.URL != "" {
+		status, _, err := callProvider("POST", a.URL, 0, job.Key)
+		if err != nil {
+			return err
+		}
+		if status/100 != 2 {
+			return statusError{status}
+		}
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.bodies = append(w.bodies, string(job.Payload))
+	if a.Fail {
+		return errors.New("failed on request")
+	}
+	return nil
 }
