@@ -71,7 +71,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle }) =>
     client.once(key, { ttl: "600s", onUnknown: on_unknown, settle: settleAt(settle, String) }, async (attempt) => {
       if (declined) throw new tenure.RetryableError("the card was declined");
-      const { status, body } = await charge(url, timeout_ms, attempt.effectKey);
+      const { status, body } = await charge(url, AbortSignal.timeout(timeout_ms), attempt.effectKey);
       if (status >= 300) throw Object.assign(new WorkError(`the provider responded with ${status}`), { status });
       if (after === "raise") throw new WorkError("the receipt is unreadable");
       return body;
@@ -82,7 +82,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const caller = propagation.extract(context.active(), { traceparent });
     return { id: await context.with(caller, () => client.enqueue(queue, body)) };
   },
-  work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms, job_timeout_ms, ignores_cancel, slow }) => {
+  work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms, job_timeout_ms, ignores_cancel, slow, url }) => {
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
     const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
@@ -90,6 +90,10 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       const signal = ignores_cancel ? undefined : job.signal;
       if (slow === undefined || slow === job.text) await sleep(work_ms, undefined, { signal });
+      if (url !== undefined) {
+        const { status } = await charge(url, signal, job.effectKey);
+        if (status >= 300) throw new Error(`the provider responded with ${status}`);
+      }
       if (fail) throw new Error("the scenario wants this");
       bodies.push(job.text);
     });
@@ -125,10 +129,10 @@ async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object
 class WorkError extends Error {}
 
 /** Calls the provider of a scenario. */
-async function charge(url: string, timeoutMs: number, effectKey: string) {
+async function charge(url: string, signal: AbortSignal | undefined, effectKey: string) {
   try {
     const headers = { "effect-key": effectKey, connection: "close" };
-    const response = await fetch(url, { method: "POST", headers, signal: AbortSignal.timeout(timeoutMs) });
+    const response = await fetch(url, { method: "POST", headers, signal });
     return { status: response.status, body: await response.text() };
   } catch (cause) {
     throw new WorkError("the charge failed", { cause });
@@ -156,7 +160,8 @@ const shop = http.createServer((request, response) => {
   client.idempotent({ caller, onUnknown: on_unknown, profile, settle })(request, response, async () => {
     await sleep(work_ms);
     if (url === undefined) return void request.pipe(response.writeHead(status));
-    const charged = await charge(url, timeout_ms, tenure.effectKey(request)).catch(() => ({ status: 500, body: "" }));
+    const signal = AbortSignal.timeout(timeout_ms);
+    const charged = await charge(url, signal, tenure.effectKey(request)).catch(() => ({ status: 500, body: "" }));
     response.writeHead(charged.status).end(charged.body);
   });
 });

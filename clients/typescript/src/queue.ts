@@ -130,6 +130,7 @@ interface WireJob {
   visibility_ms: string;
   headers: Record<string, string>;
   last_error: string;
+  effect_key: string;
   traceparent: string;
   tracestate: string;
 }
@@ -139,6 +140,11 @@ export class Job {
   readonly id: string;
   /** The fencing token of this delivery, larger than that of every earlier one. */
   readonly token: number;
+  /**
+   * Send this key to other systems, so that they can detect a second attempt. It is the same for
+   * every attempt at this job, even after a redrive or a restore, and no other job has it.
+   */
+  readonly effectKey: string;
   readonly queue: string;
   /** 1 for the first delivery. */
   readonly attempt: number;
@@ -161,6 +167,7 @@ export class Job {
   constructor(calls: Calls, job: WireJob, sent: number) {
     this.id = job.id;
     this.token = Number(job.token);
+    this.effectKey = job.effect_key;
     this.queue = job.queue;
     this.attempt = job.attempt;
     this.maxAttempts = job.max_attempts;

@@ -62,6 +62,17 @@ describe("workers", { concurrency: true }, () => {
     assert.equal(tries.find((job) => job.attempt === 2)?.lastError, "busy");
   });
 
+  test("all attempts at a job have the same effect key, and another job has its own", async () => {
+    const [keys, stop] = [new Map<string, string[]>(), new AbortController()];
+    for (const payload of ["same", "same"]) keys.set(await client.enqueue("effects", payload), []);
+    await client.worker("effects", { signal: stop.signal }, (job) => {
+      keys.get(job.id)?.push(job.effectKey);
+      if (job.attempt === 1) throw new JobError("busy", "10ms");
+      if ([...keys.values()].flat().length === 4) stop.abort();
+    });
+    assert.match([...keys.values()].join(), /^([0-9a-f]{64}),\1,(?!\1)([0-9a-f]{64}),\2$/);
+  });
+
   test("the decision of a handler counts even if the worker stops", async () => {
     for (const [retry, state] of [
       ["never", "dead"],

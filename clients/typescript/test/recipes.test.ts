@@ -4,14 +4,16 @@ import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { chownSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { after, describe, test } from "node:test";
 import { promisify } from "node:util";
 
 import pg from "pg";
 
-import { nowhere, Program, reservePort, type Role, serve, soon, until, TestProxy } from "./server.js";
+import { nowhere, own, Program, reservePort, type Role, serve, soon, until, TestProxy } from "./server.js";
 
 const run = promisify(execFile);
 const { client, address } = await serve();
@@ -50,7 +52,7 @@ const charges = (item: string) => lines("charges.log").filter((line) => line.inc
 const versions = "/usr/lib/postgresql";
 
 let postgres: Promise<(sql: string) => Promise<unknown>> | undefined;
-// Two tests share PostgreSQL, so it must outlive the test that started it.
+// Several tests share PostgreSQL, so it must outlive the test that started it.
 let stopPostgres = async () => {};
 after(() => stopPostgres());
 
@@ -189,6 +191,50 @@ describe("recipes", { concurrency: true }, () => {
     second.kill("SIGTERM");
     assert.equal(await second.ended, 0, second.out);
     assert.equal(await ask("select sum(cents)::int from credit"), 500);
+  });
+
+  test("charge queue: a worker dies during a charge, and its retry has the same key", async (t) => {
+    const keys: unknown[] = [];
+    const provider = createServer((request, response) => {
+      // The first charge gets no response, and the second job's card is declined.
+      const count = keys.push(request.headers["idempotency-key"]);
+      if (count > 1) response.writeHead(count === 2 ? 200 : 402, { connection: "close" }).end();
+    });
+    await once(provider.listen(0, "127.0.0.1"), "listening");
+    t.after(() => provider.close().closeAllConnections());
+    const env = { PROVIDER_URL: `http://127.0.0.1:${(provider.address() as AddressInfo).port}` };
+    const queue = async () => (await client.read<any>("queues:get", { name: "charges" })).queue;
+    await shortenBackoff("charges");
+    const first = start("charge-queue", "dies", "", env);
+    const order = () => client.enqueue("charges", { order: 43, cents: 1999 }, { key: "order-43" });
+    assert.equal(await order(), await order());
+    await until("the charge", () => keys.length === 1);
+    first.kill("SIGKILL");
+    const second = start("charge-queue", "survives", "", env);
+    await until("it is done", async () => (await queue()).done === "1");
+    await client.enqueue("charges", { order: 44, cents: 1999 });
+    await until("the decline", async () => (await queue()).dead === "1");
+    second.kill("SIGTERM");
+    assert.equal(await second.ended, 0, second.out);
+    assert.match(keys.join(), /^([0-9a-f]{64}),\1,(?!\1)[0-9a-f]{64}$/);
+  });
+
+  test("enqueue on commit: only the committed transaction makes a job", async (t) => {
+    const program = process.env["TENURE_RELAY"] ?? join(dirname(process.env["TENURE"] as string), "tenure-relay");
+    assert(existsSync(program), "this test needs tenure-relay: build it, or set TENURE_RELAY");
+    await ask("create table account (email text)");
+    const database = `postgres://postgres@localhost/postgres?host=${process.env["PGHOST"]}`;
+    const relay = own(spawn(program, ["--database", database, "--endpoints", address], { stdio: "ignore" }));
+    t.after(() => relay.kill("SIGKILL"));
+    const killed = start("enqueue-on-commit", "dies", "bob@example.org");
+    await killed.says("paused");
+    killed.kill("SIGKILL");
+    const committed = start("enqueue-on-commit", "survives", "ada@example.org");
+    assert.equal(await committed.ended, 0, committed.out);
+    await until("the outbox is empty", () => ask("select count(*) = 0 from tenure_outbox"));
+    const { jobs } = await client.change<any>("queues:receive", { queues: ["signups"], max: 2 });
+    assert.deepEqual(jobs.map((job: any) => JSON.parse(job.payload)), [{ email: "ada@example.org" }]);
+    assert.equal(await ask("select string_agg(email, ' ') from account"), "ada@example.org");
   });
 
   test("charge order: after a kill in the middle, the next one finds the receipt", async () => {

@@ -33,7 +33,7 @@ process.once("exit", endAll);
 process.once("SIGTERM", () => process.exit(1));
 
 /** Makes a process end with this one. */
-function own<C extends ChildProcess>(child: C): C {
+export function own<C extends ChildProcess>(child: C): C {
   started.add(child);
   child.once("exit", () => started.delete(child));
   return child;
