@@ -69,10 +69,9 @@ func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace 
 //
 // The limit is the deadline of the handler's context. When it passes, the handler has 5 more
 // seconds to return, during which no other worker gets the job:
-//   - If it returns nil, the job is done. So a handler that gives up must return an error, such as
-//     ctx.Err().
 //   - Reject, RetryIn and ErrNotNow apply as usual.
 //   - After any other error, the attempt fails with ErrJobTimeout.
+//   - It also fails if the handler returns nil, because the handler may have given up.
 //
 // A handler that is still running then is abandoned. The attempt fails with ErrJobTimeout, the
 // job's Check returns ErrLost, and the worker takes the next job. Go cannot stop a goroutine, so
@@ -331,6 +330,10 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
 	// token to check whether another worker has the job.
 	isVerdict := errors.As(err, new(verdict)) || errors.Is(err, ErrNotNow)
 	isTimeout := errors.Is(stopped, ErrJobTimeout)
+	if isTimeout && err == nil {
+		// A handler that noticed its timeout may have returned without doing its work.
+		err = stopped
+	}
 	isInterrupted := stopped != nil &&
 		(errors.Is(err, context.Canceled) || errors.Is(err, stopped))
 	switch {

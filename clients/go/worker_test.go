@@ -387,7 +387,7 @@ func awaitState(t *testing.T, client *Client, id, want string) {
 	})
 }
 
-func TestWhatAHandlerReturnsAfterItsTimeoutDecidesAboutTheJob(t *testing.T) {
+func TestOnlyAnExplicitDecisionCountsAfterTheTimeout(t *testing.T) {
 	t.Parallel()
 	const timedOut = "the attempt timed out after 20ms"
 	for name, c := range map[string]struct {
@@ -397,7 +397,7 @@ func TestWhatAHandlerReturnsAfterItsTimeoutDecidesAboutTheJob(t *testing.T) {
 		"cancelled": {context.DeadlineExceeded, "backoff", timedOut},
 		"failed":    {errors.New("no route"), "backoff", timedOut + ": no route"},
 		"lost lock": {ErrLost, "backoff", timedOut + ": lost"},
-		"succeeded": {nil, "done", ""},
+		"gave up":   {nil, "backoff", timedOut},
 		"rejected":  {Reject(errors.New("too large")), "dead", "too large"},
 	} {
 		t.Run(name, func(t *testing.T) {

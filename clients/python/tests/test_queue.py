@@ -452,20 +452,20 @@ def test_an_attempt_that_times_out_fails_and_is_reported(
 @pytest.mark.parametrize(
     ("error", "state", "reason"),
     [
-        (None, "done", None),
+        (None, "backoff", TIMED_OUT),
         (tenure.Reject("too large"), "dead", "Reject: too large"),
         (tenure.Retry("busy", delay=LONG), "backoff", "Retry: busy"),
         (OSError("closed"), "backoff", TIMED_OUT),
     ],
     ids=["returns", "rejects", "retries", "raises"],
 )
-def test_a_handler_that_ends_soon_after_its_timeout_decides_the_outcome(
+def test_only_an_explicit_decision_counts_after_the_timeout(
     client: tenure.Client,
     name: str,
     is_async: bool,
     error: Optional[Exception],
     state: str,
-    reason: Optional[str],
+    reason: str,
 ) -> None:
     def end(job: tenure.Job) -> None:
         if error:
@@ -476,7 +476,7 @@ def test_a_handler_that_ends_soon_after_its_timeout_decides_the_outcome(
     id = client.enqueue(name, "")
     with working(name, after_timeout(end, is_async), is_async, job_timeout=0.2):
         await_state(client, id, state)
-    assert reason is None or read_job(client, id)["attempts"][0]["error"] == reason
+    assert read_job(client, id)["attempts"][0]["error"] == reason
 
 
 @both_workers
@@ -485,9 +485,16 @@ def test_heartbeats_continue_while_a_handler_ends(
 ) -> None:
     limits.setattr(_queue, "ABANDON_AFTER", math.inf)
     id = client.enqueue(name, "", max_attempts=1)
-    work = after_timeout(lambda job: outlive(job._lease), is_async)
+    outlived: List[tenure.Job] = []
+
+    def end(job: tenure.Job) -> None:
+        outlive(job._lease)
+        outlived.append(job)
+
+    work = after_timeout(end, is_async)
     with working(name, work, is_async, job_timeout=0.2, visibility=LONG):
-        await_state(client, id, "done")
+        await_state(client, id, "dead")
+    assert outlived and read_job(client, id)["attempts"][0]["error"] == TIMED_OUT
 
 
 @both_workers

@@ -66,8 +66,8 @@ export interface WorkerOptions {
    * 30 minutes.
    *
    * When it passes, `job.signal` is aborted with a `TimeoutError`, and the handler has 5 s to end.
-   * If it returns, the job is done, so a handler that stops early must throw. If it is still
-   * running, the attempt fails and the handler is abandoned: it may overlap the next attempt.
+   * The attempt fails even if the handler returns; only a `JobError` still applies. A handler that
+   * is still running then is abandoned, and may overlap the next attempt.
    *
    * A timeout does not prove that nothing was done. Use `job.effectKey` or `job.token`.
    */
@@ -194,7 +194,7 @@ export class Job {
 
   /**
    * Aborted when the work should end: the job is lost or cancelled, its time limit has passed, or
-   * the worker stops. To end early, throw: a handler that returns has done its job.
+   * the worker stops. To end early, throw: returning completes the job, unless it has timed out.
    */
   get signal(): AbortSignal {
     return this.#stop.signal;
@@ -525,6 +525,8 @@ class Worker {
     const timedOut = () => (timeout ??= new DOMException(this.#timeoutReason, "TimeoutError"));
     try {
       await alive(() => this.#callWithinLimit(job, timedOut));
+      // A handler that noticed its timeout may have returned without doing its work.
+      if (timeout && job.signal.reason === timeout) throw timeout;
       if (job.isLost && this.#late.size < LATE_MAX) this.#late.add(job.id);
       return "done";
     } catch (error) {

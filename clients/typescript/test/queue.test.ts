@@ -264,9 +264,11 @@ describe("the time limit", { concurrency: true }, () => {
     assert.equal(errors[0].cause, closed);
   });
 
-  test("a cancelled handler keeps its job while it ends, and can still succeed", async () => {
+  test("a cancelled handler keeps its job while it ends, and fails even if it returns", async () => {
     const { errors, job } = await attempt("finishing", (job) => aborted(job).then(() => job.check()));
-    assert.deepEqual([job.state, errors], ["done", []]);
+    assert.equal(job.attempts[0].error, "the attempt timed out after 10ms");
+    assert.deepEqual(errors.map(String), ["TimeoutError: the attempt timed out after 10ms"]);
+    assert.equal(errors[0].cause, undefined, "`check` has not thrown");
   });
 
   test("the decision of a cancelled handler counts", async () => {

@@ -197,8 +197,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         visibility: how soon another worker gets the job if this one dies.
         job_timeout: how many seconds an attempt may take. `None` or `math.inf` leaves only the
             server's limit of 12 hours. At the limit, `job.cancelled` becomes true, `job.check()`
-            raises `JobTimeout`, and an asyncio handler is cancelled. A handler that stops early
-            must raise, because returning still means that the job is done. After 5 more seconds,
+            raises `JobTimeout`, and an asyncio handler is cancelled. The attempt fails even if the
+            handler then returns; only `Retry` and `Reject` still apply. After 5 more seconds,
             the worker abandons the handler, which may then overlap the next attempt. A timeout
             does not prove that nothing was done: use `job.effect_key` or `job.token`.
         grace: how long running jobs may continue when the worker is interrupted.

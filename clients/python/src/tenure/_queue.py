@@ -181,8 +181,9 @@ class Job:
 
     @property
     def cancelled(self) -> bool:
-        """Whether the job is cancelled, or this attempt has timed out. To stop early, call
-        `check()`: if the handler returns, the job counts as done."""
+        """Whether the job is cancelled, or this attempt has timed out. An attempt that has timed
+        out fails even if the handler returns. A cancelled job counts as done if the handler
+        returns, so call `check()` to stop early."""
         return self._cancel_requested or self._has_timed_out()
 
     def check(self) -> None:
@@ -399,11 +400,14 @@ class WorkerBase(HasCore):
         job._span.end()
 
     def _call(self, job: Job, call: Handler) -> Steps[None]:
-        """Calls `call`, and publishes its error. After the time limit, any error other than an
+        """Calls `call`, and publishes its error. After the time limit, any result other than an
         explicit decision counts as the timeout."""
         self._running.add(job)
         try:
             yield Do(lambda: call(job))
+            # A handler that noticed its timeout may have returned without doing its work.
+            if job._has_timed_out() and not job._cancel_requested:
+                raise job._timeout_error()
         except Exception as error:
             if isinstance(error, (Retry, Reject, JobTimeout)) or not job._has_timed_out():
                 yield from self._publish_error(error, job)
