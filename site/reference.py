@@ -481,7 +481,7 @@ def api(document):
 
 METRICS = {
     "Health and cluster": "",
-    "Locks, queues and idempotency keys": "^tenure_(lock|session|job|idempotency|fenced|schedule)",
+    "Locks, queues and idempotency keys": "^tenure_(lock|waiters|session|queue|job|idempotency|fenced|schedule)",
     "Requests": "^grpc_|^tenure_(request|remembered|client|watch|unread|apply)",
     "Memory and disk": "^tenure_(memory|buffer|disk|log|snapshot)",
     "Peers": "^tenure_peer",
@@ -528,9 +528,10 @@ def metrics(cluster, gate):
     found, expected = {}, metrics_in_source()
 
     def is_complete():
-        # Some metrics need a namespace, a finished call, a growing state, or a backup.
+        # Some metrics need a namespace, a finished call, a growing state, a queue or a backup.
         name = f"n{uuid.uuid4().hex}"
         calls = {"namespaces:create": {"name": name}, "kv:put": {"key": name}}
+        calls["queues:configure"] = {"queue": "mails", "settings": {"max_attempts": 5}}
         for call, fields in (calls | {"backups:report": {"name": "backup", "lag_ms": 900}}).items():
             request = json.dumps(fields).encode()
             urllib.request.urlopen(f"http://{cluster[0].endpoint}/v1/{call}", request, launch.WAIT).close()
@@ -552,7 +553,7 @@ def metrics(cluster, gate):
 
     introduction = (
         "Each member serves `/metrics` on its client port, and the gate on the port of `--admin-listen`.\n"
-        "The metrics of peers, backups, namespaces, the audit log, ZooKeeper and Consul appear when you use\n"
+        "The metrics of peers, queues, backups, namespaces, the audit log, ZooKeeper and Consul appear when you use\n"
         "those features. Tenure comes with [alert rules](../../packaging/monitoring/alerts.yaml) and a\n"
         "[dashboard](../../packaging/monitoring/dashboard.json)."
     )

@@ -222,19 +222,31 @@ groups:
         annotations:
           summary: "Callers of {{ $labels.job }} keep running into deadlocks."
           runbook_url: docs/operating/applications.md#lock-waits
+      # Not every queue has its own series: there is a limit, and access control may hide them. So
+      # these two rules also fire, without a name, if the named queues do not explain the total.
       - alert: TenureQueueStuck
-        expr: max without (instance, pod) (tenure_job_oldest_ready_seconds) > 900
+        expr: >-
+          max without (instance, pod) (
+            tenure_queue_oldest_ready_seconds
+            or (tenure_job_oldest_ready_seconds unless on (job, instance)
+              tenure_job_oldest_ready_seconds < on (job, instance) max by (job, instance) (tenure_queue_oldest_ready_seconds > 900) + 60)
+          ) > 900
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A job in {{ $labels.job }} has waited {{ $value | humanizeDuration }} for a worker."
+          summary: "A job in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} has waited {{ $value | humanizeDuration }} for a worker."
           runbook_url: docs/operating/applications.md#stuck-queues
       - alert: TenureDeadJobs
-        expr: max without (instance, pod) (tenure_jobs{state="dead"}) > 0
+        expr: >-
+          max without (instance, pod) (
+            tenure_queue_jobs{state="dead"}
+            or tenure_jobs{state="dead"} - on (job, instance) group_left () sum by (job, instance) (tenure_queue_jobs{state="dead"})
+            or tenure_jobs{state="dead"}
+          ) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} jobs in {{ $labels.job }} have used up their attempts."
+          summary: "{{ $value }} jobs in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} have used up their attempts."
           runbook_url: docs/operating/applications.md#stuck-queues
       - alert: TenureUndecidedRecords
         expr: max without (instance, pod) (tenure_idempotency_undecided) > 0

@@ -88,14 +88,18 @@ def healthy():
     with Cluster(3) as cluster:
         for path in "v1/kv:put", "v3/kv/put":
             urllib.request.urlopen(f"http://{cluster[0].endpoint}/{path}", b'{"key": "YQ=="}', launch.WAIT).close()
-        report = json.dumps({"name": "offsite", "lag_ms": 700, "verification_error": ""}).encode()
-        headers = {"content-type": "application/json"}
-        request = urllib.request.Request(f"http://{cluster[0].endpoint}/v1/backups:report", report, headers)
-        urllib.request.urlopen(request, timeout=launch.WAIT).close()
+        calls = {
+            "backups:report": {"name": "offsite", "lag_ms": 700, "verification_error": ""},
+            "queues:enqueue": {"queue": "mails", "jobs": [{"payload": "to=ada"}]},
+        }
+        for call, fields in calls.items():
+            body, headers = json.dumps(fields).encode(), {"content-type": "application/json"}
+            request = urllib.request.Request(f"http://{cluster[0].endpoint}/v1/{call}", body, headers)
+            urllib.request.urlopen(request, timeout=launch.WAIT).close()
 
         def scrape():
             pages = {member.name: "up 1\n" + member.read("metrics") for member in cluster}
-            lines = "\ntenure_health_level 0\n", "\ntenure_backup_lag_seconds{"
+            lines = "\ntenure_health_level 0\n", "\ntenure_backup_lag_seconds{", "\ntenure_queue_jobs{"
             return all(line in page for page in pages.values() for line in lines) and pages
 
         pages = launch.until(scrape, "all members to be healthy")
@@ -138,6 +142,23 @@ def test_a_healthy_cluster_has_no_alert(healthy, tmp_path):
 @pytest.mark.parametrize("alert", ALERTS)
 def test_each_alert_fires(healthy, tmp_path, alert):
     check(tmp_path, changed(healthy, CAUSES[alert]), [f'ALERTS{{alertname="{alert}", alertstate="firing"}}'])
+
+
+@pytest.mark.parametrize(
+    ("alert", "total", "of_queue", "value"),
+    [
+        ("TenureQueueStuck", "tenure_job_oldest_ready_seconds", "tenure_queue_oldest_ready_seconds", 1000),
+        ("TenureDeadJobs", 'tenure_jobs{state="dead"', 'tenure_queue_jobs{.*state="dead"', 1),
+    ],
+)
+def test_a_queue_alert_names_the_queue_if_it_has_metrics(healthy, tmp_path, alert, total, of_queue, value):
+    named, unnamed = (f'ALERTS{{alertname="{alert}", alertstate="firing", queue="{it}"}}' for it in ("mails", ""))
+    series = changed(healthy, {total: value, of_queue: value})
+    check(tmp_path, series, [named, f"absent({unnamed})"])
+    beyond_the_limit = changed(series, {total: 2 * value})
+    check(tmp_path, beyond_the_limit, [named, unnamed])
+    hidden = {name: it for name, it in series.items() if not name.startswith("tenure_queue_")}
+    check(tmp_path, hidden, [unnamed])
 
 
 def test_a_successful_repair_fires_no_alert(healthy, tmp_path):
