@@ -132,6 +132,33 @@ def a_snapshot_of_consul_is_restored_into_tenure(consul, cluster):
     assert_lock_is_free(tenure)
 
 
+def lock_token(server):
+    """Takes and releases a lock, and returns its fencing token."""
+    session = server.put("/v1/session/create").json["ID"]
+    assert server.put(f"/v1/kv/fenced?acquire={session}").json
+    (pair,) = server.get("/v1/kv/fenced").json
+    assert server.put(f"/v1/kv/fenced?release={session}").json
+    return pair["ModifyIndex"]
+
+
+def assert_tokens_grow(tenure, move):
+    # This source has few keys, so copying them does not take the index beyond its own.
+    with Consul() as source:
+        before = max(lock_token(source[0]) for _ in range(30))
+        assert source[0].delete("/v1/kv/fenced").json
+        move(source[0])
+    after = lock_token(tenure)
+    assert after > before, f"the token was {before} before the move, and is {after} after it"
+
+
+def tokens_grow_across_a_migration(_, cluster):
+    assert_tokens_grow(cluster[0], lambda consul: cluster.tenure("migrate", "from-consul", consul.http))
+
+
+def tokens_grow_across_a_snapshot(_, cluster):
+    assert_tokens_grow(cluster[0], lambda consul: cluster[0].put("/v1/snapshot", consul.get("/v1/snapshot").body))
+
+
 def a_snapshot_of_tenure_is_restored_into_consul(_, cluster):
     tenure = cluster.members[0]
     fill(tenure)
@@ -160,6 +187,8 @@ def main():
         a_migration_from_a_wrong_address_fails_and_names_it,
         a_snapshot_of_consul_is_restored_into_tenure,
         a_snapshot_of_tenure_is_restored_into_consul,
+        tokens_grow_across_a_migration,
+        tokens_grow_across_a_snapshot,
     ]
     with Consul() as source:
         fill(source.members[0])
