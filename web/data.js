@@ -1,5 +1,5 @@
-// The Data section: keys and settings with their earlier versions, counters, sequences, pools and
-// znodes.
+// The Data section: keys and settings with their earlier versions, counters, sequences, pools,
+// znodes, and Consul keys.
 
 import {
   ago,
@@ -20,7 +20,7 @@ import {
   table,
 } from "./dom.js";
 import { diff } from "./diff.js";
-import { numberColumn, filter, namedList, sortableTable, tab, to, top } from "./lists.js";
+import { numberColumn, filter, hidden, namedList, sortableTable, tab, to, top } from "./lists.js";
 import { openDialog, bulkButton, button, callCommand, command, exportButton, shell } from "./dialog.js";
 import { all, cluster, get, list } from "./server.js";
 import { secret } from "./work.js";
@@ -43,15 +43,24 @@ const PARTS = {
   sequences: ["Sequences", byPrefix("sequences")],
   pools: ["Pools", byPrefix("pools")],
   nodes: ["Znodes", ({ path, after }) => all("nodes", { path, after })],
+  consul: ["Consul keys", ({ prefix, after }) => all("consul-keys", { prefix, after }, "keys")],
 };
 
 export async function load(route) {
   const part = Object.hasOwn(PARTS, route.part) ? route.part : "keys";
-  return { part, reply: await PARTS[part][1](route) };
+  const [reply, hasConsul] = await Promise.all([PARTS[part][1](route), part === "consul" || hasConsulKeys()]);
+  return { part, reply, hasConsul };
 }
 
-export function draw({ part, reply }, route) {
-  const parts = Object.entries(PARTS).filter(([name]) => name !== "nodes" || cluster.status?.zookeeper);
+/** The status reports the number of Consul keys only to administrators, so this asks for a key. */
+async function hasConsulKeys() {
+  const reply = cluster.status?.consul && (await list("consul-keys", { limit: 1 }).catch(() => null));
+  return Boolean(reply?.keys.length || reply?.next);
+}
+
+export function draw({ part, reply, hasConsul }, route) {
+  const isHidden = { nodes: !cluster.status?.zookeeper, consul: !hasConsul };
+  const parts = Object.entries(PARTS).filter(([name]) => !isHidden[name]);
   const links = parts.map(([name, [title]]) => tab(`#data?part=${name}`, name === part, title));
   return [
     top(title, part === "nodes" ? filter(route, "Children of", "path") : filter(route, "Names that begin with")),
@@ -179,6 +188,20 @@ const TABLES = {
       empty: "No children.",
     }),
   ],
+  consul: (found, route) =>
+    namedList("keys", route, {
+      id: "consul-keys",
+      label: "Consul keys",
+      ...found,
+      key: record => record.key,
+      columns: [
+        ["Key", record => link("consul-key", record.key)],
+        ["Size", record => size(record.size), null, "size"],
+        numberColumn("Last revision", "mod_revision", "less"),
+        ["Locked by", endsWith],
+      ],
+      empty: "No Consul keys.",
+    }),
 };
 
 // ---- Keys ----
@@ -658,4 +681,23 @@ const node = {
   ],
 };
 
-export const detailViews = { key, bytes, config, counter, sequence, pool, node };
+const consulKey = {
+  title: "Consul key",
+  // A key comes before all others that begin with its name.
+  load: ({ name }) => list("consul-keys", { prefix: name, values: true, limit: 1 }),
+  draw({ keys: [record] }, { name }) {
+    if (record?.key !== name) return hidden("keys", name) ?? h("p", { class: "lead" }, "This key does not exist.");
+    return [
+      facts([
+        ["ModifyIndex", copyButton(record.mod_revision)],
+        ["CreateIndex", copyButton(record.create_revision)],
+        ["Flags", record.flags !== "0" && record.flags],
+        ["Locked by", endsWith(record)],
+      ]),
+      secret(record.value, record.value_bytes),
+      h("p", { class: "quiet" }, "To change this key, use Consul's API."),
+    ];
+  },
+};
+
+export const detailViews = { key, bytes, config, counter, sequence, pool, node, "consul-key": consulKey };

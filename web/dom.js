@@ -317,6 +317,9 @@ export function collapsible(key, summary, make) {
   return h("details", { key, "data-keep": true, ontoggle: fill }, h("summary", {}, summary));
 }
 
+/** Renders a text from the member, in which backticks enclose code. */
+export const withCode = text => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
+
 export const state = (tone, text) => h("span", { class: `state ${tone}` }, text);
 
 /** A description list of name-value pairs. Pairs with an empty value are omitted. */

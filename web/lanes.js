@@ -1,4 +1,4 @@
-// Graphics: timelines with one row per client, and charts of the last few minutes.
+// Graphics: timelines with one row per client, and charts of the last hour.
 
 import { h, now, span } from "./dom.js";
 
@@ -57,10 +57,7 @@ export function lanes(rows, label) {
   );
 }
 
-/**
- * The member sends its status every five seconds. A longer pause than this appears as a gap in the
- * chart.
- */
+/** The member takes a sample every five seconds. A longer pause than this appears as a gap. */
 const GAP = 12_000;
 
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });

@@ -189,7 +189,9 @@ export function sortableTable(
   const word = chosen("state");
   const found = within.filter(row => !word || statesOf(row).some(pair => pair[1] === word));
   const counts = new Map();
-  for (const [tone, word] of within.flatMap(statesOf)) counts.set(word, [tone, (counts.get(word)?.[1] ?? 0) + 1]);
+  // If a word has several tones, its tab gets the most urgent one.
+  for (const [tone, word] of within.flatMap(statesOf).sort((a, b) => rank(b) - rank(a)))
+    counts.set(word, [tone, (counts.get(word)?.[1] ?? 0) + 1]);
   if (word && !counts.has(word)) counts.set(word, ["plain", 0]);
 
   const order = chosen("sort") || (options.order ?? (states ? "-State" : ""));

@@ -15,6 +15,15 @@ const RENEW_RETRY_DELAY = 5_000;
 const OTHER_USER = new Error("another user has logged in");
 
 /**
+ * The headers of every call. With `tenure-page`, the member does not count the call as client load.
+ * The token is sent in a header, because proxies log URLs.
+ */
+export const commonHeaders = login => ({
+  "tenure-page": "1",
+  ...(login && { authorization: `Bearer ${login.token}` }),
+});
+
+/**
  * Whether a response that did not come from a member appears to be a proxy's login: a form, a
  * redirect to one, or an authentication error.
  */
@@ -76,10 +85,10 @@ export function follow(root, report, login = null) {
     if (isOut && before) call("access:logout", before, { keepalive: true }).catch(() => {});
   };
 
-  const call = (name, { token }, more) =>
+  const call = (name, login, more) =>
     fetch(new URL(`v1/${name}`, root), {
       method: "POST",
-      headers: { "content-type": "application/json", authorization: `Bearer ${token}` },
+      headers: { "content-type": "application/json", ...commonHeaders(login) },
       body: "{}",
       signal: AbortSignal.timeout(IDLE_TIMEOUT),
       ...more,
@@ -110,8 +119,6 @@ export function follow(root, report, login = null) {
   };
 }
 
-const bearer = login => (login ? { authorization: `Bearer ${login.token}` } : {});
-
 /** Reads lines of JSON until the stream ends or is silent for too long. */
 async function listen(root, login, control, onStatus) {
   let timer;
@@ -128,7 +135,7 @@ async function listen(root, login, control, onStatus) {
       signal: control.signal,
       cache: "no-store",
       redirect: "manual",
-      headers: bearer(login),
+      headers: commonHeaders(login),
     });
     if (!response.ok) throw await responseError(response);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

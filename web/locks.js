@@ -1,4 +1,9 @@
 // Locks: who holds each one, what the holder publishes, and who waits for whom.
+//
+// The list includes the locks of etcd, ZooKeeper and Consul clients. Those have no history, and
+// only the end of the holder's session frees them. They are often elections, so their waiters are
+// not highlighted, and they are not in the wait graph: two leaders that are each other's standby
+// would look like a deadlock.
 
 import {
   copyButton,
@@ -20,11 +25,32 @@ import {
 } from "./dom.js";
 import { lanes } from "./lanes.js";
 import { REASON, button, command, drawResponse, shell } from "./dialog.js";
-import { all, get, readLists } from "./server.js";
+import { mayReadAll } from "./permissions.js";
+import { all, get, list, readLists } from "./server.js";
 import { numberColumn, filter, lease, namedList, to, top } from "./lists.js";
 import { secret } from "./work.js";
 
 export const title = "Locks";
+
+/** For each protocol: its display name, and the kind of its locks' details view. */
+export const PROTOCOLS = {
+  TENURE: { title: "Tenure", kind: "lock" },
+  ETCD: { title: "etcd", kind: "etcd-lock" },
+  ZOOKEEPER: { title: "ZooKeeper", kind: "zookeeper-lock" },
+  CONSUL: { title: "Consul", kind: "consul-lock" },
+};
+
+// A member of an older release does not send the protocol.
+export const lockKind = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].kind;
+export const isNative = lock => lockKind(lock) === "lock";
+export const lockLink = lock => link(lockKind(lock), lock.name);
+
+/** The lock with this protocol and name, with its first waiters. Undefined if it is free. */
+export const findLock = async (protocol, name) =>
+  (await list("locks", { name })).locks.find(lock => lock.protocol === protocol && lock.name === name);
+
+/** Consul clients wait by polling, so the member cannot count them. */
+const waiterCount = lock => (lock.protocol === "CONSUL" ? NaN : Number(lock.waiter_count));
 
 /** The maximum number of locks in the wait graph. Locks with the longest waits are chosen. */
 const GRAPH_MAX = 40;
@@ -35,7 +61,10 @@ export async function load({ prefix = "", after = "" }) {
     // A separate query, so that contended locks are found even if the main list is truncated.
     waited: all("locks", { prefix, waited: true }),
   });
-  const longest = (waited.rows ?? []).sort((a, b) => b.waited_ms - a.waited_ms).slice(0, GRAPH_MAX);
+  const longest = (waited.rows ?? [])
+    .filter(isNative)
+    .sort((a, b) => b.waited_ms - a.waited_ms)
+    .slice(0, GRAPH_MAX);
   // Ignore failed reads: a lock may have been released since the list was read.
   const details = await Promise.all(
     longest.map(lock => get("locks", { name: lock.name, events_limit: 1 }).catch(() => null)),
@@ -55,11 +84,20 @@ function describeSession({ session_name: name, metadata = {}, session, owner_id:
   return [...new Set(parts)].join(" · ") || process || `session …${String(session).slice(-4)}`;
 }
 
+/**
+ * Names a client of another protocol as briefly as possible, because the protocol is shown beside
+ * it. Its owner id is a key or a path, which does not describe it.
+ */
+function recipeClient(owner, { protocol }) {
+  const leaseName = protocol === "ETCD" && !owner.metadata.host ? `lease ${BigInt(owner.session).toString(16)}` : "";
+  return { ...owner, owner_id: "", session_name: owner.session_name.replace(/^zookeeper /, "") || leaseName };
+}
+
 const COMMAND_MAX = 60;
 
 /** A link to a session: its host in bold without the domain, and its command without directories. */
-export function holder(owner) {
-  const title = describeSession(owner);
+export function holder(owner, lock = {}) {
+  const title = describeSession(isNative(lock) ? owner : recipeClient(owner, lock));
   const [host, ...rest] = title.split(" · ");
   const program = rest.map(part => ` · ${part.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/")}`).join("");
   const name = host === owner.metadata?.host ? host.replace(/\.[a-z].*/i, "") : host;
@@ -75,9 +113,13 @@ const VALUE_MAX = 80;
 const published = ({ value, value_bytes: bytes }) =>
   value.length <= VALUE_MAX && !bytes ? value : size(valueSize(value, bytes));
 
+const protocolTitle = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].title;
+
 export function draw({ locks, waits }, route) {
   const first = lock => lock.holders[0];
   const age = lock => Number(first(lock)?.held_ms ?? 0);
+  const [, drawWaiters] = numberColumn("Waiting", "waiter_count");
+  const seesOthers = ["keys", "nodes"].every(kind => mayReadAll(kind, route.prefix));
   return [
     top(title, filter(route, "Names that begin with")),
     drawResponse(locks, found => [
@@ -86,18 +128,19 @@ export function draw({ locks, waits }, route) {
         label: "Locks",
         ...found,
         age,
-        waiters: "waiter_count",
+        waiters: waiterCount,
         states: lock => [
-          Number(lock.waiter_count) ? ["waiting", "has waiters"] : ["held", "held"],
+          Number(lock.waiter_count) ? [isNative(lock) ? "waiting" : "held", "has waiters"] : ["held", "held"],
           lock.should_yield && ["waiting", "should yield"],
         ],
-        key: lock => lock.name,
+        key: lock => `${lock.protocol} ${lock.name}`,
         columns: [
-          ["Lock", lock => link("lock", lock.name)],
+          ["Lock", lockLink],
+          ...(found.rows.every(isNative) ? [] : [["Protocol", protocolTitle, null, protocolTitle]]),
           [
             "Held by",
             lock => [
-              first(lock) ? holder(first(lock)) : "",
+              first(lock) ? holder(first(lock), lock) : "",
               Number(lock.holder_count) > 1 ? ` and ${count(lock.holder_count - 1)} more` : "",
             ],
           ],
@@ -105,15 +148,26 @@ export function draw({ locks, waits }, route) {
           ["Held for", lock => first(lock) && since(first(lock).held_ms), null, age],
           ["Lease", lock => lease(first(lock)?.remaining_ms), "less"],
           ["Token", lock => first(lock) && copyButton(first(lock).token), "less"],
-          numberColumn("Waiting", "waiter_count"),
+          [
+            "Waiting",
+            lock => (Number.isNaN(waiterCount(lock)) ? h("small", {}, "unknown") : drawWaiters(lock)),
+            null,
+            "waiter_count",
+          ],
         ],
         empty: [
-          h("p", {}, "No lock is held. Try:"),
+          h("p", {}, seesOthers ? "No lock is held. Try:" : "You can see no held locks. Try:"),
           shell(command("lock", [], ["demo", "sleep", "30"])),
           h("p", {}, "Or elect a leader, and publish its address:"),
           shell(command("elect", ["--value", "10.0.0.4:8080"], ["leader", "sleep", "30"])),
         ],
       }),
+      !seesOthers &&
+        h(
+          "p",
+          { class: "hidden" },
+          "Locks of etcd, Consul and ZooKeeper clients are listed only if you can read their keys or znodes.",
+        ),
     ]),
     waits.length ? [h("h2", {}, "Who waits for whom"), graph(waits)] : null,
   ];
@@ -179,7 +233,7 @@ function history(lock) {
     if (!rows.has(owner.session))
       rows.set(owner.session, {
         key: owner.session,
-        name: holder(known.get(owner.session) ?? owner),
+        name: holder(known.get(owner.session) ?? owner, lock),
         bars: [],
         marks: [],
       });
@@ -233,6 +287,21 @@ function heldAt({ events, holders }, route) {
   );
 }
 
+function summary(lock) {
+  const [first] = lock.holders;
+  if (!first) return h("p", { class: "lead" }, "This lock is free.");
+  const number = waiterCount(lock);
+  const waiters = Number.isNaN(number)
+    ? "Consul clients do not report that they are waiting."
+    : number
+      ? `${plural(number, "caller")} ${verb(number, "are", "is")} waiting.`
+      : "No one is waiting.";
+  const held = ["Held by ", holder(first, lock), " for ", since(first.held_ms), others(lock), ". "];
+  return h("p", { class: "lead" }, held, waiters);
+}
+
+const holderValue = one => (published(one) === one.value ? one.value : secret(one.value, one.value_bytes));
+
 const lock = {
   title: "Lock",
   load: ({ name }) => get("locks", { name }),
@@ -257,23 +326,7 @@ const lock = {
           command("lock", ["--force-release", "--token", holder.token, "--reason", reason || "…"], [lock.name]),
       });
     return [
-      h(
-        "p",
-        { class: "lead" },
-        first
-          ? [
-              "Held by ",
-              holder(first),
-              " for ",
-              since(first.held_ms),
-              others(lock),
-              ". ",
-              Number(lock.waiter_count)
-                ? `${plural(lock.waiter_count, "caller")} ${verb(lock.waiter_count, "are", "is")} waiting.`
-                : "No one is waiting.",
-            ]
-          : "This lock is free.",
-      ),
+      summary(lock),
       lock.events.length || first ? history(lock) : null,
       lock.holders.map(one =>
         h(
@@ -285,7 +338,7 @@ const lock = {
             ["Session", link("session", one.session)],
             ...Object.entries(one.metadata),
             ["Slots", one.slots.join(", ")],
-            ["Value", published(one) === one.value ? one.value : secret(one.value, one.value_bytes)],
+            ["Value", holderValue(one)],
             ["Priority", one.priority || ""],
             ["Should yield", lock.should_yield && "a waiter has a higher priority"],
           ]),
@@ -332,4 +385,60 @@ const lock = {
   },
 };
 
-export const detailViews = { lock };
+/** The details view for a lock of another protocol, whose holders are objects of the kind `kind`. */
+const recipeLock = (protocol, objectTitle, kind) => ({
+  title: `${PROTOCOLS[protocol].title} lock`,
+  load: async ({ name }) => ({ lock: await findLock(protocol, name) }),
+  draw({ lock }, { name }) {
+    if (!lock) {
+      const isVisible = mayReadAll(kind === "node" ? "nodes" : "keys", name);
+      // A znode's ACL can hide a lock from any user.
+      const text = isVisible && kind !== "node" ? "This lock is free." : "This lock is free, or you may not see it.";
+      return h("p", { class: "lead" }, text);
+    }
+    const object = owner => link(kind, owner.owner_id);
+    return [
+      summary(lock),
+      lock.holders.map(one =>
+        h(
+          "section",
+          { key: one.owner_id, class: "card" },
+          facts([
+            ["Token", copyButton(one.token)],
+            ["Lease", lease(one.remaining_ms)],
+            ["Session", link("session", one.session)],
+            ...Object.entries(one.metadata),
+            [objectTitle, object(one)],
+            ["Value", holderValue(one)],
+          ]),
+        ),
+      ),
+      h("p", { class: "quiet" }, "To free this lock, open its holder's session and end it."),
+      lock.waiters.length
+        ? [
+            h("h3", {}, "Waiters, in order"),
+            table({
+              id: "waiters",
+              label: "Waiting",
+              rows: lock.waiters,
+              key: waiter => waiter.owner_id,
+              columns: [
+                ["Waiter", waiter => holder(waiter, lock)],
+                ["Position", waiter => waiter.position],
+                ["Waiting for", waiter => since(waiter.waited_ms)],
+                [objectTitle, object],
+              ],
+              empty: "",
+            }),
+          ]
+        : null,
+    ];
+  },
+});
+
+export const detailViews = {
+  lock,
+  "etcd-lock": recipeLock("ETCD", "Key", "key"),
+  "zookeeper-lock": recipeLock("ZOOKEEPER", "Znode", "node"),
+  "consul-lock": recipeLock("CONSUL", "Key", "consul-key"),
+};

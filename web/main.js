@@ -427,7 +427,7 @@ addEventListener("changed", () => {
 document.addEventListener("visibilitychange", () => panes.forEach(pane => pane.tick()));
 setInterval(() => panes.forEach(pane => pane.tick()), RELOAD_AFTER_CHANGE);
 // Keep the problem counts in the navigation up to date, whichever section is open.
-const mark = () => document.hidden || currentRoute().section === "now" || now.load().then(menu);
+const mark = () => document.hidden || currentRoute().section === "now" || now.loadProblems().then(menu);
 setInterval(mark, BADGE_INTERVAL);
 statusKnown.then(mark);
 navigate();

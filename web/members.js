@@ -1,8 +1,9 @@
 // The Cluster section: members, backups, client sessions, the APIs on this port, and users.
 
-import { copyButton, count, facts, h, link, plural, since, size, span, state, table, when } from "./dom.js";
+import { copyButton, count, facts, h, link, plural, since, size, span, state, table, when, withCode } from "./dom.js";
 import { numberColumn, lease, namedList, tab, to, top } from "./lists.js";
 import { button, command, drawResponse, shell } from "./dialog.js";
+import { PROTOCOLS, findLock, isNative, lockLink } from "./locks.js";
 import { isRoot } from "./permissions.js";
 import { all, cluster, get, isUp } from "./server.js";
 import * as users from "./users.js";
@@ -25,7 +26,7 @@ const PARTS = [
 function health(member, status) {
   if (member.id !== status.member_id && !member.connected && !member.synced) return state("wrong", "down");
   const texts = status.health.problems.filter(problem => problem.member === member.name).map(problem => problem.text);
-  return texts.length ? state("wrong", texts.join(". ")) : state("done", "up");
+  return texts.length ? state("wrong", withCode(texts.join(". "))) : state("done", "up");
 }
 
 /** A backup's times are 0 until it has stored or verified something. */
@@ -65,6 +66,7 @@ function drawMembers(sessions, route) {
   const { status } = cluster;
   const members = [...(status?.members ?? [])].sort((a, b) => (a.name < b.name ? -1 : 1));
   const zookeeper = status?.zookeeper;
+  const consulKeys = isRoot() ? status?.consul?.keys : 0;
   const lead = member =>
     button("Make leader", {
       title: `Make ${member.name} the leader?`,
@@ -103,10 +105,10 @@ function drawMembers(sessions, route) {
           ["On disk", size(status.db_bytes)],
           // The server reports the numbers of keys and watchers only to root.
           ["Keys", isRoot() && count(status.keys)],
-          ["Consul keys", isRoot() && Number(status.consul?.keys) > 0 && count(status.consul.keys)],
+          ["Consul keys", consulKeys > 0 && h("a", { href: "#data?part=consul" }, count(consulKeys))],
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
-          ["Upgrade", status.upgrade],
+          ["Upgrade", status.upgrade && withCode(status.upgrade)],
         ])
       : null,
     status?.backups?.length ? drawBackups(status.backups) : null,
@@ -176,18 +178,65 @@ const OWNED = {
   RESERVATION_WAIT: ["pool", "waits for"],
   INSTANCE: ["service", "provides"],
   ZNODE: ["node"],
+  CONSUL_KEY: ["consul-key"],
 };
 
-function owned({ kind, name }) {
+function owned({ kind, name, lock }) {
+  if (lock) return lockLink(lock);
   const [of] = OWNED[kind];
   const whole = kind === "RESERVATION" || kind === "INSTANCE" ? name.slice(0, name.lastIndexOf("/")) : name;
   return link(of, whole, name);
 }
 
+/** The most keys and znodes of a session for which the page looks up a lock. */
+const LOOKUPS_MAX = 50;
+const NAMED_LOCKS_MAX = 5;
+
+/** The protocol of the lock that a key or znode may belong to, judging by its name. */
+function recipeOf({ kind, name }, session) {
+  if (kind === "KEY" && name.endsWith(`/${BigInt(session.id).toString(16)}`)) return "ETCD";
+  return kind === "ZNODE" && /[-_]\d{10}$/.test(name) ? "ZOOKEEPER" : null;
+}
+
+/** Reads a session. Objects that hold or wait for a lock get the fields `lock` and `isHeld`. */
+async function loadSession({ name: id }) {
+  const { session } = await get("sessions", { id, owned: true });
+  for (const one of session.owned) {
+    const protocol = { LOCK: "TENURE", CONSUL_KEY: "CONSUL" }[one.kind];
+    if (protocol) Object.assign(one, { lock: { protocol, name: one.name }, isHeld: true });
+  }
+  const candidates = session.owned.filter(one => recipeOf(one, session));
+  const lookUp = async one => {
+    const lock = await findLock(recipeOf(one, session), one.name.slice(0, one.name.lastIndexOf("/")));
+    if (!lock) return;
+    const isOwn = owner => owner.owner_id === one.name;
+    const own = lock.holders.find(isOwn);
+    if (own || lock.waiters.some(isOwn)) Object.assign(one, { lock, isHeld: Boolean(own), token: own?.token ?? "0" });
+  };
+  // The session can be shown and ended even if a lookup fails.
+  const results = await Promise.allSettled(candidates.slice(0, LOOKUPS_MAX).map(lookUp));
+  const isComplete = candidates.length <= LOOKUPS_MAX && results.every(({ reason }) => !reason);
+  return { session, isComplete: isComplete && session.owned.length >= session.owned_count };
+}
+
+/** A sentence that names the locks that a session loses when it ends. */
+function lostLocks({ owned }, isComplete) {
+  const held = owned.filter(one => one.isHeld);
+  const names = held.slice(0, NAMED_LOCKS_MAX).map(({ lock }, at) => [at ? ", " : "", h("code", {}, lock.name)]);
+  const rest = held.length > NAMED_LOCKS_MAX ? ` and ${count(held.length - NAMED_LOCKS_MAX)} more` : "";
+  return [
+    held.length ? [`Ending the session releases ${plural(held.length, "lock")}: `, names, rest, ". "] : "",
+    isComplete ? "" : "It may hold locks that are not shown here. ",
+  ];
+}
+
+const ownedKind = ({ kind, lock }) =>
+  lock && !isNative(lock) ? `${PROTOCOLS[lock.protocol].title} lock` : OWNED[kind][0];
+
 const session = {
   title: "Session",
-  load: ({ name }) => get("sessions", { id: name, owned: true }),
-  draw({ session }) {
+  load: loadSession,
+  draw({ session, isComplete }) {
     return [
       h("p", { class: "lead" }, session.name || "Unnamed session", ", alive for ", since(session.age_ms), "."),
       facts([
@@ -200,23 +249,27 @@ const session = {
       table({
         id: "owned",
         label: "Owned by the session",
-        rows: session.owned,
+        rows: [...session.owned].sort((a, b) => Boolean(b.lock) - Boolean(a.lock)),
         key: one => `${one.kind} ${one.name}`,
         columns: [
-          ["Relation", one => OWNED[one.kind][1] ?? "holds"],
+          ["Relation", one => (one.lock && !one.isHeld ? "waits for" : (OWNED[one.kind][1] ?? "holds"))],
           ["Name", owned],
-          ["Kind", one => OWNED[one.kind][0]],
+          ["Kind", ownedKind],
           ["Token", one => one.token !== "0" && copyButton(one.token)],
         ],
-        empty: "Nothing.",
+        empty: Number(session.owned_count) ? "Nothing that you can see." : "Nothing.",
       }),
+      h("p", { class: "quiet" }, lostLocks(session, isComplete)),
       button("End session", {
         title: `End the session ${session.name || session.id}?`,
         confirmLabel: "End session",
         harmful: true,
         closesDetails: true,
-        description:
-          "Its locks go to the next waiters, and its keys are deleted. The client finds out at its next renewal.",
+        description: [
+          lostLocks(session, isComplete),
+          "Its locks go to the next waiters, and its temporary keys are deleted. ",
+          "The client finds out at its next renewal.",
+        ],
         call: "sessions:end",
         message: () => ({ id: session.id, token: session.token }),
         shell: command("session delete", ["--token", session.token], [session.id]),

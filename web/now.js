@@ -1,11 +1,11 @@
 // The start page: overall health, and the problems that need a decision.
 
-import { ago, count, h, link, now, plural, since, span, state, verb } from "./dom.js";
+import { ago, count, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
 import { chart, lanes } from "./lanes.js";
-import { holder } from "./locks.js";
+import { PROTOCOLS, holder, isNative, lockLink } from "./locks.js";
 import { command, shell } from "./dialog.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
-import { access, all, cluster, get, isUp, namespace } from "./server.js";
+import { access, all, cluster, get, isUp, namespace, readHistory } from "./server.js";
 import { isDown } from "./services.js";
 import { decisions, recordName, unknownReason } from "./work.js";
 
@@ -72,8 +72,8 @@ async function check(name) {
     if (reason && reason.code !== "NOT_FOUND") of.failed.push(`${part}: ${reason.message}`);
   });
   // A holder that publishes a value is an elected leader, and is expected to hold its lock for a
-  // long time.
-  const long = of.locks.filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
+  // long time. In the other protocols, any lock may be an election.
+  const long = of.locks.filter(isNative).filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
   if (long.length > HISTORIES_MAX) of.cut.push("locks");
   const checked = long.sort((a, b) => b.waited_ms - a.waited_ms).slice(0, HISTORIES_MAX);
   await Promise.all(checked.map(async lock => (lock.usual = await longestHold(lock.name, name))));
@@ -98,6 +98,20 @@ export function badge(section) {
 }
 
 export async function load() {
+  const found = await loadProblems();
+  const { services } = found.own;
+  const shown = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap(all => all.slice(0, ROWS_MAX + 1));
+  const [samples] = await Promise.all([readHistory(), ...shown.map(addReason)]);
+  return { ...found, samples };
+}
+
+/** Adds the reason why one of a service's instances is critical. */
+async function addReason(service) {
+  const reply = await get("services", { service: service.service, all: true }).catch(() => null);
+  service.reason = reply?.instances.find(one => one.health === "CRITICAL" && one.reason)?.reason;
+}
+
+export async function loadProblems() {
   const names = access.namespaces.filter(name => name !== (namespace || "default"));
   const [own, others] = [await check(namespace), []];
   // Check namespaces sequentially, so that the user's next request does not queue behind all of
@@ -153,7 +167,7 @@ function headline(problems, { failed, cut }) {
   const leader = status.members.find(member => member.id === status.leader)?.name;
   const members = voters > 1 ? `${synced} of ${voters} members are up, and ${leader} is the leader. ` : "";
   const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
-  const callers = `${plural(status.waiters, "caller")} ${verb(status.waiters, "are", "is")} waiting`;
+  const callers = `${plural(status.lock_waiters, "caller")} ${verb(status.lock_waiters, "are", "is")} waiting`;
   // The lock and waiter counts cover all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks} and ${callers}.` : "";
   const refused = level === "unavailable" && `${summary}.`;
@@ -220,10 +234,16 @@ function alarms() {
   ];
 }
 
+const isPartlyCritical = service => Number(service.critical) && !isDown(service);
+
 const critical = service => {
   const all = ["passing", "warning", "critical", "draining"].reduce((sum, health) => sum + Number(service[health]), 0);
   const message = `${service.critical} of ${plural(all, "instance")} critical`;
-  return [link("service", service.service), state(isDown(service) ? "wrong" : "waiting", message)];
+  return [
+    link("service", service.service),
+    state(isDown(service) ? "wrong" : "waiting", message),
+    service.reason && h("span", { class: "excerpt" }, withCode(service.reason)),
+  ];
 };
 
 const WARNINGS = ["without workers", "partly critical", "held unusually long"];
@@ -285,7 +305,7 @@ const KINDS = [
     "services",
     "service",
     "partly critical",
-    of => of.services.filter(service => Number(service.critical) && !isDown(service)),
+    of => of.services.filter(isPartlyCritical),
     critical,
   ],
   [
@@ -313,7 +333,7 @@ const KINDS = [
 /** The number of problems, and their rows. */
 function problems({ own, others }) {
   const texts = alarms();
-  const rows = texts.map(text => [-1, h("li", { key: text }, wrong(text))]);
+  const rows = texts.map(text => [-1, h("li", { key: text }, wrong(withCode(text)))]);
   let all = texts.length;
   // Each namespace other than the selected one gets one summary row, which links to it.
   for (const of of others) {
@@ -341,30 +361,37 @@ function problems({ own, others }) {
   return [all, rows.sort(([a], [b]) => a - b).map(([, row]) => row)];
 }
 
-/** What clients and jobs wait for, the longest wait first. */
+/** What clients and jobs wait for. */
 function waiting({ locks, pools, queues }) {
   const callers = ({ waiter_count: number }) => `${plural(number, "caller")} waiting`;
-  const rows = [
-    ...locks.map(lock => {
-      const [first] = lock.holders;
-      return ["lock", lock.name, lock.waited_ms, callers(lock) + (first ? ` for ${holder(first).textContent}` : "")];
-    }),
-    ...pools.map(pool => ["pool", pool.name, pool.waited_ms, callers(pool)]),
+  const ofLock = lock => {
+    const [first] = lock.holders;
+    const text = callers(lock) + (first ? ` for ${holder(first, lock).textContent}` : "");
+    return [lockLink(lock), lock.waited_ms, isNative(lock) ? text : `${PROTOCOLS[lock.protocol].title}: ${text}`];
+  };
+  const waits = [
+    ...locks.filter(isNative).map(ofLock),
+    ...pools.map(pool => [link("pool", pool.name), pool.waited_ms, callers(pool)]),
     ...queues
       .filter(queue => Number(queue.ready) && queue.oldest_ready_ms > LONG_READY)
-      .map(queue => ["queue", queue.name, queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
-  ].sort((a, b) => b[2] - a[2]);
+      .map(queue => [link("queue", queue.name), queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
+  ];
+  // The standbys of an election wait for weeks, so they get a neutral colour and their own scale.
+  const standbys = locks.filter(lock => !isNative(lock)).map(ofLock);
+  return [waitPanel("Waiting", "waiting", waits), waitPanel("Waiting or on standby", "plain", standbys)];
+}
+
+/** Shows the longest waits first. A row is a link, a duration and a text. */
+function waitPanel(title, tone, rows) {
   if (!rows.length) return null;
-  const bars = rows.slice(0, WAITS_MAX).map(([kind, name, ms, text]) => ({
-    key: `${kind} ${name}`,
-    name: link(kind, name),
-    bars: [{ from: Number(ms), to: 0, tone: "waiting", text }],
-    marks: [],
-  }));
+  const bars = rows
+    .sort((a, b) => b[1] - a[1])
+    .slice(0, WAITS_MAX)
+    .map(([name, ms, text]) => ({ key: name.href, name, bars: [{ from: Number(ms), to: 0, tone, text }], marks: [] }));
   return h(
     "section",
-    { key: "waiting", class: "panel" },
-    h("h2", {}, "Waiting"),
+    { key: title, class: "panel" },
+    h("h2", {}, title),
     lanes(bars, "Current waits and their durations"),
     rows.length > WAITS_MAX ? h("p", { class: "quiet" }, `and ${plural(rows.length - WAITS_MAX, "other")}`) : null,
   );
@@ -375,7 +402,7 @@ export function draw(data) {
   const [all, rows] = problems(data);
   const failed = every.flatMap(of => of.failed);
   const cut = [...new Set([...every.flatMap(of => of.cut), ...(data.isCut ? ["namespaces"] : [])])];
-  const { samples } = cluster;
+  const { samples } = data;
   return [
     h("div", { id: "headline" }, headline(all, { failed, cut })),
     failed.map(failure => h("p", { class: "refusal", key: failure }, `Could not load ${failure}`)),
@@ -384,17 +411,19 @@ export function draw(data) {
     isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
     h(
       "section",
-      { class: "charts", "aria-label": "The last few minutes" },
-      chart("Requests per second", samples, one => one.requests, rate),
-      chart("Changes per second", samples, one => one.changes, rate),
+      { class: "charts", "aria-label": "The last hour" },
+      chart("Requests per second", samples, perSecond("requests"), rate),
+      chart("Changes per second", samples, perSecond("changes"), rate),
       chart(
         "Disk sync",
         samples,
-        one => one.sync_ms,
+        one => (Number(one.syncs) ? one.sync_us / one.syncs / 1_000 : null),
         ms => `${ms.toFixed(ms < 10 ? 1 : 0)} ms`,
       ),
     ),
   ];
 }
+
+const perSecond = field => sample => (1_000 * sample[field]) / Math.max(1, sample.duration_ms);
 
 const rate = number => (number < 10 ? number.toFixed(1) : count(Math.round(number)));

@@ -1,9 +1,11 @@
 // Finds names of all kinds.
 //
 // The first thousand names of each kind are searched by substring, and the rest only by prefix.
+// The member itself searches znodes and Consul keys, a few thousand for each request.
 
-import { KINDS, OF_CLUSTER, mayReadAll } from "./permissions.js";
-import { get, list } from "./server.js";
+import { lockKind } from "./locks.js";
+import { KINDS, OF_CLUSTER, may, mayReadAll } from "./permissions.js";
+import { all, cluster, get, list } from "./server.js";
 import { listRecords, recordName } from "./work.js";
 
 const PAGE = 1_000;
@@ -52,6 +54,31 @@ const LISTS = [
   ],
 ];
 
+const SEARCH_PAGES_MAX = 10;
+
+/**
+ * The kinds that the member searches. `api` is their field in the status, and `narrow` returns the
+ * request fields that skip to the names that begin with a text.
+ */
+const SEARCHES = [
+  {
+    kind: "consul-key",
+    api: "consul",
+    call: "consul-keys",
+    rows: "keys",
+    name: "key",
+    narrow: prefix => ({ prefix }),
+  },
+  {
+    kind: "node",
+    api: "zookeeper",
+    call: "nodes",
+    rows: "nodes",
+    name: "path",
+    narrow: text => ({ path: text.match(/^(\/.+)\//)?.[1] }),
+  },
+];
+
 /** Jobs have no names, but users search for the ids that they find in logs. */
 const JOB = /^\d+-\d+$/;
 
@@ -64,6 +91,21 @@ export async function find(typed) {
   let more = false;
   const job = JOB.test(text) && (await get("jobs", { id: text }).catch(() => null));
   if (job) found.set(`job ${text}`, { section: "work", kind: "job", name: text, displayName: text });
+  // Their permissions have the same names as their rows.
+  const searches = SEARCHES.filter(({ api, rows }) => cluster.status?.[api] && may("read", rows));
+  const searched = searches.map(async ({ kind, call, rows, name, narrow }) => {
+    const search = fields => all(call, { contains: text, ...fields }, rows, SEARCH_PAGES_MAX, RESULTS_MAX);
+    try {
+      const first = await search({});
+      more ||= Boolean(first.more);
+      // The text may not be a valid path.
+      const others = first.more ? await search(narrow(text)).catch(() => null) : null;
+      for (const row of [...first.rows, ...(others?.rows ?? [])])
+        found.set(`${kind} ${row[name]}`, { section: "data", kind, name: row[name], displayName: row[name] });
+    } catch (error) {
+      failed.push(`${call}: ${error.message}`);
+    }
+  });
   await Promise.all(
     LISTS.map(async ([section, kind, call, fields, rows, name, displayName, prefix]) => {
       try {
@@ -79,14 +121,16 @@ export async function find(typed) {
               : [];
         for (const row of [...rows(first), ...others]) {
           const words = (displayName ?? name)(row);
+          const rowKind = kind === "lock" ? lockKind(row) : kind;
           if (words.toLowerCase().includes(wanted))
-            found.set(`${kind} ${name(row)}`, { section, kind, name: name(row), displayName: words });
+            found.set(`${rowKind} ${name(row)}`, { section, kind: rowKind, name: name(row), displayName: words });
         }
       } catch (error) {
         failed.push(`${call}: ${error.message}`);
       }
     }),
   );
+  await Promise.all(searched);
   const matches = [...found.values()].sort(
     (a, b) => a.displayName.length - b.displayName.length || (a.displayName < b.displayName ? -1 : 1),
   );

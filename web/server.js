@@ -5,7 +5,7 @@
 // request id until its outcome is known, so a retry never repeats it.
 
 import { now, setTime } from "./dom.js";
-import { isLogin } from "./live.js";
+import { commonHeaders, isLogin } from "./live.js";
 
 /** The member's address: the modules are at `ui/<build>/` below it. */
 const ROOT = new URL("../../", import.meta.url);
@@ -56,9 +56,6 @@ function store(next) {
     else sessionStorage.removeItem(STORED);
   } catch {}
 }
-
-/** The token is sent in a header, because proxies log URLs. */
-const authorization = () => (login ? { authorization: `Bearer ${login.token}` } : {});
 
 /**
  * The access control mode, and the current user with their permissions. `isOut` means that the user
@@ -206,7 +203,7 @@ async function send(path, init, isChange) {
     response = await fetch(new URL(`v1/${path}`, ROOT), {
       ...init,
       redirect: "manual",
-      headers: { ...authorization(), ...init.headers },
+      headers: { ...commonHeaders(login), ...init.headers },
       signal: AbortSignal.timeout(TIMEOUT),
     });
     text = await response.text();
@@ -268,12 +265,13 @@ const ROWS_MAX = 10_000;
  * Reads all pages of a list. If it stops at a limit, `more` is not empty. With a filter, a page may
  * be empty even if others follow.
  */
-export async function all(resource, { after = "", ...fields }, name = resource, pagesMax = PAGES_MAX) {
+export async function all(resource, query, name = resource, pagesMax = PAGES_MAX, rowsMax = ROWS_MAX) {
+  const { after = "", ...fields } = query;
   const found = { rows: [], more: after };
-  for (let pages = 0; pages < pagesMax && found.rows.length < ROWS_MAX; pages += 1) {
+  for (let pages = 0; pages < pagesMax && found.rows.length < rowsMax; pages += 1) {
     const reply = await list(resource, {
       ...fields,
-      limit: 1_000,
+      limit: Math.min(1_000, rowsMax),
       [resource === "kv" ? "resume" : "after"]: found.more,
     });
     found.rows = found.rows.concat(reply[name]);
@@ -347,10 +345,9 @@ function requestId() {
 
 /**
  * `status` is the latest status, and `live` is whether the stream works. `readAt` is the time of
- * the latest response to a read. `samples` holds the rates of the last few minutes, for charts.
- * `isLoggedOut` means that a proxy requires a login.
+ * the latest response to a read. `isLoggedOut` means that a proxy requires a login.
  */
-export const cluster = { status: null, live: false, reason: "connecting", isLoggedOut: false, readAt: 0, samples: [] };
+export const cluster = { status: null, live: false, reason: "connecting", isLoggedOut: false, readAt: 0 };
 
 function setLoggedOut(isLoggedOut) {
   if (cluster.isLoggedOut === isLoggedOut) return;
@@ -378,9 +375,6 @@ export const statusKnown = new Promise(done => {
   setTimeout(done, 2_000);
 });
 
-const SAMPLES_MAX = 180;
-const SECONDS_MAX = 12;
-
 function onUpdate(update) {
   if ("login" in update) onLogin(update);
   if (!("live" in update)) return;
@@ -390,7 +384,6 @@ function onUpdate(update) {
   // `isLoggedOut`.
   if (update.isLoggedOut) cluster.isLoggedOut = true;
   if (update.status) {
-    addSample(cluster.status, update.status);
     cluster.status = update.status;
     setTime(Number(update.status.unix_ms) + (update.age_ms ?? 0));
   }
@@ -398,25 +391,24 @@ function onUpdate(update) {
   dispatchEvent(new CustomEvent("status"));
 }
 
-/** Adds a chart sample with the rates between two statuses of the same member. */
-function addSample(before, after) {
-  const seconds = before ? (after.unix_ms - before.unix_ms) / 1_000 : 0;
-  // If the two statuses are too far apart, leave a gap in the chart instead of an average.
-  if (
-    seconds <= 0 ||
-    seconds > SECONDS_MAX ||
-    before.member_id !== after.member_id ||
-    Number(after.uptime_ms) < Number(before.uptime_ms)
-  )
-    return;
-  const syncs = after.syncs - before.syncs;
-  cluster.samples.push({
-    at: Number(after.unix_ms),
-    requests: (after.requests - before.requests) / seconds,
-    changes: (after.revision - before.revision) / seconds,
-    sync_ms: syncs > 0 ? (after.sync_us - before.sync_us) / syncs / 1_000 : null,
-  });
-  if (cluster.samples.length > SAMPLES_MAX) cluster.samples.shift();
+const HISTORY_SPAN = 3_600_000;
+let history = { member: null, samples: [] };
+
+/**
+ * Returns the member's load in the last hour, oldest first, with the time of each sample in `at`.
+ * Only new samples are requested. If that fails, the charts show the gap.
+ */
+export async function readHistory() {
+  const member = cluster.status?.member_id;
+  if (history.member !== member) history = { member, samples: [] };
+  const known = history;
+  const newest = () => known.samples.at(-1)?.at ?? 0;
+  const reply = await request(`status:history?after_unix_ms=${newest()}`, {}, false).catch(() => null);
+  const samples = (reply?.samples ?? []).map(one => ({ ...one, at: Number(one.unix_ms) }));
+  // A concurrent call may have added some of them.
+  const added = samples.filter(one => one.at > newest());
+  known.samples = [...known.samples, ...added].filter(one => one.at > now() - HISTORY_SPAN);
+  return known.samples;
 }
 
 const RETRY_DELAY = 2_000;

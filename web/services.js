@@ -1,6 +1,6 @@
 // Services and the health of their instances.
 
-import { copyButton, facts, h, link, plural, size, state } from "./dom.js";
+import { copyButton, facts, h, link, plural, size, state, withCode } from "./dom.js";
 import { numberColumn, namedList, top } from "./lists.js";
 import { button, command, shell } from "./dialog.js";
 import { all, get } from "./server.js";
@@ -86,7 +86,7 @@ const service = {
             h("h3", {}, one.instance, " ", state(TONES[one.health], one.health.toLowerCase())),
             facts([
               ["Address", copyButton(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
-              ["Reason", one.reason],
+              ["Reason", one.reason && h("span", { class: "lines" }, withCode(one.reason))],
               ["Host", one.host],
               ["Tags", one.tags.join(", ")],
               ["Weight", one.weight !== 1 && one.weight],

@@ -33,6 +33,9 @@ export const load = ({ prefix, after, key }) =>
   });
 
 const later = queue => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
+const lastMinute = queue => Number(queue.done_last_minute ?? 0) + Number(queue.failed_last_minute ?? 0);
+const rate = ({ done_last_minute: done, failed_last_minute: failed }) =>
+  [Number(done) && `${count(done)} done`, Number(failed) && `${count(failed)} failed`].filter(Boolean).join(", ");
 const oldest = queue => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
 
 export function draw({ queues, schedules, records }, route) {
@@ -57,6 +60,7 @@ export function draw({ queues, schedules, records }, route) {
             queue => oldest(queue) || 0,
           ],
           numberColumn("Running", "leased"),
+          ["Last minute", rate, null, lastMinute],
           ["Later", queue => later(queue) || h("small", {}, "0"), "less", later],
           numberColumn("Dead", "dead"),
         ],
@@ -124,11 +128,14 @@ const stopped = queue =>
     ? ["over", "paused"]
     : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
 
-const queueStates = queue => [
-  Number(queue.dead) && ["wrong", "dead jobs"],
-  stopped(queue) ||
-    (Number(queue.leased) ? ["held", "working"] : Number(queue.ready) ? ["waiting", "backlog"] : ["plain", "idle"]),
-];
+function activity(queue) {
+  if (Number(queue.leased)) return ["held", "working"];
+  if (Number(queue.ready)) return ["waiting", "backlog"];
+  // Short jobs are rarely running at the moment when the page reads their queue.
+  return lastMinute(queue) ? ["held", "working"] : ["plain", "idle"];
+}
+
+const queueStates = queue => [Number(queue.dead) && ["wrong", "dead jobs"], stopped(queue) || activity(queue)];
 
 // ---- Done once: idempotency records ----
 
@@ -298,6 +305,8 @@ function result({ body, body_bytes: bytes, not_retained: lost }) {
   return Number(lost.size) ? `${size(lost.size)}, not stored` : "not stored";
 }
 
+const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key, `${key.slice(0, 12)}…`)];
+
 const once = {
   title: "Done once",
   displayName: name => parseRecordName(name).key,
@@ -325,10 +334,7 @@ const once = {
         ["Checkpoints", record.checkpoint_count || ""],
         ["Status", record.result?.status || ""],
         ["Result", record.result && result(record.result)],
-        [
-          "Key for other systems",
-          record.effect_key && copyButton(record.effect_key, `${record.effect_key.slice(0, 12)}…`),
-        ],
+        effectKey(record),
       ]),
       shell(command("once get", record.scope ? ["--scope", record.scope] : [], [record.key])),
     ];
@@ -381,6 +387,7 @@ const queue = {
         { class: "lead" },
         `${plural(queue.ready, "job")} ready, ${count(queue.leased)} running, ${count(queue.dead)} dead. `,
         `${plural(queue.receivers, "worker")} waiting. `,
+        lastMinute(queue) ? `In the last minute: ${rate(queue)}. ` : "",
         stopped(queue) && state(...stopped(queue)),
       ),
       h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.pause_remaining_ms))),
@@ -407,8 +414,15 @@ const queue = {
           ["Job", job => link("job", job.id)],
           ["Age", job => since(job.age_ms), null, "age_ms"],
           numberColumn("Attempt", "attempt"),
-          ["Payload", job => size(job.payload_size), null, "payload_size"],
-          ["Worker or reason", job => job.worker || (errors(job)[0] ?? "")],
+          ...(selected === "dead"
+            ? [
+                ["Payload", payloadStart],
+                ["Last error", job => h("span", { class: "excerpt" }, errors(job)[0])],
+              ]
+            : [
+                ["Payload", job => size(job.payload_size), null, "payload_size"],
+                ["Worker or reason", job => job.worker || (errors(job)[0] ?? "")],
+              ]),
         ],
         empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
       }),
@@ -474,6 +488,12 @@ function jobActions(jobs, selection, queue, selected) {
   ];
 }
 
+/** Payloads may be secret, so lists only show those of dead jobs, which a user has to tell apart. */
+function payloadStart({ payload_start: start, payload_size: bytes }) {
+  if (!start) return size(bytes);
+  return h("code", { class: "excerpt" }, start, valueSize(start) < bytes ? "…" : "");
+}
+
 /** The error of the last attempt, and the reason why the job ended. */
 const errors = job => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 
@@ -514,6 +534,7 @@ const job = {
         ["Group", job.group],
         ["Tenant", job.tenant],
         ["Key", job.dedup_key],
+        effectKey(job),
         ["Payload", Number(job.payload_size) ? secret(job.payload, job.payload_bytes, "payload") : "empty"],
         ...Object.entries(job.headers),
       ]),

@@ -91,8 +91,8 @@ class Cluster(launch.Cluster, Calls):
 
     MEMBER = Member
 
-    def __init__(self, size=3, label="production"):
-        super().__init__(size, label=label)
+    def __init__(self, size=3, *flags, label="production"):
+        super().__init__(size, *flags, label=label)
         self.pids, self.open, self.over, self.threads = itertools.count(4_000), [], threading.Event(), []
 
     def close(self):

@@ -1,4 +1,4 @@
-"""Makes docs/images/page.png, the README's screenshot, from a real cluster with a small shop's data.
+"""Makes page.png and locks.png in docs/images from a real cluster with a small shop's data.
 
 `cargo xtask page` installs the browser. Then run this in the repository's root:
 
@@ -14,9 +14,10 @@ import traffic
 from conftest import CHROMIUM, Browser
 from members import Cluster
 
-PICTURE = pathlib.Path(__file__).parents[2] / "docs/images/page.png"
+IMAGES = pathlib.Path(__file__).parents[2] / "docs/images"
 
-with Cluster() as shop, sync_playwright() as playwright:
+with Cluster(3, *traffic.ALL_PORTS) as shop, sync_playwright() as playwright:
+    traffic.other_protocols(shop[0])
     shop.hold("jobs/nightly", "web-1", "./nightly.sh --full")
     waiter = shop.session("web-2", "./nightly.sh --full")
     shop.wait("locks:acquire", name="jobs/nightly", session=waiter, forever=True)
@@ -26,6 +27,10 @@ with Cluster() as shop, sync_playwright() as playwright:
         time.sleep(6)  # Gives the bars different lengths.
         part(shop)
     browser = Browser(playwright.chromium.launch(**CHROMIUM))
-    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1200, "height": 586}))
+    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1280, "height": 756}))
     page.wait_for_timeout(10_000)  # Lets the page notice the queue that has no worker.
-    page.screenshot(path=PICTURE)
+    page.screenshot(path=IMAGES / "page.png")
+    page.set_viewport_size({"width": 1440, "height": 462})
+    page.goto(f"{shop.url}#locks")
+    page.locator("#locks").wait_for()
+    page.screenshot(path=IMAGES / "locks.png")

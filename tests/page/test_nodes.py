@@ -1,44 +1,25 @@
 """The page shows ZooKeeper clients and their znodes, but only if the ZooKeeper port is enabled."""
 
-import socket
 import struct
 
 import pytest
 from playwright.sync_api import expect
 
-from launch import WAIT
 from members import Member
 from test_views import found_by_axe
-
-EPHEMERAL = 1
-
-
-def sized(data):
-    return struct.pack("!i", len(data)) + data
+from traffic import EPHEMERAL, ZooKeeper, sized
 
 
 @pytest.fixture
 def tree():
     """A member with one ZooKeeper client, which has created some znodes and watches one."""
     with Member("--zookeeper", "127.0.0.1:0", "--zookeeper-max-session-timeout", "10m") as member:
-        address = "127.0.0.1", member.port_of("--zookeeper")
-        with socket.create_connection(address, timeout=WAIT) as client, client.makefile("rb") as responses:
-
-            def ask(request):
-                client.sendall(sized(request))
-                return responses.read(struct.unpack("!i", responses.read(4))[0])
-
-            ask(struct.pack("!iqiq", 0, 0, 600_000, 0) + sized(bytes(16)))
-            for path, data, scheme, identity, flags in (
-                (b"/kafka", b"", b"world", b"anyone", 0),
-                (b"/kafka/controller", b'{"brokerid":1}', b"world", b"anyone", EPHEMERAL),
-                (b"/kafka/users", b"a password", b"ip", b"10.0.0.7", 0),
-            ):
-                acl = struct.pack("!ii", 1, 31) + sized(scheme) + sized(identity)
-                create = struct.pack("!ii", 1, 1) + sized(path) + sized(data) + acl + struct.pack("!i", flags)
-                assert ask(create)[12:16] == bytes(4)
-            ask(struct.pack("!ii", 2, 3) + sized(b"/kafka") + b"\1")
-            yield member
+        client = ZooKeeper(member)
+        client.create(b"/kafka")
+        client.create(b"/kafka/controller", b'{"brokerid":1}', EPHEMERAL)
+        client.create(b"/kafka/users", b"a password", scheme=b"ip", identity=b"10.0.0.7")
+        client.ask(struct.pack("!ii", 2, 3) + sized(b"/kafka") + b"\1")
+        yield member
 
 
 def test_from_the_status_to_a_node_and_its_session(tree, browser, shot, shell):

@@ -64,7 +64,7 @@ VIEWS = {
         "a waiter has a higher priority",
         "worker-2 · ./scheduler",
     ],
-    details_url("work", "queue", "mails"): ["3 dead", "550 no such mailbox", "the template is missing"],
+    details_url("work", "queue", "mails"): ["3 dead", "to=customer-0", "550 no such mailbox", "template is missing"],
     details_url("work", "schedule", "nightly-report"): ["Europe/Berlin", "Next job:", "03:00"],
     details_url("work", "once", RECORD): ["needs a decision", "charge the card", "It was not done"],
     details_url("work", "once", '["","type=welcome,user=42"]'): ["done", "job-900", "Show result"],

@@ -4,6 +4,12 @@ Tests only read these objects. A test that changes something creates its own.
 """
 
 import itertools
+import json
+import socket
+import struct
+import urllib.request
+
+from launch import WAIT
 
 # A name that the browser would execute if the page inserted it as HTML.
 NASTY = "<img src=x onerror=alert(1)>"
@@ -54,6 +60,60 @@ def leaders(shop):
         shop.call("locks:acquire", name=name, session=leader, value=value)
         for other in others:
             shop.wait("locks:acquire", name=name, session=other, priority=5, forever=True)
+
+
+# The flags of a member that `other_protocols` needs.
+ALL_PORTS = ["--consul", "127.0.0.1:0", "--zookeeper", "127.0.0.1:0", "--zookeeper-max-session-timeout", "10m"]
+EPHEMERAL, EPHEMERAL_SEQUENTIAL = 1, 3
+
+
+def sized(data):
+    return struct.pack("!i", len(data)) + data
+
+
+class ZooKeeper:
+    """A minimal ZooKeeper client. Its session lasts ten minutes."""
+
+    def __init__(self, member):
+        self.socket = socket.create_connection(("127.0.0.1", member.port_of("--zookeeper")), timeout=WAIT)
+        self.responses = self.socket.makefile("rb")
+        member.open.append(self)
+        self.ask(struct.pack("!iqiq", 0, 0, 600_000, 0) + sized(bytes(16)))
+
+    def ask(self, request):
+        self.socket.sendall(sized(request))
+        return self.responses.read(struct.unpack("!i", self.responses.read(4))[0])
+
+    def create(self, path, data=b"", flags=0, scheme=b"world", identity=b"anyone"):
+        acl = struct.pack("!ii", 1, 31) + sized(scheme) + sized(identity)
+        request = struct.pack("!ii", 1, 1) + sized(path) + sized(data) + acl + struct.pack("!i", flags)
+        assert self.ask(request)[12:16] == bytes(4)
+
+    def close(self):
+        self.responses.close()
+        self.socket.close()
+
+
+def consul(member, path, body):
+    """Sends a PUT to Consul's API."""
+    data = (body if isinstance(body, str) else json.dumps(body)).encode()
+    request = urllib.request.Request(f"http://{member.address_of('--consul')}/v1/{path}", data, method="PUT")
+    with urllib.request.urlopen(request, timeout=WAIT) as response:
+        return json.load(response)
+
+
+def other_protocols(member):
+    """Elects a leader through each of etcd, ZooKeeper and Consul, the first two with a standby."""
+    for host in ("search-1", "search-2"):
+        lease = member.call("sessions:create", ttl_ms=3_600_000, metadata={"host": host})["id"]
+        member.call("kv:put", key=f"search/indexer/{int(lease):x}", value=host, session=lease)
+    clients = [ZooKeeper(member) for _ in range(2)]
+    for path in (b"/billing", b"/billing/leader"):
+        clients[0].create(path)
+    for client, host in zip(clients, (b"billing-1", b"billing-2")):
+        client.create(b"/billing/leader/latch-", host, EPHEMERAL_SEQUENTIAL)
+    session = consul(member, "session/create", {"Name": "database-1", "TTL": "3600s"})["ID"]
+    assert consul(member, f"kv/service/db/leader?acquire={session}", "10.0.0.9:5432")
 
 
 def queues(shop):
