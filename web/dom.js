@@ -318,7 +318,7 @@ export function collapsible(key, summary, make) {
 }
 
 /** Renders a text from the member, in which backticks enclose code. */
-export const withCode = text => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
+export const withCode = text => text.split(/\x60([^\x60]+)\x60/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
 
 export const state = (tone, text) => h("span", { class: `state ${tone}` }, text);
 

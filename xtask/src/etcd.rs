@@ -1,7 +1,7 @@
 //! Suites that use etcd's protocol: comparisons with the real etcd, its own tests, its unmodified
 //! clients, applications that keep their state in it, and real members under faults.
 
-use crate::needs::{GO, IP, JAVA, NODE, POSTGRESQL, PROTOC, PYTHON, ROOT};
+use crate::needs::{GO, IP, JAVA, NODE, POSTGRESQL, PROTOC, PYTHON, ROOT, SQLITE};
 use crate::run::{Result, Runner, path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, built, ours};
@@ -16,7 +16,7 @@ pub(crate) const CLUSTER_SELFCHECK: Suite = CLUSTER.named("cluster-selfcheck").w
 pub(crate) const UPGRADE: Suite = suite("upgrade", &[GO], "-upgrade", cluster);
 pub(crate) const UPGRADE_SELFCHECK: Suite = UPGRADE.named("upgrade-selfcheck").with_args("-upgrade -selfcheck");
 
-pub(crate) const GO_CLIENT: Suite = suite("clients/go", &[GO], "", |t, args| {
+pub(crate) const GO_CLIENT: Suite = suite("clients/go", &[GO, SQLITE], "", |t, args| {
     t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run("go", "test -count=1 ./clients/...", args)
 });
 
@@ -41,7 +41,7 @@ pub(crate) const PROOFS: &[Suite] = &[
         (0..10).flat_map(|_| &clients).try_for_each(|client| client.run(t, "-lag 30ms"))
     }),
     // Unlike the short version of this suite, this one uses TLS and requires the client to log in.
-    suite("clients/go", &[GO], "", |t, args| {
+    suite("clients/go", &[GO, SQLITE], "", |t, args| {
         beside(t, "tests", &format!("{SECURE} go test -count=1 ./clients/go"), args)
     }),
     suite("clients/rust", &[GO, PROTOC], "", |t, args| {

@@ -32,6 +32,7 @@ pub(crate) const CXX: Need = need("a C++ compiler", "command -v c++", "g++");
 pub(crate) const DIG: Need = need("dig", "command -v dig", "bind9-dnsutils");
 pub(crate) const FAKETIME: Need = need("libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1", "libfaketime");
 pub(crate) const GIT: Need = need("git", "command -v git", "git");
+pub(crate) const SQLITE: Need = need("sqlite3", "command -v sqlite3", "sqlite3");
 /// Go 1.21 or later, which downloads a newer toolchain by itself if a module requires one.
 pub(crate) const GO: Need = need("Go", "go env GOTOOLCHAIN | grep .", "golang-go").at_least("1.21");
 pub(crate) const HAPROXY: Need = need("HAProxy", "command -v haproxy", "haproxy");
@@ -78,7 +79,7 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     need("PgBouncer", "command -v pgbouncer", "pgbouncer"),
     need("ps", "ls /bin/ps", "procps"),
     need("script", "command -v script", "bsdutils"),
-    need("sqlite3", "command -v sqlite3", "sqlite3"),
+    SQLITE,
     need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", ""),
 ];
 

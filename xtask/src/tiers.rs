@@ -63,7 +63,7 @@ impl Tier {
             rust::SIM.with_args("all --tier first"),
             etcd::CLUSTER.with_args("-duration 20s"),
             etcd::GO_CLIENT,
-            zookeeper::KAZOO.with_args("-n 2 kazoo.tests.test_lock"),
+            zookeeper::KAZOO.with_args("-n 2 kazoo.tests.test_lock test_locks.py"),
             consul::PROMISES.with_args("-n 2 test_python_consul.py"),
             dist::SITE,
         ];

@@ -20,7 +20,7 @@ pub(crate) const MOVE: Suite =
 pub(crate) const KAZOO: Suite = suite(
     "zookeeper/kazoo",
     &[PYTHON],
-    "-n 6 kazoo.tests.test_client kazoo.tests.test_lock kazoo.tests.test_watchers",
+    "-n 6 kazoo.tests.test_client kazoo.tests.test_lock kazoo.tests.test_watchers test_locks.py",
     |t, args| pytest(&with_tenure(t)?, "--timeout 120 --rootdir=../.. --pyargs", args),
 );
 pub(crate) const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "", |t, args| {
@@ -39,6 +39,9 @@ pub(crate) const PROOFS: &[Suite] = &[
     NODE_CLIENT,
     suite("zookeeper/java", &[JAVA], "", |t, args| with_jars(t, "client")?.run("./suite.sh", "client", args)),
     suite("zookeeper/curator", &[JAVA], "", |t, args| with_jars(t, "curator")?.run("./suite.sh", "curator", args)),
+    suite("zookeeper/curator-locks", &[PYTHON, JAVA], "1", |t, args| {
+        each(&with_jars(t, "curator")?, "curator/locks.py", args)
+    }),
     suite("zookeeper/go", &[GO, PYTHON], "", |t, args| with_tenure(t)?.run("./go/suite.sh", "", args)),
     // The arguments of the application suites are cluster sizes.
     suite("zookeeper/kafka", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kafka.py", args)),

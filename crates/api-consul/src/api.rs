@@ -270,7 +270,7 @@ fn add_names(entry: &AuditEntry, op: &ConsulOp) {
         }
         ConsulOp::SessionCreate(session) => (&*session.node, "name", &*session.name),
         ConsulOp::SessionsDestroy { node } | ConsulOp::Agent { node, .. } => (&**node, "", ""),
-        ConsulOp::SessionDestroy(_) | ConsulOp::Fire(_) | ConsulOp::Invalid(_) => return,
+        ConsulOp::SessionDestroy(_) | ConsulOp::Fire(_) | ConsulOp::Invalid(_) | ConsulOp::RaiseIndex(_) => return,
     };
     entry.add_name("node", node);
     entry.add_name(field, name);

@@ -138,6 +138,8 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     PUT "agent/check/fail/" => agent::fail;
     PUT "agent/check/update/", 512 << 10 => agent::update;
     GET "agent/connect/ca/roots" => agent::roots;
+    // For `tenure migrate from-consul`.
+    PUT "tenure/index" => snapshot::continue_index;
     // Internal endpoints for `tenure agent`.
     PUT "tenure/attach" => agent::attach;
     GET "tenure/probes" => agent::probes;

@@ -5,7 +5,8 @@
 //! byte for its kind and a MessagePack value.
 //!
 //! A restore is a series of ordinary writes. So the index moves forward, blocking queries are
-//! woken, and a restore that fails midway can be repeated. A restore never restores a session or a
+//! woken, and a restore that fails midway can be repeated. The index also moves beyond that of the
+//! file, because lock holders use it as a fencing token. A restore never restores a session or a
 //! lock. It leaves a locked key alone, because the old value may name an earlier holder.
 //!
 //! A file is decompressed and decoded as a stream, within the request's budget. Before a new file
@@ -24,7 +25,7 @@ use rmpv::Value as Packed;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tenure_machine::consul::{CatalogCheck, CatalogNode, ConsulKey, ConsulOp, ConsulWrite, KeyOp, KeyVerb, SERF_CHECK};
-use tenure_machine::{Kind, Machine, NameSet, NamespaceId, NodeEntry};
+use tenure_machine::{Kind, Machine, NameSet, NamespaceId, NodeEntry, Revision};
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::offload::drop_in_background;
@@ -57,6 +58,9 @@ const VALUE_BYTES: usize = 384;
 const OP_BYTES: usize = size_of::<ConsulOp>() + 96;
 /// An uploaded file is charged in steps of this size.
 const UPLOAD_STEP: usize = 256 << 10;
+
+/// How far the index moves beyond that of another Consul, which may not have stopped yet.
+const INDEX_HEADROOM: u64 = 1_000_000;
 
 /// What a snapshot covers: the live keys, and the external nodes (nodes without an agent).
 struct Contents {
@@ -237,15 +241,19 @@ impl<R: Read> Read for Hashed<R> {
 pub(crate) async fn restore(call: &Call) -> HandlerResult {
     let read = |view: &View<'_>, budget: &mut RequestBudget| {
         view.machine.require_root(view.principal)?;
-        contents(view.machine, budget)
+        Ok((contents(view.machine, budget)?, view.machine.revision()))
     };
-    let ((current, _current_permit), file) =
+    let (((current, revision), _current_permit), file) =
         (call.expensive_query(Consistency::Linearizable, read).await?, call.body.clone());
     let plan = move |budget: &mut RequestBudget| {
-        let ops = read_file(&file, budget)?;
-        Ok::<_, ConsulError>([removals(&ops, &current, budget)?, ops])
+        let (index, ops) = read_file(&file, budget)?;
+        Ok::<_, ConsulError>((index, [removals(&ops, &current, budget)?, ops]))
     };
-    let (plan, _permit) = call.context.compute_bulk(plan).await?;
+    let ((index, plan), _permit) = call.context.compute_bulk(plan).await?;
+    // A snapshot of this cluster needs no jump.
+    if index > revision.0 {
+        raise_index(call, index).await?;
+    }
     for ops in &plan {
         write_in_batches(call, ops).await.map_err(|ConsulError(status, reason)| {
             ConsulError(status, format!("the restore is incomplete, so repeat it: {reason}"))
@@ -253,6 +261,17 @@ pub(crate) async fn restore(call: &Call) -> HandlerResult {
     }
     drop_in_background(plan);
     Ok(call.respond(Payload::empty(StatusCode::OK)))
+}
+
+/// Continues after `Index`, the newest index of a Consul whose clients move here.
+pub(crate) async fn continue_index(call: &Call) -> HandlerResult {
+    raise_index(call, call.fields().await?.number("Index")?).await?;
+    call.reply(&Value::Bool(true))
+}
+
+async fn raise_index(call: &Call, index: u64) -> Result<(), ConsulError> {
+    let op = ConsulOp::RaiseIndex(Revision(index.saturating_add(INDEX_HEADROOM)));
+    call.write_all(ConsulWrite::of(op)).await.map(drop)
 }
 
 /// Writes operations in order. A batch that is too large for one commit is halved. A
@@ -281,15 +300,15 @@ async fn write_in_batches(call: &Call, mut ops: &[ConsulOp]) -> Result<(), Consu
     Ok(())
 }
 
-/// Converts a snapshot file to operations that write its keys and external nodes, and verifies its
-/// checksum.
-fn read_file(file: &[u8], budget: &mut RequestBudget) -> Result<Vec<ConsulOp>, ConsulError> {
+/// Returns the index of a snapshot file, and operations that write its keys and external nodes.
+/// Verifies its checksum.
+fn read_file(file: &[u8], budget: &mut RequestBudget) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
     let mut unpacked = GzDecoder::new(file).take(STATE_MAX);
     let ops = read_archive(&mut unpacked, budget);
     if unpacked.limit() == 0 { Err(too_large_state()) } else { ops }
 }
 
-fn read_archive(unpacked: &mut impl Read, budget: &mut RequestBudget) -> Result<Vec<ConsulOp>, ConsulError> {
+fn read_archive(unpacked: &mut impl Read, budget: &mut RequestBudget) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
     let (mut state, mut sums) = (None, Vec::new());
     // Raw entries, because the library would read an extension header of any size into memory.
     for entry in tar::Archive::new(&mut *unpacked).entries().map_err(unreadable)?.raw(true) {
@@ -314,19 +333,21 @@ fn unreadable(reason: impl std::fmt::Display) -> ConsulError {
     ConsulError::bad_request(format!("failed to read snapshot file: {reason}"))
 }
 
-/// Converts the contents of `state.bin` to operations.
+/// Converts the contents of `state.bin` to its index and operations.
 pub(crate) fn read_state(
     state: &mut impl io::BufRead,
     budget: &mut RequestBudget,
-) -> Result<Vec<ConsulOp>, ConsulError> {
+) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
     let (mut ops, mut catalog, mut agents) = (Vec::new(), Vec::new(), BTreeSet::new());
     // The header has no kind.
-    let mut kind = None;
+    let (mut kind, mut index) = (None, 0);
     loop {
         let before = budget.bytes();
         let record = rmpv::decode::read_value_with_max_depth(&mut Charged { inner: &mut *state, budget }, DEPTH_MAX);
         let (record, decoded) = (record.map_err(unreadable)?, budget.bytes() - before);
-        if kind == Some(KEY) {
+        if kind.is_none() {
+            index = record["LastIndex"].as_u64().unwrap_or(0);
+        } else if kind == Some(KEY) {
             let (value, flags) = (record["Value"].as_slice().unwrap_or_default().into(), record["Flags"].as_u64());
             let op = key_op(KeyVerb::SetFree, record["Key"].as_str().unwrap_or_default())?;
             let op = ConsulOp::Key(KeyOp { value, flags: flags.unwrap_or(0), ..op });
@@ -354,7 +375,7 @@ pub(crate) fn read_state(
     for (_, parsed) in catalog.into_iter().filter(|(node, _)| !agents.contains(node)) {
         ops.extend(parsed?);
     }
-    Ok(ops)
+    Ok((index, ops))
 }
 
 fn catalog_op_bytes(op: &ConsulOp) -> usize {
@@ -448,7 +469,7 @@ mod tests {
             assert!(encode_state(&contents, "dc1", 1, &mut budget_of(512 << 10)).is_ok());
             write_file(&contents, "dc1", (1, 1), &mut budget_of(1 << 20))
         };
-        assert_eq!(read_file(&write(500).unwrap(), &mut budget_of(1 << 20)).unwrap().len(), 500);
+        assert_eq!(read_file(&write(500).unwrap(), &mut budget_of(1 << 20)).unwrap().1.len(), 500);
         assert!(write(5_000).is_err());
     }
 }

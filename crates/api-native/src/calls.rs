@@ -130,6 +130,14 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
         refused
     })?;
     records::add_archived(context, namespace, request, &mut found).await?;
+    let queues = match &mut found {
+        QueryReply::QueueGet(reply) => reply.queue.as_mut_slice(),
+        QueryReply::QueueList(reply) => &mut reply.queues,
+        _ => &mut [],
+    };
+    if !queues.is_empty() {
+        context.settings.load.fill_rates(&context.stats().queues, namespace, queues);
+    }
     let locks = match &mut found {
         QueryReply::LockGet(reply) => reply.lock.as_mut_slice(),
         QueryReply::LockList(reply) => &mut reply.locks,

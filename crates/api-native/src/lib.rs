@@ -124,7 +124,16 @@ impl Routes<'_> {
 
 /// Whether a method may write, so that its errors must report whether the write was applied.
 fn is_change(path: &str) -> bool {
-    let reads = ["Kv/Get", "Kv/Range", "Members/List", "Sessions/Get", "Sessions/List", "Status/Get", "Watches/Poll"];
+    let reads = [
+        "Kv/Get",
+        "Kv/Range",
+        "Members/List",
+        "Sessions/Get",
+        "Sessions/List",
+        "Status/Get",
+        "Status/History",
+        "Watches/Poll",
+    ];
     path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Query::PATHS.contains(&path)
 }
 

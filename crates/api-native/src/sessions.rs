@@ -333,6 +333,7 @@ fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
             ResourceKind::LockWait => Kind::LockWait,
             ResourceKind::ReservationWait => Kind::ReservationWait,
             ResourceKind::Znode => Kind::Znode,
+            ResourceKind::ConsulKey => Kind::ConsulKey,
         };
         owned(kind, &object.name, object.token)
     };

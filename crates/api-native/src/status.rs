@@ -19,6 +19,14 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Status/Get", |context, _: v1::StatusGetRequest| get(context));
+    native_unary(
+        router,
+        context,
+        "/tenure.v1.Status/History",
+        async |context: Context, it: v1::StatusHistoryRequest| {
+            Ok(v1::StatusHistoryReply { samples: context.settings.load.after(it.after_unix_ms) })
+        },
+    );
     crate::stream(router, context, "/tenure.v1.Status/Watch", watch);
 }
 
@@ -77,7 +85,7 @@ impl StatusSummary {
 async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
     let apis = context.api_status();
     let (watchers, requests) =
-        (apis.etcd_watchers, context.metrics.requests.load(std::sync::atomic::Ordering::Relaxed));
+        (apis.etcd_watchers, context.metrics.client_requests.load(std::sync::atomic::Ordering::Relaxed));
     let syncs = context.syncs.snapshot();
     let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
     let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
@@ -130,6 +138,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             sessions: counts.sessions,
             locks: counts.locks_held,
             waiters: counts.waiters,
+            lock_waiters: counts.lock_waiters,
             watchers,
             alarms: status.alarms.iter().map(|alarm| alarm.kind().name().to_owned()).collect(),
             uptime_ms,

@@ -68,6 +68,11 @@ pub trait Health: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(None)))
     }
 
+    /// The metrics of the queues that a caller may read, or without a caller, of all queues.
+    fn queue_metrics<'a>(&'a self, _caller: Option<&'a RequestMetadata>) -> MetricsFuture<'a> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// Adds the member's metrics to those of the HTTP server and the process.
     fn metrics(&self, out: &mut Exposition);
 }
@@ -134,11 +139,14 @@ fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Bod
 async fn metrics(state: &ServerState, metadata: http::HeaderMap, peer: ClientInfo) -> Response<Body> {
     let caller = RequestMetadata::from_client(peer, Encoding::NativeJson, metadata);
     // The dedicated monitoring port is for operators, who may see all metrics.
-    let limited = if state.is_for_pages() { Ok(None) } else { state.health.metrics_for(&caller).await };
-    match limited {
-        Ok(text) => {
-            with_content_type("text/plain; version=0.0.4; charset=utf-8", text.unwrap_or_else(|| state.metrics()))
-        }
+    let caller = (!state.is_for_pages()).then_some(&caller);
+    let text = async {
+        let limited = if let Some(caller) = caller { state.health.metrics_for(caller).await? } else { None };
+        let queues = state.health.queue_metrics(caller).await?.unwrap_or_default();
+        Ok::<_, Status>(limited.unwrap_or_else(|| state.metrics()) + &queues)
+    };
+    match text.await {
+        Ok(text) => with_content_type("text/plain; version=0.0.4; charset=utf-8", text),
         Err(status) => plain(status.code.http(), status.message + "\n"),
     }
 }

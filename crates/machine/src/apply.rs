@@ -169,6 +169,7 @@ impl Machine {
         if self.revision > newest {
             self.times.record(newest.next(), self.wall);
         }
+        self.objects.indexes.recipe_locks.settle(Some(self.stamp));
         self.marks.record(self.stamp, self.revision);
         self.sums.record(at.index);
         Ok(())

@@ -49,8 +49,9 @@ pub(crate) mod sum_event {
 /// An undo log entry: how to revert one step of a transaction.
 pub(crate) enum Undo {
     Session(SessionId, Option<Session>),
-    Attach(SessionId, Key),
-    Detach(SessionId, Key),
+    /// With the revision that created the key.
+    Attach(SessionId, Key, Revision),
+    Detach(SessionId, Key, Revision),
     Lock(ObjectKey, Option<Lock>),
     LockShape(ObjectKey, Option<LockShape>),
     LockHold(ObjectKey, HoldKey, Option<Box<LockHold>>),
@@ -63,8 +64,8 @@ impl Undo {
     fn undo(self, m: &mut Machine) {
         match self {
             Self::Session(id, old) => drop(m.sessions.set(id, old)),
-            Self::Attach(id, key) => drop(m.sessions.detach(id, key.as_bytes())),
-            Self::Detach(id, key) => drop(m.sessions.attach(id, key.as_bytes())),
+            Self::Attach(id, key, created) => drop(m.detach_key(id, key.as_bytes(), created)),
+            Self::Detach(id, key, created) => drop(m.attach_key(id, key.as_bytes(), created)),
             Self::Lock(key, old) => drop(m.locks.set_lock(&key, old)),
             Self::LockShape(key, old) => drop(m.locks.set_shape(&key, old)),
             Self::LockHold(key, at, old) => drop(m.locks.set_hold(&key, at, old.map(|hold| *hold))),
@@ -121,6 +122,8 @@ pub(crate) struct Commit<'a> {
     /// The waits that the transaction has ended, with their replies.
     ended_waits: Vec<(WaiterNumber, Waiter, Result<OpReply, Rejection>)>,
     pub(crate) ended: Vec<SessionId>,
+    /// For metrics: the queue of each attempt that has ended, and whether it succeeded.
+    pub(crate) ended_attempts: Vec<(u64, bool)>,
     /// The sessions that were created in this commit. A fencing token is the commit's revision, so
     /// no session or lock can get two tokens in one commit.
     pub(crate) created: Vec<SessionId>,
@@ -168,6 +171,7 @@ impl<'a> Commit<'a> {
             undo: Vec::new(),
             ended_waits: Vec::new(),
             ended: Vec::new(),
+            ended_attempts: Vec::new(),
             created: Vec::new(),
             granted: BTreeSet::new(),
             granted_exclusively: BTreeSet::new(),
@@ -229,6 +233,9 @@ impl<'a> Commit<'a> {
         }
         for session in self.ended {
             m.requests.forget_session(session);
+        }
+        for (queue, succeeded) in self.ended_attempts {
+            m.objects.indexes.jobs.count_attempt(queue, succeeded);
         }
         for (number, waiter, result) in self.ended_waits {
             m.reply_to_waiter(number, waiter, result, out);
@@ -306,15 +313,14 @@ impl<'a> Commit<'a> {
     /// Updates the owners of the key, and sends the change to watchers. Returns the old version.
     fn record_key_change(&mut self, change: Change) -> Option<Record> {
         self.keys_changed = true;
-        let old = change.before.as_ref().map_or(SessionId(0), |r| r.meta().owner);
-        let new = change.record.meta().owner;
-        if old != new {
+        let (old, new) = (change.before.as_ref().map(Record::meta).unwrap_or_default(), change.record.meta());
+        if old.owner != new.owner {
             let key = change.record.key();
-            if old != SessionId(0) && self.m.sessions.detach(old, key) {
-                self.push_undo(Undo::Detach(old, Key::from_bytes(key)), key.len());
+            if old.owner != SessionId(0) && self.m.detach_key(old.owner, key, old.create_revision) {
+                self.push_undo(Undo::Detach(old.owner, Key::from_bytes(key), old.create_revision), key.len());
             }
-            if new != SessionId(0) && self.m.sessions.attach(new, key) {
-                self.push_undo(Undo::Attach(new, Key::from_bytes(key)), key.len());
+            if new.owner != SessionId(0) && self.m.attach_key(new.owner, key, new.create_revision) {
+                self.push_undo(Undo::Attach(new.owner, Key::from_bytes(key), new.create_revision), key.len());
             }
         }
         let before = change.before.clone();
@@ -549,6 +555,18 @@ impl<'a> Commit<'a> {
 }
 
 impl Machine {
+    /// Attaches a key to a session. Returns `true` if it was not attached before.
+    fn attach_key(&mut self, id: SessionId, key: &[u8], created: Revision) -> bool {
+        self.objects.indexes.recipe_locks.update_key(key, id, created, true);
+        self.sessions.attach(id, key)
+    }
+
+    /// Detaches a key from a session. Returns `true` if it was attached.
+    fn detach_key(&mut self, id: SessionId, key: &[u8], created: Revision) -> bool {
+        self.objects.indexes.recipe_locks.update_key(key, id, created, false);
+        self.sessions.detach(id, key)
+    }
+
     /// Ends a wait with its reply, for all callers that sent the request.
     pub(crate) fn reply_to_waiter(
         &mut self,

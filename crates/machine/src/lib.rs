@@ -56,7 +56,7 @@ pub use rules::consul::reads::{NodeEntry, ServiceEntry};
 pub use rules::counters::SEQUENCE_MAX;
 pub use rules::idempotency::file_of_page;
 pub use rules::pages::page_limit;
-pub use rules::queues::reads::JobCounts;
+pub use rules::queues::reads::{JobCounts, QUEUE_STATS_MAX, QueueStats};
 pub use rules::quota::Usage;
 pub use rules::reads::QueryContext;
 pub use rules::registry::NOT_CHECKED;

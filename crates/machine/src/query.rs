@@ -34,7 +34,10 @@ pub struct Counts {
     /// Stored versions of keys, live ones included.
     pub revisions_kept: u64,
     pub sessions: u64,
+    /// The held locks of all protocols, and their waiters.
     pub locks_held: u64,
+    pub lock_waiters: u64,
+    /// All waiting calls, including idle workers.
     pub waiters: u64,
     /// Remembered requests.
     pub requests: u64,
@@ -256,7 +259,8 @@ impl Machine {
             remaining_ms: session.remaining_ms,
             keys: self.sessions.key_count(create.id),
             locks: self.locks.lock_count(create.id),
-            others: self.objects.session_count(create.id) + self.waits.count(create.id),
+            others: self.objects.session_count(create.id) + self.waits.count(create.id)
+                - u64::from(self.has_consul_settings(create.id)),
         }
     }
 
@@ -365,11 +369,13 @@ impl Machine {
     /// Counts the keys, sessions, locks, waiters and requests in the state.
     pub fn counts(&self) -> Counts {
         let keys = self.keys.memory();
+        let (recipe_locks, recipe_waiters) = self.objects.indexes.recipe_locks.counts();
         Counts {
             keys: keys.live,
             revisions_kept: keys.versions,
             sessions: self.sessions.table.len() as u64,
-            locks_held: self.locks.held.len() as u64,
+            locks_held: self.locks.held.len() as u64 + recipe_locks,
+            lock_waiters: self.waits.for_locks + recipe_waiters,
             waiters: self.waits.table.len() as u64,
             requests: self.requests.len(),
         }
@@ -398,6 +404,11 @@ fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
         Object::Instance(instance) => (ResourceKind::Instance, slashed(key), instance.token),
         Object::Hold(hold) => (ResourceKind::Reservation, hold_path(key), hold.token),
         Object::Znode(node) => (ResourceKind::Znode, key.name().to_vec(), node.created),
+        Object::ConsulKey(pair) => {
+            // The permissions for keys apply to Consul's keys too.
+            let (key, name) = (Key::new(Space::Keys, key.namespace(), key.name()), key.name().to_vec());
+            return Some(SessionResource { kind: ResourceKind::ConsulKey, key, name, token: pair.modified });
+        }
         _ => return None,
     };
     Some(SessionResource { kind, key: key.native_key(), name, token })

@@ -83,6 +83,7 @@ impl Machine {
         // Members go first: Consul's catalog keeps the node of a member whose session ends.
         self.members.clear();
         self.end_sessions_at(revision);
+        self.objects.indexes.recipe_locks.settle(None);
         self.advance_numbers(revision.0.saturating_sub(self.gap).max(GAP_MIN));
         if let Some((cluster, issuer)) = identity {
             (self.cluster, self.issuer) = (cluster, issuer);

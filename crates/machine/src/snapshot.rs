@@ -414,8 +414,10 @@ pub(crate) fn attach_keys(m: &mut Machine) -> Result<(), DecodeError> {
         if meta.owner != SessionId(0) {
             ensure_valid(m.sessions.get(meta.owner).is_some(), "a key of a live session")?;
             m.sessions.attach(meta.owner, record.key());
+            m.objects.indexes.recipe_locks.update_key(record.key(), meta.owner, meta.create_revision, true);
         }
     }
+    m.objects.indexes.recipe_locks.settle(None);
     Ok(())
 }
 

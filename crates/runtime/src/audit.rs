@@ -88,8 +88,9 @@ const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease n
     peer pool prefix queue queues range_end reason role roles scope service session user";
 /// The methods that only read or keep something alive, by the last part of their path. Calls of
 /// native primitives are classified by the state machine's list of calls.
-const READS: &str = "AuthStatus Get Hash HashKV Heartbeat KeepAlive Leader LeaseKeepAlive LeaseLeases LeaseTimeToLive \
-    List MemberList Observe Poll Range RangeStream Renew RoleGet RoleList Status Stream UserGet UserList Watch";
+const READS: &str = "AuthStatus Get Hash HashKV Heartbeat History KeepAlive Leader LeaseKeepAlive LeaseLeases \
+    LeaseTimeToLive List MemberList Observe Poll Range RangeStream Renew RoleGet RoleList Status Stream \
+    UserGet UserList Watch";
 
 /// The kind of a call, which decides whether it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

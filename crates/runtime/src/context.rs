@@ -160,6 +160,7 @@ pub struct Settings {
     pub watch_progress: Duration,
     api_metrics: Mutex<Vec<Arc<dyn ApiMetrics>>>,
     pub shared_values: Arc<SharedValues>,
+    pub load: crate::tasks::load::LoadHistory,
 }
 
 /// True if callers from other machines are served only as users, because some port lets them
@@ -213,6 +214,7 @@ pub fn settings(
         watch_progress: config.watch_progress_interval,
         api_metrics: Mutex::default(),
         shared_values: Arc::default(),
+        load: Default::default(),
     }
 }
 

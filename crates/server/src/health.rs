@@ -15,7 +15,9 @@ use tenure_api_native::errors::from_auth_error;
 use tenure_api_native::into_status;
 use tenure_certs::expiry::{CertFiles, Expiry};
 use tenure_http::pages::{CheckFuture, Health, MetricsFuture};
-use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
+use tenure_machine::{
+    AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, QUEUE_STATS_MAX, QueueStats, Usage, WAIT_BOUNDS_MS,
+};
 use tenure_replica::{Alarm, ProblemKind};
 use tenure_runtime::call::RequestMetadata;
 use tenure_runtime::clock::unix_ms;
@@ -152,6 +154,15 @@ impl Health for MemberHealth {
         })
     }
 
+    fn queue_metrics<'a>(&'a self, caller: Option<&'a RequestMetadata>) -> MetricsFuture<'a> {
+        Box::pin(async move {
+            let (stats, mut out) = (self.stats(), Exposition::new());
+            let visible = if let Some(caller) = caller { self.visible_queues(caller).await } else { stats.queues };
+            queues(&mut out, &visible, stats.idle_ms);
+            Ok(Some(out.into_text()))
+        })
+    }
+
     fn metrics(&self, out: &mut Exposition) {
         let stats = self.stats();
         namespaces(out, &stats, |_| true);
@@ -211,6 +222,41 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
         for it in stats.namespaces.iter().filter(|it| is_visible(&it.0)) {
             out.gauge(name, help, &[("namespace", &it.0)], value_of(it) as f64);
         }
+    }
+}
+
+/// Ten series for each queue.
+fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
+    fn labels(queue: &QueueStats) -> [(&str, &str); 2] {
+        let namespace = if queue.namespace_name.is_empty() { "default" } else { &queue.namespace_name };
+        [("namespace", namespace), ("queue", &queue.name)]
+    }
+    for queue in queues {
+        // How many finished jobs are kept says nothing about the queue.
+        let is_shown = |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled");
+        for (state, count) in JOB_STATES.into_iter().zip(queue.jobs.states).filter(is_shown) {
+            let ([namespace, name], help) = (labels(queue), "Jobs of a queue by state. Running jobs are `leased`.");
+            out.gauge("tenure_queue_jobs", help, &[namespace, name, ("state", state)], count as f64);
+        }
+    }
+    type QueueMetric = (&'static str, &'static str, fn(&QueueStats, u64) -> f64);
+    let all: [QueueMetric; 4] = [
+        (
+            "tenure_queue_oldest_ready_seconds",
+            "The time since the oldest ready job of a queue was enqueued; 0 if no job is ready.",
+            |it, idle_ms| seconds(it.jobs.oldest_ready_ms(idle_ms)),
+        ),
+        ("tenure_queue_receivers", "Idle workers that are waiting for a job of a queue.", |it, _| it.receivers as f64),
+        ("tenure_queue_jobs_done_total", "Jobs of a queue that were acknowledged.", |it, _| it.succeeded as f64),
+        (
+            "tenure_queue_attempts_failed_total",
+            "Attempts in a queue that failed, or whose visibility timeout expired.",
+            |it, _| it.failed as f64,
+        ),
+    ];
+    for (name, help, value_of) in all {
+        let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
+        queues.iter().for_each(|queue| add(out, name, help, &labels(queue), value_of(queue, idle_ms)));
     }
 }
 
@@ -349,7 +395,9 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         out.gauge("tenure_jobs", "Jobs of all queues by state.", &[("state", state)], count as f64);
     }
     let help = "Age of the oldest ready job in all queues.";
-    out.gauge("tenure_job_oldest_ready_seconds", help, &[], seconds(jobs.oldest_ready_ms));
+    out.gauge("tenure_job_oldest_ready_seconds", help, &[], seconds(jobs.oldest_ready_ms(stats.idle_ms)));
+    let help = format!("Queues that have no metrics of their own, because there are more than {QUEUE_STATS_MAX}.");
+    out.gauge("tenure_queues_left_out", &help, &[], stats.queues_left_out as f64);
     let help = "Jobs delivered to workers.";
     out.counter("tenure_job_deliveries_total", help, &[], counters.deliveries as f64);
     let help = "Jobs delivered to workers again.";
@@ -416,7 +464,9 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     );
     out.gauge("tenure_sessions", "Live sessions and leases.", &[], counts.sessions as f64);
     out.gauge("tenure_locks_held", "Held locks.", &[], counts.locks_held as f64);
-    out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.waiters as f64);
+    out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.lock_waiters as f64);
+    let help = "Calls that are waiting for anything, such as a lock, a job or another caller's result.";
+    out.gauge("tenure_waiters", help, &[], counts.waiters as f64);
     let locks = &stats.lock_counts;
     let help = "Waits for locks that were refused because of a deadlock.";
     out.counter("tenure_lock_deadlocks_total", help, &[], locks.deadlocks as f64);

@@ -389,6 +389,7 @@ async fn start_tasks(
     tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), internal.peers.clone())));
     tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
     tasks.push(tokio::spawn(schedules::run(internal.clone())));
+    tasks.push(tokio::spawn(tenure_runtime::tasks::load::record(internal.clone())));
     tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
     tasks.push(tokio::spawn(watch_files(internal.clone(), config.clone())));
     Ok(tasks)

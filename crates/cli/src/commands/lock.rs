@@ -134,7 +134,8 @@ enum LockCommand {
 /// The verbs of both `lock` and `elect`.
 #[derive(Debug, Subcommand)]
 enum LockVerb {
-    /// List the locks and elections that have a holder
+    /// List the locks and elections that have a holder, including those of etcd, ZooKeeper and Consul
+    /// clients
     List(ListArgs),
     /// Show the holders, the waiters and the history
     Get { name: String },
@@ -580,12 +581,15 @@ fn and_others(info: &v1::Lock) -> String {
 async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResult {
     match verb {
         LockVerb::List(ListArgs { prefix, limit }) => {
-            list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, HOLDER", row)
+            list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, PROTOCOL, HOLDER", row)
         }
         LockVerb::Get { name } => show_lock(client, &name).await,
         // The holder may still be working, so the user must identify the grant by its token.
         LockVerb::Release { name, token: None, .. } => {
             let info = client.lock_info(&name).await?;
+            if info.holders.is_empty() {
+                refuse_other_protocols(client, &name).await?;
+            }
             let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first()) else {
                 // Fail, because the user may have meant to run the command `name` under a lock
                 // called "release".
@@ -599,7 +603,11 @@ async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResu
         LockVerb::Release { name, token: Some(token), reason } => {
             let request =
                 v1::LockForceReleaseRequest { name: name.clone(), expected_token: token, reason, ..Default::default() };
-            let done = client.change(request).await.map_err(|error| {
+            let done = client.change(request).await;
+            if matches!(done, Err(tenure_client::Error::Refused(_))) {
+                refuse_other_protocols(client, &name).await?;
+            }
+            let done = done.map_err(|error| {
                 let hint = format!("`{} lock get {}` shows the holder and its token", command_prefix(), quoted(&name));
                 let is_other = error.code() == Some(Code::Fenced);
                 Failure::from(error).hint_if(is_other.then_some(hint))
@@ -617,17 +625,54 @@ async fn resize(client: &Client, name: &str, permits: u32) -> CommandResult {
     show::<v1::LockResizeReply>(name, || out!("lock `{name}` now has {permits} permits (was {before})"))
 }
 
+/// The locks of this name that etcd, ZooKeeper or Consul clients hold.
+async fn of_other_protocols(client: &Client, name: &str) -> Result<Vec<v1::Lock>, tenure_client::Error> {
+    let mut locks = client.read(v1::LockListRequest { name: name.to_owned(), ..Default::default() }).await?.locks;
+    locks.retain(|lock| lock.name == name && lock.protocol() != v1::LockProtocol::Tenure);
+    Ok(locks)
+}
+
+/// Explains how to release a lock of another protocol, if there is one with this name.
+async fn refuse_other_protocols(client: &Client, name: &str) -> Result<(), Failure> {
+    let others = of_other_protocols(client, name).await.unwrap_or_default();
+    let Some((lock, holder)) = others.first().and_then(|lock| Some((lock, lock.holders.first()?))) else {
+        return Ok(());
+    };
+    let reason = format!("lock `{name}` was taken through the {} protocol, and was not released", protocol(lock));
+    let end = format!("{} session end {}", command_prefix(), holder.session);
+    Err(Failure::usage(reason).hint(format!("`{end}` ends the holder's session, with everything that it owns")))
+}
+
 async fn show_lock(client: &Client, name: &str) -> CommandResult {
-    let info = client.lock_info(name).await?;
-    show::<v1::LockGetReply>(name, || print_lock(&info))
+    let (native, others) = (client.lock_info(name).await, of_other_protocols(client, name).await);
+    let others = others.unwrap_or_default();
+    let Some(first) = others.first() else {
+        let native = native?;
+        return show::<v1::LockGetReply>(name, || print_lock(&native));
+    };
+    let native = native.ok().filter(|lock| !lock.holders.is_empty());
+    let reply = v1::LockGetReply { lock: Some(native.as_ref().unwrap_or(first).clone()), header: None };
+    let document = crate::output::value_of::<v1::LockGetReply>(&[prost::Message::encode_to_vec(&reply)])?;
+    crate::output::show_document(name, document, || native.iter().chain(&others).for_each(print_lock))
+}
+
+fn protocol(info: &v1::Lock) -> String {
+    info.protocol().as_str_name().to_lowercase()
 }
 
 fn row(info: &v1::Lock) -> Vec<String> {
     match holder(info).or_else(|| info.holders.first()) {
-        None => row![info.name, "-", "-", info.waiter_count, "-"],
+        None => row![info.name, "-", "-", info.waiter_count, protocol(info), "-"],
         Some(first) => {
             let owner_text = describe_owner(&first.metadata, &first.session_name, first.session) + &and_others(info);
-            row![info.name, first.token, format_duration_ms(first.held_ms), info.waiter_count, owner_text]
+            row![
+                info.name,
+                first.token,
+                format_duration_ms(first.held_ms),
+                info.waiter_count,
+                protocol(info),
+                owner_text
+            ]
         }
     }
 }
@@ -642,7 +687,12 @@ fn print_lock(info: &v1::Lock) {
         1 => "1 holder".to_owned(),
         holders => format!("{holders} holders"),
     };
-    out!("lock `{}`: {held}{free}, {} waiting", single_line(&info.name), info.waiter_count);
+    let of = if info.protocol() == v1::LockProtocol::Tenure { String::new() } else { format!(" ({})", protocol(info)) };
+    let waiting = match info.protocol() {
+        v1::LockProtocol::Consul => "waiters unknown".to_owned(),
+        _ => format!("{} waiting", info.waiter_count),
+    };
+    out!("lock `{}`{of}: {held}{free}, {waiting}", single_line(&info.name));
     let holders = info.holders.iter().map(|it| {
         let held = if it.delay_remaining_ms == 0 {
             format_duration_ms(it.held_ms)

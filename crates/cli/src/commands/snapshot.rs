@@ -291,7 +291,7 @@ pub(crate) fn contents_document(machine: &Machine) -> Value {
         "cluster_version": machine.cluster_version(), "keys": counts.keys.to_string(),
         "records": machine.record_count().to_string(), "jobs": machine.job_counts().states.iter().sum::<u64>().to_string(),
         "revisions_kept": counts.revisions_kept.to_string(), "sessions": counts.sessions.to_string(),
-        "locks": counts.locks_held.to_string(), "waiters": counts.waiters.to_string(),
+        "locks": counts.locks_held.to_string(), "waiters": counts.lock_waiters.to_string(),
         "consul_keys": machine.consul_counts().0.to_string(), "consul_services": machine.consul_counts().1.to_string(),
         "znodes": machine.znode_count().to_string(),
     })
@@ -322,7 +322,7 @@ pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
         ("Consul", format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1)),
         ("znodes", machine.znode_count().to_string()),
         ("sessions", counts.sessions.to_string()),
-        ("locks", format!("{} held, {} waiting", counts.locks_held, counts.waiters)),
+        ("locks", format!("{} held, {} waiting", counts.locks_held, counts.lock_waiters)),
         ("members", members.join(", ")),
     ]
 }

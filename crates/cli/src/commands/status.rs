@@ -194,13 +194,13 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
     let down = down_voters(view, |member| response_of(member).is_some_and(serves));
     out!("{}", summary_line(view));
-    let StatusGetReply { revision, keys, sessions, locks, waiters, .. } = view;
+    let StatusGetReply { revision, keys, sessions, locks, lock_waiters, .. } = view;
     let counted = |(count, noun): (&u64, &str)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
     let (consul, znodes) = (view.consul.clone().unwrap_or_default(), view.zookeeper.as_ref().map_or(0, |it| it.nodes));
     let data = [(keys, "key"), (&consul.keys, "Consul key"), (&consul.services, "Consul service"), (&znodes, "znode")];
     let data = data.into_iter().filter(|(count, noun)| **count > 0 || (*noun == "key" && consul.keys + znodes == 0));
     let counts = data.chain([(sessions, "session"), (locks, "lock")]).map(counted).collect::<Vec<_>>().join(", ");
-    out!("revision {revision}, {counts} held, {waiters} waiting");
+    out!("revision {revision}, {counts} held, {lock_waiters} waiting");
     let mut members: Vec<&v1::Member> = view.members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let transport = match &*members {

@@ -503,7 +503,7 @@ fn a_team_sees_only_the_metrics_of_its_namespaces() {
         admin.ok(&["role", "add", team]);
         admin.ok(&["role", "grant", team, "all", "all", "-n", team]);
         admin.ok(&["user", "add", team, "--role", team, "--password-file", &file]);
-        admin.ok(&["-n", team, "put", "a", "b"]);
+        admin.ok(&["-n", team, "queue", "put", "mails", "b"]);
     }
     admin.ok(&["role", "add", "watcher"]);
     admin.ok(&["role", "grant", "watcher", "read", "members"]);
@@ -514,13 +514,25 @@ fn a_team_sees_only_the_metrics_of_its_namespaces() {
         http(&server.address, "GET", "/metrics", &format!("authorization: Basic {login}\r\n"), b"").unwrap()
     };
     // Metrics are up to a second old.
-    wait_for("the metrics of team-b", || page("prometheus").body.contains("team-b"));
+    wait_for("the metrics of team-b", || page("prometheus").body.contains(r#""team-b",queue="mails""#));
     let (own, all) = (page("team-b").body, page("prometheus").body);
     assert!(own.contains("tenure_namespace_memory_bytes{namespace=\"team-b\"}") && !own.contains("team-a"), "{own}");
-    assert!(own.lines().all(|line| line.contains("tenure_namespace_")), "{own}");
+    assert!(own.lines().all(|line| line.contains("tenure_namespace_") || line.contains("tenure_queue_")), "{own}");
+    assert!(own.contains(r#"tenure_queue_jobs{namespace="team-b",queue="mails",state="ready"} 1"#), "{own}");
     assert!(all.contains("team-a") && all.contains("etcd_server_has_leader"), "{all}");
     assert_eq!(page("eve").status, 403);
     assert_eq!(http(&server.address, "GET", "/metrics", "", b"").unwrap().status, 401);
+}
+
+#[test]
+fn the_public_metrics_name_no_queue_once_access_control_is_on() {
+    let server = Server::start(&[CHEAP_HASHES]);
+    let admin = Person::new(&server);
+    admin.ok(&["queue", "put", "layoffs", "b"]);
+    let page = || http(&server.address, "GET", "/metrics", "", b"").unwrap().body;
+    wait_for("the metrics of the queue", || page().contains("layoffs"));
+    admin.enable_access_control();
+    assert!(page().contains("tenure_jobs{state=\"ready\"} 1") && !page().contains("layoffs"));
 }
 
 /// The password changes while the lock is held, which ends the login.

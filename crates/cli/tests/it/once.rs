@@ -304,7 +304,7 @@ fn a_caller_that_hangs_up_while_it_waits_is_granted_nothing() {
     use std::io::Write as _;
     let server = Server::start(&[]);
     let (_, begun) = post(&server, "begin", &json!({ "key": "k", "attempt_ttl_ms": 3_600_000 }));
-    let waiters = || metric(&server.address, "tenure_lock_waiters ") as u64;
+    let waiters = || metric(&server.address, "tenure_waiters ") as u64;
     let mut gone = std::net::TcpStream::connect(&server.address).unwrap();
     let body = r#"{"key":"k","wait_ms":"600000"}"#;
     write!(gone, "POST /v1/idempotency:begin HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len())
@@ -402,7 +402,7 @@ async fn the_library_runs_work_once() {
         })
     });
     let runs: Vec<_> = runs.collect();
-    until("all others wait", async || metric(&server.address, "tenure_lock_waiters ") >= 49.0).await;
+    until("all others wait", async || metric(&server.address, "tenure_waiters ") >= 49.0).await;
     all_wait.send_replace(true);
     let mut fresh = 0;
     for run in runs {

@@ -204,7 +204,7 @@ async fn an_attempt_granted_after_its_caller_has_left_is_released() {
     let BeginOutcome::Granted(first) = records.begin("key").await.unwrap() else { panic!("the key is free") };
     let patient = records.clone().wait(HOUR);
     let waiting = start(patient.begin("key")).await;
-    until("it waits", async || metric(&server.address, "tenure_lock_waiters ") > 0.0).await;
+    until("it waits", async || metric(&server.address, "tenure_waiters ") > 0.0).await;
     drop(waiting);
     first.release().await.unwrap();
     until("the key is free", async || {

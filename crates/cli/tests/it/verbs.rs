@@ -29,6 +29,8 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
     let kinds = requests.iter().filter_map(|request| Some(request.name().strip_suffix("ListRequest")?.to_lowercase()));
     let mut kinds: Vec<String> = kinds.map(|kind| kind.replace("idempotency", "once")).collect();
     assert!(kinds.len() >= 16, "{kinds:?}");
+    // Consul's own command line manages its keys.
+    kinds.retain(|kind| kind != "consulkey");
     kinds.extend(["kv", "elect", "reserve", "gate", "context"].map(String::from));
     let cli = tenure::command_line();
     for kind in kinds {

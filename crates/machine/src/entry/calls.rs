@@ -140,6 +140,7 @@ macro_rules! list_of_reads {
             // path.
             ZnodeGet(ZnodeGetRequest): user;
             ZnodeList(ZnodeListRequest): user;
+            ConsulKeyList(ConsulKeyListRequest): list;
             AccessStatus(AccessStatusRequest): anyone;
             UserGet(UserGetRequest): itself;
             UserList(UserListRequest): root;

@@ -264,6 +264,15 @@ pub(crate) fn digest(bytes: &[u8]) -> [u8; 16] {
     out
 }
 
+/// Formats bytes as lowercase hexadecimal digits. This is on the path of each request, and many
+/// times faster than `format!`.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+    let mut text = String::with_capacity(2 * bytes.len());
+    bytes.iter().for_each(|byte| text.extend([digit(byte >> 4), digit(byte & 15)]));
+    text
+}
+
 /// A 64-bit hash: for each word of eight bytes, XOR, multiply to 128 bits, and fold the halves. It
 /// is stored and compared between members, so it must never change. It is faster than FNV, which
 /// takes one byte at a time.

@@ -71,6 +71,7 @@ use v1::idempotency_reconcile_request::Decision;
 
 use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
+use crate::entry::codec::hex;
 use crate::entry::command::{Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
@@ -885,7 +886,7 @@ impl IdempotencyRecord {
         let (namespace, generation) = (machine.namespace_name(key.namespace()), self.generation.0.to_be_bytes());
         let parts =
             [&machine.issuer[..], &generation, &[digest.len() as u8], digest, namespace.as_bytes(), &[0], key.name()];
-        format!("{:x}", Sha256::digest(parts.concat()))
+        hex(&Sha256::digest(parts.concat()))
     }
 
     /// Returns the record with the retention periods from `begin`, if either is longer and `begin`

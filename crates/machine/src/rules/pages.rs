@@ -31,6 +31,11 @@ pub(crate) fn start_after(name: &[u8]) -> Bound<&[u8]> {
     if name.is_empty() { Bound::Unbounded } else { Bound::Excluded(name) }
 }
 
+/// Whether a name contains the text that a caller searches for, ignoring ASCII case.
+pub(crate) fn matches_search(name: &str, lower_case_text: &str) -> bool {
+    lower_case_text.is_empty() || name.to_ascii_lowercase().contains(lower_case_text)
+}
+
 /// Returns a page of a list, and the cursor of the next page, which is empty on the last page.
 ///
 /// `found` yields each item's cursor, and its message if the item is to be listed. Because matches

@@ -16,7 +16,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_b
 use crate::entry::tree::{AclEntry, Znode, ZnodeLifetime, perms};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
-use crate::rules::pages::{page, page_limit};
+use crate::rules::pages::{matches_search, page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::tree::{BUILTIN_ZNODES, acl_allows, check_path, parent_of};
 use crate::state::Machine;
@@ -29,6 +29,9 @@ use crate::types::*;
 /// these znodes and their parents, because watchers get a copy of both.
 const BATCH_ZNODES: usize = 1_000;
 const BATCH_BYTES: u64 = 4 << 20;
+
+/// Searches and the list of locks do not reach deeper znodes, because each level is checked.
+const SEARCH_DEPTH_MAX: usize = 32;
 
 const NOT_A_PATH: &str = "this is not the path of a node, such as `/app/config`";
 
@@ -51,14 +54,21 @@ impl Read for v1::ZnodeListRequest {
         {
             return Err(refusal);
         }
-        let (prefix, caller) = (prefix_of(&path), view.caller());
-        let found = children(view, &prefix, &self.after).map(|(key, node)| {
+        let (prefix, caller, wanted) = (prefix_of(&path), view.caller(), self.contains.to_ascii_lowercase());
+        let found: Box<dyn Iterator<Item = _>> = match wanted.is_empty() {
+            true => Box::new(children(view, &prefix, &self.after)),
+            false => Box::new(descendants(view, &prefix, &self.after)),
+        };
+        let found = found.map(|(key, node)| {
             let path = text(key.name());
             let name = path[prefix.len()..].to_owned();
-            let listed = caller.sees(Kind::Znodes, key.name()).then(|| match acl_lets_read(view, &path, node) {
-                true => to_message(path, node),
-                false => v1::Znode { path, protected: true, ..Default::default() },
-            });
+            let listed =
+                (caller.sees(Kind::Znodes, key.name()) && matches_search(&path, &wanted)).then(|| match acl_lets_read(
+                    view, &path, node,
+                ) {
+                    true => to_message(path, node),
+                    false => v1::Znode { path, protected: true, ..Default::default() },
+                });
             (name, listed)
         });
         let (nodes, next) = page(found, limit);
@@ -160,9 +170,49 @@ fn readable<'a>(view: &QueryContext<'a>, path: &str) -> Result<&'a Znode, RuleEr
     Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", path))
 }
 
-fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -> bool {
+pub(super) fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -> bool {
     let manages = || view.caller().may(Kind::Znodes, Verb::Manage, NameSet::One(path.as_bytes())).is_ok();
     acl_allows(&node.acl, &[], perms::READ) || (view.machine.access_mode() == AccessMode::On && manages())
+}
+
+/// The first ancestor of a path whose ACL forbids the caller to list its children. An ancestor at
+/// the depth `SEARCH_DEPTH_MAX` counts as such.
+fn protected_ancestor<'p>(view: &QueryContext<'_>, path: &'p str) -> Option<&'p str> {
+    let ancestors = path.match_indices('/').map(|(at, _)| &path[..at.max(1)]);
+    let is_protected = |(depth, ancestor): &(usize, &str)| {
+        let node = view.machine.object::<Znode>(view.namespace, ancestor.as_bytes());
+        *depth == SEARCH_DEPTH_MAX || node.is_some_and(|node| !acl_lets_read(view, ancestor, node))
+    };
+    ancestors.enumerate().find(is_protected).map(|(_, ancestor)| ancestor)
+}
+
+/// Whether the ACLs let the caller find this path by listing children, beginning at the root.
+pub(super) fn acls_let_find(view: &QueryContext<'_>, path: &str) -> bool {
+    protected_ancestor(view, path).is_none()
+}
+
+/// The znodes on all levels that the caller can find, whose relative paths come after `after`. The
+/// others are skipped, so that not even a page's cursor reveals their names.
+fn descendants<'a>(
+    view: &'a QueryContext<'a>,
+    prefix: &'a str,
+    after: &str,
+) -> impl Iterator<Item = (&'a ObjectKey, &'a Znode)> {
+    let list = move |from: Bound<&[u8]>| {
+        let walk =
+            move |from: Bound<&[u8]>| view.machine.objects.list::<Znode>(view.namespace, prefix.as_bytes(), from);
+        view.caller().visible(Kind::Znodes, from, walk, |(key, _)| key.name())
+    };
+    let mut rest = list(Bound::Excluded(format!("{prefix}{after}").as_bytes()));
+    std::iter::from_fn(move || {
+        loop {
+            let (key, node) = rest.next()?;
+            let path = text(key.name());
+            let Some(protected) = protected_ancestor(view, &path) else { return Some((key, node)) };
+            // `0` is the ASCII character after `/`.
+            rest = list(Bound::Included(format!("{}0", protected.trim_end_matches('/')).as_bytes()));
+        }
+    })
 }
 
 /// The children whose names come after `after`, in order.

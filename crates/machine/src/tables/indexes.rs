@@ -9,6 +9,7 @@ use crate::tables::jobs::JobIndex;
 use crate::tables::meter::{STEP_BYTES, logical_bytes};
 use crate::tables::permissions::AccessIndex;
 use crate::tables::queue_settings::default_settings;
+use crate::tables::recipe_locks::RecipeLocks;
 use crate::tables::record_index::RecordIndex;
 use crate::tables::schema::*;
 use crate::tables::steps::{Map, Set};
@@ -21,6 +22,7 @@ pub(crate) struct Indexes {
     pub(crate) instances: InstanceIndex,
     pub(crate) jobs: JobIndex,
     pub(crate) lock_events: LockEventIndex,
+    pub(crate) recipe_locks: RecipeLocks,
     pub(crate) records: RecordIndex,
     pub(crate) schedules: ScheduleIndex,
     /// The number of znodes.
@@ -65,8 +67,14 @@ impl Indexes {
             LockEvents::KIND => self.lock_events.update(key, both(old, new)),
             kind @ (Znode::KIND | ConsulKey::KIND | CatalogService::KIND) => {
                 let count = match kind {
-                    Znode::KIND => &mut self.znodes,
-                    ConsulKey::KIND => &mut self.consul_keys,
+                    Znode::KIND => {
+                        self.recipe_locks.update_znode(key, both(old, new));
+                        &mut self.znodes
+                    }
+                    ConsulKey::KIND => {
+                        self.recipe_locks.update_consul_key(key, both(old, new));
+                        &mut self.consul_keys
+                    }
                     _ => &mut self.consul_services,
                 };
                 *count += u64::from(new.is_some());

@@ -42,6 +42,8 @@ pub(crate) struct JobIndex {
     /// Queues without jobs and with default settings. They can be removed, because the next job
     /// creates them again.
     idle: Set<(NamespaceId, u64)>,
+    /// The numbers of all other queues.
+    in_use: Set<u64>,
 }
 
 /// The fixed size of the index of one tenant or one group.
@@ -52,6 +54,10 @@ const SUBQUEUE_BYTES: u64 = 440;
 pub(crate) struct QueueJobs {
     /// The number of jobs in each state, indexed like `JOB_STATES`.
     pub(crate) counts: [u64; 8],
+    /// For metrics, and not part of the state: how many attempts this member has seen succeed and
+    /// fail.
+    pub(crate) succeeded: u64,
+    pub(crate) failed: u64,
     /// The number of done jobs that may be trimmed, because they have no deduplication window.
     done_free: u64,
     /// The first ready job for each tenant and priority rank, in delivery order.
@@ -184,8 +190,26 @@ impl JobIndex {
         let entry = (key.namespace(), number);
         if self.queues.get(&number).is_some_and(|queued| queued.has_default_settings && queued.is_empty()) {
             self.idle.insert(entry);
+            self.in_use.remove(&number);
         } else {
             self.idle.remove(&entry);
+            self.in_use.insert(number);
+        }
+    }
+
+    /// All queues: first those with jobs or settings, oldest first, and then the idle ones.
+    pub(crate) fn by_importance(&self) -> impl Iterator<Item = (&ObjectKey, &QueueJobs)> {
+        let numbers = self.in_use.iter().chain(self.idle.iter().map(|(_, number)| number));
+        numbers.filter_map(|number| Some((self.names.get(number)?, self.queues.get(number)?)))
+    }
+
+    pub(crate) fn queue_count(&self) -> usize {
+        self.names.len()
+    }
+
+    pub(crate) fn count_attempt(&mut self, queue: u64, succeeded: bool) {
+        if let Some(queued) = self.queues.get_mut(&queue) {
+            *(if succeeded { &mut queued.succeeded } else { &mut queued.failed }) += 1;
         }
     }
 
@@ -231,6 +255,7 @@ impl JobIndex {
             None => {
                 if let Some(key) = self.names.remove(&number) {
                     self.idle.remove(&(key.namespace(), number));
+                    self.in_use.remove(&number);
                 }
             }
         }

@@ -17,6 +17,7 @@ pub(crate) mod objects;
 pub(crate) mod ordered;
 pub(crate) mod permissions;
 pub(crate) mod queue_settings;
+pub(crate) mod recipe_locks;
 pub(crate) mod record_index;
 pub(crate) mod requests;
 pub(crate) mod schema;

@@ -1295,6 +1295,8 @@ coded_struct! {
         pub enqueued: LogTime,
         /// When the job was enqueued, as an `Age`: log time plus the time without a leader.
         pub enqueued_age: Age,
+        /// The time of day of the enqueue. It only serves to make the effect key unique.
+        pub enqueued_wall: WallTime,
         /// How many times in a row workers have released the job.
         pub release_count: u8,
         pub state: JobState,

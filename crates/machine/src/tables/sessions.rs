@@ -76,6 +76,8 @@ pub enum ResourceKind {
     ReservationWait,
     /// An ephemeral znode, named by its path.
     Znode,
+    /// A key that a Consul session has acquired.
+    ConsulKey,
 }
 
 /// A live session. Cloning is cheap, because what never changes is shared.

@@ -312,6 +312,8 @@ pub(crate) struct Waits {
     multi_queue_waiters: u64,
     /// How many waiters have a priority above the normal one.
     high_priority: u64,
+    /// How many waiters wait for locks.
+    pub(crate) for_locks: u64,
     pub(crate) bytes: ByNamespace,
 }
 
@@ -351,6 +353,7 @@ impl Waits {
         self.bytes.remove(old.namespace(), old.bytes());
         subtract(&mut self.multi_queue_waiters, u64::from(old.on.len() > 1));
         subtract(&mut self.high_priority, u64::from(old.rank < 0));
+        subtract(&mut self.for_locks, u64::from(matches!(old.target, WaitTarget::Lock(_))));
         self.by_session.remove(&(old.session, number));
         self.by_owner.remove(&(owner.digest(), owner.clone(), number));
         if let Some(user) = user_digest(&old.principal) {
@@ -390,6 +393,7 @@ impl Waits {
         self.bytes.add(new.namespace(), new.bytes());
         self.multi_queue_waiters += u64::from(new.on.len() > 1);
         self.high_priority += u64::from(new.rank < 0);
+        self.for_locks += u64::from(matches!(new.target, WaitTarget::Lock(_)));
         self.by_session.insert((new.session, number));
         self.by_owner.insert((owner.digest(), owner.clone(), number));
         self.by_user.extend(user_digest(&new.principal).map(|user| (user, number)));

@@ -53,15 +53,15 @@ impl Store {
     }
 }
 
-fn id(number: u8) -> Uuid {
+pub(crate) fn id(number: u8) -> Uuid {
     Uuid { bytes: [number; 16] }
 }
 
-fn key(verb: KeyVerb, name: &str, session: u8) -> ConsulOp {
+pub(crate) fn key(verb: KeyVerb, name: &str, session: u8) -> ConsulOp {
     ConsulOp::Key(KeyOp { value: [7].into(), flags: 3, session: Some(id(session)), ..KeyOp::new(verb, name) })
 }
 
-fn session(number: u8, checks: &[&str]) -> ConsulOp {
+pub(crate) fn session(number: u8, checks: &[&str]) -> ConsulOp {
     ConsulOp::SessionCreate(ConsulSession {
         id: id(number),
         name: "s".into(),
@@ -87,7 +87,7 @@ fn beat(output: &str) -> ConsulOp {
     agent(AgentOp::Heartbeat { check: "c".into(), result: result(Health::Passing, output) })
 }
 
-fn attach() -> ConsulOp {
+pub(crate) fn attach() -> ConsulOp {
     let spec = NodeSpec { name: "n".into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
     let listeners = vec![("10.0.0.1".into(), 8500)];
     let agent = Agent { session: id(9), is_member: false, remove_after_ms: 60 * MINUTE, listeners };

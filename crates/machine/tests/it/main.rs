@@ -14,6 +14,7 @@ mod growth;
 mod limits;
 mod memory;
 mod native;
+mod outside_view;
 mod script;
 #[cfg(debug_assertions)]
 mod steps;

@@ -309,6 +309,8 @@ fn reads(w: &mut World) {
     }
     w.read(FEW, m!(ZnodeListRequest, path: "/"));
     w.read(PAGE, m!(ZnodeListRequest, path: "/many"));
+    w.read(PAGE, m!(ConsulKeyListRequest));
+    w.read(EXAMINED, m!(ConsulKeyListRequest, contains: "nothing"));
 
     w.read(FEW, m!(CounterGetRequest, name: name));
     w.read(FEW, m!(SequenceGetRequest, name: name));

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use http::header::{AUTHORIZATION, HeaderValue};
 use ring::hmac;
-use tenure_machine::{AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, RuleError, Txn};
+use tenure_machine::{AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, QueueStats, RuleError, Txn};
 
 use crate::call::RequestMetadata;
 use crate::driver::handle::{Consistency, RequestError, View};
@@ -172,6 +172,10 @@ impl Context {
     /// Authenticates and authorizes the caller of a call, and returns this context with the caller
     /// as the principal.
     pub async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
+        // The page marks its requests, so that its charts show only the load of real clients.
+        if !call.metadata.contains_key("tenure-page") {
+            self.metrics.client_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        }
         self.handle.audit_entry.clone_from(&call.audit_entry);
         self.peer = call.peer;
         self.budget = call.budget.clone();
@@ -283,6 +287,24 @@ impl Context {
         let visible = access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
         let visible: Vec<_> = visible.map(|(name, _)| name.clone()).collect();
         if visible.is_empty() { Err(AuthError::Refused(refusal)) } else { Ok(Some(visible)) }
+    }
+
+    /// The metrics of the queues that a caller may read. Unlike the other metrics, they are not
+    /// public while access control is on, because they contain names.
+    pub async fn visible_queues(&self, call: &RequestMetadata) -> Arc<[QueueStats]> {
+        let queues = self.stats().queues;
+        if self.access.borrow().mode != AccessMode::On {
+            return queues;
+        }
+        let mut caller = Self { peer: call.peer, ..self.clone() };
+        let Ok(principal) = caller.identify(call).await else { return Arc::default() };
+        caller.handle.principal = principal;
+        let visible = move |view: &View<'_>| {
+            let may_read =
+                |it: &&QueueStats| view.machine.can_read_queue_metrics(view.principal, it.namespace, &it.name);
+            queues.iter().filter(may_read).cloned().collect()
+        };
+        caller.query(Consistency::Stale, visible).await.unwrap_or_default()
     }
 
     /// Identifies the caller of a call.

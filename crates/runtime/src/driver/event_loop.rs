@@ -694,7 +694,7 @@ impl DriverLoop {
         is_busy |= reads.slices(&mut ReadContext { member, identity: &handle.identity, responses, dispatcher });
         if time.0 >= self.stats_due_at {
             self.stats_due_at = time.0 + 1000;
-            self.publish_stats();
+            self.publish_stats(time);
         }
         is_busy || self.expensive.is_ready()
     }
@@ -712,18 +712,22 @@ impl DriverLoop {
         self.logged_alarms = alarms;
     }
 
-    fn publish_stats(&mut self) {
+    fn publish_stats(&mut self, now: Millis) {
         let status = self.member.status();
         self.log_alarms(status.alarms.clone());
         let machine = self.member.machine();
         let namespaces = machine.namespaces().iter();
         let namespaces = namespaces.map(|(id, (name, _))| (name.clone(), machine.usage(*id), machine.open_jobs(*id)));
+        let (queues, queues_left_out) = machine.queue_stats();
         let stats = MemberStats {
             status: Some(status),
             health: Some((self.member.health(), std::time::Instant::now())),
             counts: machine.counts(),
             lock_counts: machine.lock_counts(),
             jobs: machine.job_counts(),
+            queues: queues.into(),
+            queues_left_out,
+            idle_ms: self.member.idle_ms(now),
             counters: machine.metrics().clone(),
             memory: machine.memory(),
             memory_by_kind: machine.memory_by_kind(),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tenure_machine::{
     Counts, FinishedRecord, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NameHash,
-    NamespaceId, PrincipalRef, Range, RangeReply, Record, Rejection, Reply, Revision, SessionApi, SessionId,
-    SessionToken, Span, Txn, TxnReply, Usage,
+    NamespaceId, PrincipalRef, QueueStats, Range, RangeReply, Record, Rejection, Reply, Revision, SessionApi,
+    SessionId, SessionToken, Span, Txn, TxnReply, Usage,
 };
 use tenure_replica::{AdmissionError, Alarm, Completion, Health, Member, Millis, Renewal, Status, TTL_QUERY};
 use tokio::sync::oneshot;
@@ -283,6 +283,8 @@ impl Slices {
 #[derive(Debug, Default)]
 pub struct DriverMetrics {
     pub requests: AtomicU64,
+    /// Calls of clients, and requests on their streams. Those of the web page do not count.
+    pub client_requests: AtomicU64,
     pub overloaded: AtomicU64,
     pub(crate) failed: AtomicU64,
     pub schedules: ScheduleMetrics,
@@ -297,6 +299,11 @@ pub struct MemberStats {
     pub counts: Counts,
     pub lock_counts: LockCounts,
     pub jobs: JobCounts,
+    pub queues: Arc<[QueueStats]>,
+    /// The number of queues that did not fit into `queues`.
+    pub queues_left_out: usize,
+    /// The time since the newest entry was applied.
+    pub idle_ms: u64,
     pub counters: MachineMetrics,
     pub memory: Memory,
     pub memory_by_kind: [(&'static str, u64); 10],
@@ -536,6 +543,7 @@ impl Handle {
         };
         let requests: Vec<_> = requests.into_iter().map(prepare).collect();
         self.metrics.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        self.metrics.client_requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
         self.send_low_priority(DriverEvent::Requests { principal: self.principal.clone(), requests }).await
     }
 

@@ -75,7 +75,7 @@ const OPEN: [&str; 3] =
 
 /// Calls that a user without permissions may make: they affect only the user's own objects, or list
 /// only what the user may see.
-const OPEN_TO_ALL_USERS: [&str; 22] = [
+const OPEN_TO_ALL_USERS: [&str; 23] = [
     "/etcdserverpb.Cluster/MemberList",
     "/tenure.v1.Access/Login",
     "/tenure.v1.Namespaces/Get",
@@ -94,6 +94,7 @@ const OPEN_TO_ALL_USERS: [&str; 22] = [
     "/tenure.v1.Sessions/KeepAlive",
     "/tenure.v1.Sessions/Get",
     "/tenure.v1.Sessions/End",
+    "/tenure.v1.Kv/ConsulKeyList",
     "/tenure.v1.Status/",
     "/tenure.v1.Queues/CancelWait",
     "/tenure.v1.Queues/Receive",

@@ -472,6 +472,10 @@ async fn metrics_cover_the_primitives() {
         "tenure_job_deliveries_total 3",
         "tenure_job_redeliveries_total 1",
         "tenure_job_oldest_ready_seconds 0",
+        r#"tenure_queue_jobs{namespace="default",queue="q",state="leased"} 2"#,
+        r#"tenure_queue_attempts_failed_total{namespace="default",queue="q"} 1"#,
+        r#"tenure_queue_jobs_done_total{namespace="default",queue="q"} 0"#,
+        r#"tenure_queue_oldest_ready_seconds{namespace="default",queue="q"} 0"#,
         "tenure_lock_wait_seconds_count 1",
         "tenure_lock_deadlocks_total 0",
     ];

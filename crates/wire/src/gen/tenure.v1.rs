@@ -2570,6 +2570,10 @@ pub struct ZnodeListRequest {
     pub after: ::prost::alloc::string::String,
     #[prost(bool, tag = "4")]
     pub stale: bool,
+    /// Search all levels below `path` instead, for znodes whose path contains this text, ignoring
+    /// ASCII case. A page may then be empty although there are more pages.
+    #[prost(string, tag = "5")]
+    pub contains: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -2611,6 +2615,68 @@ pub struct ZnodeDeleteReply {
     #[prost(bool, tag = "3")]
     pub more: bool,
 }
+/// A key of the Consul API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsulKey {
+    /// The key's name, such as `service/db/leader`.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// The key's value. Only with `values`.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Replaces `value` for data that is not valid UTF-8.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value_bytes: ::prost::bytes::Bytes,
+    /// The length of the value in bytes.
+    #[prost(uint64, tag = "4")]
+    pub size: u64,
+    /// The number that the client has stored with the key: Consul's `Flags`.
+    #[prost(uint64, tag = "5")]
+    pub flags: u64,
+    /// The revision that created the key: Consul's `CreateIndex`.
+    #[prost(uint64, tag = "6")]
+    pub create_revision: u64,
+    /// The revision of its last change: Consul's `ModifyIndex`.
+    #[prost(uint64, tag = "7")]
+    pub mod_revision: u64,
+    /// The session that holds the key's lock, or 0.
+    #[prost(uint64, tag = "8")]
+    pub session: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsulKeyListRequest {
+    /// Only keys with this prefix.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// The largest number of items in a page: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the keys after this one.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub stale: bool,
+    /// Only keys that contain this text, ignoring ASCII case. A page may then be empty although there
+    /// are more pages.
+    #[prost(string, tag = "5")]
+    pub contains: ::prost::alloc::string::String,
+    /// Also return the values.
+    #[prost(bool, tag = "6")]
+    pub values: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConsulKeyListReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One page of keys, sorted by name.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<ConsulKey>,
+    /// Pass this as `after` to get the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+}
 method!(GetRequest, "/tenure.v1.Kv/Get", GetReply, namespace);
 reply!(GetReply, "tenure.v1", "GetReply", header);
 method!(PutRequest, "/tenure.v1.Kv/Put", PutReply, namespace);
@@ -2625,6 +2691,10 @@ method!(ZnodeListRequest, "/tenure.v1.Kv/ZnodeList", ZnodeListReply, namespace);
 reply!(ZnodeListReply, "tenure.v1", "ZnodeListReply", header);
 method!(ZnodeDeleteRequest, "/tenure.v1.Kv/ZnodeDelete", ZnodeDeleteReply, namespace);
 reply!(ZnodeDeleteReply, "tenure.v1", "ZnodeDeleteReply", header);
+method!(
+    ConsulKeyListRequest, "/tenure.v1.Kv/ConsulKeyList", ConsulKeyListReply, namespace
+);
+reply!(ConsulKeyListReply, "tenure.v1", "ConsulKeyListReply", header);
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockAcquireRequest {
     /// Required. The lock to take: 1 to 1,024 bytes. It does not have to be created first.
@@ -3034,7 +3104,7 @@ pub struct LockGetReply {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lock {
-    /// Identifies the lock within its namespace.
+    /// Identifies the lock within its namespace and protocol.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// How the lock is held. EXCLUSIVE if it is free.
@@ -3043,7 +3113,7 @@ pub struct Lock {
     /// The current holders, at most 1,000. Empty if the lock is free.
     #[prost(message, repeated, tag = "3")]
     pub holders: ::prost::alloc::vec::Vec<LockHolder>,
-    /// The waiters, in the order in which they will be served. Omitted in lists.
+    /// The waiters, in the order in which they will be served. Omitted in lists without `name`.
     #[prost(message, repeated, tag = "4")]
     pub waiters: ::prost::alloc::vec::Vec<LockWaiter>,
     /// The total number of waiters, including any that `waiters` leaves out.
@@ -3068,6 +3138,9 @@ pub struct Lock {
     /// when it can.
     #[prost(bool, tag = "11")]
     pub should_yield: bool,
+    /// The API through which the lock was taken. Only locks of TENURE have events.
+    #[prost(enumeration = "LockProtocol", tag = "12")]
+    pub protocol: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockEvent {
@@ -3118,10 +3191,11 @@ pub struct LockHolder {
     /// Distinguishes this session from an earlier or later one with the same id.
     #[prost(uint64, tag = "3")]
     pub session_token: u64,
-    /// The `owner_id` that was passed to Acquire.
+    /// The `owner_id` that was passed to Acquire. For other protocols, the holder's key or znode.
     #[prost(string, tag = "4")]
     pub owner_id: ::prost::alloc::string::String,
-    /// Milliseconds since the grant.
+    /// Milliseconds since the grant. For other protocols, it can be too high if the member has
+    /// restarted since the grant.
     #[prost(uint64, tag = "5")]
     pub held_ms: u64,
     /// Milliseconds until the session may expire, as measured by the leader. 0 if it is not known: the
@@ -3156,7 +3230,8 @@ pub struct LockHolder {
     /// The `priority` that was passed to Acquire.
     #[prost(int32, tag = "14")]
     pub priority: i32,
-    /// The value that the holder has published, such as its address.
+    /// The value that the holder has published, such as its address. For other protocols, the value
+    /// of its key or znode, if that has at most 1,024 bytes.
     #[prost(string, tag = "15")]
     pub value: ::prost::alloc::string::String,
     /// Replaces `value` for data that is not valid UTF-8.
@@ -3174,7 +3249,7 @@ pub struct LockWaiter {
     /// The session that is waiting.
     #[prost(uint64, tag = "2")]
     pub session: u64,
-    /// The `owner_id` that was passed to Acquire.
+    /// The `owner_id` that was passed to Acquire. For other protocols, the waiter's key or znode.
     #[prost(string, tag = "3")]
     pub owner_id: ::prost::alloc::string::String,
     /// Milliseconds since the wait began.
@@ -3222,6 +3297,10 @@ pub struct LockListRequest {
     /// now free. Only their names and these events are returned. INVALID with `waited`.
     #[prost(uint64, tag = "6")]
     pub history_ms: u64,
+    /// Only the locks with exactly this name, of any protocol, each with its first 100 waiters.
+    /// INVALID with `prefix`, `waited` or `history_ms`.
+    #[prost(string, tag = "7")]
+    pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -3229,7 +3308,7 @@ pub struct LockListRequest {
 pub struct LockListReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The locks, without their waiters.
+    /// The locks. Those of several protocols with the same name may count as one item of the page.
     #[prost(message, repeated, tag = "2")]
     pub locks: ::prost::alloc::vec::Vec<Lock>,
     /// Pass this as `after` to get the next page. Empty on the last page.
@@ -3298,6 +3377,46 @@ impl OnDeadlock {
             "NEWCOMER" => Some(Self::Newcomer),
             "LOWEST_PRIORITY" => Some(Self::LowestPriority),
             "YOUNGEST" => Some(Self::Youngest),
+            _ => None,
+        }
+    }
+}
+/// The API through which a lock was taken. Locks of different protocols never exclude each other,
+/// even if they have the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LockProtocol {
+    /// Tenure's own API.
+    Tenure = 0,
+    /// Keys named `NAME/LEASE`, with the id of their lease in hexadecimal. The oldest key holds the
+    /// lock, and its `create_revision` is the token.
+    Etcd = 1,
+    /// Ephemeral sequential children of the znode NAME, named as by the lock and leader recipes of
+    /// Curator, kazoo or go-zookeeper. The token is the `czxid` of the holder's znode.
+    Zookeeper = 2,
+    /// A key that a session has acquired. The token is its `ModifyIndex`. Waiters are unknown.
+    Consul = 3,
+}
+impl LockProtocol {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Tenure => "TENURE",
+            Self::Etcd => "ETCD",
+            Self::Zookeeper => "ZOOKEEPER",
+            Self::Consul => "CONSUL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TENURE" => Some(Self::Tenure),
+            "ETCD" => Some(Self::Etcd),
+            "ZOOKEEPER" => Some(Self::Zookeeper),
+            "CONSUL" => Some(Self::Consul),
             _ => None,
         }
     }
@@ -3664,7 +3783,7 @@ pub struct NewJob {
         ::prost::alloc::string::String,
     >,
     /// The W3C `traceparent` of the caller's trace, which is passed on to the worker. It counts
-    /// towards the size of `headers`.
+    /// towards the size of `headers`. A retry with the same request id must send the same value.
     #[prost(string, tag = "17")]
     pub traceparent: ::prost::alloc::string::String,
     /// The W3C `tracestate` that goes with `traceparent`. It counts towards the size of `headers`.
@@ -3803,6 +3922,11 @@ pub struct DeliveredJob {
     /// The error of the previous attempt.
     #[prost(string, tag = "16")]
     pub last_error: ::prost::alloc::string::String,
+    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
+    /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and no
+    /// other job has it.
+    #[prost(string, tag = "17")]
+    pub effect_key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettledReceipt {
@@ -4213,6 +4337,13 @@ pub struct Queue {
     /// Milliseconds until the circuit breaker resumes the queue. 0 if it has not tripped.
     #[prost(uint64, tag = "16")]
     pub pause_remaining_ms: u64,
+    /// The number of jobs that were acknowledged in the last minute, as far as the responding member
+    /// has seen. Only known for the 500 queues that have metrics, and otherwise 0.
+    #[prost(uint64, tag = "17")]
+    pub done_last_minute: u64,
+    /// Likewise, the number of attempts that failed in the last minute.
+    #[prost(uint64, tag = "18")]
+    pub failed_last_minute: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantCount {
@@ -4339,6 +4470,12 @@ pub struct Job {
     /// Length of the payload in bytes, even if the payload is left out.
     #[prost(uint64, tag = "27")]
     pub payload_size: u64,
+    /// The idempotency key that all attempts of this job pass to other systems.
+    #[prost(string, tag = "28")]
+    pub effect_key: ::prost::alloc::string::String,
+    /// For a dead job in a list that leaves the payload out: its first 120 bytes, if they are text.
+    #[prost(string, tag = "29")]
+    pub payload_start: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -5995,6 +6132,8 @@ pub mod owned {
         ReservationWait = 8,
         /// An ephemeral znode, named by its path. Its token is the revision that created it.
         Znode = 9,
+        /// A key that a Consul session has acquired. Its token is the `ModifyIndex`.
+        ConsulKey = 10,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -6010,6 +6149,7 @@ pub mod owned {
                 Self::LockWait => "LOCK_WAIT",
                 Self::ReservationWait => "RESERVATION_WAIT",
                 Self::Znode => "ZNODE",
+                Self::ConsulKey => "CONSUL_KEY",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6022,6 +6162,7 @@ pub mod owned {
                 "LOCK_WAIT" => Some(Self::LockWait),
                 "RESERVATION_WAIT" => Some(Self::ReservationWait),
                 "ZNODE" => Some(Self::Znode),
+                "CONSUL_KEY" => Some(Self::ConsulKey),
                 _ => None,
             }
         }
@@ -6249,6 +6390,40 @@ pub struct StatusWatchRequest {
     #[prost(uint64, optional, tag = "1")]
     pub every_ms: ::core::option::Option<u64>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StatusHistoryRequest {
+    /// Only samples after this time, in milliseconds since 1970. Default: all.
+    #[prost(uint64, tag = "1")]
+    pub after_unix_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StatusHistoryReply {
+    /// The samples, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub samples: ::prost::alloc::vec::Vec<LoadSample>,
+}
+/// What a member did during a few seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadSample {
+    /// The end of the period by this member's clock, in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub unix_ms: u64,
+    /// The length of the period in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub duration_ms: u64,
+    /// The number of client requests to this member, without those of the web page.
+    #[prost(uint64, tag = "3")]
+    pub requests: u64,
+    /// The number of revisions that the cluster committed.
+    #[prost(uint64, tag = "4")]
+    pub changes: u64,
+    /// The number of disk syncs.
+    #[prost(uint64, tag = "5")]
+    pub syncs: u64,
+    /// The total duration of those disk syncs, in microseconds.
+    #[prost(uint64, tag = "6")]
+    pub sync_us: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusGetReply {
     /// The member that responded.
@@ -6312,13 +6487,18 @@ pub struct StatusGetReply {
     /// The number of live sessions in all namespaces. 0 for callers who may not manage members.
     #[prost(uint64, tag = "20")]
     pub sessions: u64,
-    /// The number of held locks in all namespaces. 0 for callers who may not manage members.
+    /// The number of held locks in all namespaces, of all protocols. 0 for callers who may not manage
+    /// members.
     #[prost(uint64, tag = "21")]
     pub locks: u64,
     /// The number of calls that are waiting for a lock, a job or another object, in all namespaces. 0
     /// for callers who may not manage members.
     #[prost(uint64, tag = "22")]
     pub waiters: u64,
+    /// The number of callers that are waiting for a lock, in all namespaces and of all protocols. 0
+    /// for callers who may not manage members.
+    #[prost(uint64, tag = "48")]
+    pub lock_waiters: u64,
     /// The number of open etcd API watches on this member.
     #[prost(uint64, tag = "23")]
     pub watchers: u64,
@@ -6360,7 +6540,7 @@ pub struct StatusGetReply {
     /// The clock of this member, in milliseconds since 1970.
     #[prost(uint64, tag = "35")]
     pub unix_ms: u64,
-    /// The number of requests to this member since it started.
+    /// The number of client requests to this member since it started, without those of the web page.
     #[prost(uint64, tag = "36")]
     pub requests: u64,
     /// The number of disk syncs since this member started.
@@ -6466,6 +6646,8 @@ pub struct ZookeeperStatus {
 method!(StatusGetRequest, "/tenure.v1.Status/Get", StatusGetReply);
 reply!(StatusGetReply, "tenure.v1", "StatusGetReply");
 method!(StatusWatchRequest, "/tenure.v1.Status/Watch", StatusGetReply);
+method!(StatusHistoryRequest, "/tenure.v1.Status/History", StatusHistoryReply);
+reply!(StatusHistoryReply, "tenure.v1", "StatusHistoryReply");
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Requests {
     /// In any order, up to the largest message size (4 MiB by default).

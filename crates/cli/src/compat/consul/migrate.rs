@@ -238,6 +238,11 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
         )
         .hint("nothing was changed. If these writes were only a trial, --overwrite discards them"));
     }
+    // Lock holders use the index as a fencing token, so it must keep growing.
+    let (head, _) = request(Method::GET, source, "/v1/kv/?keys&separator=/&consistent").await?;
+    let index = head.headers.get("x-consul-index").and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
+    let index = index.ok_or_else(|| Failure::new(exit::FAILURE, format!("{source} does not report its index")))?;
+    tenure.json(Method::PUT, "/v1/tenure/index", &json!({"Index": index})).await.map_err(at_tenure)?;
     store.add(changes.iter().flat_map(|item| [&before, &wanted].map(|all| item.fingerprint(all))).collect()).await?;
     write(&tenure, &changes, &wanted, &before).await.map_err(at_tenure)?;
     let manifest: Manifest = wanted.keys().map(|item| item.fingerprint(&wanted)).collect();
@@ -262,6 +267,7 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
         out!(
             "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: {services}, checks: {checks}"
         );
+        out!("indexes continue above the Consul's {index}, so fencing tokens keep growing");
         out!("deleted, as in the Consul since the last run: {}", names(&deleted));
         out!("left out:\n  sessions: {sessions}; their clients create new ones");
         out!("  lock holders: {}; these keys are free in the copy", names(&held));

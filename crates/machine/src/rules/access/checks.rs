@@ -142,6 +142,15 @@ impl Machine {
         caller.may(Kind::Members, Verb::Manage, NameSet::Prefix(b"")).is_ok()
     }
 
+    /// Whether the caller may see the metrics of a queue. Does not count as a denial.
+    pub fn can_read_queue_metrics(&self, principal: PrincipalRef<'_>, namespace: NamespaceId, name: &str) -> bool {
+        let may = |namespace, kind, names| {
+            self.caller(principal, namespace).without_counting().may(kind, Verb::Read, names).is_ok()
+        };
+        may(NamespaceId::DEFAULT, Kind::Members, NameSet::Prefix(b""))
+            || may(namespace, Kind::Queues, NameSet::One(name.as_bytes()))
+    }
+
     /// Refuses callers without the role `root`.
     pub fn require_root(&self, principal: PrincipalRef<'_>) -> Result<(), RuleError> {
         self.caller(principal, NamespaceId::DEFAULT).is_root()
@@ -624,6 +633,8 @@ impl<'a> Caller<'a> {
             }
             ConsulOp::Check { node, spec, .. } => check(node, &spec.id),
             ConsulOp::Invalid(_) => Ok(()),
+            // A jump of the revision can make the member compact the history of all keys.
+            ConsulOp::RaiseIndex(_) => self.may(Kind::History, Verb::Manage, NameSet::Prefix(b"")),
             ConsulOp::SessionCreate(session) => {
                 self.require_namespace_access()?;
                 // The session would reveal the status of these checks.

@@ -25,6 +25,7 @@ use crate::entry::consul::{
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::entry::texts;
+use crate::rules::access::checks::PrincipalRef;
 use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::memory::Tier;
@@ -446,6 +447,15 @@ impl Machine {
 
     pub fn catalog_service(&self, node: &str, id: &str) -> Option<&Arc<CatalogService>> {
         self.objects.shared(&key_on::<CatalogService>(node, id))
+    }
+
+    /// The start of the newest output of the check that a registry copy names as its reason, if the
+    /// caller may read that check. The copy does not store it, because outputs change too often.
+    pub(crate) fn failing_check_output(&self, principal: PrincipalRef<'_>, copy: &Instance) -> Option<&str> {
+        let id = copy.reason.strip_prefix(texts::CHECK_REASON)?.strip_suffix('`').filter(|_| copy.is_mirrored())?;
+        let check = self.catalog_check(&copy.spec.host, id).filter(|check| self.can_read_check(principal, check))?;
+        let output = check.newest_output.trim();
+        Some(&output[..output.floor_char_boundary(256)]).filter(|output| !output.is_empty())
     }
 
     pub fn catalog_check(&self, node: &str, id: &str) -> Option<&Arc<CatalogCheck>> {

@@ -9,12 +9,17 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use tenure_wire::tenure::v1;
+
 use crate::commit::Commit;
 use crate::entry::consul::{ConsulKey, ConsulOp, ConsulSession, KeyOp, KeyVerb, LockDelay, Row, TableIndex, Uuid};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, text_or_bytes};
 use crate::rules::consul::{invalid, key_of, precondition_failed};
+use crate::rules::pages::{matches_search, page, page_limit, start_after};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::schema::{Object, ObjectKey, Stored};
+use crate::tables::schema::{Kind, Object, ObjectKey, Stored};
 use crate::types::*;
 
 const TOMBSTONE_MS: u64 = 3_600_000;
@@ -207,6 +212,35 @@ impl Machine {
             (_, Some(pair)) => return Ok(vec![without_value(pair)]),
         };
         Err(precondition_failed(reason))
+    }
+}
+
+impl Read for v1::ConsulKeyListRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConsulKeyListReply, RuleError> {
+        let (objects, wanted) = (&view.machine.objects, self.contains.to_ascii_lowercase());
+        let walk = |from: Bound<&[u8]>| objects.list::<ConsulKey>(view.namespace, self.prefix.as_bytes(), from);
+        let found = view.caller().visible(Kind::Keys, start_after(self.after.as_bytes()), walk, |(key, _)| key.name());
+        let to_message = |pair: &ConsulKey| {
+            let (value, value_bytes) = text_or_bytes(if self.values { &pair.value } else { &[] });
+            v1::ConsulKey {
+                key: pair.key.to_string(),
+                value,
+                value_bytes,
+                size: pair.value.len() as u64,
+                flags: pair.flags,
+                create_revision: pair.created.0,
+                mod_revision: pair.modified.0,
+                session: pair.holder.map_or(0, |holder| holder.session().0),
+            }
+        };
+        let is_listed = |pair: &ConsulKey| {
+            !pair.is_deleted
+                && matches_search(&pair.key, &wanted)
+                && view.caller().sees(Kind::Keys, pair.key.as_bytes())
+        };
+        let found = found.map(|(_, pair)| (pair.key.to_string(), is_listed(pair).then(|| to_message(pair))));
+        let (keys, next) = page(found, page_limit(self.limit)?);
+        Ok(v1::ConsulKeyListReply { keys, next, ..Default::default() })
     }
 }
 

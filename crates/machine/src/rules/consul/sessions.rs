@@ -93,6 +93,11 @@ impl Machine {
         self.objects.shared::<ConsulSession>(&session_key(id.session())).filter(|session| session.id == id)
     }
 
+    /// Whether one of a session's objects is only its own [`ConsulSession`].
+    pub(crate) fn has_consul_settings(&self, id: SessionId) -> bool {
+        self.objects.any(&session_key(id)).is_some()
+    }
+
     pub fn sessions_of_node(&self, node: &str) -> impl Iterator<Item = &Arc<ConsulSession>> {
         let of_node = self.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
         of_node.into_iter().flat_map(|sessions| &sessions.ids).filter_map(|id| self.objects.shared(&session_key(*id)))

@@ -9,6 +9,7 @@ use crate::entry::command::Limit;
 use crate::entry::consul::{CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::restore::revision_at;
 use crate::rules::consul::{key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::meter::logical_bytes;
@@ -23,10 +24,27 @@ impl Commit<'_> {
         if !self.alone || self.txn.namespace != NamespaceId::DEFAULT {
             return Err(Rejection::invalid("a write of Consul must be alone, and in the default namespace"));
         }
+        if let [ConsulOp::RaiseIndex(index)] = write.ops[..] {
+            return self.raise_index(index).map(|()| OpReply::Consul(ConsulReply::Done(Vec::new())));
+        }
         self.meter.scan(self.m.keys_in_trees(&write.ops)).for_each(drop);
         self.check_budget()?;
         let run = if write.is_txn { Self::consul_txn } else { Self::consul_ops };
         self.batched(|commit| run(commit, &write.ops)).map(OpReply::Consul)
+    }
+
+    fn raise_index(&mut self, index: Revision) -> Result<(), Rejection> {
+        if index <= self.base {
+            return Ok(());
+        }
+        // Otherwise a later restore would issue tokens again.
+        if index > revision_at(self.m.wall.0).max(Revision(u32::MAX.into())) {
+            return Err(Rejection::invalid(format!("the index {index} is too high to continue from")));
+        }
+        self.at = index;
+        // Like a restore, this looks to blocking queries as if any key may have changed.
+        self.bump_table_index(TableIndex::REAPED_TOMBSTONES);
+        Ok(())
     }
 
     fn consul_txn(&mut self, ops: &[ConsulOp]) -> Result<ConsulReply, Rejection> {
@@ -82,6 +100,7 @@ impl Commit<'_> {
         match op {
             _ if op.only_reads() => return self.m.consul_get(op),
             ConsulOp::Invalid(_) => unreachable!("it counts as a read"),
+            ConsulOp::RaiseIndex(_) => return Err(Rejection::invalid("raising the index must be the only operation")),
             ConsulOp::Key(op) => return self.change_key(op),
             ConsulOp::Node { verb, spec } => self.change_node(*verb, spec)?,
             ConsulOp::Service { verb, node, spec } => self.change_service(*verb, node, spec)?,

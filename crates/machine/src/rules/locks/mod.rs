@@ -61,6 +61,7 @@ use crate::types::*;
 pub(crate) mod deadlocks;
 pub(crate) mod events;
 mod reads;
+mod recipes;
 
 /// The maximum number of locks in one acquire.
 const LOCKS_PER_CALL_MAX: usize = 64;

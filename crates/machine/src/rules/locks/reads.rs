@@ -6,6 +6,7 @@ use std::ops::Bound;
 use tenure_wire::tenure::v1;
 
 use crate::entry::rule_error::{RuleError, check_name, ensure, text, text_or_bytes};
+use crate::rules::locks::recipes;
 use crate::rules::pages::{limit_of, page, page_limit, start_after};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
@@ -15,7 +16,7 @@ use crate::types::*;
 
 const WAITERS_DEFAULT: usize = 100;
 /// The maximum number of a lock's holders that a reply lists.
-const LISTED_HOLDS_MAX: usize = 1_000;
+pub(super) const LISTED_HOLDS_MAX: usize = 1_000;
 
 impl Read for v1::LockGetRequest {
     /// A lock without holders is reported as free, even if it has never existed.
@@ -38,26 +39,53 @@ impl Read for v1::LockGetRequest {
 impl Read for v1::LockListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::LockListReply, RuleError> {
         let (machine, prefix, caller) = (view.machine, self.prefix.as_bytes(), view.caller());
+        if !self.name.is_empty() {
+            let is_alone = prefix.is_empty() && !self.waited && self.history_ms == 0;
+            ensure(is_alone, "name", "`name` cannot be used with `prefix`, `waited` or `history_ms`")?;
+            let native = machine.lock_with_max_waiters(view.namespace, self.name.as_bytes(), WAITERS_DEFAULT);
+            let native =
+                native.filter(|info| caller.sees(Kind::Locks, &info.name)).map(|info| lock_message(view, &info));
+            let others = recipes::PROTOCOLS.map(|protocol| recipes::get(view, protocol, &self.name, WAITERS_DEFAULT));
+            let locks = [native].into_iter().chain(others).flatten().collect();
+            return Ok(v1::LockListReply { locks, ..Default::default() });
+        }
         if self.history_ms > 0 {
             ensure(!self.waited, "history_ms", "use `history_ms` or `waited`, not both")?;
             let with_events = |name, all| history(view.now(), name, all, self.history_ms);
             let (locks, next) = view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
             return Ok(v1::LockListReply { locks, next, ..Default::default() });
         }
-        if self.waited {
+        let after = start_after(self.after.as_bytes());
+        let native: Box<dyn Iterator<Item = &ObjectKey>> = if self.waited {
             let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
-            let found = caller.visible(Kind::Locks, start_after(self.after.as_bytes()), walk, |key| key.name());
-            let found = found.filter_map(|key| machine.lock_info(key, 0)).map(|info| lock_message(view, &info));
-            let (locks, next) = page(found.map(|lock| (lock.name.clone(), Some(lock))), page_limit(self.limit)?);
-            return Ok(v1::LockListReply { locks, next, ..Default::default() });
-        }
-        let walk = |from: Bound<&[u8]>| machine.locks.list(view.namespace, prefix, from);
-        let found = caller.visible(Kind::Locks, start_after(self.after.as_bytes()), walk, |key| key.name());
-        let found =
-            found.map(|key| (text(key.name()), machine.lock_info(key, 0).map(|info| lock_message(view, &info))));
-        let (locks, next) = page(found, page_limit(self.limit)?);
+            Box::new(caller.visible(Kind::Locks, after, walk, |key| key.name()))
+        } else {
+            let walk = |from: Bound<&[u8]>| machine.locks.list(view.namespace, prefix, from);
+            Box::new(caller.visible(Kind::Locks, after, walk, |key| key.name()))
+        };
+        let native =
+            native.map(|key| (text(key.name()), machine.lock_info(key, 0).map(|info| lock_message(view, &info))));
+        let mut lists: Vec<LockList<'_>> = vec![Box::new(native)];
+        lists.extend(recipes::PROTOCOLS.map(|protocol| Box::new(recipes::list(view, protocol, self)) as LockList<'_>));
+        let (groups, next) = page(merge(lists), page_limit(self.limit)?);
+        let locks = groups.into_iter().flat_map(|group| group.locks).collect();
         Ok(v1::LockListReply { locks, next, ..Default::default() })
     }
+}
+
+/// Locks in the order of their cursors. A lock that is not to be listed has no message.
+type LockList<'a> = Box<dyn Iterator<Item = (String, Option<v1::Lock>)> + 'a>;
+
+/// Merges lists. Locks with the same cursor become one item, because a page must not end between
+/// them.
+fn merge(lists: Vec<LockList<'_>>) -> impl Iterator<Item = (String, Option<v1::LockListReply>)> {
+    let mut lists: Vec<_> = lists.into_iter().map(Iterator::peekable).collect();
+    std::iter::from_fn(move || {
+        let first = lists.iter_mut().filter_map(|list| Some(&list.peek()?.0)).min()?.clone();
+        let locks: Vec<_> =
+            lists.iter_mut().filter_map(|list| list.next_if(|(cursor, _)| *cursor == first)?.1).collect();
+        Some((first, (!locks.is_empty()).then(|| v1::LockListReply { locks, ..Default::default() })))
+    })
 }
 
 impl Machine {
@@ -136,6 +164,7 @@ fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
         events: Vec::new(),
         waited_ms: since.map_or(0, |since| view.now().0.saturating_sub(since.0)),
         should_yield: view.machine.should_yield(&key),
+        protocol: v1::LockProtocol::Tenure.into(),
     }
 }
 
@@ -182,7 +211,7 @@ fn waiter_message(view: &QueryContext<'_>, waiter: &WaiterInfo, position: u64) -
 }
 
 /// Name and metadata of a session.
-fn session_description(view: &QueryContext<'_>, session: SessionId) -> (String, BTreeMap<String, String>) {
+pub(super) fn session_description(view: &QueryContext<'_>, session: SessionId) -> (String, BTreeMap<String, String>) {
     let Some(session) = view.machine.session(session) else { return Default::default() };
     let metadata = session.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string()));
     (session.name.to_string(), metadata.collect())

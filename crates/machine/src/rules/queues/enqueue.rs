@@ -83,6 +83,7 @@ impl Commit<'_> {
             token: Revision(0),
             enqueued: self.m.stamp,
             enqueued_age: self.m.age(),
+            enqueued_wall: self.m.wall,
             release_count: 0,
             state: JobState::Held,
             options,

@@ -271,6 +271,7 @@ impl Commit<'_> {
         let more = result.len().saturating_sub(reserved + job.payload.len());
         let fits = more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more as u64);
         let outcome = if fits { JobOutcome::Done(result) } else { JobOutcome::DoneWithoutResult };
+        self.ended_attempts.push((job.queue, true));
         self.finish_job(&key, receipt.id, job, outcome);
         self.trim_done(&key);
         match expired_at {
@@ -371,6 +372,7 @@ impl Commit<'_> {
             job.release_count = job.release_count.saturating_add(u8::from(end.delay_ms.is_none()));
         } else {
             job.release_count = 0;
+            self.ended_attempts.push((job.queue, false));
             self.count_for_breaker(key, true);
         }
         let queue = self.queue(key);

@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 
+use crate::entry::codec::hex;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
+use crate::state::Machine;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{Dedup, DedupScope, JOB_STATES, Job, JobOptions, ObjectKey, Queue};
 
@@ -55,6 +58,20 @@ impl JobOptions {
 
     pub(super) fn headers(&self) -> BTreeMap<String, String> {
         self.headers.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
+    }
+}
+
+impl Job {
+    /// The idempotency key that all attempts pass to other systems.
+    ///
+    /// The id alone would not do: machines that return to an old disk image issue ids again. The
+    /// queue is left out, because a redrive can change it.
+    pub(super) fn effect_key(&self, id: JobId, machine: &Machine) -> String {
+        let mut hash = Sha256::new_with_prefix(b"job").chain_update(machine.issuer);
+        for number in [id.revision, u64::from(id.index), self.enqueued_wall.0] {
+            hash.update(number.to_be_bytes());
+        }
+        hex(&hash.finalize())
     }
 }
 

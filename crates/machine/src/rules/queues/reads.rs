@@ -9,11 +9,13 @@ use crate::rules::queues::job::{after_job, check_queue_name, job_id, state_index
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{DueTime, Job, JobState, ObjectKey, Queue, READY};
+use crate::types::NamespaceId;
 
 /// The maximum number of tenants listed in the reply for one queue.
 const TENANTS_MAX: usize = 100;
 /// The maximum size of a job payload that is included in listings.
 const LISTED_PAYLOAD_MAX: usize = 1_024;
+const PAYLOAD_START_BYTES: usize = 120;
 
 impl Read for v1::QueueGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::QueueGetReply, RuleError> {
@@ -76,13 +78,15 @@ fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: 
         done,
         dead,
         cancelled,
-        receivers: machine.waits.len(&key) + machine.waits.len_below(&key),
+        receivers: machine.receivers(&key),
         oldest_ready_ms: oldest.map_or(0, |id| machine.job_age_ms(&id.key(view.namespace)) + view.idle_ms),
         groups: queued.map_or(0, |queued| queued.groups().len() as u64),
         tenants: tenants
             .map(|(tenant, ready, leased)| v1::TenantCount { tenant: tenant.to_string(), ready, leased })
             .collect(),
         pause_remaining_ms: queue.tripped.map_or(0, |until| until.0.saturating_sub(machine.stamp.0)),
+        // The member fills in the rates.
+        ..Default::default()
     }
 }
 
@@ -92,6 +96,7 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
     let queue = text(machine.objects.indexes.jobs.name(job.queue)?.name());
     let payload = if job.payload.len() > payload_max { &[] } else { &job.payload[..] };
     let (payload, payload_bytes) = text_or_bytes(payload);
+    let is_dead = matches!(job.state, JobState::Dead(_));
     let omitted = job.past.as_ref().map_or(0, |past| past.len().saturating_sub(attempts_max));
     let past = job.past.iter().flat_map(|past| past.iter()).skip(omitted).map(|past| v1::PastAttempt {
         attempt: past.attempt,
@@ -109,6 +114,12 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
         payload,
         payload_bytes,
         payload_size: job.payload.len() as u64,
+        effect_key: job.effect_key(id, machine),
+        payload_start: if is_dead && job.payload.len() > payload_max {
+            payload_start(&job.payload)
+        } else {
+            String::new()
+        },
         attempt: job.attempt,
         token: job.token.0,
         priority: job.priority(),
@@ -145,16 +156,78 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
     Some(message)
 }
 
-/// The number of jobs in all queues.
+/// The first bytes of a payload, if they are text.
+fn payload_start(payload: &[u8]) -> String {
+    let start = &payload[..payload.len().min(PAYLOAD_START_BYTES)];
+    let valid = start.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    // The cut may split the last character.
+    if start.len() - valid.len() < 4 && (valid.len() == start.len() || start.len() < payload.len()) {
+        valid
+    } else {
+        ""
+    }
+    .to_owned()
+}
+
+/// The number of jobs in one queue, or in all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
     /// The job count for each state, indexed like `JOB_STATES`.
     pub states: [u64; 8],
-    /// The time since the oldest ready job was enqueued, in any queue.
-    pub oldest_ready_ms: u64,
+    oldest_ready_ms: u64,
+}
+
+impl JobCounts {
+    /// The time since the oldest ready job was enqueued, `idle_ms` after the newest log entry. Zero
+    /// if no job is ready.
+    pub fn oldest_ready_ms(&self, idle_ms: u64) -> u64 {
+        if self.states[READY] == 0 { 0 } else { self.oldest_ready_ms + idle_ms }
+    }
+}
+
+/// The most queues that have their own metrics.
+pub const QUEUE_STATS_MAX: usize = 500;
+
+/// The metrics of one queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueStats {
+    pub namespace: NamespaceId,
+    /// Empty for the default namespace.
+    pub namespace_name: Box<str>,
+    pub name: String,
+    pub jobs: JobCounts,
+    /// The number of calls that are waiting for a job.
+    pub receivers: u64,
+    /// How many attempts have succeeded and failed since this member loaded its state. An attempt
+    /// whose visibility timeout expired has failed.
+    pub succeeded: u64,
+    pub failed: u64,
 }
 
 impl Machine {
+    /// The metrics of at most [`QUEUE_STATS_MAX`] queues, and the number of queues that are left
+    /// out. Queues with jobs or settings come first, and among them the oldest.
+    pub fn queue_stats(&self) -> (Vec<QueueStats>, usize) {
+        let index = &self.objects.indexes.jobs;
+        let stats = index.by_importance().take(QUEUE_STATS_MAX).map(|(key, queued)| {
+            let oldest_ready_ms = queued.oldest_ready().map_or(0, |id| self.job_age_ms(&id.key(key.namespace())));
+            QueueStats {
+                namespace: key.namespace(),
+                namespace_name: self.namespace_name(key.namespace()).into(),
+                name: text(key.name()),
+                jobs: JobCounts { states: queued.counts, oldest_ready_ms },
+                receivers: self.receivers(key),
+                succeeded: queued.succeeded,
+                failed: queued.failed,
+            }
+        });
+        (stats.collect(), index.queue_count().saturating_sub(QUEUE_STATS_MAX))
+    }
+
+    fn receivers(&self, queue: &ObjectKey) -> u64 {
+        self.waits.len(queue) + self.waits.len_below(queue)
+    }
+
     /// Counts the jobs of all queues. The cost does not depend on the number of queues and jobs.
     pub fn job_counts(&self) -> JobCounts {
         let index = &self.objects.indexes.jobs;

@@ -264,6 +264,7 @@ impl Commit<'_> {
             age_ms: self.m.age().0.saturating_sub(job.enqueued_age.0),
             priority: job.priority(),
             last_error: job.last_error().to_owned(),
+            effect_key: job.effect_key(id, self.m),
             ..Default::default()
         };
         if let Some(options) = job.options.as_deref() {

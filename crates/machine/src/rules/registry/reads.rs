@@ -32,7 +32,14 @@ impl Read for v1::ServiceGetRequest {
         check_get(self)?;
         let all = view.machine.instances(view.namespace, &self.service).into_iter();
         let wanted = all.filter(|(_, instance, kept)| instance.is_wanted(self, *kept));
-        let instances = wanted.map(|(id, instance, kept)| instance.to_message(id, kept)).collect();
+        let to_message = |(id, instance, kept): (&str, &Instance, bool)| {
+            let mut message = instance.to_message(id, kept);
+            if let Some(output) = view.machine.failing_check_output(view.principal, instance) {
+                message.reason = format!("{}: {output}", message.reason);
+            }
+            message
+        };
+        let instances = wanted.map(to_message).collect();
         Ok(match view.machine.service(view.namespace, &self.service) {
             Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => {
                 v1::ServiceGetReply { index, guarded, guard_percent, instances, ..Default::default() }
