@@ -16,6 +16,9 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
     let t = with_member(t, "clients/go")?;
     t.run("sh", "-c", &["test -z \"$(gofmt -l . | tee /dev/stderr)\""])?;
     t.run("go", "vet ./...", &[])?;
+    // These are separate modules, so that the client itself has no dependencies.
+    t.run("go", "vet -C cmd/conformance .", &[])?;
+    t.run("go", "test -C oteltenure -count=1 .", &[])?;
     t.run("go", "test -count=1 -vet=off -parallel 16 ./...", args)
 });
 
@@ -50,7 +53,7 @@ fn page(t: &Runner, args: &[&str]) -> Result {
 
 fn conformance(t: &Runner, args: &[&str]) -> Result {
     let program = build_go(t, "tests", "./conformance", "conformance")?;
-    build_go(t, "clients/go", "./cmd/conformance", "go-conformance")?;
+    build_go(t, "clients/go/cmd/conformance", ".", "go-conformance")?;
     tools::own_python(t)?;
     tools::node_modules(t, "clients/typescript")?;
     once("TypeScript driver", || t.in_directory("clients/typescript").run("npm", "run --silent build", &[]))?;

@@ -580,7 +580,6 @@ mod tests {
             ("tenure queue put q x --ttl 0ms", "--ttl must be greater than 0"),
             ("tenure queue put q x --key ''", "--key is empty"),
             ("tenure queue put '' x", "QUEUE is empty"),
-            ("tenure queue work q --timeout 0 true", "--timeout must be greater than 0"),
             ("tenure queue redrive q --group ''", "--group is empty"),
             ("tenure reserve p 0", "QUANTITY must be greater than 0"),
             ("tenure session delete 7 --token 0", "--token must be greater than 0"),
@@ -595,6 +594,7 @@ mod tests {
         }
         for line in [
             "tenure lock l --wait 0 true",
+            "tenure queue work q --timeout 0 true",
             "tenure put a ''",
             "tenure put a 0 --if-version 0",
             "tenure get '' --prefix",

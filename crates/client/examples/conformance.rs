@@ -14,6 +14,10 @@ use axum::http::{Request, StatusCode, request::Parts};
 use axum::routing::post;
 use axum::{Extension, Router};
 use hyper_util::rt::TokioExecutor;
+use opentelemetry::propagation::TextMapPropagator as _;
+use opentelemetry::trace::{FutureExt as _, TraceContextExt as _};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
@@ -41,6 +45,7 @@ enum Handle {
 
 struct Worker {
     bodies: Arc<Mutex<Vec<String>>>,
+    traces: Arc<Mutex<Vec<String>>>,
     stop: oneshot::Sender<()>,
     running: JoinHandle<Result<(), Error>>,
 }
@@ -52,6 +57,7 @@ struct Driver {
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
+    opentelemetry::global::set_tracer_provider(SdkTracerProvider::builder().build());
     let driver = Arc::new(Driver { client: client(ClientOptions::default())?, made: Mutex::default() });
     // This thread only reads input; the calls run on tokio's threads.
     for line in std::io::stdin().lines() {
@@ -224,13 +230,21 @@ impl Driver {
                 Ok(json!({"result": ran.result, "ran": !ran.replayed}))
             }
             "idempotent" => pay(&client, args).await,
-            "enqueue" => Ok(json!({"id": client.queue(text("queue")).enqueue(text("body")).await?.id})),
+            "enqueue" => {
+                let trace = HashMap::from([("traceparent".to_owned(), text("traceparent"))]);
+                let (queue, context) = (client.queue(text("queue")), TraceContextPropagator::new().extract(&trace));
+                Ok(json!({"id": queue.enqueue(text("body")).with_context(context).await?.id}))
+            }
             "work" => {
                 self.keep(call, Handle::Work(work(&client, args)));
                 Ok(json!({}))
             }
             "work.done" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
                 Some(Handle::Work(worker)) => Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")})),
+                _ => Err("no worker has this name".into()),
+            },
+            "work.traces" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
+                Some(Handle::Work(worker)) => Ok(json!({"trace_ids": *worker.traces.lock().expect("no panic")})),
                 _ => Err("no worker has this name".into()),
             },
             "work.stop" => {
@@ -310,23 +324,41 @@ fn name(value: &Value) -> &str {
 
 /// Runs a worker until it is stopped, and records the body of each job whose handler has finished.
 fn work(client: &Client, args: &Value) -> Worker {
-    let bodies = Arc::new(Mutex::new(Vec::new()));
-    let (noted, fails) = (Arc::clone(&bodies), args["fail"] == true);
-    let time = Duration::from_millis(args["work_ms"].as_u64().unwrap_or_default());
+    let [bodies, traces] = [(); 2].map(|()| Arc::new(Mutex::new(Vec::new())));
+    let shared = (Arc::clone(&bodies), Arc::clone(&traces), args.clone());
     let mut work = client.queue(name(&args["queue"])).work(move |job| {
-        let noted = Arc::clone(&noted);
+        let (bodies, traces, args) = shared.clone();
         async move {
-            sleep(time).await;
-            noted.lock().expect("no panic").push(job.payload_str().unwrap_or_default().to_owned());
-            if fails { Err("it fails, as requested") } else { Ok(()) }
+            let trace = opentelemetry::Context::current().span().span_context().trace_id();
+            traces.lock().expect("no panic").push(trace.to_string());
+            let body = job.payload_str().unwrap_or_default();
+            let work_ms = args["work_ms"].as_u64().filter(|_| args["slow"].as_str().is_none_or(|slow| slow == body));
+            let time = Duration::from_millis(work_ms.unwrap_or_default());
+            if args["ignores_cancel"] == true {
+                tokio::task::block_in_place(|| std::thread::sleep(time));
+            } else {
+                sleep(time).await;
+            }
+            if let Some(url) = args["url"].as_str() {
+                let (status, _) =
+                    send(Request::post(url).header("effect-key", job.effect_key()).body(Body::empty())?).await?;
+                if !status.is_success() {
+                    return Err(format!("the provider responded with {status}").into());
+                }
+            }
+            bodies.lock().expect("no panic").push(body.to_owned());
+            if args["fail"] == true { Err(Failure::from("it fails, as requested")) } else { Ok(()) }
         }
     });
+    if let Some(ms) = args["job_timeout_ms"].as_u64() {
+        work = work.job_timeout(Duration::from_millis(ms));
+    }
     if let Some(ms) = args["visibility_ms"].as_u64() {
         work = work.visibility(Duration::from_millis(ms));
     }
     let (stop, stopped) = oneshot::channel();
     let running = tokio::spawn(async move { work.run_until(async { drop(stopped.await) }).await.map(drop) });
-    Worker { bodies, stop, running }
+    Worker { bodies, traces, stop, running }
 }
 
 fn on_unknown(args: &Value) -> OnUnknown {

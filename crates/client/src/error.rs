@@ -68,6 +68,17 @@ pub enum Outcome {
 }
 
 impl Error {
+    /// A short name with few possible values, for the `error.type` of a span.
+    pub(crate) fn kind_name(&self) -> &'static str {
+        match self {
+            Self::Refused(problem) => problem.code.name(),
+            Self::Unknown { .. } | Self::Protocol(_) => "unknown",
+            Self::NotApplied { .. } | Self::Unavailable { .. } => "unavailable",
+            Self::Lost(_) => "lost",
+            Self::Invalid(_) => "invalid",
+        }
+    }
+
     /// Whether a retry may succeed.
     ///
     /// This includes [`Error::Unknown`], but then the change may happen twice.

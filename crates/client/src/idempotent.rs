@@ -15,6 +15,7 @@ use std::fmt;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +37,7 @@ use crate::error::{Code, Error, Outcome, Problem};
 use crate::lease::{LeaseTiming, LostReason};
 use crate::once_key::check_once_key;
 use crate::requests::{RequestId, random_name};
+use crate::trace::Span;
 
 /// The largest body that is stored. For a larger body, a replay has only the size and a digest.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
@@ -715,7 +717,24 @@ impl Idempotent {
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
-        let key = &*key.to_string();
+        let key = key.to_string();
+        let (span, ran) = (Span::internal("once", "tenure.once.key", &key), AtomicBool::new(false));
+        let work = |attempt| {
+            ran.store(true, Ordering::Relaxed);
+            work(attempt)
+        };
+        let outcome = span.around(self.begin_and_run(&key, work)).await;
+        span.set("tenure.once.ran", ran.into_inner());
+        outcome.inspect_err(|error| {
+            span.fail(if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" }, error)
+        })
+    }
+
+    async fn begin_and_run<F, Fut>(&self, key: &str, work: F) -> Result<RunOutcome, RunError>
+    where
+        F: FnOnce(Attempt) -> Fut,
+        Fut: Future<Output = Result<StoredResult, Failure>>,
+    {
         check_once_key(key)?;
         let attempt = match self.begin(key).await.map_err(RunError::of_begin)? {
             BeginOutcome::Granted(attempt) => attempt,

@@ -51,6 +51,8 @@ pub enum LostReason {
     TakenAway,
     /// This process has ended the session.
     Closed,
+    /// The attempt of a job has exceeded its time limit.
+    TimedOut,
 }
 
 impl fmt::Display for LostReason {
@@ -62,6 +64,7 @@ impl fmt::Display for LostReason {
             Self::EndedByServer => f.write_str("the server has ended the session"),
             Self::TakenAway => f.write_str("an operator has taken the lock away from its holder"),
             Self::Closed => f.write_str("this process has ended the session"),
+            Self::TimedOut => f.write_str("the attempt has exceeded its time limit"),
         }
     }
 }

@@ -40,8 +40,13 @@
 //! the certificate of this client. If the service has users, set [`ClientOptions::user`] or
 //! [`ClientOptions::token`]. The client logs in automatically, and again when its login expires.
 //!
+//! Each attempt of a job has a time limit ([`Work::job_timeout`]), and a job may run twice, so pass
+//! [`Delivery::effect_key`] to other systems. To enqueue a job only if your database commits, use
+//! the outbox of `tenure-guard`.
+//!
 //! Optional features: `json` stores results of any serde type, `tower` adds idempotency keys to
-//! axum and other tower services, and `testing` starts an empty server for each of your tests.
+//! axum and other tower services, `opentelemetry` lets a trace follow a request into its job, and
+//! `testing` starts an empty server for each of your tests.
 
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -84,6 +89,7 @@ mod stream;
 pub mod testing;
 #[cfg(feature = "tower")]
 pub mod tower;
+mod trace;
 mod txn;
 #[doc(hidden)]
 pub mod units;

@@ -31,6 +31,7 @@ use crate::hints::Hints;
 use crate::lease::{LeaseState, LostReason};
 use crate::requests::{RequestId, random_name};
 use crate::session::{Session, SessionCore};
+use crate::trace::Span;
 
 /// Pause between attempts to release a lock, or to cancel a wait that was not found.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -181,6 +182,13 @@ impl<'a> Acquire<'a> {
     }
 
     async fn run(self) -> Result<LockGuard, Error> {
+        let span = Span::internal("lock", "tenure.lock.name", &self.names.join(", "));
+        let guard = self.wait_for_grant().await.inspect_err(|error| span.fail(error.kind_name(), error))?;
+        span.set("tenure.token", guard.token().cast_signed());
+        Ok(guard)
+    }
+
+    async fn wait_for_grant(self) -> Result<LockGuard, Error> {
         let Self { session, names, many, mut request } = self;
         session.check()?;
         let client = session.client();

@@ -9,8 +9,8 @@
 //! delivery.
 //!
 //! A job may run twice: a response may be lost, and a worker may be frozen while another one takes
-//! over. So let other systems check the token of the delivery, or use an idempotency record
-//! ([`Client::idempotent`]).
+//! over. So let other systems check the token of the delivery, or pass them the job's
+//! [effect key](Delivery::effect_key).
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
@@ -29,6 +29,7 @@ use crate::declare::setters;
 use crate::error::Error;
 use crate::lease::{Lease, LeaseTiming};
 use crate::requests::random_name;
+use crate::trace::{self, Span};
 
 /// The maximum time that one receive call waits for a job.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -83,8 +84,18 @@ impl Queue {
     /// # Errors
     /// The errors of [`Queue::enqueue`].
     pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = NewJob>) -> Result<Vec<v1::EnqueuedJob>, Error> {
-        let (queue, jobs) = (self.name.clone(), jobs.into_iter().map(|job| job.0).collect());
-        Ok(self.client.change(v1::EnqueueRequest { queue, jobs, ..Default::default() }).await?.jobs)
+        let mut jobs: Vec<_> = jobs.into_iter().map(|job| job.0).collect();
+        let span = Span::send(&self.name);
+        let sending = span.around(async {
+            jobs.iter_mut().for_each(trace::propagate);
+            self.client.change(v1::EnqueueRequest { queue: self.name.clone(), jobs, ..Default::default() }).await
+        });
+        let enqueued = sending.await.inspect_err(|error| span.fail(error.kind_name(), error))?.jobs;
+        match &enqueued[..] {
+            [job] => span.set("messaging.message.id", job.id.clone()),
+            all => span.set("messaging.batch.message_count", all.len() as i64),
+        }
+        Ok(enqueued)
     }
 
     /// Receives jobs. If there are none, the result is empty.
@@ -272,6 +283,14 @@ impl Delivery {
         self.job.token
     }
 
+    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
+    /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and
+    /// no other job has it.
+    #[must_use]
+    pub fn effect_key(&self) -> &str {
+        &self.job.effect_key
+    }
+
     /// The queue.
     #[must_use]
     pub fn queue(&self) -> &str {
@@ -346,7 +365,7 @@ impl Delivery {
     /// before each effect on another system.
     ///
     /// # Errors
-    /// [`Error::Lost`] after the deadline.
+    /// [`Error::Lost`] after the deadline, and after the worker has abandoned the handler.
     pub fn check(&self) -> Result<(), Error> {
         self.lease().check(BootTime::now()).map_err(Error::Lost)
     }
@@ -357,8 +376,9 @@ impl Delivery {
         self.cancelled.load(Ordering::Relaxed)
     }
 
-    /// Whether the handler must stop: the job was cancelled, or the grace period of a stopping
-    /// worker is over. After [`Work::stop_time`](crate::Work::stop_time), the handler is dropped.
+    /// Whether the handler must stop: the job was cancelled, the attempt has timed out, or the
+    /// grace period of a stopping worker is over. After [`Work::stop_time`](crate::Work::stop_time),
+    /// the handler is dropped.
     #[must_use]
     pub fn must_stop(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)

@@ -259,7 +259,8 @@ impl Step {
     /// Adds a job to a queue.
     #[must_use]
     pub fn enqueue(queue: impl Into<String>, job: impl Into<NewJob>) -> Self {
-        let jobs = vec![job.into().0];
+        let mut jobs = vec![job.into().0];
+        crate::trace::propagate(&mut jobs[0]);
         Op::JobEnqueue(v1::EnqueueRequest { queue: queue.into(), jobs, ..Default::default() }).into()
     }
 

@@ -1,7 +1,7 @@
 //! A worker receives jobs, runs a handler for each of them, and reports the outcome.
 //!
-//! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost
-//!   or the job is cancelled.
+//! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost,
+//!   the job is cancelled or the attempt times out.
 //! - It retries its report until a member responds. It acknowledges a job that succeeded even if
 //!   the delivery is lost, because the server still accepts that unless the job was delivered
 //!   again.
@@ -28,8 +28,10 @@ use crate::client::retry_until_response;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error, Problem};
+use crate::lease::LostReason;
 use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, WAIT_MAX, cancel_wait};
 use crate::requests::{jitter, random_name};
+use crate::trace::Span;
 
 /// A worker's initial pause when its server cannot be reached. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -40,6 +42,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const CANCEL_WAIT_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long running jobs may continue after the worker was stopped.
 const GRACE: Duration = Duration::from_secs(30);
+/// How long a worker waits for a handler that has timed out, but blocks its thread.
+const ABANDON_AFTER: Duration = Duration::from_secs(5);
 
 impl Queue {
     /// Creates a worker that runs `handler` for each job. Configure it, then call
@@ -47,8 +51,8 @@ impl Queue {
     ///
     /// `Ok` acknowledges the job. `Err` decides what happens to it: an error or a panic means
     /// another attempt, and is logged with `tracing`. The delivery is extended while the handler
-    /// runs. If the delivery is lost or the job is cancelled, the handler is dropped at its next
-    /// `.await`.
+    /// runs. If the delivery is lost, the job is cancelled or [`Work::job_timeout`] has passed, the
+    /// handler is dropped at its next `.await`.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -79,6 +83,7 @@ impl Queue {
             on_error: Arc::new(|_, _| {}),
             concurrency: 1,
             grace: GRACE,
+            job_timeout: Some(Work::JOB_TIMEOUT),
             stop_time: Duration::ZERO,
         }
     }
@@ -95,6 +100,7 @@ pub struct Work {
     on_error: ErrorHook,
     concurrency: usize,
     grace: Duration,
+    job_timeout: Option<Duration>,
     stop_time: Duration,
 }
 
@@ -109,7 +115,7 @@ impl fmt::Debug for Work {
 pub struct WorkStats {
     /// Jobs whose handler succeeded, and whose acknowledgement was accepted.
     pub acked: u64,
-    /// Jobs whose handler failed.
+    /// Jobs whose handler failed or timed out.
     pub failed: u64,
     /// Deliveries that were lost or cancelled while the handler ran, or whose outcome could not be
     /// reported.
@@ -136,6 +142,19 @@ setters! { impl Work;
     /// job's or the queue's setting.
     fn visibility(it, visibility: Duration) { it.receive.request.visibility_ms = Some(millis(visibility)) }
 
+    /// The time limit of each attempt: 30 minutes by default. With `None` or zero, only the
+    /// server's limit of 12 hours applies.
+    ///
+    /// When it has passed, the handler is dropped, and the attempt fails, even if the handler still
+    /// returns `Ok`. That does not prove that nothing was done, so pass
+    /// [`Delivery::effect_key`] to other systems.
+    ///
+    /// A handler that blocks its thread cannot be dropped. The worker abandons it after five more
+    /// seconds, and takes the next job; this needs a runtime with a free thread. Such a handler may
+    /// overlap the next attempt, and so may tasks that a handler has spawned. [`Delivery::check`]
+    /// fails for them.
+    fn job_timeout(it, limit: impl Into<Option<Duration>>) { it.job_timeout = limit.into().filter(|it| !it.is_zero()) }
+
     /// How long running jobs may continue after the worker was stopped: 30 s by default. Then they
     /// are dropped and released.
     fn grace(it, grace: Duration) { it.grace = grace }
@@ -144,12 +163,15 @@ setters! { impl Work;
     /// delivery's deadline, before it is dropped. By default, it is dropped at once.
     fn stop_time(it, time: Duration) { it.stop_time = time }
 
-    /// Called with each error or panic of the handler after it was logged, for example to send it
-    /// to an error tracker. If the hook panics, that is logged, and the worker continues.
+    /// Called with each error, panic or timeout of the handler after it was logged, for example for
+    /// an error tracker. If the hook panics, that is logged, and the worker continues.
     fn on_error(it, hook: impl Fn(&DynError, &Delivery) + Send + Sync + 'static) { it.on_error = Arc::new(hook) }
 }
 
 impl Work {
+    /// The default of [`Work::job_timeout`].
+    pub const JOB_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
     /// Runs until `stop` completes. Then it takes no new jobs, waits for the running ones, and
     /// returns.
     ///
@@ -243,7 +265,7 @@ impl Work {
                     done.released += u64::from(self.nack(&job, &put_back, &mut stopped).await);
                     continue;
                 }
-                match self.run_job(&job, &mut stopped).await {
+                match self.attempt(&job, &mut stopped).await {
                     JobOutcome::Done => finished = Some(job),
                     JobOutcome::Failed(failed) => {
                         let is_release = failed.action == JobAction::Release;
@@ -251,6 +273,11 @@ impl Work {
                         done.failed += u64::from(!is_release);
                         let stops = is_release && stopped.borrow().is_some();
                         self.nack(&job, if stops { &put_back } else { &failed }, &mut stopped).await;
+                    }
+                    JobOutcome::TimedOut(failed) => {
+                        done.failed += 1;
+                        job.lease().end(LostReason::TimedOut);
+                        self.nack(&job, &failed, &mut stopped).await;
                     }
                     JobOutcome::Cancelled => {
                         done.lost += 1;
@@ -340,15 +367,39 @@ impl Work {
         outcome
     }
 
+    /// Runs one attempt in its own span.
+    async fn attempt(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
+        let span = Span::process(job.message());
+        let outcome = self.run_job(job, &span, stopped).await;
+        match &outcome {
+            JobOutcome::TimedOut(failed) => {
+                report(failed, job, &self.on_error);
+                span.fail("timeout", &failed.reason());
+            }
+            JobOutcome::Failed(failed) if failed.error.is_some() => span.fail("_OTHER", &failed.reason()),
+            JobOutcome::Lost => span.fail("lost", &"the delivery was lost"),
+            _ => {}
+        }
+        outcome
+    }
+
+    /// Completes when an attempt that begins now has timed out.
+    async fn time_limit(&self) -> JobOutcome {
+        let Some(limit) = self.job_timeout else { return std::future::pending().await };
+        sleep(limit).await;
+        JobOutcome::TimedOut(JobFailure::retry(format!("the attempt timed out after {limit:?}")))
+    }
+
     /// Runs the handler, and sends heartbeats meanwhile.
-    async fn run_job(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
+    async fn run_job(&self, job: &Arc<Delivery>, span: &Span, stopped: &mut StopSignal) -> JobOutcome {
         let (give_up, given_up) = oneshot::channel();
         let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
-        let mut running = AbortOnDropHandle::new(tokio::spawn(handling));
+        let mut running = AbortOnDropHandle::new(tokio::spawn(span.around(handling)));
         let outcome = tokio::select! {
             biased;
             ended = &mut running => return JobOutcome::of(ended),
             outcome = heartbeat_loop(job) => outcome,
+            outcome = self.time_limit() => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
         // After the deadline, a handler with a `stop_time` allowance may still succeed: the ack is
@@ -368,13 +419,15 @@ impl Work {
             tracing::warn!(queue = job.queue(), job = job.id(), "a delivery was lost while its handler ran");
             return outcome;
         }
+        let is_timeout = matches!(outcome, JobOutcome::TimedOut(_));
         job.stopping.store(true, Ordering::Relaxed);
         let stopping = tokio::select! {
             ended = timeout(self.stop_time, &mut running) => ended,
             never = keep_alive(job) => never,
         };
         match stopping {
-            Ok(Ok(Ok(()))) => return JobOutcome::Done,
+            // A handler that noticed its timeout may have returned without doing its work.
+            Ok(Ok(Ok(()))) if !is_timeout => return JobOutcome::Done,
             // Respect the handler's explicit decision, even though it had to stop.
             Ok(Ok(Err(failed))) if failed.is_explicit() => return JobOutcome::Failed(failed),
             Ok(_) => return outcome,
@@ -383,9 +436,20 @@ impl Work {
         // An aborted handler runs until its next `.await`. Wait for that, so that no other worker
         // gets the job earlier.
         running.abort();
-        match timeout(job.deadline().since(BootTime::now()), &mut running).await {
+        let limit = if is_timeout { ABANDON_AFTER } else { job.deadline().since(BootTime::now()) };
+        let ended = tokio::select! {
+            ended = timeout(limit, &mut running) => ended,
+            never = keep_alive(job), if is_timeout => never,
+        };
+        match ended {
             Ok(Err(error)) if error.is_cancelled() => outcome,
+            Ok(Ok(Err(failed))) if failed.is_explicit() => JobOutcome::Failed(failed),
+            Ok(_) if is_timeout => outcome,
             Ok(ended) => JobOutcome::of(ended),
+            Err(_) if is_timeout => {
+                tracing::warn!(queue = job.queue(), job = job.id(), "a handler that timed out is still running");
+                outcome
+            }
             Err(_) => JobOutcome::Lost,
         }
     }
@@ -412,15 +476,20 @@ async fn handle(
         },
         _ = given_up => JobFailure::release(),
     };
+    report(&failed, &job, &on_error);
+    Err(failed)
+}
+
+/// Logs the error of an attempt, and passes it to the hook.
+fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
     if let Some(error) = failed.error.as_deref() {
         let (queue, id, attempt) = (job.queue(), job.id(), job.attempt());
         // With `anyhow`, the details contain the backtrace.
         tracing::error!(queue, job = id, attempt, error = %failed.reason(), details = ?error, "a job has failed");
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, &job))) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {
             tracing::error!(queue, job = id, panic = message(&*panic), "the hook `on_error` panicked");
         }
     }
-    Err(failed)
 }
 
 fn message(panic: &(dyn Any + Send)) -> &str {
@@ -482,6 +551,7 @@ fn was_acked(error: &Error, job: &Delivery) -> bool {
 enum JobOutcome {
     Done,
     Failed(JobFailure),
+    TimedOut(JobFailure),
     Cancelled,
     Lost,
     OutOfGrace,

@@ -237,9 +237,11 @@ On Ctrl-C or SIGTERM, the worker stops taking jobs and finishes the running ones
 releases them on a second Ctrl-C, when --grace has passed after SIGTERM, or at once on SIGHUP \
 (the terminal was closed).
 
-The command gets the variables TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN, \
+The command gets the variables TENURE_QUEUE, TENURE_JOB, TENURE_JOB_KEY, TENURE_JOB_TOKEN, \
 TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
-TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.
+TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header. A failed or stopped \
+attempt may have had its effect, so pass TENURE_JOB_KEY to other systems as an idempotency key: it \
+is the same for all attempts of a job.
 
 {}", supervise::BACKGROUND_HELP))]
 pub(crate) struct WorkArgs {
@@ -250,9 +252,10 @@ pub(crate) struct WorkArgs {
     /// How long a delivery lasts without a heartbeat
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     visibility: Option<Duration>,
-    /// Stop a command that runs longer, with TERM, then KILL. This counts as a failed attempt
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    timeout: Option<Duration>,
+    /// Stop a command that runs longer, with TERM, then KILL. This counts as a failed attempt; 0
+    /// means no limit
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30m", add = ZeroIsAValue)]
+    timeout: Duration,
     /// How long running jobs may continue after SIGTERM. Then they are stopped and released
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s", add = ZeroIsAValue)]
     grace: Duration,
@@ -379,6 +382,8 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         dedup_scope: dedup_scope.into(),
         dedup_window_ms: args.window,
         on_duplicate: on_duplicate.into(),
+        // A job that a traced command enqueues belongs to the same trace.
+        traceparent: std::env::var("TRACEPARENT").unwrap_or_default(),
         ..args.job.job(args.payload)?
     };
     let request = v1::EnqueueRequest { queue: args.queue, jobs: vec![job], ..Default::default() };
@@ -575,7 +580,7 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         common: common.clone(),
         client: client.clone(),
         command: args.command,
-        timeout: args.timeout,
+        timeout: Some(args.timeout).filter(|timeout| !timeout.is_zero()),
     });
     let handler = {
         let (stopping, cannot_run) = (stopping.clone(), cannot_run.clone());
@@ -595,7 +600,11 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         }
     };
     let work = client.queue(&args.queue).work(handler).concurrency(args.concurrency.into()).stop_time(STOP_TIMEOUT);
-    let work = work.worker(args.by.unwrap_or_else(default_holder_name)).with(args.visibility, Work::visibility);
+    // The runner enforces the time limit itself, so that it can report the command's last output.
+    let work = work
+        .job_timeout(None)
+        .worker(args.by.unwrap_or_else(default_holder_name))
+        .with(args.visibility, Work::visibility);
     let mut working = std::pin::pin!(work.run_under(stopped));
     let done = loop {
         tokio::select! {
@@ -656,7 +665,8 @@ impl JobRunner {
         let failed = |reason: &dyn std::fmt::Display| {
             // Log only the reason, because the command's standard error has already been printed.
             err!("{name} failed: {reason}");
-            Err(JobFailure::retry(format!("{reason}: {}", String::from_utf8_lossy(&locked(&stderr_tail)).trim())))
+            let output = String::from_utf8_lossy(&locked(&stderr_tail)).trim().to_owned();
+            Err(JobFailure::retry(if output.is_empty() { reason.to_string() } else { format!("{reason}: {output}") }))
         };
         Ok(match (&ended.stopped, ended.status.code()) {
             (Some(reason), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
@@ -679,6 +689,7 @@ impl JobRunner {
             .without_env(|name| name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT"))
             .env("TENURE_QUEUE", job.queue())
             .env("TENURE_JOB", job.id())
+            .env("TENURE_JOB_KEY", job.effect_key())
             .token(supervise::Grant::Job, job.token(), &self.client)
             .env("TENURE_ATTEMPT", job.attempt().to_string())
             .env("TENURE_MAX_ATTEMPTS", job.max_attempts().to_string())
@@ -702,7 +713,10 @@ impl JobRunner {
             } else if delivery.must_stop() {
                 LeaseStatus::StopRequested("the worker is stopping".to_owned())
             } else if let Some(timeout) = timeout.filter(is_too_long) {
-                LeaseStatus::StopRequested(format!("it ran for longer than {} (--timeout)", format_duration(timeout)))
+                LeaseStatus::StopRequested(format!(
+                    "the attempt timed out after {} (--timeout)",
+                    format_duration(timeout)
+                ))
             } else {
                 LeaseStatus::of(delivery.check(), delivery.deadline())
             }

@@ -4,8 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use opentelemetry::trace::{SpanContext, SpanKind, Status, TraceContextExt as _, TraceFlags};
+use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
 use tenure_client::testing::TestServer;
-use tenure_client::{Client, ClientOptions, JobFailure, NewJob, v1};
+use tenure_client::{Client, ClientOptions, JobFailure, NewJob, Step, StoredResult, v1};
 use tokio::sync::mpsc;
 
 use crate::common::{LIMIT, Server};
@@ -110,4 +112,87 @@ async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
         until("the job is done", async || job(&client, &id).await.state == "done").await;
     };
     assert_eq!(work.visibility(Duration::from_secs(1)).run_until(outage).await.unwrap().acked, 1);
+}
+
+#[tokio::test]
+async fn an_attempt_that_times_out_is_logged_and_its_delivery_ends() {
+    let (server, log) = (TestServer::start().await, Log::capture());
+    let queue = server.client().queue("q");
+    let id = queue.enqueue(NewJob::new("hang").max_attempts(2)).await.unwrap().id;
+    let settings = Some(v1::QueueSettings { backoff_first_ms: Some(0), ..Default::default() });
+    let configure = v1::QueueConfigureRequest { queue: "q".to_owned(), settings, ..Default::default() };
+    server.client().change(configure).await.unwrap();
+    let (deliveries, mut delivered) = mpsc::unbounded_channel();
+    let work = queue.work(move |job| {
+        deliveries.send(job).unwrap();
+        std::future::pending::<Result<(), JobFailure>>()
+    });
+    let (errors, mut reported) = mpsc::unbounded_channel();
+    let work = work.job_timeout(Duration::from_millis(50)).on_error(move |it, _| errors.send(it.to_string()).unwrap());
+    let is_dead = until("the job is dead", async || job(server.client(), &id).await.state == "dead");
+    assert_eq!(work.run_until(is_dead).await.unwrap().failed, 2);
+    assert_eq!(reported.recv().await.unwrap(), "the attempt timed out after 50ms");
+    assert_eq!(log.count("the attempt timed out after 50ms"), 2);
+    let (first, second) = (delivered.recv().await.unwrap(), delivered.recv().await.unwrap());
+    assert!(first.must_stop() && first.check().unwrap_err().to_string().contains("time limit"));
+    assert_eq!([first.effect_key(), second.effect_key()], [&job(server.client(), &id).await.effect_key; 2]);
+}
+
+/// Collects the spans that have ended.
+#[derive(Clone, Debug, Default)]
+struct Spans(Arc<Mutex<Vec<SpanData>>>);
+
+impl SpanExporter for Spans {
+    async fn export(&self, batch: Vec<SpanData>) -> opentelemetry_sdk::error::OTelSdkResult {
+        self.0.lock().unwrap().extend(batch);
+        Ok(())
+    }
+}
+
+/// Samples one trace and its children. The provider is global, and other tests share this process.
+fn start_trace(spans: &Spans) -> opentelemetry::Context {
+    let sampler = Sampler::ParentBased(Box::new(Sampler::AlwaysOff));
+    let provider = SdkTracerProvider::builder().with_sampler(sampler).with_simple_exporter(spans.clone());
+    opentelemetry::global::set_tracer_provider(provider.build());
+    let state = "vendor=value".parse().unwrap();
+    let request = SpanContext::new(7.into(), 8.into(), TraceFlags::SAMPLED, true, state);
+    opentelemetry::Context::new().with_remote_span_context(request)
+}
+
+#[tokio::test]
+async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_job() {
+    let (server, spans) = (TestServer::start().await, Spans::default());
+    let (client, request) = (server.client().clone(), start_trace(&spans));
+    let queue = client.queue("mails");
+    let handle_request = async {
+        let session = client.session().ttl(Duration::from_secs(600)).await.unwrap();
+        let lock = session.lock("order-1").await.unwrap();
+        client.transaction().then(Step::enqueue("audit", "paid")).await.unwrap();
+        (lock.token(), queue.enqueue(NewJob::new("to=ada").max_attempts(1)).await.unwrap().id)
+    };
+    let (token, id) = opentelemetry::trace::FutureExt::with_context(handle_request, request).await;
+    let mails = client.idempotent("mails");
+    let work = queue.work(move |_| {
+        let mails = mails.clone();
+        async move {
+            mails.run("welcome-ada", |_| async { Ok(StoredResult::new("sent")) }).await.unwrap();
+            Err::<(), _>("no stamp")
+        }
+    });
+    work.run_until(until("the job is dead", async || job(&client, &id).await.state == "dead")).await.unwrap();
+
+    let audit = client.queue("audit").receive().await.unwrap().remove(0);
+    assert_eq!(audit.trace(), (&*format!("00-{:032x}-{:016x}-01", 7, 8), "vendor=value"));
+    let spans = spans.0.lock().unwrap();
+    let [lock, send, once, process] = &spans[..] else { panic!("{spans:#?}") };
+    let value = |span: &SpanData, key: &str| {
+        span.attributes.iter().find(|it| it.key.as_str() == key).map(|it| it.value.to_string()).unwrap_or_default()
+    };
+    assert_eq!(spans.iter().map(|it| &*it.name).collect::<Vec<_>>(), ["lock", "send mails", "once", "process mails"]);
+    assert!(spans.iter().all(|span| span.span_context.trace_id() == 7.into()));
+    assert_eq!([process.parent_span_id, once.parent_span_id], [send, process].map(|it| it.span_context.span_id()));
+    assert_eq!([&send.span_kind, &process.span_kind], [&SpanKind::Producer, &SpanKind::Consumer]);
+    assert_eq!([send, process].map(|span| value(span, "messaging.message.id")), [&*id; 2]);
+    assert_eq!((value(lock, "tenure.token"), value(once, "tenure.once.ran")), (token.to_string(), "true".to_owned()));
+    assert_eq!((process.links.len(), &process.status), (1, &Status::error("no stamp")));
 }
