@@ -17,7 +17,7 @@ use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::probe_targets::{cluster_ports, is_loopback_host};
 use tenure_runtime::limits::request_budget::{Computed, RequestBudget};
 use tenure_runtime::tasks::checks::is_multi_host;
-use tenure_runtime::tasks::probes::{Probe, ProbeProtocol};
+use tenure_runtime::tasks::probes::{HttpRequest, Probe, ProbeProtocol, escape_url};
 
 use crate::api::{self, CONSUL_VERSION, ConsulError, agent_node, new_uuid};
 use crate::blocking::{QueryResult, topic};
@@ -119,7 +119,22 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
         "segment": "",
     });
     let status = if node.is_attached { ALIVE } else { FAILED };
-    json!({"Name": node.spec.name, "Addr": node.spec.address, "Port": 0, "Tags": tags, "Status": status})
+    // The versions of Consul's gossip protocols, which typed clients require.
+    json!({
+        "Name": node.spec.name, "Addr": node.spec.address, "Port": 0, "Tags": tags, "Status": status,
+        "ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2, "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
+    })
+}
+
+/// Greets the server at an address from now on, so that it joins if it has no cluster.
+pub(crate) async fn join(call: &Call) -> HandlerResult {
+    call.query(Consistency::Stale, |view| view.machine.may_manage(view.principal, Kind::Members)).await??;
+    let lan = call.api.lan.as_ref().filter(|_| !call.params.has("wan"));
+    let lan = lan.ok_or_else(|| {
+        ConsulError::bad_request("this needs `consul agent` and one datacenter: use `tenure member add`")
+    })?;
+    lan.add_seed(&call.name).map_err(ConsulError::bad_request)?;
+    Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
 
 /// Removes a node whose agent has stopped. As in Consul, a live node is not removed.
@@ -258,13 +273,31 @@ pub(crate) async fn health_by_name(call: &Call) -> HandlerResult {
     health(call, local_services(call, move |service| *service.spec.name == *name).await?, false).await
 }
 
+/// The health of all services of an agent, which it keeps for outages.
+pub(crate) async fn health_of_all(call: &Call) -> HandlerResult {
+    let ((all, _permit), datacenter) = (local_services(call, |_| true).await?, call.api.datacenter.clone());
+    call.render(move |budget| {
+        render::rows(&all, (&Filter::default(), None), budget, |it| render_health(it, &datacenter))
+    })
+    .await
+}
+
+fn status_of(instance: &ServiceEntry) -> &'static str {
+    match instance.checks.iter().any(|check| check.is_maintenance()) {
+        true => "maintenance",
+        false => catalog_json::status_text(instance.health()),
+    }
+}
+
+fn render_health(instance: &ServiceEntry, datacenter: &str) -> Value {
+    let checks: Vec<_> = instance.checks.iter().map(|check| render_check(check)).collect();
+    let service = render_service(&instance.service, datacenter);
+    json!({"AggregatedStatus": status_of(instance), "Service": service, "Checks": checks})
+}
+
 /// Reports the health of instances. The HTTP status reflects the worst instance, for load
 /// balancers.
 async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, is_one: bool) -> HandlerResult {
-    let status_of = |it: &ServiceEntry| match it.checks.iter().any(|check| check.is_maintenance()) {
-        true => "maintenance",
-        false => catalog_json::status_text(it.health()),
-    };
     let has = |status: &(&str, StatusCode)| instances.iter().any(|it| status_of(it) == status.0);
     let statuses = [
         ("maintenance", StatusCode::SERVICE_UNAVAILABLE),
@@ -278,10 +311,7 @@ async fn health(call: &Call, (instances, _permit): Computed<Vec<ServiceEntry>>, 
         return Ok(call.respond(Payload { status, ..Payload::new(TEXT, worst) }));
     }
     let datacenter = call.api.datacenter.clone();
-    let rendered = move |it: &ServiceEntry| {
-        let checks: Vec<_> = it.checks.iter().map(|check| render_check(check)).collect();
-        json!({"AggregatedStatus": status_of(it), "Service": render_service(&it.service, &datacenter), "Checks": checks})
-    };
+    let rendered = move |it: &ServiceEntry| render_health(it, &datacenter);
     call.render(move |budget| {
         let page = match is_one {
             true => render::row(&instances[0], budget, || rendered(&instances[0]))?,
@@ -507,7 +537,7 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     let (warns, failures) = (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
     let (url, is_http) = match (&*http, &*tcp, &*grpc) {
         ("", "", "") => return Ok(None),
-        (url, "", "") => (url.to_owned(), true),
+        (url, "", "") => (escape_url(url.trim()), true),
         ("", target, "") | ("", "", target) if target.starts_with(':') => (format!("tcp://localhost{target}"), false),
         ("", target, "") | ("", "", target) => (format!("tcp://{target}"), false),
         _ => return Err(invalid("specify only one of HTTP, TCP and GRPC")),
@@ -553,9 +583,9 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     }))
 }
 
-/// Builds the raw request of an HTTP check. Returns `None` if the method or a header is invalid,
+/// Builds the request of an HTTP check. Returns `None` if the method or a header is invalid,
 /// which could allow request injection.
-fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<String> {
+fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<HttpRequest> {
     use base64::Engine as _;
     let method: http::Method = if method.is_empty() { "GET" } else { method }.parse().ok()?;
     let mut all = http::HeaderMap::new();
@@ -566,17 +596,22 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<S
     }
     let authority = url.authority()?.as_str();
     let (login, host) = authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
-    let login = login.map(|login| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login)));
+    let encode = |login| base64::engine::general_purpose::STANDARD.encode(tenure_http::body::percent_decode(login));
+    let login = login.map(|login| format!("Basic {}", encode(login)));
     let defaults = [("host", host), ("user-agent", "Consul Health Check"), ("accept", "text/plain, text/*, */*")];
     for (name, value) in defaults.into_iter().chain(login.as_deref().map(|login| ("authorization", login))) {
         all.entry(name).or_insert(value.parse().ok()?);
     }
-    all.remove("transfer-encoding");
-    all.insert("content-length", body.len().into());
-    all.insert("connection", HeaderValue::from_static("close"));
-    let lines = all.iter().map(|(name, value)| Some(format!("{name}: {}\r\n", value.to_str().ok()?)));
-    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-    Some(format!("{method} {}{query} HTTP/1.1\r\n{}\r\n{body}", url.path(), lines.collect::<Option<String>>()?))
+    let headers =
+        all.iter().filter(|(name, _)| !["transfer-encoding", "content-length", "connection"].contains(&name.as_str()));
+    let headers = headers.map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
+    let target = url.query().map_or(url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+    Some(HttpRequest {
+        method: method.to_string(),
+        target,
+        headers: headers.collect::<Option<_>>()?,
+        body: body.to_owned(),
+    })
 }
 
 // ---- Internal endpoints for `tenure agent` ----
@@ -606,7 +641,8 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
         .await??;
     let read = move |View { machine, .. }: &View<'_>| {
         let urls: Vec<_> = machine.members().filter(|it| it.is_live()).flat_map(|it| it.clients.first()).collect();
-        json!({"Members": urls, "Ports": cluster_ports(machine, Some(&source))})
+        let peers: Vec<_> = machine.members().filter(|it| it.is_live()).map(|it| &it.peer).collect();
+        json!({"Members": urls, "Peers": peers, "Ports": cluster_ports(machine, Some(&source))})
     };
     let mut reply = call.query(Consistency::Stale, read).await?;
     reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;

@@ -100,6 +100,7 @@ pub struct ConsulApi {
     pub(crate) addresses: ConsulAddresses,
     /// Set if this member runs as `consul agent`.
     pub(crate) files: Option<ConsulFiles>,
+    pub(crate) lan: Option<Arc<tenure_runtime::config::ConsulLan>>,
     /// Locked while the definitions of those files are registered.
     pub(crate) applying_files: tokio::sync::Mutex<()>,
     /// Whether this member has tried to register its node since it started, and has learned the
@@ -128,6 +129,7 @@ impl ConsulApi {
         let host = advertised.as_deref().unwrap_or(host);
         Self {
             files: config.as_consul.as_ref().map(|it| it.files.clone()),
+            lan: config.as_consul.as_ref().and_then(|it| it.lan.clone()),
             datacenter: config.consul_datacenter.to_ascii_lowercase().into(),
             max_wait: config.consul_max_wait,
             request_timeout: config.http.request_timeout,

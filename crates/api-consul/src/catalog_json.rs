@@ -275,7 +275,7 @@ pub(crate) fn with_details(mut rendered: Value, details: &str) -> Value {
     rendered
 }
 
-pub(crate) fn status_text(status: Health) -> &'static str {
+pub fn status_text(status: Health) -> &'static str {
     match status {
         Health::Passing => "passing",
         Health::Warning => "warning",

@@ -15,7 +15,7 @@ use tenure_machine::consul::{AgentOp, CatalogCheck, CatalogService, CheckRunner,
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::request_budget::RequestBudget;
-use tenure_runtime::tasks::probes::{HttpText, Probe, ProbeProtocol};
+use tenure_runtime::tasks::probes::{HttpRequest, Probe, ProbeProtocol};
 
 use crate::agent::{NewCheck, add_service, change, read_named_check, read_service};
 use crate::api::{ConsulApi, ConsulError};
@@ -262,12 +262,11 @@ fn probe_definition(probe: &Probe) -> Option<Value> {
     match &probe.protocol {
         ProbeProtocol::Tcp => it["TCP"] = json!(probe.authority()),
         ProbeProtocol::Grpc(service) => it["GRPC"] = json!(format!("{}/{service}", probe.authority())),
-        ProbeProtocol::Http(request) => {
-            let HttpText { method, target, headers, body } = HttpText::parse(request)?;
+        ProbeProtocol::Http(HttpRequest { method, target, headers, body }) => {
             it["HTTP"] = json!(format!("{}://{}{target}", probe.scheme(), probe.authority()));
             (it["Method"], it["Body"]) = (json!(method), json!(body));
             for same in headers.chunk_by(|one, next| one.0 == next.0) {
-                it["Header"][same[0].0] = same.iter().map(|(_, value)| *value).collect();
+                it["Header"][&same[0].0] = same.iter().map(|(_, value)| &**value).collect();
             }
         }
     }

@@ -42,6 +42,7 @@ use self::api::ConsulError;
 pub use self::api::{CONSUL_VERSION, NO_LEADER};
 pub use self::api::{ConsulAddresses, ConsulApi};
 use self::call::{Call, HandlerResult, Params};
+pub use self::catalog_json::status_text;
 pub use self::definitions::validate_definitions;
 use std::time::Duration;
 use tenure_http::body::{Body, percent_decode, plain, read_whole};
@@ -55,6 +56,10 @@ use tenure_runtime::listener::ListenerTls;
 /// Marks a request on any port as a Consul API request. The value is the node name of the
 /// forwarding agent, or empty if the member itself acts as the agent.
 pub const AGENT_HEADER: &str = "x-tenure-agent";
+/// Proves on the LAN port of `consul agent` that the caller has the `encrypt` key.
+pub const LAN_HEADER: &str = "x-tenure-lan";
+/// The status with which a member refuses all requests of an agent. The agent tries another member.
+pub const NOT_ADMITTED: StatusCode = StatusCode::NOT_IMPLEMENTED;
 
 /// The idle timeout on Consul's port. Its clients are idle between session renewals, and do not
 /// retry a write on a closed connection. The Go client closes its idle connections after 90 s.
@@ -120,6 +125,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "agent/self" => agent::agent_self;
     GET "agent/members" => agent::members;
     PUT "agent/force-leave/" => agent::force_leave;
+    PUT "agent/join/" => agent::join;
     PUT "agent/leave" => definitions::leave;
     PUT "agent/reload" => definitions::reload;
     PUT "agent/maintenance" => agent::node_maintenance;
@@ -143,6 +149,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     // Internal endpoints for `tenure agent`.
     PUT "tenure/attach" => agent::attach;
     GET "tenure/probes" => agent::probes;
+    GET "tenure/health" => agent::health_of_all;
     PUT "tenure/probed/" => agent::report_probe;
     PUT "tenure/files", BODY_MAX => definitions::put_files;
     PUT "tenure/restore", BODY_MAX => definitions::restore;
@@ -178,11 +185,38 @@ fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'
     })
 }
 
-/// Builds the server for the dedicated Consul port. The API's routes must already be registered on
+/// Redirects a request whose path has `//`, `.` or `..`, or lacks the slash before a name, as Go's
+/// HTTP router does for Consul. Clients would take a 404 to mean that a key does not exist.
+pub fn redirect_to_tidy_path(uri: &http::Uri) -> Option<Response<Body>> {
+    let path = uri.path();
+    let has_name = |it: &Endpoint| it.path.strip_suffix('/') == path.strip_prefix("/v1/");
+    let lacks_slash = path.starts_with("/v1/")
+        && ENDPOINTS.iter().any(has_name)
+        && endpoint(&Method::GET, path).is_err_and(|it| it.status() == StatusCode::NOT_FOUND);
+    if !(lacks_slash || path.contains("//") || path.contains("/.")) {
+        return None;
+    }
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            _ => segments.push(segment),
+        }
+    }
+    let slash = if !segments.is_empty() && (lacks_slash || path.ends_with('/')) { "/" } else { "" };
+    let tidy = Some(format!("/{}{slash}", segments.join("/"))).filter(|tidy| tidy != path)?;
+    let location = uri.query().map_or(tidy.clone(), |query| format!("{tidy}?{query}"));
+    let mut response = plain(StatusCode::MOVED_PERMANENTLY, "");
+    response.headers_mut().insert(http::header::LOCATION, location.try_into().ok()?);
+    Some(response)
+}
+
+/// Builds the server for a port that only Consul's clients or agents use. It has the limits of
 /// `shared`.
-pub fn dedicated_server(shared: &HttpServer, tls: Option<Arc<ListenerTls>>) -> HttpServer {
+pub fn dedicated_server(shared: &HttpServer, api: Arc<dyn HttpApi>, tls: Option<Arc<ListenerTls>>) -> HttpServer {
     // Accept host names under `.consul`, because clients reach a member as `consul.service.consul`.
-    shared.dedicated(tls, ".consul", IDLE_TIMEOUT)
+    shared.dedicated(api, tls, ".consul", IDLE_TIMEOUT)
 }
 
 impl HttpApi for ConsulApi {
@@ -193,7 +227,7 @@ impl HttpApi for ConsulApi {
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
         if self.addresses.http.is_none() {
             let reason = "Consul's API is turned off at this member: start it with --consul";
-            return std::future::ready(plain(StatusCode::NOT_IMPLEMENTED, reason)).boxed();
+            return std::future::ready(plain(NOT_ADMITTED, reason)).boxed();
         }
         async move {
             let response = serve(&self, request, peer).await;
@@ -205,6 +239,9 @@ impl HttpApi for ConsulApi {
 }
 
 async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+    if let Some(redirect) = redirect_to_tidy_path(request.uri()) {
+        return redirect;
+    }
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
         Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
         Err(response) => return *response,
@@ -278,6 +315,11 @@ async fn read_call(
     let agent = head.headers.get(AGENT_HEADER).and_then(|node| node.to_str().ok()).filter(|node| !node.is_empty());
     let (api, agent, decoded) = (api.clone(), agent.map(Into::into), OnceLock::new());
     Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, decoded, _permit: permit }))
+}
+
+/// The headers of a native call with the same login as a Consul request.
+pub fn login_of(headers: &HeaderMap) -> HeaderMap {
+    credentials(headers, &Params::of(""))
 }
 
 /// Converts a Consul token to an `Authorization` header. A token with a colon is a user name and a

@@ -52,9 +52,10 @@ pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
 async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
     let own = server.context.clone().into_member();
     let read = |view: &View<'_>| {
-        (view.member.status(), view.member.health(), view.machine.znode_count(), view.machine.revision().0)
+        let View { member, machine, .. } = view;
+        (member.status(), member.health(), machine.znode_count(), machine.ephemeral_znode_count(), machine.revision().0)
     };
-    let (status, health, nodes, zxid) = own.query(Consistency::Stale, read).await?;
+    let (status, health, nodes, ephemerals, zxid) = own.query(Consistency::Stale, read).await?;
     if !has_majority(&status) {
         return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
     }
@@ -85,18 +86,36 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
                 ("outstanding_requests", outstanding),
                 ("znode_count", nodes),
                 ("watch_count", watches),
+                ("ephemerals_count", ephemerals),
                 ("approximate_data_size", stats.memory.used),
                 ("uptime", own.settings.started.elapsed().as_millis() as u64),
                 ("health_level", health.level as u64),
             ];
+            let (open, limit) = tenure_runtime::metrics::file_descriptors();
+            numbers.extend(open.map(|open| ("open_file_descriptor_count", open)));
+            numbers.extend(limit.map(|limit| ("max_file_descriptor_count", limit)));
+            numbers.extend((mode != "standalone").then_some(("quorum_size", status.voters.len() as u64)));
             if mode == "leader" {
                 let others = status.members.iter().filter(|peer| peer.record.id != status.member);
                 let followers = others.filter(|peer| peer.is_connected && status.voters.contains(&peer.record.id));
                 let synced = health.synced_voters.saturating_sub(1);
-                numbers.extend([("followers", followers.count() as u64), ("synced_followers", synced as u64)]);
+                let followers = followers.count() as u64;
+                numbers.extend([
+                    ("followers", followers),
+                    ("learners", followers),
+                    ("synced_followers", synced as u64),
+                ]);
+                // No follower waits in a queue of the leader for its `sync`.
+                numbers.push(("pending_syncs", 0));
             }
             let lines: String = numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
-            format!("zk_version\t{VERSION}\nzk_server_state\t{mode}\n{lines}")
+            // Readiness probes wait for `broadcast`, the phase in which a server handles requests.
+            let phase = match mode {
+                "leader" => "zk_peer_state\tleading - broadcast\n",
+                "follower" => "zk_peer_state\tfollowing - broadcast\n",
+                _ => "",
+            };
+            format!("zk_version\t{VERSION}\nzk_server_state\t{mode}\n{phase}{lines}")
         }
         _ => format!(
             "Zookeeper version: {VERSION}, built on 01/01/2026 00:00 GMT\n{}Latency min/avg/max: 0/{mean}/{longest}\n\

@@ -381,6 +381,10 @@ impl Machine {
         }
     }
 
+    pub fn ephemeral_znode_count(&self) -> u64 {
+        self.objects.indexes.ephemeral_znodes
+    }
+
     /// The numbers of Consul's keys, and of the service instances in its catalog.
     pub fn consul_counts(&self) -> (u64, u64) {
         (self.objects.indexes.consul_keys, self.objects.indexes.consul_services)

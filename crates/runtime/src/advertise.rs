@@ -115,7 +115,7 @@ pub fn peer_address(config: &Config) -> Result<String, StartError> {
 }
 
 /// A listen address as other machines see it.
-fn external_address(address: SocketAddr) -> SocketAddr {
+pub fn external_address(address: SocketAddr) -> SocketAddr {
     if !address.ip().is_unspecified() {
         return address;
     }
@@ -173,6 +173,15 @@ pub fn check_reachable(config: &Config, own: &str, others: &[(MemberId, String, 
         "member `{name}` is at {address} and could not reach this one, which listens at {} for this machine only: give --peer-listen {remedy}",
         config.peer_listen
     )))
+}
+
+/// Adds a port to a host name or an IP address, unless it has one.
+pub fn with_default_port(address: &str, port: u16) -> String {
+    match address.parse::<Ipv6Addr>() {
+        Ok(ip) => format!("[{ip}]:{port}"),
+        Err(_) if host_of(address) == address => format!("{address}:{port}"),
+        Err(_) => address.to_owned(),
+    }
 }
 
 /// The host of `host:port`.

@@ -1,10 +1,11 @@
 //! The settings of a member. `startup.rs` checks them and derives what each part needs.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_machine::{Limit, MemberId};
@@ -226,6 +227,8 @@ pub enum PortProtocol {
     Metrics,
     ZooKeeper,
     Consul,
+    /// The port at which other nodes of `consul agent` join.
+    ConsulLan,
     Dns,
 }
 
@@ -427,8 +430,40 @@ pub struct AsEtcd {
 #[derive(Clone, Debug)]
 pub struct AsConsul {
     /// The address of this member's node in the catalog.
-    pub advertise: Option<std::net::IpAddr>,
+    pub advertise: Option<IpAddr>,
     pub files: ConsulFiles,
+    /// Set if there is a port of the protocol [`PortProtocol::ConsulLan`].
+    pub lan: Option<Arc<ConsulLan>>,
+}
+
+/// How a server of `consul agent` finds the others, and whom it admits.
+#[derive(Debug)]
+pub struct ConsulLan {
+    /// Where other nodes reach the LAN port.
+    pub address: SocketAddr,
+    /// What each request must have in its header: a digest of the datacenter and the `encrypt` key.
+    pub proof: String,
+    /// Whether the proof is enough. If not, only the addresses in `trusted` may join.
+    pub admits_all: bool,
+    pub trusted: Mutex<BTreeSet<IpAddr>>,
+    /// How many servers must be waiting before this one may found a cluster. 0: it never does.
+    pub expect: usize,
+    /// The `host:port` of other servers, from `retry_join` and `consul join`.
+    pub seeds: Mutex<BTreeSet<String>>,
+    /// The token with which this server asks to join, if access control is on.
+    pub login: Option<String>,
+}
+
+impl ConsulLan {
+    /// Adds an address in the form of `retry_join`. The error is a message for the operator.
+    pub fn add_seed(&self, address: &str) -> Result<(), String> {
+        let mut seeds = crate::lock(&self.seeds);
+        if seeds.len() >= 64 || !(1..=260).contains(&address.len()) {
+            return Err("a node can join at most 64 addresses, each with 1 to 260 bytes".to_owned());
+        }
+        seeds.insert(crate::advertise::with_default_port(address, self.address.port()));
+        Ok(())
+    }
 }
 
 /// The services and checks in Consul's configuration files. Clones share them.

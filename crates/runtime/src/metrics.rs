@@ -163,14 +163,21 @@ pub fn process(out: &mut Exposition) {
             out.gauge("process_start_time_seconds", help, &[], start);
         }
     }
-    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        // Exclude the file descriptor that was opened to list the directory.
-        let open = files.count().saturating_sub(1);
+    let (open, limit) = file_descriptors();
+    if let Some(open) = open {
         out.gauge("process_open_fds", "Number of open file descriptors.", &[], open as f64);
     }
-    if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+    if let Some(limit) = limit {
         out.gauge("process_max_fds", "Maximum number of open file descriptors.", &[], limit as f64);
     }
+}
+
+/// How many file descriptors this process has open, and its limit, as far as they are known.
+pub fn file_descriptors() -> (Option<u64>, Option<u64>) {
+    // Exclude the file descriptor that was opened to list the directory.
+    let open = std::fs::read_dir("/dev/fd").or_else(|_| std::fs::read_dir("/proc/self/fd"));
+    let open = open.ok().map(|files| files.count().saturating_sub(1) as u64);
+    (open, rustix::process::getrlimit(rustix::process::Resource::Nofile).current)
 }
 
 fn stat_fields() -> Option<Vec<String>> {

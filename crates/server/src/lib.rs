@@ -13,6 +13,7 @@
 
 mod as_etcd;
 mod audit;
+mod consul_lan;
 mod health;
 mod ports;
 mod rejoin;

@@ -17,6 +17,8 @@ use tenure_runtime::{StartError, advertise};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
+use crate::consul_lan::{LAN_FLAG, LanApi};
+
 /// The bound ports, in the order of the settings.
 pub(crate) struct Ports(Vec<BoundPort>);
 
@@ -43,6 +45,12 @@ pub(crate) fn check(config: &Config) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Whether a server of `consul agent` can do without its LAN port.
+fn is_lan_optional(config: &Config) -> bool {
+    let lan = config.as_consul.as_ref().and_then(|consul| consul.lan.as_ref());
+    !config.cluster.is_empty() || lan.is_some_and(|lan| lan.expect == 1 && tenure_runtime::lock(&lan.seeds).is_empty())
+}
+
 impl Ports {
     pub(crate) async fn bind(config: &Config) -> Result<Self, StartError> {
         let mut ports = Vec::new();
@@ -59,6 +67,14 @@ impl Ports {
                 PortProtocol::Metrics => listen("--listen-metrics-urls")?,
                 PortProtocol::ZooKeeper => listen("--zookeeper")?,
                 PortProtocol::Consul => listen("--consul")?,
+                PortProtocol::ConsulLan => match listen(LAN_FLAG) {
+                    // Several servers on one machine may each be a cluster of their own.
+                    Err(error @ StartError::AddressInUse { .. }) if is_lan_optional(config) => {
+                        tracing::warn!("no other node can join this one: {error}");
+                        continue;
+                    }
+                    bound => bound?,
+                },
                 PortProtocol::Dns => DnsListener::bind(&port.address).await.map(|it| (it.address, Socket::Dns(it)))?,
             };
             ports.push(BoundPort { config: port.clone(), address, socket, tls: None });
@@ -141,7 +157,19 @@ impl Ports {
                 (PortProtocol::Metrics, Socket::Tcp(listener)) => serving.push(http.pages(tls).serve(listener, stop)),
                 (PortProtocol::Consul, Socket::Tcp(listener)) => {
                     tracing::info!("clients of Consul connect to {address}");
-                    serving.push(tenure_api_consul::dedicated_server(http, tls).serve(listener, stop));
+                    serving.push(tenure_api_consul::dedicated_server(http, consul.clone(), tls).serve(listener, stop));
+                }
+                (PortProtocol::ConsulLan, Socket::Tcp(listener)) => {
+                    tracing::info!("other nodes join at {address}");
+                    let lan = config.as_consul.as_ref().and_then(|it| it.lan.clone()).expect("a LAN port has settings");
+                    let api = Arc::new(LanApi {
+                        lan,
+                        consul: consul.clone(),
+                        services: http.clone(),
+                        context: context.clone(),
+                    });
+                    tasks.push(tokio::spawn(api.clone().greet_seeds()));
+                    serving.push(tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop));
                 }
                 (PortProtocol::ZooKeeper, Socket::Tcp(listener)) => {
                     tracing::info!("clients of ZooKeeper connect to {address}");

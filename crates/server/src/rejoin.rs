@@ -71,6 +71,11 @@ pub(crate) fn store_peers(config: &Config, cluster: u64, peers: &PeerList) {
     }
 }
 
+/// Whether the data directory has belonged to a member of a cluster.
+pub(crate) fn has_had_peers(config: &Config) -> bool {
+    !read_peers(config).is_empty()
+}
+
 fn read_peers(config: &Config) -> String {
     String::from_utf8_lossy(&fs::read(config.data_dir.join(PEERS_FILE)).unwrap_or_default()).into_owned()
 }
@@ -383,7 +388,7 @@ pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError>
     }
 }
 
-fn is_empty(config: &Config) -> Result<bool, StartError> {
+pub(crate) fn is_empty(config: &Config) -> Result<bool, StartError> {
     Ok(!config.data_dir.exists() || is_unused(&mut FsDisk::open(&config.data_dir, config.fsync)?))
 }
 

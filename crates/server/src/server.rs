@@ -32,11 +32,11 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::as_etcd;
 use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
 use crate::rejoin::{PeerList, Rejoin, file_names, had_copy, set_copy_aside, store_peers};
 use crate::startup::{check, max_client_connections, member_config, peer_listen_address};
+use crate::{as_etcd, consul_lan};
 
 /// The delay before retrying a failed proposal of the transaction limits.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +47,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running member.
 pub struct Server {
+    name: String,
     address: SocketAddr,
     pub(crate) driver: Arc<Driver>,
     peers: Arc<OnceLock<Peers>>,
@@ -71,10 +72,15 @@ impl Server {
     }
 
     /// Like [`Self::start`], for a directory that may have been used before. If it is empty, this
-    /// may take two seconds longer, and fails if an old cluster still dials this member.
-    pub fn start_unless_dialled(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+    /// may take two seconds longer, and fails if an old cluster still dials this member. A server of
+    /// `consul agent` first waits for the servers that it needs.
+    pub fn start_unless_dialled(mut config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            if matches!(TrustSource::of(&config)?, TrustSource::Nothing) {
+            consul_lan::keep_name(&mut config)?;
+            let lan = config.as_consul.as_ref().and_then(|consul| consul.lan.clone());
+            if let Some(lan) = lan.filter(|_| config.cluster.is_empty() && config.join.is_none()) {
+                consul_lan::find_cluster(&mut config, lan).await?;
+            } else if matches!(TrustSource::of(&config)?, TrustSource::Nothing) {
                 crate::rejoin::check_not_dialled(&config).await?;
             }
             Self::start(config).await
@@ -90,6 +96,8 @@ impl Server {
         cause: String,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
+            // The member may have taken its name from its directory or its cluster.
+            config.name.clone_from(&self.name);
             let known = self.wanted.borrow().clone();
             let Some(mut rejoin) = Rejoin::of(&config, &known)? else { return Err(StartError::Lost(cause)) };
             // Disconnect first, so that the others elect a leader at once.
@@ -196,7 +204,18 @@ impl Server {
         let (stop_listeners, stopped) = oneshot::channel::<()>();
         let listeners = ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed());
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
-        Ok(Self { address, driver, peers, wanted, tasks, stop_listeners, listeners, audit, services })
+        Ok(Self {
+            name: config.name,
+            address,
+            driver,
+            peers,
+            wanted,
+            tasks,
+            stop_listeners,
+            listeners,
+            audit,
+            services,
+        })
     }
 
     /// The address of the client port.

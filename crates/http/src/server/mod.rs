@@ -52,7 +52,9 @@ use tenure_runtime::metrics::{Counter, DurationHistogram, Exposition};
 /// An API that routes and decodes its HTTP requests itself, instead of defining gRPC methods.
 pub trait HttpApi: Send + Sync {
     /// Whether a request on a port that is shared with other APIs is meant for this one.
-    fn claims(&self, headers: &HeaderMap) -> bool;
+    fn claims(&self, _headers: &HeaderMap) -> bool {
+        false
+    }
 
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>>;
 }
@@ -123,10 +125,16 @@ impl HttpServer {
         self.state.mounted.get_or_init(|| api);
     }
 
-    /// Serves only the mounted API, for a port of its own. That port also accepts `host` in the
-    /// `Host` header, and closes connections that are idle for `idle_timeout`.
-    pub fn dedicated(&self, tls: Option<Arc<ListenerTls>>, host: &str, idle_timeout: Duration) -> Self {
-        let mut state = ServerState { mounted: self.state.mounted.clone(), is_dedicated: true, ..self.sibling(tls) };
+    /// Serves only `api`, for a port of its own. That port also accepts `host` in the `Host`
+    /// header, and closes connections that are idle for `idle_timeout`.
+    pub fn dedicated(
+        &self,
+        api: Arc<dyn HttpApi>,
+        tls: Option<Arc<ListenerTls>>,
+        host: &str,
+        idle_timeout: Duration,
+    ) -> Self {
+        let mut state = ServerState { mounted: OnceLock::from(api), is_dedicated: true, ..self.sibling(tls) };
         state.origin_check = OriginCheck::new(&[&state.config.allowed_hosts[..], &[host.to_owned()]].concat());
         state.port.config.header_timeout = idle_timeout;
         Self { state: Arc::new(state) }

@@ -25,8 +25,9 @@ pub(crate) struct Indexes {
     pub(crate) recipe_locks: RecipeLocks,
     pub(crate) records: RecordIndex,
     pub(crate) schedules: ScheduleIndex,
-    /// The number of znodes.
+    /// The number of znodes, and how many of them are ephemeral.
     pub(crate) znodes: u64,
+    pub(crate) ephemeral_znodes: u64,
     /// The numbers of Consul's keys and service instances.
     pub(crate) consul_keys: u64,
     pub(crate) consul_services: u64,
@@ -68,7 +69,10 @@ impl Indexes {
             kind @ (Znode::KIND | ConsulKey::KIND | CatalogService::KIND) => {
                 let count = match kind {
                     Znode::KIND => {
-                        self.recipe_locks.update_znode(key, both(old, new));
+                        let (old, new) = both::<Znode>(old, new);
+                        self.recipe_locks.update_znode(key, (old, new));
+                        self.ephemeral_znodes += u64::from(new.and_then(Znode::session).is_some());
+                        subtract(&mut self.ephemeral_znodes, u64::from(old.and_then(Znode::session).is_some()));
                         &mut self.znodes
                     }
                     ConsulKey::KIND => {

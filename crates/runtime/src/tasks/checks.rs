@@ -1,6 +1,6 @@
 //! Active health checks: one scheduler runs the probes (`probes.rs`) for two sources of checks.
 //!
-//! Each check has its own task, which probes once per interval and reports only changes of health.
+//! Each check has its own task, which probes once per interval and reports only changes.
 //! Probes are spread over their intervals, and each ends with its timeout. At most `PROBES_MAX`
 //! probes of a source run at once, and `probe_slots.rs` shares these slots among users. A passing
 //! check whose probe cannot run becomes a warning. It does not become critical, which would end
@@ -153,7 +153,7 @@ impl<C: Check> Prober<C> {
         let user: Arc<str> = if probe.user.is_empty() { check.service() } else { &probe.user }.into();
         let can_wait = stored.borrow().status == Health::Passing && !self.is_of_agent;
         sleep(random_part(if can_wait { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) })).await;
-        let mut streak = Streak::default();
+        let (mut streak, mut reported) = (Streak::default(), None::<CheckResult>);
         loop {
             let slot = self.wait_for_slot(&check, &probe, &user, &stored).await;
             let mut has_target = false;
@@ -174,8 +174,16 @@ impl<C: Check> Prober<C> {
             drop(slot);
             let not_run = outcome.as_ref().err().filter(|_| !has_target).cloned();
             let length = streak.count(&outcome);
-            let result = C::evaluate(&probe, outcome, length, &stored.borrow());
-            let result = result.or_else(|| not_run_result(&not_run?, &stored.borrow()));
+            // The state may keep an older output for a while, if the status is the same.
+            let known = stored.borrow().clone();
+            let is_newer = |it: &CheckResult| it.status == known.status && !known.output.is_empty();
+            let newest = reported.clone().filter(is_newer).unwrap_or_else(|| known.clone());
+            let result = C::evaluate(&probe, outcome.clone(), length, &newest);
+            // An agent also responds from the results that it could not report.
+            let has_reverted = reported.as_ref().filter(|it| self.is_of_agent && it.status != known.status);
+            let result = result.or_else(|| C::evaluate(&probe, outcome, length, has_reverted?));
+            let result = result.or_else(|| not_run_result(&not_run?, &known));
+            reported = result.clone().or(reported);
             self.report(&check, result).await;
             tokio::select! {
                 () = sleep(probe.interval - random_part(probe.interval.mul_f64(C::JITTER))) => {}
@@ -419,7 +427,7 @@ impl Check for ConsulCheck {
             _ => return None,
         };
         let output = format!("{} {}:{}: {detail}", probe.protocol.name(), probe.host, probe.port).into();
-        (status != stored.status || stored.output.is_empty()).then_some(CheckResult { status, output })
+        Some(CheckResult { status, output }).filter(|result| result != stored)
     }
 }
 

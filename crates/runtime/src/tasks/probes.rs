@@ -88,8 +88,7 @@ impl CheckTls {
 
 #[derive(Clone)]
 pub enum ProbeProtocol {
-    /// An HTTP probe, with the full text of the request.
-    Http(String),
+    Http(HttpRequest),
     Tcp,
     /// A gRPC health probe, with the name of the service.
     Grpc(String),
@@ -140,7 +139,7 @@ impl Probe {
         let failures = u16::try_from(check.failures_before_critical()).ok()?;
         Some(Self {
             protocol: match check.kind.as_ref()? {
-                Kind::Http(http) => ProbeProtocol::Http(get_request(host, port, &http.path)),
+                Kind::Http(http) => ProbeProtocol::Http(HttpRequest::get(host, port, &http.path)),
                 Kind::Tcp(_) => ProbeProtocol::Tcp,
                 Kind::Grpc(grpc) => ProbeProtocol::Grpc(grpc.service.clone()),
                 Kind::TtlMs(_) => return None,
@@ -163,8 +162,11 @@ impl Probe {
 
     pub fn to_json(&self) -> Value {
         let request = match &self.protocol {
-            ProbeProtocol::Http(request) | ProbeProtocol::Grpc(request) => request.as_str(),
-            ProbeProtocol::Tcp => "",
+            ProbeProtocol::Http(HttpRequest { method, target, headers, body }) => {
+                json!({"method": method, "target": target, "headers": headers, "body": body})
+            }
+            ProbeProtocol::Grpc(service) => json!(service),
+            ProbeProtocol::Tcp => Value::Null,
         };
         json!({
             "protocol": self.protocol.name(), "request": request, "host": self.host, "port": self.port,
@@ -183,7 +185,7 @@ impl Probe {
         let duration = |name: &str| it[name].as_u64().map(Duration::from_millis);
         Some(Self {
             protocol: match it["protocol"].as_str()? {
-                "http" => ProbeProtocol::Http(text("request")?),
+                "http" => ProbeProtocol::Http(HttpRequest::of_json(&it["request"])?),
                 "grpc" => ProbeProtocol::Grpc(text("request")?),
                 _ => ProbeProtocol::Tcp,
             },
@@ -237,15 +239,18 @@ impl Probe {
     }
 
     /// The probe that follows a redirect, if the head of a response has one to the same host.
-    fn redirected(&self, request: &str, head: &str) -> Option<Self> {
+    fn redirected(&self, request: &HttpRequest, head: &str) -> Option<Self> {
         let keeps_method = match head.split_whitespace().nth(1).filter(|_| self.follows_redirects)? {
             "301" | "302" | "303" => false,
             "307" | "308" => true,
             _ => return None,
         };
-        let (mut request, mut next) = (HttpText::parse(request)?, self.clone());
-        let (scheme, host, path) = (self.scheme(), request.header("host")?, request.target.split('?').next()?);
-        let location = HttpText::parse(head)?.header("location")?.split('#').next()?.replace(' ', "%20");
+        let (mut request, mut next) = (request.clone(), self.clone());
+        let (_, host) = request.headers.iter().find(|(name, _)| name == "host")?;
+        let (scheme, path) = (self.scheme(), request.target.split('?').next()?);
+        let mut headers = head.split_once("\r\n\r\n")?.0.lines().skip(1).filter_map(|line| line.split_once(':'));
+        let (_, location) = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"))?;
+        let location = escape_url(location.trim());
         let to = match location.as_bytes() {
             [b'/', b'/', ..] => format!("{scheme}:{location}"),
             [b'/', ..] => format!("{scheme}://{host}{location}"),
@@ -263,15 +268,12 @@ impl Probe {
             next.port = is_same.then_some(host.port_u16().unwrap_or(if next.uses_tls { 443 } else { 80 }))?;
         }
         if !keeps_method && request.method != "HEAD" {
-            (request.method, request.body) = ("GET", "");
+            (request.method, request.body) = ("GET".to_owned(), String::new());
         }
-        let HttpText { method, headers, body, .. } = request;
-        let kept = headers.iter().filter(|(name, _)| !["host", "content-length"].contains(name));
-        let kept: String = kept.flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
-        let target = to.path_and_query()?;
-        let text =
-            format!("{method} {target} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {}\r\n{kept}\r\n{body}", body.len());
-        Some(Self { protocol: ProbeProtocol::Http(text), ..next })
+        request.target = to.path_and_query()?.to_string();
+        request.headers.retain(|(name, _)| name != "host");
+        request.headers.insert(0, ("host".to_owned(), host.to_string()));
+        Some(Self { protocol: ProbeProtocol::Http(request), ..next })
     }
 
     async fn start_tls(&self, stream: TcpStream) -> Result<Box<dyn ProbeStream>, &'static str> {
@@ -298,26 +300,51 @@ impl Probe {
     }
 }
 
-/// The parts of an HTTP/1.1 message.
-pub struct HttpText<'a> {
-    pub method: &'a str,
+/// The request of an HTTP probe. Its parts were validated when the check was registered.
+#[derive(Clone)]
+pub struct HttpRequest {
+    pub method: String,
     /// The path and the query.
-    pub target: &'a str,
-    pub headers: Vec<(&'a str, &'a str)>,
-    pub body: &'a str,
+    pub target: String,
+    /// With names in lower case, and without the headers that frame a message.
+    pub headers: Vec<(String, String)>,
+    pub body: String,
 }
 
-impl<'a> HttpText<'a> {
-    pub fn parse(text: &'a str) -> Option<Self> {
-        let (head, body) = text.split_once("\r\n\r\n")?;
-        let mut words = head.split_whitespace();
-        let headers = head.lines().skip(1).filter_map(|line| line.split_once(':')).map(|it| (it.0, it.1.trim()));
-        Some(Self { method: words.next()?, target: words.next()?, headers: headers.collect(), body })
+impl HttpRequest {
+    fn get(address: &str, port: u16, path: &str) -> Self {
+        let host = crate::advertise::with_default_port(address, port);
+        let agent = concat!("tenure-check/", env!("CARGO_PKG_VERSION"));
+        let headers = [("host", &*host), ("user-agent", agent), ("accept", "*/*")];
+        let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        Self { method: "GET".to_owned(), target: path.to_owned(), headers, body: String::new() }
     }
 
-    fn header(&self, wanted: &str) -> Option<&'a str> {
-        self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
+    fn of_json(it: &Value) -> Option<Self> {
+        let text = |name: &str| it[name].as_str().map(str::to_owned);
+        let headers = serde_json::from_value(it["headers"].clone()).ok()?;
+        Some(Self { method: text("method")?, target: text("target")?, headers, body: text("body")? })
     }
+
+    fn encode(&self) -> String {
+        let Self { method, target, headers, body } = self;
+        let headers: String = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
+        // The mark is the first header, so that no other part of the request can hide it.
+        format!(
+            "{method} {target} HTTP/1.1\r\n{PROBE_HEADER}: 1\r\n{headers}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+            body.len()
+        )
+    }
+}
+
+/// Removes a URL's fragment, and percent-encodes the characters that a URL cannot contain. People
+/// write queries with quotes and spaces, and Consul accepts them.
+pub fn escape_url(url: &str) -> String {
+    let escape = |byte: u8| match byte {
+        b'"' | b'<' | b'>' | b'`' | b' ' | 0x80.. => format!("%{byte:02X}"),
+        _ => char::from(byte).to_string(),
+    };
+    url.bytes().take_while(|byte| *byte != b'#').map(escape).collect()
 }
 
 /// Describes the error of a connection.
@@ -331,20 +358,14 @@ fn describe_error(error: &std::io::Error) -> &'static str {
     }
 }
 
-fn get_request(address: &str, port: u16, path: &str) -> String {
-    let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-    format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}:{port}\r\nUser-Agent: tenure-check/{}\r\nAccept: */*\r\nConnection: close\r\n\r\n",
-        env!("CARGO_PKG_VERSION")
-    )
-}
-
 /// Returns the start of the response: its status line, and the headers of a redirect to follow.
-async fn http(mut stream: Box<dyn ProbeStream>, request: &str, follows_redirects: bool) -> Result<BytesMut, String> {
+async fn http(
+    mut stream: Box<dyn ProbeStream>,
+    request: &HttpRequest,
+    follows_redirects: bool,
+) -> Result<BytesMut, String> {
     let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
-    // The mark is the first header, so that no other part of the request can hide it.
-    let request = request.replacen("\r\n", &format!("\r\n{PROBE_HEADER}: 1\r\n"), 1);
-    stream.write_all(request.as_bytes()).await.map_err(failed)?;
+    stream.write_all(request.encode().as_bytes()).await.map_err(failed)?;
     stream.flush().await.map_err(failed)?;
     let mut head = BytesMut::with_capacity(512);
     let is_complete = |head: &[u8]| match head.get("HTTP/1.1 ".len()) {
@@ -529,9 +550,9 @@ mod tests {
             (200, "/", None),
         ] {
             let head = format!("HTTP/1.1 {status} x\r\nLocation: {location}\r\n\r\n");
-            let next = probe.redirected("POST /a/b HTTP/1.1\r\nhost: app\r\n\r\nhi", &head).map(|next| {
-                let ProbeProtocol::Http(text) = &next.protocol else { unreachable!() };
-                let HttpText { method, target, body, .. } = HttpText::parse(text).unwrap();
+            let request = json!({"method": "POST", "target": "/a/b", "headers": [["host", "app"]], "body": "hi"});
+            let next = probe.redirected(&HttpRequest::of_json(&request).unwrap(), &head).map(|next| {
+                let ProbeProtocol::Http(HttpRequest { method, target, body, .. }) = &next.protocol else { panic!() };
                 format!("{method} {}://{}{target} {body}", next.scheme(), next.authority())
             });
             assert_eq!(next.as_deref(), expected);

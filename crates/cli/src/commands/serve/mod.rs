@@ -5,6 +5,7 @@
 //!
 //! With `--dev`, the data is in a temporary directory, and the server never belongs to a cluster.
 
+mod log_filter;
 mod temp_data;
 
 use std::ffi::OsString;
@@ -31,6 +32,10 @@ use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+pub(crate) use self::log_filter::LogFilter;
 
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::serve::temp_data::TempData;
@@ -640,15 +645,20 @@ impl<'w> FormatFields<'w> for OneLine {
 fn log_to_stderr(args: &ServeArgs) {
     let builder = tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
-        .with_max_level(args.log_level)
+        .with_max_level(LogFilter::max_level(args.log_level))
         .with_target(false)
         // tracing would print these errors with a macro that panics if standard error is closed.
         .log_internal_errors(false);
     match args.log_format.as_str() {
-        "json" => builder.json().init(),
+        "json" => builder.json().finish().with(LogFilter(args.log_level)).init(),
         _ => {
             let colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-            builder.with_ansi(colour).fmt_fields(OneLine(DefaultFields::new())).init();
+            builder
+                .with_ansi(colour)
+                .fmt_fields(OneLine(DefaultFields::new()))
+                .finish()
+                .with(LogFilter(args.log_level))
+                .init();
         }
     }
 }

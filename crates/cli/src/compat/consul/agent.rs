@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, HeaderName};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -29,7 +29,7 @@ use tenure_client::units::{bytes, duration};
 use tenure_http::body::{Body, full, plain, read_whole};
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
-use tenure_runtime::advertise::{listen, resolve, source_for};
+use tenure_runtime::advertise::{host_of, listen, resolve, source_for, with_default_port};
 use tenure_runtime::config::ConsulFiles;
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryBudget, MemoryUse};
 use tenure_runtime::limits::probe_targets::{ClusterPorts, NEVER_PROBED, PROBE_HEADER};
@@ -42,16 +42,20 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::local_health::LocalHealth;
 use super::members::{MemberPool, percent_encode};
 use super::templates::{default_address, is_private};
 use crate::commands::serve;
-use crate::common::{hostname, parse_pair};
+use crate::common::{hostname, locked, parse_pair};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure};
 
 /// How often the agent renews the node's session, which lasts 20 s.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
+/// How long a request for the health of a service waits for a member, before the agent responds
+/// from its own state.
+const HEALTH_WAIT: Duration = Duration::from_millis(500);
 /// How long an agent that is asked to end tries to remove its node.
 const LEAVE_TIME: Duration = Duration::from_secs(5);
 /// The file in `--data-dir` with the copy of the node. It contains the secrets of checks.
@@ -111,6 +115,9 @@ pub(crate) struct AgentArgs {
     pub(super) leave_on_interrupt: bool,
     #[arg(skip)]
     pub(super) files: Option<ConsulFiles>,
+    /// For `consul agent`: the number of the servers' LAN ports, and the proof that these ask for.
+    #[arg(skip)]
+    pub(super) lan: Option<(u16, String)>,
     /// Metadata of this node; repeatable
     #[arg(long, value_parser = parse_pair, value_name = "KEY=VALUE")]
     pub(super) node_meta: Vec<(String, String)>,
@@ -136,6 +143,9 @@ struct Agent {
     /// Signals that a client may have changed the node's services or checks.
     changed: Notify,
     left: Notify,
+    health: std::sync::Mutex<LocalHealth>,
+    /// Signals that `health` is out of date.
+    health_changed: Notify,
 }
 
 #[derive(Default)]
@@ -154,7 +164,8 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
     serve::prepare_system()?;
     let mut terminate = signal(SignalKind::terminate())?;
     let name = args.name.clone().unwrap_or_else(hostname);
-    let members = MemberPool::new(common, &args.join, &name)?;
+    let members =
+        MemberPool::new(common, &args.join, &name)?.with_lan_proof(args.lan.as_ref().map(|(_, proof)| &**proof));
     let (mut listeners, mut dns) = (Vec::new(), Vec::new());
     for address in &args.consul {
         let address = resolve(address).map_err(serve::start_failure)?;
@@ -182,6 +193,8 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
         name,
         changed: Notify::new(),
         left: Notify::new(),
+        health: Default::default(),
+        health_changed: Notify::new(),
     });
     for listener in listeners {
         tokio::spawn(agent.clone().accept(listener, memory.clone()));
@@ -200,6 +213,7 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
     let leaves = tokio::select! {
         () = agent.keep_node_registered() => false,
         () = agent.run_probes(&agent.name) => false,
+        () = agent.follow_health() => false,
         // Give the client that has asked for it time to get its response.
         () = async { agent.left.notified().await; sleep(RETRY).await } => false,
         _ = terminate.recv() => agent.args.leave_on_terminate,
@@ -319,6 +333,7 @@ impl Agent {
         if current["Definitions"].is_null() {
             return;
         }
+        self.health_changed.notify_one();
         let old = std::mem::replace(&mut node.copy, current);
         if let Some(directory) = &self.args.data_dir
             && (old["Definitions"] != node.copy["Definitions"] || old["Version"][0] != node.copy["Created"])
@@ -357,7 +372,24 @@ impl Agent {
         let is_reachable = |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
         let urls = cluster["Members"].as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);
         urls.for_each(|url| drop(self.members.add(url)));
+        if let Some((port, _)) = &args.lan {
+            let peers =
+                cluster["Peers"].as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);
+            peers.for_each(|peer| drop(self.members.add(&with_default_port(host_of(peer), *port))));
+        }
         Ok(cluster["Node"].take())
+    }
+
+    /// Keeps the members' description of this node's services up to date.
+    async fn follow_health(&self) {
+        loop {
+            self.health_changed.notified().await;
+            match self.members.json(Method::GET, "/v1/tenure/health", &Value::Null).await {
+                Ok(Value::Array(services)) => locked(&self.health).set_services(services),
+                _ => self.health_changed.notify_one(),
+            }
+            sleep(RETRY).await;
+        }
     }
 
     /// Watches this node's checks and runs their probes. The probes keep running while no member
@@ -370,14 +402,21 @@ impl Agent {
             self.cluster_ports.clone(),
             Box::new(move |ConsulCheck { id, token, .. }, result| {
                 let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(id)));
+                locked(&agent.health).record_probe(id, tenure_api_consul::status_text(result.status), &result.output);
                 let report = json!({"Token": token, "Status": result.status as i32, "Output": result.output});
-                Box::pin(async move { drop(agent.members.json(Method::PUT, &path, &report).await) })
+                // During an outage, the next probe must not wait for this report.
+                Box::pin(
+                    async move { drop(timeout(RENEW_EVERY, agent.members.json(Method::PUT, &path, &report)).await) },
+                )
             }),
         );
         let mut index = String::new();
         loop {
             match self.checks(node, &mut index).await {
-                Some(checks) => scheduler.update(checks),
+                Some(checks) => {
+                    scheduler.update(checks);
+                    self.health_changed.notify_one();
+                }
                 None => sleep(RETRY).await,
             }
         }
@@ -425,7 +464,7 @@ impl Agent {
             let service = hyper::service::service_fn(move |request| {
                 let (agent, budget) = (agent.clone(), budget.clone());
                 async move {
-                    let response = agent.forward(request, &budget).await;
+                    let response = agent.respond(request, &budget).await;
                     Ok::<_, Infallible>(response.unwrap_or_else(|(status, reason)| plain(status, reason)))
                 }
             });
@@ -437,18 +476,50 @@ impl Agent {
         }
     }
 
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+        budget: &Arc<ConnectionBudget>,
+    ) -> Result<Response<Body>, (StatusCode, String)> {
+        // An agent that other machines may use does not know all its names.
+        let is_open = self.args.insecure && self.args.consul.iter().any(|it| !tenure_replica::is_loopback(it));
+        let hosts = [if is_open { "*" } else { ".consul" }.to_owned()];
+        OriginCheck::new(&hosts).check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
+        if request.headers().contains_key(PROBE_HEADER) {
+            return Err((StatusCode::FORBIDDEN, NEVER_PROBED.to_owned()));
+        }
+        if let Some(redirect) = tenure_api_consul::redirect_to_tidy_path(request.uri()) {
+            return Ok(redirect);
+        }
+        let (method, uri) = (request.method().clone(), request.uri().clone());
+        if let (&Method::PUT, Some(server), Some((port, _))) =
+            (&method, uri.path().strip_prefix("/v1/agent/join/"), &self.args.lan)
+        {
+            let added = self.members.add(&with_default_port(server, *port));
+            return added
+                .map(|()| plain(StatusCode::OK, ""))
+                .map_err(|failure| (StatusCode::BAD_REQUEST, failure.message));
+        }
+        let known = locked(&self.health).respond(&uri).filter(|_| method.is_safe());
+        let Some((status, known)) = known else {
+            return self.forward(request, budget).await;
+        };
+        match timeout(HEALTH_WAIT, self.forward(request, budget)).await {
+            Ok(Ok(response)) if response.status() != StatusCode::INTERNAL_SERVER_ERROR => Ok(response),
+            _ if known.is_string() => Ok(plain(status, known.as_str().unwrap_or_default().to_owned())),
+            _ => {
+                let response = Response::builder().status(status).header(CONTENT_TYPE, "application/json");
+                Ok(response.body(full(known.to_string())).expect("the header is valid"))
+            }
+        }
+    }
+
     async fn forward(
         &self,
         request: Request<Incoming>,
         budget: &Arc<ConnectionBudget>,
     ) -> Result<Response<Body>, (StatusCode, String)> {
         let failed = |reason| (StatusCode::INTERNAL_SERVER_ERROR, reason);
-        // Containers reach their host under these names.
-        let hosts = ["host.docker.internal", "host.containers.internal"].map(str::to_owned);
-        OriginCheck::new(&hosts).check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
-        if request.headers().contains_key(PROBE_HEADER) {
-            return Err((StatusCode::FORBIDDEN, NEVER_PROBED.to_owned()));
-        }
         let (head, body) = request.into_parts();
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         if path.starts_with("/v1/tenure/") {

@@ -7,57 +7,43 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use tenure_api_consul::{CONSUL_VERSION, validate_definitions};
-use tenure_runtime::config::{AsConsul, ConsulFiles, PortConfig, PortProtocol};
+use tenure_replica::is_loopback;
+use tenure_runtime::advertise::{host_of, with_default_port};
+use tenure_runtime::config::{AsConsul, ConsulFiles, ConsulLan, PortConfig, PortProtocol};
 use tenure_runtime::tasks::probes::CheckTls;
+use tenure_server::Config;
 
 use super::agent::{self, AgentArgs};
 use super::hcl::{self, into_list};
-use super::{templates, unsupported};
+use super::settings::{self, FlagKind};
+use super::templates::{self, default_address};
 use crate::commands::serve;
 use crate::common::hostname;
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure};
 use crate::supervise::signals::on_signals;
 
-/// The flags that take a value, each with the configuration key that it sets.
-const FLAGS: [(&str, &str); 17] = [
-    ("advertise", "advertise_addr"),
-    ("bind", "bind_addr"),
-    ("bootstrap-expect", "bootstrap_expect"),
-    ("client", "client_addr"),
-    ("data-dir", "data_dir"),
-    ("datacenter", "datacenter"),
-    ("dns-port", "ports.dns"),
-    ("domain", "domain"),
-    ("encrypt", "encrypt"),
-    ("grpc-port", "ports.grpc"),
-    ("http-port", "ports.http"),
-    ("join", "retry_join"),
-    ("log-level", "log_level"),
-    ("node", "node_name"),
-    ("node-id", "node_id"),
-    ("retry-join", "retry_join"),
-    ("server-port", "ports.server"),
-];
 const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
-const SWITCHES: [&str; 8] = [
-    "disable-host-node-id",
-    "enable-local-script-checks",
-    "enable-script-checks",
-    "dev",
-    "server",
-    "bootstrap",
-    "ui",
-    "rejoin",
+/// The flags of `tenure serve` that errors may name, with the settings of Consul that replace them.
+const SERVE_FLAGS: [(&str, &str); 8] = [
+    ("--name", "`node_name`"),
+    ("--data-dir", "`data_dir`"),
+    ("--consul", "`ports.http`"),
+    ("--dns", "`ports.dns`"),
+    ("--listen", "`ports.grpc`"),
+    ("--peer-listen", "`ports.server`"),
+    ("--peer-advertise", "`advertise_addr`"),
+    ("--consul-datacenter", "`datacenter`"),
 ];
 
 /// Runs the Consul-compatible command if this binary was invoked as `consul`, or if its first
@@ -68,8 +54,8 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
         if Path::new(program).file_name()? == "consul" { words } else { words.strip_prefix(&["consul".into()])? };
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     Some(match words.split_first() {
-        Some((verb, flags)) if verb == "agent" => start(flags),
-        Some((verb, flags)) if verb == "leave" || verb == "reload" => crate::block_on(control(verb, flags)),
+        Some((verb, flags)) if verb == "agent" => start(flags).map_err(translate_flag_names),
+        Some((verb, flags)) if ["join", "leave", "reload"].contains(&&**verb) => crate::block_on(control(verb, flags)),
         Some((verb, flags)) if verb == "version" => {
             let revision = format!("tenure-{}", env!("CARGO_PKG_VERSION"));
             match flags.iter().any(|flag| flag.ends_with("json")) {
@@ -78,26 +64,52 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        _ => Err(Failure::usage("this is Tenure, which only supports `consul agent`, `leave`, `reload` and `version`")
-            .hint("Consul's own program works as a client of Tenure")),
+        _ => Err(Failure::usage(
+            "this is Tenure, which only supports `consul agent`, `join`, `leave`, `reload` and `version`",
+        )
+        .hint("Consul's own program works as a client of Tenure")),
     })
 }
 
-/// `consul leave` and `consul reload`, which units of systemd run.
-async fn control(verb: &str, flags: &[String]) -> CommandResult {
-    let address = match &flags.join("=").trim_start_matches('-').split('=').collect::<Vec<_>>()[..] {
-        [""] => std::env::var("CONSUL_HTTP_ADDR").unwrap_or("127.0.0.1:8500".to_owned()),
-        ["http-addr", address] => (*address).to_owned(),
-        _ => return Err(Failure::usage(format!("`consul {verb}` supports only -http-addr and CONSUL_HTTP_TOKEN"))),
-    };
-    let (head, body) =
-        super::migrate::request(http::Method::PUT, address.trim_start_matches("http://"), &format!("/v1/agent/{verb}"))
-            .await?;
-    if !head.status.is_success() {
-        return Err(Failure::new(crate::error::exit::FAILURE, String::from_utf8_lossy(&body).into_owned()));
+/// `consul join`, `consul leave` and `consul reload`, which scripts and units of systemd run.
+async fn control(verb: &str, words: &[String]) -> CommandResult {
+    let mut address = std::env::var("CONSUL_HTTP_ADDR").unwrap_or("127.0.0.1:8500".to_owned());
+    let (mut paths, mut words) = (Vec::new(), words.iter().flat_map(|word| word.splitn(2, '=')));
+    while let Some(word) = words.next() {
+        match word.trim_start_matches('-') {
+            "http-addr" if word.starts_with('-') => words.next().unwrap_or_default().clone_into(&mut address),
+            server if verb == "join" && server == word => paths.push(format!("/v1/agent/join/{server}")),
+            _ => return Err(Failure::usage(format!("`consul {verb}` supports only -http-addr and CONSUL_HTTP_TOKEN"))),
+        }
     }
-    out!("{}", if verb == "leave" { "the node has left" } else { "the configuration is reloaded" });
+    paths.extend((verb != "join").then(|| format!("/v1/agent/{verb}")));
+    if paths.is_empty() {
+        return Err(Failure::usage("`consul join` needs the address of a server"));
+    }
+    for path in paths {
+        let (head, body) =
+            super::migrate::request(http::Method::PUT, address.trim_start_matches("http://"), &path).await?;
+        if !head.status.is_success() {
+            return Err(Failure::new(crate::error::exit::FAILURE, String::from_utf8_lossy(&body).into_owned()));
+        }
+    }
+    out!(
+        "{}",
+        match verb {
+            "join" => "the node tries to join; its log shows the result",
+            "leave" => "the node has left",
+            _ => "the configuration is reloaded",
+        }
+    );
     Ok(ExitCode::SUCCESS)
+}
+
+fn translate_flag_names(failure: Failure) -> Failure {
+    let rename = |flag: &str| SERVE_FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| (*key).to_owned());
+    let mut failure = crate::compat::translate_flags(failure, rename);
+    // These settings are only port numbers.
+    failure.hint = failure.hint.map(|hint| hint.replace("` HOST:PORT", "`").replace("127.0.0.1:0", "0"));
+    failure
 }
 
 /// The Consul settings that have not been consumed yet, keyed by path, such as `ports.http`.
@@ -107,45 +119,42 @@ struct ConsulConfig(BTreeMap<String, Value>);
 impl ConsulConfig {
     /// Reads Consul's configuration. Flags override files, and later files override earlier ones.
     fn read(flags: &[String]) -> Result<Self, Failure> {
-        let (mut settings, mut given, mut words) = (Self::default(), BTreeMap::new(), flags.iter());
+        let (mut settings, mut given, mut words) = (Self::default(), Vec::new(), flags.iter());
         while let Some(word) = words.next() {
             let flag = word.trim_start_matches('-');
             let (flag, value) = flag.split_once('=').map_or((flag, None), |(flag, value)| (flag, Some(value)));
-            if SWITCHES.contains(&flag) {
-                given.insert(
-                    flag.replace('-', "_"),
-                    json!(!matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE"))),
-                );
+            let known = settings::key_of(flag).filter(|_| word.starts_with('-'));
+            if let Some((key, FlagKind::Switch)) = known {
+                given.push((key, json!(!matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE")))));
                 continue;
             }
-            let key = FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| *key);
-            if key.is_none() && !["config-file", "config-dir", "config-format", "hcl"].contains(&flag) {
-                return Err(
-                    Failure::usage(format!("`{word}` is not supported")).hint("COMPAT.md lists the flags that work")
-                );
+            if known.is_none() && !["config-file", "config-dir", "config-format", "hcl"].contains(&flag) {
+                return Err(Failure::usage(format!("`{word}` is not a flag of `consul agent` in Consul v1.16")));
             }
             let value = value.or_else(|| words.next().map(String::as_str));
             let value = value.ok_or_else(|| Failure::usage(format!("-{flag} needs a value")))?;
-            match key {
-                Some(key @ "retry_join") => given
-                    .entry(key.to_owned())
-                    .or_insert(json!([]))
-                    .as_array_mut()
-                    .into_iter()
-                    .for_each(|all| all.push(json!(value))),
-                Some(key) => drop(given.insert(key.to_owned(), json!(value))),
+            match known {
+                Some((key @ "node_meta", _)) => {
+                    let (name, value) = value.split_once(':').unwrap_or((value, ""));
+                    given.push((key, json!({name: value})));
+                }
+                Some((key, FlagKind::List)) => given.push((key, json!([value]))),
+                Some((key, _)) => given.push((key, json!(value))),
                 // The content of a file shows its format.
                 None if flag == "config-format" => {}
                 None if flag == "hcl" => settings.add_text("-hcl", value)?,
-                None if flag == "config-file" => settings.add_file(Path::new(value))?,
-                None => files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?,
+                // As in Consul, both flags accept a file or a directory.
+                None if Path::new(value).is_dir() => {
+                    files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?
+                }
+                None => settings.add_file(Path::new(value))?,
             }
         }
         // The start script of Consul's container image turns this variable into one of the files.
         // Its position among them is unknown, so it must not turn a restriction off.
         settings.check()?;
         settings.add_text(LOCAL_CONFIG, &std::env::var(LOCAL_CONFIG).unwrap_or_default())?;
-        settings.0.extend(given);
+        given.into_iter().for_each(|(key, value)| settings.add(key, value));
         Ok(settings)
     }
 
@@ -253,16 +262,27 @@ impl ConsulConfig {
         Ok(all.into_iter().map(|host| join_host_port(host, &port)).collect())
     }
 
-    /// The address of the node, if the configuration names one.
-    fn advertised(&mut self) -> Result<Option<IpAddr>, Failure> {
-        let mut found = None;
-        for key in ["bind_addr", "advertise_addr"] {
-            if let Some(text) = self.take_hosts(key)? {
-                let ip = text.trim().trim_matches(['[', ']']).parse::<IpAddr>();
-                found = Some(ip.map_err(|_| Failure::usage(format!("`{key}` must be one IP address, not `{text}`")))?);
-            }
+    /// Removes a setting that is one IP address.
+    fn take_ip(&mut self, key: &str) -> Result<Option<IpAddr>, Failure> {
+        let Some(text) = self.take_hosts(key)? else { return Ok(None) };
+        let ip = text.trim().trim_matches(['[', ']']).parse();
+        ip.map(Some).map_err(|_| Failure::usage(format!("`{key}` must be one IP address, not `{text}`")))
+    }
+
+    fn take_number<N: std::str::FromStr>(&mut self, key: &str) -> Result<Option<N>, Failure> {
+        let parse = |text: String| text.parse().map_err(|_| Failure::usage(format!("`{key}` cannot be {text}")));
+        self.take(key).map(parse).transpose()
+    }
+
+    /// Removes `retry_join`, and returns its addresses.
+    fn take_seeds(&mut self) -> Result<Vec<String>, Failure> {
+        let listed = into_list(self.0.remove("retry_join").unwrap_or_default());
+        let hosts = expand("retry_join", &listed.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "))?;
+        if hosts.contains("provider=") {
+            return Err(Failure::usage("`retry_join` with a cloud provider is not supported")
+                .hint("list the servers, or a host name that resolves to all of them"));
         }
-        Ok(found.filter(|ip| !ip.is_unspecified()))
+        Ok(hosts.split_whitespace().map(str::to_owned).collect())
     }
 
     fn node_meta(&mut self) -> BTreeMap<String, String> {
@@ -271,7 +291,7 @@ impl ConsulConfig {
     }
 
     fn check(&self) -> Result<(), Failure> {
-        self.0.iter().try_for_each(|(key, value)| unsupported::check(key, value))
+        self.0.iter().try_for_each(|(key, value)| settings::check(key, value))
     }
 
     fn ignored_settings_warning(&self) -> Option<String> {
@@ -318,6 +338,50 @@ fn join_host_port(host: &str, port: &str) -> String {
     if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
+/// The settings that servers and clients have in common.
+struct Node {
+    name: String,
+    meta: BTreeMap<String, String>,
+    files: ConsulFiles,
+    /// The addresses for HTTP and DNS. There is at least one for HTTP.
+    http: Vec<String>,
+    dns: Vec<String>,
+    bind: IpAddr,
+    /// The node's address, if the configuration names one.
+    advertise: Option<IpAddr>,
+    seeds: Vec<String>,
+    lan_port: u16,
+    datacenter: Option<String>,
+    key: Option<String>,
+}
+
+impl Node {
+    /// What this node shows on the LAN port of a server.
+    fn lan_proof(&self) -> String {
+        let datacenter = self.datacenter.as_deref().unwrap_or("dc1").to_lowercase();
+        format!("{:x}", Sha256::digest(format!("tenure lan {datacenter} {}", self.key.as_deref().unwrap_or_default())))
+    }
+}
+
+/// Consul's `pid_file`, which is removed when the process stops.
+struct PidFile(PathBuf);
+
+impl PidFile {
+    fn write(path: String) -> Result<Self, Failure> {
+        let written = std::fs::write(&path, std::process::id().to_string());
+        written.map_err(|error| Failure::usage(format!("`pid_file` {path}: {error}"))).map(|()| Self(path.into()))
+    }
+}
+
+impl Drop for PidFile {
+    fn drop(&mut self) {
+        // A second process may have been started by mistake, or as the successor.
+        if std::fs::read_to_string(&self.0).is_ok_and(|id| id == std::process::id().to_string()) {
+            let _ = std::fs::remove_file(&self.0);
+        }
+    }
+}
+
 fn start(flags: &[String]) -> CommandResult {
     let mut settings = ConsulConfig::read(flags)?;
     let files = ConsulFiles {
@@ -326,105 +390,176 @@ fn start(flags: &[String]) -> CommandResult {
         read: |flags| ConsulConfig::read(flags).and_then(|mut it| it.take_reloadable()).map_err(|it| it.message),
     };
     reload_on_hangup(&files)?;
-    let (name, meta) = (settings.take("node_name").unwrap_or_else(hostname), settings.node_meta());
-    let (hosts, advertise) =
-        (settings.take_hosts("client_addr")?.unwrap_or("127.0.0.1".to_owned()), settings.advertised()?);
-    let has_own_ports = settings.0.contains_key("ports.http");
-    let (mut http, mut dns) = (settings.addresses("http", &hosts, "8500")?, settings.addresses("dns", &hosts, "8600")?);
-    if http.is_empty() {
+    let (is_dev, is_server, has_own_ports) =
+        (settings.is_on("dev"), settings.is_on("server"), settings.0.contains_key("ports.http"));
+    let hosts = settings.take_hosts("client_addr")?.unwrap_or("127.0.0.1".to_owned());
+    let bind = settings
+        .take_ip("bind_addr")?
+        .unwrap_or(if is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED }.into());
+    let node = Node {
+        name: settings.take("node_name").unwrap_or_else(hostname),
+        meta: settings.node_meta(),
+        files,
+        http: settings.addresses("http", &hosts, "8500")?,
+        dns: settings.addresses("dns", &hosts, "8600")?,
+        bind,
+        advertise: settings.take_ip("advertise_addr")?.or(Some(bind)).filter(|ip| !ip.is_unspecified()),
+        seeds: settings.take_seeds()?,
+        lan_port: settings.take_number("ports.serf_lan")?.unwrap_or(8301),
+        datacenter: settings.take("datacenter"),
+        key: settings.take("encrypt"),
+    };
+    if node.http.is_empty() {
         return Err(Failure::usage("`ports.http` is turned off, and `ports.https` is not supported"));
     }
-    let (is_dev, is_server) = (settings.is_on("dev"), settings.is_on("server"));
-    let has_servers = settings.0.get("retry_join").and_then(Value::as_array).is_some_and(|all| !all.is_empty());
-    if !is_dev && !is_server && has_servers {
-        // The addresses in `retry_join` have Consul's gossip port, so replace it with the HTTP
-        // port.
-        let servers = settings.0.remove("retry_join").unwrap_or_default();
-        let hosts = servers.as_array().into_iter().flatten().filter_map(Value::as_str);
-        let hosts = expand("retry_join", &hosts.collect::<Vec<_>>().join(" "))?;
-        if hosts.contains("provider=") {
-            return Err(Failure::usage("`retry_join` with a cloud provider is not supported: list the servers"));
-        }
-        let join =
-            hosts.split_whitespace().map(|it| join_host_port(it.strip_suffix(":8301").unwrap_or(it), "8500")).collect();
-        // These are Consul's defaults for a client.
-        let leave_on_terminate = settings.take("leave_on_terminate").is_none_or(|value| value == "true");
-        let (leave_on_interrupt, data_dir) =
-            (!settings.is_on("skip_leave_on_interrupt"), settings.take("data_dir").map(PathBuf::from));
-        let node_meta = meta.into_iter().collect();
-        let (deregister_after, memory_buffer_limit) = (Duration::from_secs(3_600), 512 << 20);
-        settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
-        let args = AgentArgs {
-            join,
-            name: Some(name),
-            advertise,
-            consul: http,
-            dns,
-            node_meta,
-            deregister_after,
-            memory_buffer_limit,
-            data_dir,
-            leave_on_terminate,
-            leave_on_interrupt,
-            insecure: std::env::var("TENURE_INSECURE").is_ok_and(|value| value == "true" || value == "1"),
-            files: Some(files),
-        };
-        return crate::block_on(agent::run(&CommonArgs::from_env()?, args));
+    let _pid_file = settings.take("pid_file").map(PidFile::write).transpose()?;
+    let bootstrap = (settings.is_on("bootstrap") || is_dev).then_some(1);
+    let expect = settings.take_number("bootstrap_expect")?.filter(|count| *count > 0).or(bootstrap).unwrap_or(0);
+    if is_dev || is_server {
+        return run_server(node, settings, is_dev, expect, has_own_ports);
     }
-    // As in Consul, `-dev` does not persist any data.
+    if expect > 0 {
+        return Err(Failure::usage("`bootstrap` and `bootstrap_expect` need `server = true`"));
+    }
+    run_client(node, settings)
+}
+
+fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
+    // A member that was started with `tenure serve --consul`, or with TLS, has no LAN port.
+    let on_lan = node.seeds.iter().map(|seed| with_default_port(seed, node.lan_port));
+    let on_http =
+        on_lan.clone().filter(|seed| seed.ends_with(":8301")).map(|seed| with_default_port(host_of(&seed), 8500));
+    let join: Vec<_> = on_lan.chain(on_http).collect();
+    if join.is_empty() {
+        err!("warning: this client has no `retry_join`, and waits for `consul join ADDRESS-OF-A-SERVER`");
+    }
+    // These are Consul's defaults for a client.
+    let leave_on_terminate = settings.take("leave_on_terminate").is_none_or(|value| value == "true");
+    let (leave_on_interrupt, data_dir) = (!settings.is_on("skip_leave_on_interrupt"), settings.take("data_dir"));
+    settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
+    let args = AgentArgs {
+        advertise: node.advertise.or(default_address().filter(|_| join.is_empty())),
+        join,
+        lan: Some((node.lan_port, node.lan_proof())),
+        name: Some(node.name),
+        consul: node.http,
+        dns: node.dns,
+        node_meta: node.meta.into_iter().collect(),
+        deregister_after: Duration::from_secs(3_600),
+        memory_buffer_limit: 512 << 20,
+        data_dir: data_dir.map(PathBuf::from),
+        leave_on_terminate,
+        leave_on_interrupt,
+        // The operator has chosen the addresses.
+        insecure: true,
+        files: Some(node.files),
+    };
+    crate::block_on(agent::run(&CommonArgs::from_env()?, args))
+}
+
+/// `expect` is the number of servers that form a new cluster, or 0 if this one may only join.
+fn run_server(
+    mut node: Node,
+    mut settings: ConsulConfig,
+    is_dev: bool,
+    expect: usize,
+    has_own_ports: bool,
+) -> CommandResult {
+    // As in Consul, `-dev` does not persist any data, even with a `data_dir`.
     let temp_data = is_dev.then(|| serve::temp_data(&[Signal::QUIT])).transpose()?;
-    let directory = settings.take("data_dir").or(temp_data.as_ref().map(|data| data.path().display().to_string()));
+    let directory =
+        temp_data.as_ref().map(|data| data.path().display().to_string()).or_else(|| settings.take("data_dir"));
     let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
     // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
+    let is_free = !has_own_ports && std::net::TcpListener::bind("127.0.0.1:2379").is_ok();
     let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
-    let own_port = own_port.unwrap_or(if has_own_ports { "0" } else { "2379" }.to_owned());
+    let own_port = own_port.unwrap_or(if is_free { "2379" } else { "0" }.to_owned());
     let mut flags = vec![
-        ("name", name),
+        ("name", node.name.clone()),
         ("data-dir", directory),
-        ("consul", http.remove(0)),
+        ("consul", node.http.remove(0)),
         ("listen", join_host_port("127.0.0.1", &own_port)),
     ];
-    flags.extend(dns.drain(..dns.len().min(1)).map(|dns| ("dns", dns)));
-    flags.extend(settings.take("datacenter").map(|name| ("consul-datacenter", name)));
-    flags.extend(settings.take("ports.server").map(|port| ("peer-listen", join_host_port("127.0.0.1", &port))));
+    flags.extend(node.dns.drain(..node.dns.len().min(1)).map(|dns| ("dns", dns)));
+    flags.extend(node.datacenter.clone().map(|name| ("consul-datacenter", name)));
+    let address = node.advertise.or_else(templates::private_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let peer_port = settings.take_number("ports.server")?;
+    let is_set =
+        |variables: &[&str]| variables.iter().any(|name| std::env::var_os(name).is_some_and(|it| !it.is_empty()));
+    if is_set(&["TENURE_CLUSTER", "TENURE_JOIN", "TENURE_PEER_LISTEN"]) {
+        flags.extend(peer_port.map(|port| ("peer-listen", SocketAddr::new(node.bind, port).to_string())));
+    } else {
+        let [listen, advertised] =
+            [node.bind, address].map(|ip| SocketAddr::new(ip, peer_port.unwrap_or(8300)).to_string());
+        flags.extend([("peer-listen", listen), ("peer-advertise", advertised)]);
+    }
     let args = serve::with_defaults(&flags, &[])?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
-    for (protocol, more) in [(PortProtocol::Consul, http), (PortProtocol::Dns, dns)] {
-        config.ports.extend(more.into_iter().map(|it| PortConfig::new(protocol, it).insecure_if(config.insecure)));
+    for (protocol, more) in [(PortProtocol::Consul, &node.http), (PortProtocol::Dns, &node.dns)] {
+        config.ports.extend(more.iter().map(|it| PortConfig::new(protocol, it).insecure_if(config.insecure)));
     }
-    config.as_consul = Some(AsConsul { advertise, files });
-    (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), meta);
-    // Without certificates, Consul's port for plain text is the only one.
-    let restricts_tls = |key: &&String| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites");
-    if let Some(key) = settings.0.keys().find(restricts_tls).filter(|_| config.client_tls.is_some()) {
-        return Err(Failure::usage(format!("`{key}` would not be enforced"))
-            .hint("remove it, and set TENURE_TLS_MIN_VERSION or TENURE_CIPHER_SUITES"));
-    }
-    check_start(
-        &config,
-        has_servers || settings.take("bootstrap_expect").is_some_and(|count| count != "1" && count != "0"),
-    )?;
-    settings.take("bootstrap");
-    settings.ignored_settings_warning().iter().for_each(|note| tracing::warn!("{note}"));
-    serve::run_prepared(config, &args)
-}
-
-/// Refuses to start if the configuration implies existing data or other servers that this member
-/// would lack.
-fn check_start(config: &tenure_server::Config, has_others: bool) -> Result<(), Failure> {
-    if has_others && config.cluster.is_empty() && config.join.is_none() {
-        return Err(Failure::usage(
-            "the configuration names several servers, but each would start a cluster of its own",
-        )
-        .hint("list the members in TENURE_CLUSTER, or use `tenure serve --consul`: see docs/consul.md"));
-    }
+    let lan = match config.client_tls {
+        None => Some(open_ports(&mut config, &node, address, expect)?),
+        Some(_) => check_tls(&config, &settings, expect == 1 && node.seeds.is_empty()).map(|()| None)?,
+    };
+    config.as_consul = Some(AsConsul { advertise: Some(address), files: node.files, lan });
+    (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), node.meta);
     if config.data_dir.join("raft").exists() && !config.data_dir.join("identity").exists() {
         let reason =
             format!("{} contains Consul's data, and this member would start without it", config.data_dir.display());
         return Err(
             Failure::usage(reason).hint("use another `data_dir`, and copy the data with `tenure migrate from-consul`")
         );
+    }
+    settings.ignored_settings_warning().iter().for_each(|note| tracing::warn!("{note}"));
+    serve::run_prepared(config, &args)
+}
+
+/// Serves the addresses that the operator has chosen in plain text, as Consul does, and adds the LAN
+/// port. `address` is that of the node.
+fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) -> Result<Arc<ConsulLan>, Failure> {
+    let mut is_open = config.insecure;
+    for port in
+        config.ports.iter_mut().filter(|port| port.protocol == PortProtocol::Consul && !is_loopback(&port.address))
+    {
+        tracing::warn!(
+            "other machines can connect to {} in plain text, as with Consul. Until access control is on, they can \
+             read and change everything",
+            port.address
+        );
+        (*port, is_open) = (port.clone().insecure_if(true), true);
+        // They may know this machine under any name.
+        if config.allowed_hosts.is_empty() {
+            config.allowed_hosts.push("*".to_owned());
+        }
+    }
+    let listen = SocketAddr::new(node.bind, node.lan_port).to_string();
+    config.ports.push(PortConfig::new(PortProtocol::ConsulLan, listen).insecure_if(true));
+    let lan = ConsulLan {
+        address: SocketAddr::new(address, node.lan_port),
+        proof: node.lan_proof(),
+        admits_all: is_open || node.key.is_some(),
+        trusted: Default::default(),
+        expect,
+        seeds: Default::default(),
+        login: CommonArgs::from_env()?.consul_token()?,
+    };
+    node.seeds.iter().try_for_each(|seed| lan.add_seed(seed)).map_err(Failure::usage)?;
+    Ok(Arc::new(lan))
+}
+
+/// Refuses what cannot work with TLS. A server then has no LAN port, which uses plain text.
+fn check_tls(config: &Config, settings: &ConsulConfig, is_alone: bool) -> Result<(), Failure> {
+    if let Some(key) =
+        settings.0.keys().find(|key| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites"))
+    {
+        return Err(Failure::usage(format!("`{key}` would not be enforced"))
+            .hint("remove it, and set TENURE_TLS_MIN_VERSION or TENURE_CIPHER_SUITES"));
+    }
+    if !is_alone && config.cluster.is_empty() && config.join.is_none() && !config.data_dir.join("identity").exists() {
+        return Err(Failure::usage("with TLS, servers do not find each other through `retry_join`")
+            .hint("list the members in TENURE_CLUSTER, or set `bootstrap = true` for a single server"));
     }
     Ok(())
 }
@@ -459,7 +594,19 @@ mod tests {
         }
     }
 
-    /// Otherwise a client would start a cluster of its own.
+    #[test]
+    fn a_flag_is_treated_like_its_key_in_a_file() {
+        let read = |flags: &str| ConsulConfig::read(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let flags = "-join a -hcl retry_join=[\"b\"] -syslog -pid-file=p -node-meta Rack:1:a -ui=false -retry-join=c";
+        let expected = json!({
+            "retry_join": ["b", "a", "c"], "enable_syslog": true, "pid_file": "p", "node_meta.Rack": "1:a", "ui": false,
+        });
+        assert_eq!(json!(read(flags).unwrap().0), expected);
+        let refusal = read("-allow-write-http-from 10.0.0.0/8").unwrap().check().unwrap_err();
+        assert!(refusal.message.contains("`http_config.allow_write_http_from`"));
+        assert!(["-retry", "server"].into_iter().all(|flags| read(flags).is_err()));
+    }
+
     #[test]
     fn the_older_key_for_joining_names_servers_too() {
         let mut settings = ConsulConfig::default();

@@ -8,7 +8,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use serde_json::Value;
-use tenure_api_consul::{AGENT_HEADER, NO_LEADER};
+use tenure_api_consul::{AGENT_HEADER, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
 use tenure_client::{Remote, TlsOptions};
 use tonic::body::Body;
 use tonic::client::GrpcService as _;
@@ -21,8 +21,10 @@ use crate::error::Failure;
 /// The interval of HTTP/2 pings. An unresponsive member is abandoned after twice this time, so a
 /// lock holder learns that its machine is cut off long before its session ends.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
+const KNOWN_MAX: usize = 256;
 const TOKEN_HEADER: &str = "x-consul-token";
-const TURNED_OFF: &str = "Consul's API is turned off there: start that member with --consul";
+/// Begins the reason of a member that refuses all requests of this agent.
+const REFUSES: &str = "it refuses agents";
 
 /// Connections to members, over HTTP/2. Both ports of a member with `--consul` accept these
 /// requests.
@@ -32,6 +34,8 @@ pub(super) struct MemberPool {
     node: HeaderValue,
     /// The default token, for requests that do not carry one.
     token: Option<HeaderValue>,
+    /// What the LAN ports of `consul agent` ask for.
+    lan_proof: Option<HeaderValue>,
     /// The known members, in the order in which they are tried. The member that responded last is
     /// first.
     known: Mutex<Vec<(Remote, Channel)>>,
@@ -44,9 +48,14 @@ impl MemberPool {
             value.ok_or_else(|| Failure::usage(format!("{label} can only have printable ASCII characters")))
         };
         let token = common.consul_token()?.map(|token| header(&token, "the login")).transpose()?;
-        let members = Self { tls: common.tls()?, node: header(node, "--name")?, token, known: Mutex::default() };
+        let members =
+            Self { tls: common.tls()?, node: header(node, "--name")?, token, lan_proof: None, known: Mutex::default() };
         addresses.iter().try_for_each(|address| members.add(address))?;
         Ok(members)
+    }
+
+    pub(super) fn with_lan_proof(self, proof: Option<&str>) -> Self {
+        Self { lan_proof: proof.and_then(|proof| proof.try_into().ok()), ..self }
     }
 
     /// Adds a member, unless it is already known.
@@ -58,7 +67,7 @@ impl MemberPool {
                 .tcp_nodelay(true)
         });
         let mut known = locked(&self.known);
-        if known.iter().all(|(other, _)| other.authority() != remote.authority()) {
+        if known.len() < KNOWN_MAX && known.iter().all(|(other, _)| other.authority() != remote.authority()) {
             let channel = remote.connect_lazy();
             known.push((remote, channel));
         }
@@ -74,6 +83,7 @@ impl MemberPool {
         body: Bytes,
     ) -> Result<Response<Body>, String> {
         headers.insert(AGENT_HEADER, self.node.clone());
+        headers.extend(self.lan_proof.clone().map(|proof| (http::HeaderName::from_static(LAN_HEADER), proof)));
         let has_token = [TOKEN_HEADER, AUTHORIZATION.as_str()]
             .iter()
             .any(|name| headers.get(*name).is_some_and(|it| !it.is_empty()));
@@ -99,7 +109,7 @@ impl MemberPool {
             // Move the failed member to the end of the list.
             locked(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
-        if reason.iter().all(|reason| reason.contains(TURNED_OFF)) {
+        if !reason.is_empty() && reason.iter().all(|reason| reason.contains(REFUSES)) {
             return Err(reason.join("; "));
         }
         Err(format!("{NO_LEADER}: no member with a majority responds ({})", reason.join("; ")))
@@ -132,15 +142,13 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
     };
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.map_err(|error| (failed(error).0, false))?;
     let response = channel.call(request).await.map_err(failed)?;
-    if response.status() == StatusCode::NOT_IMPLEMENTED {
-        return Err((TURNED_OFF.to_owned(), false));
-    }
-    if response.status() != StatusCode::INTERNAL_SERVER_ERROR {
+    if ![StatusCode::INTERNAL_SERVER_ERROR, NOT_ADMITTED].contains(&response.status()) {
         return Ok(response);
     }
     let (head, body) = response.into_parts();
     let text = body.collect().await.map_err(|error| (error.message().to_owned(), true))?.to_bytes();
     match text.starts_with(NO_LEADER.as_bytes()) {
+        _ if head.status == NOT_ADMITTED => Err((format!("{REFUSES}: {}", String::from_utf8_lossy(&text)), false)),
         true => Err(("it has no majority".to_owned(), false)),
         false => Ok(Response::from_parts(head, Body::new(Full::new(text)))),
     }

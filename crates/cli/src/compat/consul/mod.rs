@@ -4,7 +4,8 @@
 pub(crate) mod agent;
 pub(crate) mod drop_in;
 mod hcl;
+mod local_health;
 mod members;
 pub(crate) mod migrate;
+mod settings;
 mod templates;
-mod unsupported;

@@ -25,6 +25,12 @@ pub(super) fn default_address() -> Option<IpAddr> {
     tenure_runtime::advertise::source_for(Ipv4Addr::new(192, 0, 2, 1).into()).ok()
 }
 
+/// The address that Consul gives a node by default.
+pub(super) fn private_address() -> Option<IpAddr> {
+    let private = || expand("{{ GetPrivateIP }}").ok()?.parse().ok();
+    default_address().filter(|ip| is_private(*ip)).or_else(private).or_else(default_address)
+}
+
 pub(super) fn expand(text: &str) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());

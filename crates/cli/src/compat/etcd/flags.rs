@@ -1,4 +1,4 @@
-//! Every etcd 3.7 flag with its effect in Tenure, plus the etcd 3.5 flags that kubeadm writes.
+//! Every etcd 3.7 flag with its effect in Tenure, plus those of etcd 3.4 and 3.5.
 //!
 //! Every etcd flag is recognised. It either works, or is ignored with an explanation in the log, or
 //! makes the start fail with a reason. COMPAT.md has the same list.
@@ -33,6 +33,7 @@ pub(super) static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
 });
 
 const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-remove-delay cluster-sync-interval config \
+    debug experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer \
     discovery-insecure-skip-tls-verify discovery-insecure-transport enable-distributed-tracing \
     enable-grpc-gateway enable-log-rotation enable-pprof enable-v2 experimental-compact-hash-check-enabled \
     experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist \
@@ -70,7 +71,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         ),
     ),
     (
-        "discovery-endpoints discovery-token discovery-srv",
+        "discovery discovery-endpoints discovery-token discovery-srv",
         Only("", "discovery is not supported: list the members in --initial-cluster"),
     ),
     ("client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname", Only("", ANY_CERTIFICATE)),
@@ -78,15 +79,23 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "peer-client-cert-file peer-client-key-file",
         Only("", "a member has one certificate for both directions: --peer-cert-file, good for servers and clients"),
     ),
-    ("cors", Only("*", "web pages of other sites may not call a member: use your own proxy for them")),
-    ("enable-grpc-gateway", Only("true", "JSON is always served beside gRPC, to the same callers")),
-    ("logger", Only("zap", "log lines look like those of zap, or choose another --log-format")),
+    ("proxy", Only("off", "a member cannot be a proxy for version 2 of the API")),
     (
         "enable-log-rotation",
         Only("false", "a log file grows: write to standard error, or let logrotate copy and truncate the file"),
     ),
     // These flags have no effect.
     ("wal-dir", Ignored("the log is in --data-dir")),
+    ("cors", Ignored("web pages of other sites may not call a member: use your own proxy for them")),
+    ("enable-grpc-gateway", Ignored("JSON is always served beside gRPC, to the same callers")),
+    (
+        "logger debug log-output log-package-levels",
+        Ignored("the log depends only on --log-level, --log-format and --log-outputs"),
+    ),
+    (
+        "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout",
+        Ignored("a member is not a proxy"),
+    ),
     (
         "snapshot-count snapshot-catchup-entries max-snapshots max-wals",
         Ignored("the size of the log triggers snapshots, and old files are deleted automatically"),
@@ -94,7 +103,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ("initial-election-tick-advance", Ignored("a new member starts an election as soon as it can")),
     (
         "backend-bbolt-freelist-type backend-batch-interval backend-batch-limit bootstrap-defrag-threshold-megabytes \
-         memory-mlock",
+         memory-mlock experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer",
         Ignored("the state is in memory, without such a database"),
     ),
     (
@@ -106,7 +115,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ("pre-vote", Ignored("a member always asks whether it could win before it stands for election")),
     ("max-learners", Ignored("a learner costs the leader little: the only limit is 32 members")),
     (
-        "discovery-srv-name discovery-fallback discovery-dial-timeout discovery-request-timeout \
+        "discovery-proxy discovery-srv-name discovery-fallback discovery-dial-timeout discovery-request-timeout \
          discovery-keepalive-time discovery-keepalive-timeout discovery-cert discovery-key discovery-cacert \
          discovery-user discovery-password discovery-insecure-transport discovery-insecure-skip-tls-verify",
         Ignored("it belongs to discovery, which is not supported"),
@@ -139,7 +148,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist",
         Ignored("the remaining times of leases are always recorded"),
     ),
-    ("enable-v2", Ignored("only version 3 of the API is served")),
+    ("enable-v2 experimental-enable-v2v3", Ignored("only version 3 of the API is served")),
     ("feature-gates", Ignored("they choose between ways of etcd to do the same")),
     (
         "v2-deprecation cluster-active-size cluster-remove-delay cluster-sync-interval config force max-result-buffer \

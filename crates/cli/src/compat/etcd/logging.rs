@@ -9,9 +9,12 @@ use tracing_serde::fields::AsMap as _;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::settings::EtcdFlags;
+use crate::commands::serve::LogFilter;
 use crate::error::Failure;
 
 /// Initialises logging from `--log-level`, `--log-format` and `--log-outputs`.
@@ -41,10 +44,12 @@ pub(super) fn init(given: &EtcdFlags) -> Result<(), Failure> {
     }
     tracing_subscriber::fmt()
         .with_writer(all.unwrap_or_else(|| BoxMakeWriter::new(std::io::stderr)))
-        .with_max_level(level)
+        .with_max_level(LogFilter::max_level(level))
         .with_ansi(false)
         .log_internal_errors(false)
         .event_format(ZapFormatter { is_json })
+        .finish()
+        .with(LogFilter(level))
         .init();
     Ok(())
 }

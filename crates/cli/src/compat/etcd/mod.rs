@@ -74,7 +74,7 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
 }
 
 /// Replaces the names of `tenure serve` flags in an error with their etcd equivalents.
-fn translate_flag_names(mut failure: Failure) -> Failure {
+fn translate_flag_names(failure: Failure) -> Failure {
     const FLAGS: [(&str, &str); 17] = [
         ("--listen", "--listen-client-urls"),
         ("--advertise", "--advertise-client-urls"),
@@ -94,17 +94,15 @@ fn translate_flag_names(mut failure: Failure) -> Failure {
         ("--memory-buffer-limit", "TENURE_MEMORY_BUFFER_LIMIT"),
         ("--cluster-secret-file", "TENURE_CLUSTER_SECRET_FILE"),
     ];
-    let is_boundary = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
-    let rename = |word: &str| match FLAGS.iter().find(|(ours, _)| *ours == word.trim_end_matches(is_boundary)) {
-        Some((ours, etcds)) => word.replace(ours, etcds),
-        None => word.to_owned(),
+    let rename = |flag: &str| {
+        let renamed = FLAGS.iter().find(|(ours, _)| *ours == flag).map(|(_, etcds)| *etcds);
+        renamed.or(flags::find(&flag[2..]).map(|_| flag)).map(str::to_owned)
     };
-    let translate = |text: &str| {
-        let text: String = text.split_inclusive(is_boundary).map(rename).collect();
+    let mut failure = super::translate_flags(failure, rename);
+    let adapt = |text: &str| {
         text.replace("-urls HOST:PORT", "-urls URL").replace("127.0.0.1:0 any free port", "port 0 any free one")
     };
-    failure.hint = failure.hint.map(|hint| translate(&hint));
-    failure.message = translate(&failure.message);
+    (failure.message, failure.hint) = (adapt(&failure.message), failure.hint.as_deref().map(adapt));
     failure
 }
 

@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::net::ToSocketAddrs as _;
 use std::path::Path;
 use std::time::Duration;
 
-use tenure_replica::is_loopback;
+use tenure_replica::{is_loopback, is_unspecified};
+use tenure_runtime::advertise::external_address;
 use tenure_server::{AsEtcd, Compaction, Config, PlainText, PortConfig, PortProtocol};
 
 use super::flags::{self, FLAGS, Flag, FlagSupport};
@@ -190,6 +192,19 @@ impl Url {
         Ok(Self { is_tls: scheme == "https", address: address.to_owned() })
     }
 
+    /// This URL with the machine's own address instead of `0.0.0.0` or `[::]`.
+    fn reachable(&self) -> Self {
+        let address =
+            self.address.parse().map_or(self.address.clone(), |address| external_address(address).to_string());
+        Self { address, ..*self }
+    }
+
+    /// Whether both lead to the same port. etcd resolves names to compare them.
+    fn is_same_as(&self, other: &Self) -> bool {
+        let resolve = |url: &Self| url.address.to_socket_addrs().into_iter().flatten();
+        self.address == other.address || resolve(self).any(|own| resolve(other).any(|it| it == own))
+    }
+
     fn text(&self) -> String {
         format!("{}://{}", if self.is_tls { "https" } else { "http" }, self.address)
     }
@@ -207,20 +222,23 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
     let mut peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
     peers.sort_by_key(|url| is_loopback(&url.address));
-    let advertised = given.urls("advertise-client-urls", "http://localhost:2379")?;
-    let own_peer = given.urls("initial-advertise-peer-urls", "http://localhost:2380")?;
+    let listed = listed_members(given, &mut notes)?;
+    let own_entry = listed.iter().find(|(member, _)| *member == name).map(|(_, url)| url);
+    let advertised = advertised_urls(
+        given,
+        "advertise-client-urls",
+        clients.iter().find(|it| !is_loopback(&it.address)).or(clients.first()),
+        &mut notes,
+    )?;
+    let own_peer = advertised_urls(given, "initial-advertise-peer-urls", own_entry.or(peers.first()), &mut notes)?;
     let metrics = given.urls("listen-metrics-urls", "")?;
-    if given.get("listen-client-urls").is_some() && given.get("advertise-client-urls").is_none() {
-        return Err(Failure::usage("--listen-client-urls also needs --advertise-client-urls")
-            .hint("set it to the URLs where clients on other machines reach this member"));
-    }
     let (Some(client), Some(peer), Some(own_peer_url)) = (clients.first(), peers.first(), own_peer.first()) else {
         return Err(Failure::usage("a member needs one URL for clients and one for other members"));
     };
     if own_peer.len() > 1 {
         notes.push(format!("a member advertises only one URL to other members: {}", own_peer_url.text()));
     }
-    let cluster = members(given, name, own_peer_url, &mut notes)?;
+    let cluster = members(&listed, name, own_peer_url)?;
     let http = given.urls("listen-client-http-urls", "")?;
     let clients_tls = clients.iter().chain(&http).chain(&metrics).any(|url| url.is_tls);
     let peers_tls = own_peer_url.is_tls || peers.iter().any(|url| url.is_tls);
@@ -344,12 +362,30 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     Ok((config, notes))
 }
 
-/// Converts `--initial-cluster` to the format of `serve --cluster`.
-fn members(given: &EtcdFlags, name: &str, own: &Url, notes: &mut Vec<String>) -> Result<Vec<String>, Failure> {
+/// The URLs in a flag that advertises this member, or else `default`. As in etcd, `0.0.0.0` is
+/// accepted, although no other machine can use it.
+fn advertised_urls(
+    given: &EtcdFlags,
+    flag: &str,
+    default: Option<&Url>,
+    notes: &mut Vec<String>,
+) -> Result<Vec<Url>, Failure> {
+    let urls = given.urls(flag, "")?;
+    for url in urls.iter().filter(|url| is_unspecified(&url.address)) {
+        notes.push(format!(
+            "--{flag}: others cannot connect to {}, so {} is advertised",
+            url.text(),
+            url.reachable().text()
+        ));
+    }
+    Ok(urls.iter().chain(default.filter(|_| urls.is_empty())).map(Url::reachable).collect())
+}
+
+/// The names and URLs in `--initial-cluster`.
+fn listed_members<'a>(given: &'a EtcdFlags, notes: &mut Vec<String>) -> Result<Vec<(&'a str, Url)>, Failure> {
     const FLAG: &str = "initial-cluster";
-    let Some(text) = given.get(FLAG) else { return Ok(vec![format!("{name}={}", own.address)]) };
-    let mut members: Vec<(&str, String)> = Vec::new();
-    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+    let mut members: Vec<(&str, Url)> = Vec::new();
+    for entry in given.get(FLAG).unwrap_or_default().split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let (member, url) = entry.split_once('=').ok_or_else(|| {
             Failure::usage(format!("--{FLAG}: `{entry}` is not a member: write NAME=http://HOST:PORT"))
         })?;
@@ -358,16 +394,23 @@ fn members(given: &EtcdFlags, name: &str, own: &Url, notes: &mut Vec<String>) ->
             notes.push(format!("--{FLAG}: {member} has several URLs; only the first is used"));
             continue;
         }
-        members.push((member, url.address));
+        members.push((member, url));
     }
-    match members.iter().find(|(member, _)| *member == name) {
-        None => Err(Failure::usage(format!("--{FLAG} does not have this member, `{name}`"))
+    Ok(members)
+}
+
+/// Converts the members to the format of `serve --cluster`.
+fn members(listed: &[(&str, Url)], name: &str, own: &Url) -> Result<Vec<String>, Failure> {
+    let entry = |(member, url): &(&str, Url)| format!("{member}={}", if *member == name { own } else { url }.address);
+    match listed.iter().find(|(member, _)| *member == name) {
+        None if listed.is_empty() => Ok(vec![format!("{name}={}", own.address)]),
+        None => Err(Failure::usage(format!("--initial-cluster does not have this member, `{name}`"))
             .hint("add it there, or correct --name")),
-        Some((_, address)) if *address != own.address => Err(Failure::usage(format!(
-            "--{FLAG} has {name} at {address}, and --initial-advertise-peer-urls at {}: they must be equal",
-            own.address
+        Some((_, url)) if !url.reachable().is_same_as(own) => Err(Failure::usage(format!(
+            "--initial-cluster has {name} at {}, and --initial-advertise-peer-urls at {}: they must be equal",
+            url.address, own.address
         ))),
-        Some(_) => Ok(members.iter().map(|(member, address)| format!("{member}={address}")).collect()),
+        Some(_) => Ok(listed.iter().map(entry).collect()),
     }
 }
 

@@ -29,7 +29,7 @@ use settings::ZooCfg;
   tenure zookeeper conf/zoo.cfg
   tenure zookeeper conf/zoo.cfg --label production
 
-A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground FILE`. \
+A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground [FILE]`. \
 COMPAT.md lists the keys that work.")]
 pub(crate) struct ZookeeperArgs {
     /// ZooKeeper's configuration file, usually zoo.cfg
@@ -42,13 +42,35 @@ pub(crate) struct ZookeeperArgs {
 /// Runs a member if this binary was invoked as `zkServer.sh`.
 pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
     let (program, words) = all.split_first()?;
+    let (directory, words) = match words {
+        [flag, directory, words @ ..] if flag == "--config" => (Some(directory.clone()), words),
+        _ => (std::env::var_os("ZOOCFGDIR").filter(|it| !it.is_empty()), words),
+    };
     (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {
-        [verb, file, flags @ ..] if verb == "start-foreground" => {
-            run(ZookeeperArgs { file: file.into(), flags: flags.to_vec() })
+        [verb, words @ ..] if verb == "start-foreground" => {
+            let (file, flags) = match words {
+                [file, flags @ ..] if !file.to_string_lossy().starts_with('-') => (file.into(), flags),
+                _ => (default_file(Path::new(program), directory), words),
+            };
+            run(ZookeeperArgs { file, flags: flags.to_vec() })
         }
-        _ => Err(Failure::usage("this is Tenure, which only supports `zkServer.sh start-foreground FILE`")
+        _ => Err(Failure::usage("this is Tenure, which only supports `zkServer.sh start-foreground [FILE]`")
             .hint("SIGTERM stops a member, and `tenure status` shows its state")),
     })
+}
+
+/// The file that ZooKeeper's `zkEnv.sh` chooses. Without `directory`, it is relative to the script.
+fn default_file(script: &Path, directory: Option<OsString>) -> PathBuf {
+    let beside_script = || {
+        // A script that was found through `PATH` only knows its name.
+        let paths: Vec<_> = std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
+        let found = paths.iter().find(|bin| script.components().count() == 1 && bin.join(script).exists());
+        let home = found.map_or(script.parent().unwrap_or(script), PathBuf::as_path).join("..");
+        let [usual, packaged] = ["conf", "etc/zookeeper"].map(|name| home.join(name));
+        if !usual.exists() && packaged.exists() { packaged } else { usual }
+    };
+    let name = std::env::var_os("ZOOCFG").filter(|name| !name.is_empty()).unwrap_or("zoo.cfg".into());
+    directory.map_or_else(beside_script, PathBuf::from).join(name)
 }
 
 pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {

@@ -4,9 +4,11 @@
 //! effect. Errors are messages for the operator.
 
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use tenure_replica::is_loopback;
+use tenure_replica::{is_loopback, is_unspecified};
+use tenure_runtime::advertise::{external_address, resolve, source_for};
 use tenure_runtime::config::ZooKeeperLogins;
 use tenure_server::Config;
 
@@ -295,7 +297,11 @@ impl ZooCfg {
         let is_near = |one: &ServerLine, other: &ServerLine| {
             one.host == other.host || (is_loopback(&one.address()) && is_loopback(&other.address()))
         };
-        let shares_machine = own.is_some_and(|own| members.iter().any(|it| it.id != own.id && is_near(own, it)));
+        let shares_machine = own.is_some_and(|own| {
+            let is_here =
+                |it: &ServerLine| is_near(own, it) || (is_unspecified(&own.address()) && is_loopback(&it.address()));
+            members.iter().any(|it| it.id != own.id && is_here(it))
+        });
         match (self.switch("admin.enableServer")?, self.number::<u16>("admin.serverPort")?) {
             (None | Some(true), Some(port)) => self.set("listen", format!("127.0.0.1:{port}")),
             (None | Some(true), None) if !shares_machine => {}
@@ -304,14 +310,19 @@ impl ZooCfg {
         let Some(own) = own else { return Ok(None) };
         self.set("name", format!("n{}", own.id));
         if members.len() > 1 {
-            if let Some(member) = members.iter().find(|member| matches!(&*member.host, "0.0.0.0" | "[::]")) {
-                return Err(format!(
-                    "server.{}: write the host at which the others reach this member instead of {}, and add \
-                     quorumListenOnAllIPs=true",
-                    member.id, member.host
-                ));
+            if let Some(other) = members.iter().find(|it| it.id != own.id && is_unspecified(&it.address())) {
+                return Err(format!("server.{}: only the line of this server may have {}", other.id, other.host));
             }
-            let cluster: Vec<String> = members.iter().map(|it| format!("n{}={}", it.id, it.address())).collect();
+            // In containers, each server has 0.0.0.0 in its own line.
+            let towards_others = || {
+                let mut others =
+                    members.iter().filter(|it| it.id != own.id).filter_map(|it| resolve(&it.address()).ok());
+                let own_ip =
+                    others.find_map(|other| source_for(other.ip()).ok()).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+                external_address(SocketAddr::new(own_ip, own.port)).to_string()
+            };
+            let address = |it: &ServerLine| if is_unspecified(&it.address()) { towards_others() } else { it.address() };
+            let cluster: Vec<String> = members.iter().map(|it| format!("n{}={}", it.id, address(it))).collect();
             self.set("cluster", cluster.join(","));
         }
         match self.switch("quorumListenOnAllIPs")? {

@@ -1,0 +1,105 @@
+//! The health of an agent's own services, for times when no member can report it.
+//!
+//! Load balancers ask each machine's agent whether its service is healthy. If they all got errors
+//! during an outage of the cluster, every machine would be taken out of service. So the agent keeps
+//! the members' last description of its services, and updates it with the results of its own
+//! probes. Checks with a TTL keep their last known status.
+
+use std::collections::HashMap;
+
+use http::{StatusCode, Uri};
+use serde_json::Value;
+use tenure_http::body::percent_decode;
+
+/// From the worst to the best, with the HTTP status for each.
+const STATUSES: [(&str, StatusCode); 4] = [
+    ("maintenance", StatusCode::SERVICE_UNAVAILABLE),
+    ("critical", StatusCode::SERVICE_UNAVAILABLE),
+    ("warning", StatusCode::TOO_MANY_REQUESTS),
+    ("passing", StatusCode::OK),
+];
+
+#[derive(Default)]
+pub(super) struct LocalHealth {
+    /// The entries of `/v1/agent/health/service`, for all services.
+    services: Vec<Value>,
+    /// The status and the output of the newest probes, by the id of their check.
+    probed: HashMap<String, (&'static str, String)>,
+}
+
+impl LocalHealth {
+    pub(super) fn set_services(&mut self, services: Vec<Value>) {
+        let has = |id: &String| services.iter().flat_map(checks_of).any(|check| check["CheckID"] == **id);
+        self.probed.retain(|id, _| has(id));
+        self.services = services;
+    }
+
+    pub(super) fn record_probe(&mut self, check: &str, status: &'static str, output: &str) {
+        self.probed.insert(check.to_owned(), (status, output.to_owned()));
+    }
+
+    /// The response to a request for the health of a service. `None` for other requests, and for
+    /// unknown services.
+    pub(super) fn respond(&self, uri: &Uri) -> Option<(StatusCode, Value)> {
+        let (by, name) = uri.path().strip_prefix("/v1/agent/health/service/")?.split_once('/')?;
+        let field = [("id", "ID"), ("name", "Service")].into_iter().find(|(known, _)| *known == by)?.1;
+        let name = String::from_utf8(percent_decode(name)).ok()?;
+        let wanted = self.services.iter().filter(|entry| entry["Service"][field] == name);
+        let mut entries: Vec<_> = wanted.map(|entry| self.updated(entry.clone())).collect();
+        let is_reported = |(status, _): &(&str, _)| entries.iter().any(|entry| entry["AggregatedStatus"] == *status);
+        let (worst, status) = STATUSES.into_iter().find(is_reported)?;
+        let is_text = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "format=text"));
+        Some((
+            status,
+            if is_text {
+                worst.into()
+            } else if by == "id" {
+                entries.remove(0)
+            } else {
+                entries.into()
+            },
+        ))
+    }
+
+    fn updated(&self, mut entry: Value) -> Value {
+        for check in entry["Checks"].as_array_mut().into_iter().flatten() {
+            if let Some((status, output)) = check["CheckID"].as_str().and_then(|id| self.probed.get(id)) {
+                (check["Status"], check["Output"]) = ((*status).into(), output.as_str().into());
+            }
+        }
+        if entry["AggregatedStatus"] != "maintenance" {
+            let worst = STATUSES.iter().find(|(status, _)| checks_of(&entry).any(|check| check["Status"] == *status));
+            entry["AggregatedStatus"] = worst.map_or("passing", |(status, _)| status).into();
+        }
+        entry
+    }
+}
+
+fn checks_of(entry: &Value) -> impl Iterator<Item = &Value> {
+    entry["Checks"].as_array().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_probe_decides_unless_the_service_is_in_maintenance() {
+        let entry = |id: &str, status: &str| {
+            let checks = [json!({"CheckID": format!("service:{id}"), "Status": "passing"})];
+            json!({"AggregatedStatus": status, "Service": {"ID": id, "Service": "web"}, "Checks": checks})
+        };
+        let mut health = LocalHealth::default();
+        health.set_services(vec![entry("a b", "passing"), entry("c", "maintenance")]);
+        let ask = |health: &LocalHealth, path: &str| {
+            let response = health.respond(&format!("/v1/agent/health/service/{path}?format=text").parse().unwrap());
+            response.map(|(status, text)| format!("{} {}", status.as_u16(), text.as_str().unwrap()))
+        };
+        assert_eq!(ask(&health, "id/a%20b").unwrap(), "200 passing");
+        assert_eq!(ask(&health, "name/web").unwrap(), "503 maintenance");
+        health.record_probe("service:a b", "critical", "refused");
+        assert_eq!((ask(&health, "id/a%20b").unwrap(), ask(&health, "id/web")), ("503 critical".to_owned(), None));
+    }
+}

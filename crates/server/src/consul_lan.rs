@@ -1,0 +1,554 @@
+//! How the servers of `consul agent` find each other, and how their agents reach them.
+//!
+//! Consul's `retry_join` names the gossip port of other machines. Tenure has no gossip, and serves
+//! HTTP on that *LAN port*:
+//!
+//! - `hello` returns whether a server is a member of a cluster, or else which servers it knows.
+//! - `join` makes the caller a member, or lets it rejoin if it has lost its data.
+//! - Everything else is a request that an agent forwards.
+//!
+//! # Forming a cluster
+//!
+//! A server without data greets all servers that it knows, until one of them is a member. Then it
+//! joins. It founds the cluster itself only if it may bootstrap, enough servers are waiting, and it
+//! has the lowest id of those that may. Of two servers that greet a common third one, at least one
+//! learns of the other, and must greet it before it decides. So only servers that have no
+//! acquaintance in common can found two clusters, as in Consul.
+//!
+//! # Who is admitted
+//!
+//! Each request must have a digest of Consul's `encrypt` key. Without a key, anyone can compute
+//! that digest. Then only `hello` is open to all. The rest is for the servers that founded the
+//! cluster or are in `retry_join`, unless the API is open to other machines anyway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt as _, join_all};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::rt::TokioIo;
+use prost::Message as _;
+use serde_json::{Value, json};
+use tenure_api_consul::{ConsulApi, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
+use tenure_http::body::{Body, plain};
+use tenure_http::pages::{CheckFuture, Health};
+use tenure_http::server::{HttpApi, HttpServer};
+use tenure_machine::MemberId;
+use tenure_runtime::call::{Encoding, RequestMetadata, Router};
+use tenure_runtime::config::{ConsulLan, HttpConfig, PortProtocol};
+use tenure_runtime::driver::disk_fs::FsDisk;
+use tenure_runtime::listener::ClientInfo;
+use tenure_runtime::metrics::Exposition;
+use tenure_runtime::peers::trust::TrustSource;
+use tenure_runtime::{Config, Context, StartError, advertise, lock};
+use tenure_wire::tenure::v1;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::rejoin::{check_not_dialled, has_had_peers, is_empty, store_peers};
+
+const HELLO: &str = "/v1/tenure/hello";
+const JOIN: &str = "/v1/tenure/join";
+const ROUND_PAUSE: Duration = Duration::from_millis(300);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A server that has been silent for this long no longer keeps the others from founding a cluster.
+const FORGET_AFTER: Duration = Duration::from_secs(30);
+/// How often a member greets the servers in its `retry_join` that have not joined.
+const MEMBER_PAUSE: Duration = Duration::from_secs(2);
+const KNOWN_MAX: usize = 64;
+const BODY_MAX: usize = 16 << 10;
+
+/// Uses the name in the data directory. A container gets a new host name whenever it is created.
+pub(crate) fn keep_name(config: &mut Config) -> Result<(), StartError> {
+    if config.as_consul.is_none() || !config.cluster.is_empty() || config.join.is_some() || is_empty(config)? {
+        return Ok(());
+    }
+    // The start reports a damaged file itself.
+    let stored = tenure_replica::read_name(&mut FsDisk::open(&config.data_dir, config.fsync)?).unwrap_or_default();
+    if let Some((name, _)) = stored.filter(|(name, _)| *name != config.name.escape_default().to_string()) {
+        tracing::warn!("this node keeps the name {name} from its data directory, instead of {}", config.name);
+        config.name = name;
+    }
+    Ok(())
+}
+
+// ---- A server without a cluster ----
+
+/// What a waiting server has learned about the others.
+#[derive(Default)]
+struct Acquaintances {
+    /// When each other server was last heard from, by the address that it advertises.
+    heard: BTreeMap<SocketAddr, Instant>,
+    is_founding: bool,
+}
+
+impl Acquaintances {
+    fn add(&mut self, address: SocketAddr) {
+        self.heard.retain(|_, at| at.elapsed() < FORGET_AFTER);
+        if self.heard.len() < KNOWN_MAX || self.heard.contains_key(&address) {
+            self.heard.insert(address, Instant::now());
+        }
+    }
+
+    fn addresses(&self) -> BTreeSet<SocketAddr> {
+        self.heard.iter().filter(|(_, at)| at.elapsed() < FORGET_AFTER).map(|(address, _)| *address).collect()
+    }
+}
+
+/// The result of greeting a server.
+#[derive(Clone, Debug, PartialEq)]
+enum Greeting {
+    Member,
+    Waiting {
+        id: u64,
+        expect: usize,
+        known: BTreeSet<SocketAddr>,
+    },
+    /// It is about to become a member, or has accepted the connection and said nothing.
+    Starting,
+    /// No server of this cluster is there, for this reason.
+    Absent(String),
+}
+
+/// Whether this server may found the cluster. `greeted` has the responses of the last round, and
+/// `heard` the servers that it has heard from until now.
+fn may_found(
+    own_id: u64,
+    expect: usize,
+    greeted: &BTreeMap<SocketAddr, Greeting>,
+    heard: &BTreeSet<SocketAddr>,
+) -> bool {
+    let (mut waiting, mut mentioned) = (BTreeMap::from([(own_id, expect)]), heard.clone());
+    for greeting in greeted.values() {
+        match greeting {
+            Greeting::Member | Greeting::Starting => return false,
+            Greeting::Waiting { id, expect, known } => {
+                waiting.insert(*id, *expect);
+                mentioned.extend(known);
+            }
+            Greeting::Absent(_) => {}
+        }
+    }
+    let first = waiting.iter().find(|(_, expect)| **expect > 0).map(|(id, _)| *id);
+    first == Some(own_id)
+        && waiting.values().all(|expect| waiting.len() >= *expect)
+        && mentioned.iter().all(|address| matches!(greeted.get(address), Some(Greeting::Waiting { .. })))
+}
+
+/// Serves the LAN port and Consul's HTTP ports until there is a member.
+struct Lobby {
+    lan: Arc<ConsulLan>,
+    id: u64,
+    expect: usize,
+    known: Mutex<Acquaintances>,
+}
+
+/// Prepares the first start of a server: returns when it may found a cluster, or has put into
+/// `config` what it needs to join one.
+pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Result<(), StartError> {
+    let had_peers = has_had_peers(config);
+    // A former member with the cluster's secret rejoins by itself.
+    if !is_empty(config)? || (had_peers && TrustSource::of(config).is_ok_and(|trust| trust.is_secure())) {
+        return Ok(());
+    }
+    let mut expect = if had_peers { 0 } else { lan.expect };
+    if expect == 1 && lock(&lan.seeds).is_empty() {
+        match check_not_dialled(config).await {
+            Err(StartError::Dialled { caller }) => {
+                lock(&lan.seeds).insert(SocketAddr::new(caller, lan.address.port()).to_string())
+            }
+            alone => return alone,
+        };
+        expect = 0;
+    }
+    let id = getrandom::u64().map_err(StartError::Random)?;
+    let lobby = Arc::new(Lobby { lan, id, expect, known: Mutex::default() });
+    let settings =
+        HttpConfig { allowed_hosts: advertise::own_names(config, ""), stop_grace: ROUND_PAUSE, ..config.http.clone() };
+    let http = HttpServer::new(Router::new(), lobby.clone(), settings);
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let (stopped, mut serving) = (stopped.map(drop).shared(), Vec::new());
+    for port in &config.ports {
+        let (api, flag): (Arc<dyn HttpApi>, _) = match port.protocol {
+            PortProtocol::ConsulLan => (lobby.clone(), LAN_FLAG),
+            PortProtocol::Consul => (Arc::new(WithoutCluster(lobby.lan.clone())), "--consul"),
+            _ => continue,
+        };
+        let listener = advertise::listen(advertise::resolve(&port.address)?, flag)?;
+        serving.push(tenure_api_consul::dedicated_server(&http, api, None).serve(listener, stopped.clone().boxed()));
+    }
+    let waiting = async {
+        let _stop = stop;
+        lobby.wait(config).await
+    };
+    tokio::join!(waiting, join_all(serving)).0
+}
+
+/// How errors name the LAN port.
+pub(crate) const LAN_FLAG: &str = "ports.serf_lan";
+
+impl Lobby {
+    async fn wait(&self, config: &mut Config) -> Result<(), StartError> {
+        let (mut mentioned, mut logged) = (BTreeSet::new(), String::new());
+        loop {
+            let mut targets = resolve_seeds(&self.lan).await;
+            targets.extend(lock(&self.known).addresses().into_iter().chain(mentioned));
+            let greet = async |address| (address, self.greet(address).await);
+            let greeted: BTreeMap<_, _> = join_all(targets.into_iter().map(greet)).await.into_iter().collect();
+            mentioned = BTreeSet::new();
+            let (mut ids, mut problems) = (BTreeSet::from([self.id]), Vec::new());
+            for (&address, greeting) in &greeted {
+                match greeting {
+                    Greeting::Member => match self.join(config, address).await? {
+                        Ok(()) => return Ok(()),
+                        Err(reason) => problems.push(format!("{address}: {reason}")),
+                    },
+                    Greeting::Waiting { id, known, .. } => {
+                        ids.insert(*id);
+                        mentioned.extend(known);
+                    }
+                    Greeting::Starting => {}
+                    Greeting::Absent(reason) => problems.push(format!("{address}: {reason}")),
+                }
+            }
+            if self.decide_to_found(&greeted) {
+                tracing::info!("this server founds the cluster, with {} others waiting", ids.len() - 1);
+                lock(&self.lan.trusted).extend(lock(&self.known).addresses().iter().map(SocketAddr::ip));
+                return check_not_dialled(config).await;
+            }
+            let state = match self.expect {
+                0 => "this server may not bootstrap, and waits to join a cluster: see `retry_join` and `consul join`"
+                    .to_owned(),
+                expect => format!("{} of the {expect} servers of `bootstrap_expect` have started", ids.len()),
+            };
+            let state = [state].into_iter().chain(problems).collect::<Vec<_>>().join("; ");
+            if state != logged {
+                tracing::warn!("{state}");
+                logged = state;
+            }
+            sleep(ROUND_PAUSE).await;
+        }
+    }
+
+    async fn greet(&self, address: SocketAddr) -> Greeting {
+        let reply = match timeout(2 * HELLO_TIMEOUT, hello(&self.lan, address)).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(reason)) => return Greeting::Absent(reason),
+            Err(_) => return Greeting::Starting,
+        };
+        self.other_address(&reply["Address"]).into_iter().for_each(|address| lock(&self.known).add(address));
+        let number = |field: &str| reply[field].as_u64().unwrap_or(0);
+        match reply["State"].as_str() {
+            Some("member") => Greeting::Member,
+            Some("waiting") => {
+                let known = reply["Known"].as_array().into_iter().flatten().take(KNOWN_MAX);
+                let known = known.filter_map(|address| self.other_address(address)).collect();
+                Greeting::Waiting { id: number("ID"), expect: number("Expect") as usize, known }
+            }
+            _ => Greeting::Starting,
+        }
+    }
+
+    /// Parses a LAN address, unless it is this server's own.
+    fn other_address(&self, address: &Value) -> Option<SocketAddr> {
+        address.as_str()?.parse().ok().filter(|address| *address != self.lan.address)
+    }
+
+    /// Decides under the lock, so that a server that greets this one is either considered here, or
+    /// learns of the decision.
+    fn decide_to_found(&self, greeted: &BTreeMap<SocketAddr, Greeting>) -> bool {
+        let mut known = lock(&self.known);
+        known.is_founding = may_found(self.id, self.expect, greeted, &known.addresses());
+        known.is_founding
+    }
+
+    /// Asks a member for a place in its cluster. The inner error is a reason to try again.
+    async fn join(&self, config: &mut Config, member: SocketAddr) -> Result<Result<(), String>, StartError> {
+        let request = json!({"Name": config.name, "Peer": advertise::peer_address(config)?});
+        let reply = match timeout(JOIN_TIMEOUT, call(&self.lan, member, JOIN, request)).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(reason)) => return Ok(Err(reason)),
+            Err(_) => return Ok(Err("it does not respond".to_owned())),
+        };
+        let text = |value: &Value| value.as_str().map(str::to_owned);
+        let Some(name) = text(&reply["Name"]) else { return Ok(Err("its response has no name".to_owned())) };
+        (config.name, config.join) = (name, text(&reply["Token"]));
+        if config.join.is_none() {
+            // With the secret and the list of its peers, the server rejoins like any other member.
+            config.cluster_secret = text(&reply["Secret"]);
+            let peers = reply["Peers"].as_object().into_iter().flatten();
+            let peers = peers.map(|(name, peer)| (MemberId(0), name.clone(), Vec::from_iter(text(peer)))).collect();
+            let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
+            store_peers(config, reply["Cluster"].as_u64().unwrap_or(0), &peers);
+            if !has_had_peers(config) {
+                return Ok(Err("the addresses of its members could not be stored".to_owned()));
+            }
+        }
+        tracing::info!("joining the cluster of {member} as {}", config.name);
+        Ok(Ok(()))
+    }
+}
+
+impl HttpApi for Lobby {
+    fn serve(self: Arc<Self>, request: Request<Body>, _: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move {
+            if let Err(refusal) = check_key(&self.lan, request.headers()) {
+                return *refusal;
+            }
+            if request.uri().path() != HELLO {
+                return plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER);
+            }
+            let address = self.other_address(&read_json(request).await["Address"]);
+            let mut known = lock(&self.known);
+            address.into_iter().for_each(|address| known.add(address));
+            let state = if known.is_founding { "starting" } else { "waiting" };
+            let (address, known) = (self.lan.address, known.addresses());
+            respond(&json!({"State": state, "Address": address, "ID": self.id, "Expect": self.expect, "Known": known}))
+        })
+    }
+}
+
+/// The lobby has no pages.
+impl Health for Lobby {
+    fn run(&self, _: &'static str) -> CheckFuture<'_> {
+        Box::pin(std::future::ready(Err(NO_LEADER.to_owned())))
+    }
+
+    fn health(&self, _: bool, _: &[String]) -> CheckFuture<'_> {
+        self.run("")
+    }
+
+    fn metrics(&self, _: &mut Exposition) {}
+}
+
+/// Consul's HTTP API on a server that has no cluster yet.
+struct WithoutCluster(Arc<ConsulLan>);
+
+impl HttpApi for WithoutCluster {
+    fn serve(self: Arc<Self>, request: Request<Body>, _: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        let path = request.uri().path();
+        let response = match (path, path.strip_prefix("/v1/agent/join/")) {
+            ("/v1/status/leader", _) => respond(&json!("")),
+            ("/v1/status/peers", _) => respond(&json!([])),
+            (_, Some(address)) if request.method() == Method::PUT => match self.0.add_seed(address) {
+                Ok(()) => plain(StatusCode::OK, ""),
+                Err(reason) => plain(StatusCode::BAD_REQUEST, reason),
+            },
+            _ => plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER),
+        };
+        Box::pin(std::future::ready(response))
+    }
+}
+
+// ---- A member ----
+
+/// The LAN port of a member.
+pub(crate) struct LanApi {
+    pub(crate) lan: Arc<ConsulLan>,
+    pub(crate) consul: Arc<ConsulApi>,
+    pub(crate) services: HttpServer,
+    pub(crate) context: Context,
+}
+
+impl HttpApi for LanApi {
+    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move {
+            if let Err(refusal) = check_key(&self.lan, request.headers()) {
+                return *refusal;
+            }
+            let caller = peer.address.ip().to_canonical();
+            match request.uri().path() {
+                HELLO => respond(
+                    &json!({"State": "member", "Address": self.lan.address, "Cluster": self.context.identity.cluster()}),
+                ),
+                _ if !self.admits(caller) => {
+                    let reason = "this server's API is closed to other machines, and it has no `encrypt` key. Give \
+                                  all nodes the same key, or give this server TENURE_INSECURE=true";
+                    plain(NOT_ADMITTED, reason)
+                }
+                JOIN => {
+                    let login = tenure_api_consul::login_of(request.headers());
+                    let call = RequestMetadata::from_client(peer, Encoding::Grpc, login);
+                    let joined = self.join(call, read_json(request).await).await;
+                    joined.map_or_else(|reason| plain(StatusCode::CONFLICT, reason), |reply| respond(&reply))
+                }
+                _ => self.consul.clone().serve(request, peer).await,
+            }
+        })
+    }
+}
+
+impl LanApi {
+    fn admits(&self, caller: IpAddr) -> bool {
+        self.lan.admits_all || caller.is_loopback() || lock(&self.lan.trusted).contains(&caller)
+    }
+
+    /// Returns a join token for a new server. For a known one that has lost its data, returns what
+    /// it needs to ask for a rejoin. The caller needs the permissions of `tenure member add`.
+    async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
+        let [name, peer] = ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
+        let listed = self.native(&call, v1::MemberListRequest {}).await?;
+        let known =
+            listed.members.iter().find(|it| it.peer == peer).or(listed.members.iter().find(|it| it.name == name));
+        match known {
+            None => {
+                let added =
+                    self.native(&call, v1::MemberAddRequest { name: name.clone(), peer, learner: false }).await?;
+                Ok(json!({"Name": name, "Token": added.join_token}))
+            }
+            Some(known) if !known.started && known.peer == peer => {
+                let invited = self.native(&call, v1::MemberTokenRequest { id: known.id }).await?;
+                Ok(json!({"Name": known.name, "Token": invited.join_token}))
+            }
+            Some(known) if !known.started || known.connected || known.id == listed.member_id => Err(format!(
+                "the server at {} has the name {} or this address: each needs its own `node_name` and `ports.server`",
+                known.peer, known.name
+            )),
+            Some(known) => {
+                let admitted = self.context.clone().admit(&call, "/tenure.v1.Members/Add").await;
+                admitted.map_err(|refusal| refusal.message().to_owned())?;
+                let secret = self.context.settings.peer_tls.get().and_then(|tls| tls.secrets());
+                let secret = secret.ok_or("the members have no cluster secret, so none can rejoin")?.to_text();
+                let others = listed.members.iter().filter(|it| it.id != known.id);
+                let peers: BTreeMap<_, _> = others.map(|it| (&it.name, &it.peer)).collect();
+                tracing::warn!("the server at {peer} has no data, and may ask to rejoin as {}", known.name);
+                Ok(json!({"Name": known.name, "Secret": secret, "Cluster": listed.cluster_id, "Peers": peers}))
+            }
+        }
+    }
+
+    async fn native<Q: tenure_wire::Method>(&self, call: &RequestMetadata, request: Q) -> Result<Q::Reply, String> {
+        let response = self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
+        Q::Reply::decode(response.map_err(|status| status.message)?.into_bytes()).map_err(|error| error.to_string())
+    }
+
+    /// Greets the servers in `retry_join` until the server ends, because they may not know this one.
+    pub(crate) async fn greet_seeds(self: Arc<Self>) {
+        let mut warned = BTreeSet::new();
+        loop {
+            let seeds = resolve_seeds(&self.lan).await;
+            let mut trusted = lock(&self.lan.trusted).clone();
+            trusted.extend(seeds.iter().map(SocketAddr::ip).take(KNOWN_MAX.saturating_sub(trusted.len())));
+            *lock(&self.lan.trusted) = trusted;
+            let hello = async |seed| (seed, timeout(HELLO_TIMEOUT, hello(&self.lan, seed)).await);
+            for (seed, reply) in join_all(seeds.into_iter().map(hello)).await {
+                let Ok(Ok(reply)) = reply else { continue };
+                let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
+                if !clusters.contains(&0) && clusters[0] != clusters[1] && warned.insert(seed) {
+                    tracing::error!(
+                        "{seed} belongs to another cluster, which grants the same locks: let only one server bootstrap \
+                         alone, and start the other with an empty `data_dir`"
+                    );
+                }
+            }
+            sleep(MEMBER_PAUSE).await;
+        }
+    }
+}
+
+// ---- Requests between servers ----
+
+fn check_key(lan: &ConsulLan, headers: &HeaderMap) -> Result<(), Box<Response<Body>>> {
+    let sent = headers.get(LAN_HEADER).map_or(&[][..], |value| value.as_bytes());
+    // The comparison takes the same time wherever the first difference is.
+    let difference = sent.iter().zip(lan.proof.bytes()).fold(0, |all, (sent, own)| all | (sent ^ own));
+    if difference == 0 && sent.len() == lan.proof.len() {
+        return Ok(());
+    }
+    Err(plain(NOT_ADMITTED, "this port is for nodes with the same `datacenter` and `encrypt` key").into())
+}
+
+async fn read_body(mut body: Body) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while let Some(frame) = timeout(HELLO_TIMEOUT, body.frame()).await.ok()? {
+        bytes.extend_from_slice(frame.ok()?.data_ref().filter(|data| bytes.len() + data.len() <= BODY_MAX)?);
+    }
+    Some(bytes)
+}
+
+async fn read_json(request: Request<Body>) -> Value {
+    let body = timeout(HELLO_TIMEOUT, read_body(request.into_body())).await.ok().flatten();
+    body.and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default()
+}
+
+fn respond(value: &Value) -> Response<Body> {
+    let mut response = plain(StatusCode::OK, value.to_string());
+    response.headers_mut().insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
+    response
+}
+
+/// All addresses of the seeds. In Kubernetes and Docker, one name may stand for all servers.
+async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
+    let seeds = lock(&lan.seeds).clone();
+    let found = join_all(seeds.into_iter().map(|seed| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(seed)))).await;
+    found.into_iter().flatten().flatten().flatten().take(KNOWN_MAX).collect()
+}
+
+async fn hello(lan: &ConsulLan, address: SocketAddr) -> Result<Value, String> {
+    call(lan, address, HELLO, json!({"Address": lan.address})).await
+}
+
+async fn call(lan: &ConsulLan, address: SocketAddr, path: &str, body: Value) -> Result<Value, String> {
+    fn text(error: impl ToString) -> String {
+        error.to_string()
+    }
+    let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| "no response")?.map_err(text)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
+    let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, &lan.proof);
+    if let Some(login) = lan.login.as_ref().filter(|_| path == JOIN) {
+        request = request.header("x-consul-token", login);
+    }
+    let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(text)?;
+    let response = async move {
+        let (head, body) = sender.send_request(request).await.map_err(text)?.into_parts();
+        let body = read_body(body.map_err(Into::into).boxed_unsync()).await.ok_or("its response is incomplete")?;
+        if head.status != StatusCode::OK {
+            return Err(String::from_utf8_lossy(&body).trim().to_owned());
+        }
+        serde_json::from_slice(&body).map_err(text)
+    };
+    tokio::join!(response, connection).0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(id: u64) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, id as u8], 8301))
+    }
+
+    fn waiting(id: u64, expect: usize, known: &[u64]) -> (SocketAddr, Greeting) {
+        (address(id), Greeting::Waiting { id, expect, known: known.iter().copied().map(address).collect() })
+    }
+
+    #[test]
+    fn only_the_first_of_enough_waiting_servers_founds_a_cluster() {
+        let absent = |id| (address(id), Greeting::Absent(String::new()));
+        for (own, expect, greeted, heard, expected) in [
+            (1, 3, vec![waiting(2, 3, &[]), waiting(3, 3, &[2])], vec![2, 3], true),
+            (2, 3, vec![waiting(1, 3, &[]), waiting(3, 3, &[])], vec![], false),
+            // Servers that may not bootstrap count, but never found the cluster.
+            (2, 3, vec![waiting(1, 0, &[]), waiting(3, 0, &[])], vec![], true),
+            (1, 0, vec![waiting(2, 0, &[])], vec![], false),
+            // A server may be its own seed, and have several addresses.
+            (1, 3, vec![waiting(1, 3, &[]), waiting(2, 3, &[]), (address(9), waiting(2, 3, &[]).1)], vec![], false),
+            (1, 1, vec![waiting(2, 3, &[])], vec![], false),
+            (1, 1, vec![absent(2)], vec![], true),
+            // Each of these may be founding a cluster at this moment.
+            (1, 1, vec![absent(2)], vec![2], false),
+            (1, 1, vec![], vec![2], false),
+            (1, 2, vec![waiting(2, 2, &[3])], vec![], false),
+            (1, 1, vec![(address(2), Greeting::Starting)], vec![], false),
+            (1, 1, vec![(address(2), Greeting::Member)], vec![], false),
+        ] {
+            let (greeted, heard) = (greeted.into_iter().collect(), heard.into_iter().map(address).collect());
+            assert_eq!(may_found(own, expect, &greeted, &heard), expected, "{own} with {greeted:?} and {heard:?}");
+        }
+    }
+}
