@@ -26,9 +26,11 @@ image:
 # creates one in the pod of a member.
 tls: false
 
-# Other flags of `tenure serve`, by their long names.
+# Other flags of `tenure serve`, by their long names. The services and the network policy include the
+# ports of `zookeeper`, `consul` and `dns`. DNS needs no login, even with `tls`.
 settings: {}
   # label: production
+  # zookeeper: 0.0.0.0:2181
   # memory-hard-limit: 2GiB
 
 storage:

@@ -101,15 +101,24 @@ class Agent(Member):
 
 
 class DropIn(Member):
-    """`tenure consul agent` with a configuration directory. A client needs a member on port 8500."""
+    """`tenure consul agent` with a configuration directory. Other nodes join a server at `lan`.
 
-    def __init__(self, role, settings, variables):
-        super().__init__(name=role, stable=True)
+    By default, a server bootstraps alone, and a client needs a member on port 8500. A setting that is
+    None is left out.
+    """
+
+    def __init__(self, role, settings, variables=()):
+        super().__init__(name=settings.get("node_name") or role, stable=True)
         self.variables, self.files = variables, pathlib.Path(self.directory, "consul.d")
+        self.flags = []
         self.files.mkdir()
         ports = {"http": self.port_of("--consul"), "dns": -1, "grpc": self.port_of("--listen")}
-        base = {"node_name": role, "data_dir": self.data, "ports": ports | {"server": reserve_port()}}
-        base |= {"server": True} if role == "server" else {"retry_join": ["127.0.0.1"]}
+        base = {"node_name": role, "data_dir": self.data, "bind_addr": "127.0.0.1", "ports": ports}
+        if role == "server":
+            ports |= {"server": int(self.peer.split(":")[1]), "serf_lan": reserve_port()}
+            host = settings.get("bind_addr", "127.0.0.1")
+            self.lan, self.peer = f"{host}:{ports['serf_lan']}", f"{host}:{ports['server']}"
+        base |= {"server": True, "bootstrap": True} if role == "server" else {"retry_join": ["127.0.0.1"]}
         self.write("base.json", base | settings)
 
     def write(self, name, content):
@@ -117,7 +126,12 @@ class DropIn(Member):
         return self
 
     def command(self):
-        return ["env", *self.variables, TENURE, "consul", "agent", "-config-dir", self.files]
+        return ["env", *self.variables, TENURE, "consul", "agent", "-config-dir", self.files, *self.flags]
+
+    def consul(self, verb, *words):
+        """Runs a command of `consul` that controls this node."""
+        command = [TENURE, "consul", verb, "-http-addr", self.http, *words]
+        return subprocess.run(command, capture_output=True, text=True, env=environment(), timeout=WAIT)
 
 
 class Cluster(launch.Cluster):

@@ -15,6 +15,7 @@ import http.server
 import json
 import os
 import random
+import re
 import select
 import shutil
 import signal
@@ -978,15 +979,19 @@ def test_dns_refuses_other_domains_and_survives_garbage(member):
 
 
 def test_every_key_is_kept_under_its_own_name(member):
+    def path(key):
+        # A path with `//` or `..` would be redirected.
+        return f"/v1/kv/{quote(key, safe='')}"
+
     keys = ["a//b", "a/b", "/a", "a", "a%2Fb", "a b#c", "a/../b", "a/", "ü"]
     for key in keys:
-        assert put(member, f"/v1/kv/{quote(key)}", key.encode())
+        assert put(member, path(key), key.encode())
     assert member.get("/v1/kv/?keys").json == sorted(keys)
     assert entry(member, "%2Fa")["Key"] == "/a"
     while keys:
         key = keys.pop()
-        assert member.get(f"/v1/kv/{quote(key)}?raw").text == key
-        assert member.delete(f"/v1/kv/{quote(key)}").json
+        assert member.get(f"{path(key)}?raw").text == key
+        assert member.delete(path(key)).json
         assert member.get("/v1/kv/?keys").json == sorted(keys)
 
 
@@ -1407,11 +1412,6 @@ def probed(server, service):
     return status(server, f"service:{service}")
 
 
-def consul_command(server, verb):
-    command = [TENURE, "consul", verb, "-http-addr", server.http]
-    return subprocess.run(command, capture_output=True, text=True, env=launch.environment(), timeout=WAIT)
-
-
 def refusal(server):
     """The log of a start that must fail."""
     assert server.start(wait=False).process.wait(WAIT) != 0
@@ -1462,7 +1462,7 @@ def test_a_reload_removes_only_what_the_files_no_longer_define(install, role):
     until(lambda: set(services(node)) == {"kept", "new", "own"} and "disk" not in checks(node))
     assert status(node, "service:kept") == "passing"
     (node.files / "new.hcl").unlink()
-    assert consul_command(node, "reload").returncode == 0
+    assert node.consul("reload").returncode == 0
     until(lambda: set(services(node)) == {"kept", "own"})
 
 
@@ -1481,7 +1481,7 @@ def test_a_bad_file_stops_a_start_but_a_reload_keeps_the_old_services(install, r
     until(lambda: services(node))
     node.write("db.hcl", "service {").process.send_signal(signal.SIGHUP)
     until(lambda: "db.hcl" in node.log())
-    done = consul_command(node.write("db.hcl", "service { port = 1 }"), "reload")
+    done = node.write("db.hcl", "service { port = 1 }").consul("reload")
     assert done.returncode != 0 and "db.hcl" in done.stderr
     assert list(services(node)) == ["db"]
     node.kill()
@@ -1516,14 +1516,21 @@ def test_a_template_chooses_the_address_or_stops_the_start(network, install, rol
     assert node.get(f"/v1/catalog/node/{role}").json["Node"]["Address"] == "10.9.0.1"
 
 
-def test_an_agent_listens_on_a_bridge_but_not_for_other_machines(install):
-    node = install("client", bind_addr="10.9.0.1")
+@both_roles
+def test_the_client_address_is_served_with_a_warning(network, install, role):
+    node = install(role, client_addr="0.0.0.0").start()
+    address = f"10.9.0.1:{node.port_of('--consul')}"
+    assert request(address, "GET", "/v1/agent/self", headers={"Host": "consul.example.com"}).status == 200
+    until(lambda: re.search(r"(WARN|warning:) .* 0\.0\.0\.0:", node.log()), "the warning")
+
+
+def test_an_agent_listens_on_a_bridge_but_not_for_other_machines(network, cluster):
     for address in "0.0.0.0", "10.9.0.1":
-        assert "other machines" in refusal(node.write("site.json", {"client_addr": address}))
-    node.write("site.json", {"client_addr": '127.0.0.1 {{ GetInterfaceIP "docker0" }}'}).start()
-    bridge = f"172.17.0.1:{node.port_of('--consul')}"
-    for host, expected in (bridge, 200), ("host.docker.internal:8500", 200), ("evil.example", 403):
-        assert request(bridge, "GET", "/v1/agent/self", headers={"Host": host}).status == expected, host
+        words = "agent", "--join", cluster[0].endpoint, "--advertise=10.9.0.1", f"--consul={address}:8500"
+        assert "other machines" in cluster.tenure(*words, check=False).stderr
+    cluster.agent("web-1", "--advertise=10.9.0.1", "--consul=172.17.0.1:8500")
+    for host, expected in ("172.17.0.1:8500", 200), ("host.docker.internal:8500", 200), ("evil.example", 403):
+        assert request("172.17.0.1:8500", "GET", "/v1/agent/self", headers={"Host": host}).status == expected, host
 
 
 @pytest.mark.parametrize("way", ["command", "signal"])
@@ -1531,7 +1538,7 @@ def test_an_agent_that_leaves_is_gone_at_once_and_returns_with_its_services(inst
     node = install("client").write("db.hcl", 'service { name = "db" }').start()
     register(node, "web")
     if way == "command":
-        assert consul_command(node, "leave").returncode == 0
+        assert node.consul("leave").returncode == 0
     else:
         node.process.terminate()
     assert node.process.wait(WAIT) == 0
@@ -1624,6 +1631,59 @@ def test_leave_reload_and_the_endpoints_for_agents_need_permissions(install, rol
     for verb in "reload", "leave":
         put(node, f"/v1/agent/{verb}", headers=token("root"))
     assert node.process.wait(WAIT) == 0
+
+
+def test_an_agent_reports_local_health_without_a_majority(start, web):
+    def health(**options):
+        return agent.get("/v1/agent/health/service/name/web", **options).status
+
+    def agent_has_its_own_copy():
+        for member in cluster:
+            member.freeze()
+        try:
+            return health(timeout=2) == 200
+        finally:
+            for member in cluster:
+                member.thaw()
+
+    cluster = start(3)
+    agent = cluster.agent("web-1")
+    register(agent, "web", Check=web.check)
+    until(lambda: health() == 200)
+    until(agent_has_its_own_copy)
+    cluster[0].kill()
+    cluster[1].kill()
+    until(lambda: agent.get("/v1/kv/a").status == 500)
+    assert health() == 200
+    for web.status, text in (503, "critical"), (200, "passing"):
+        until(lambda: health() == web.status, text)
+        assert agent.get("/v1/agent/health/service/id/web?format=text").text == text
+
+
+def test_untidy_paths_are_redirected(cluster, member):
+    paths = {"/v1/kv?recurse": "/v1/kv/?recurse", "//v1/kv/a": "/v1/kv/a", "/v1/kv/a/../b//c/?keys": "/v1/kv/b/c/?keys"}
+    for server in member, cluster.agent("web-1"):
+        for path, tidy in paths.items():
+            response = server.get(path)
+            assert (response.status, response.headers["Location"]) == (301, tidy)
+        assert put(server, "/v1/kv/.hidden")
+
+
+def test_a_check_shows_its_newest_reason(cluster, web):
+    agent, web.status = cluster.agent("web-1"), 404
+    register(agent, "web", Check=web.check)
+    for web.status in 404, 503:
+        until(lambda: str(web.status) in checks(agent)["service:web"]["Output"].replace(str(web.server_port), ""))
+
+
+def test_the_url_of_a_check_may_have_quotes(member, web):
+    register(member, "db", Check={**web.check, "HTTP": f'http://127.0.0.1:{web.server_port}/query?q=up{{job="db"}}'})
+    assert probed(member, "db") == "passing"
+
+
+def test_a_member_has_the_fields_that_typed_clients_need(member):
+    for it in member.get("/v1/agent/self").json["Member"], *member.get("/v1/agent/members").json:
+        assert all(type(it[kind + end]) is int for kind in ("Protocol", "Delegate") for end in ("Min", "Max", "Cur"))
 
 
 def test_a_check_follows_redirects_only_on_its_host(cluster, member, web):

@@ -7,6 +7,7 @@ reconnect by themselves. TENURE is the path of the tenure binary.
 import contextlib
 import json
 import os
+import pathlib
 import random
 import re
 import socket
@@ -466,6 +467,52 @@ def test_probes_and_exporters_get_responses_and_leave_no_trace(start):
     logged(member, "700000 ms")
     (line,) = [it for it in member.log()[before:].splitlines() if re.search("client|connect|zookeeper", it, re.I)]
     assert "700000 ms" in line
+
+
+def test_mntr_has_the_metrics_of_dashboards_and_readiness_probes(start):
+    cluster = start(3)
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    client = Client(leader)
+    client.must(create("/a", flags=EPHEMERAL), create("/b", flags=EPHEMERAL), create("/c"))
+    until(lambda: mntr_value(follower, "ephemerals_count") == mntr_value(leader, "learners") == 2)
+    assert (mntr_value(leader, "quorum_size"), mntr_value(leader, "pending_syncs")) == (3, 0)
+    assert 0 < mntr_value(leader, "open_file_descriptor_count") < mntr_value(leader, "max_file_descriptor_count")
+    for member, state in (leader, b"leading"), (follower, b"following"):
+        assert b"zk_peer_state\t%s - broadcast\n" % state in ask(member.port, b"mntr")
+
+
+class ScriptMember(Member):
+    """`bin/zkServer.sh start-foreground`, which must find `conf/zoo.cfg`."""
+
+    def configure(self, id=1, lines=""):
+        home = pathlib.Path(self.directory)
+        for name in "bin", "conf", "data":
+            (home / name).mkdir()
+        (home / "bin/zkServer.sh").symlink_to(TENURE)
+        (home / "data/myid").write_text(f"{id}\n")
+        lines += f"dataDir={self.data}\nclientPort={self.port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
+        (home / "conf/zoo.cfg").write_text(lines)
+        return self
+
+    def command(self):
+        return [f"{self.directory}/bin/zkServer.sh", "start-foreground"]
+
+
+def test_the_start_script_finds_its_file():
+    with ScriptMember(stable=True).configure() as member:
+        Client(member).must(create("/a"))
+
+
+def test_servers_with_every_address_in_their_own_line_form_one_ensemble():
+    with contextlib.ExitStack() as running:
+        members = [running.push(ScriptMember(name=f"n{id}", stable=True)) for id in (1, 2, 3)]
+        for id, own in enumerate(members, 1):
+            peers = [it.peer.replace("127.0.0.1", "0.0.0.0") if it is own else it.peer for it in members]
+            lines = "".join(f"server.{n}={peer}:{3887 + n}\n" for n, peer in enumerate(peers, 1))
+            own.configure(id, lines).start(wait=False)
+        for member in members:
+            member.start()
+        assert [Client(it).call(create("/leader")) for it in members] == [0, -110, -110]
 
 
 def test_bad_input_gets_a_code_or_closes_only_its_connection(start):

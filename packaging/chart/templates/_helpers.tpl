@@ -66,3 +66,20 @@ fsGroup: 65532
 fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
+
+{{/* The ports that `settings` turns on, as a JSON list. Other pods cannot reach a loopback address. */}}
+{{- define "tenure.protocolPorts" -}}
+{{- $ports := list }}
+{{- range $flag := list "zookeeper" "consul" "dns" }}
+  {{- $address := get $.Values.settings $flag | default "" | toString }}
+  {{- if and $address (not (regexMatch "^(127[.]|localhost:|\\[::1\\])" $address)) }}
+    {{- $port := regexFind ":[1-9][0-9]*$" $address | trimPrefix ":" }}
+    {{- $port = required (printf "settings.%s: expected HOST:PORT, such as 0.0.0.0:2181" $flag) $port | int }}
+    {{- $ports = append $ports (dict "name" $flag "port" $port "protocol" "TCP") }}
+    {{- if eq $flag "dns" }}
+      {{- $ports = append $ports (dict "name" "dns-udp" "port" $port "protocol" "UDP") }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- toJson $ports }}
+{{- end }}

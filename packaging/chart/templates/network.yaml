@@ -1,4 +1,5 @@
 {{- $name := include "tenure.name" . }}
+{{- $ports := include "tenure.protocolPorts" . | fromJsonArray }}
 # The client service, which routes only to ready members.
 apiVersion: v1
 kind: Service
@@ -7,7 +8,11 @@ metadata:
   labels: {{- include "tenure.labels" . | nindent 4 }}
 spec:
   selector: {{- include "tenure.selector" . | nindent 4 }}
-  ports: [{name: client, port: 2379, targetPort: client}]
+  ports:
+    - {name: client, port: 2379, targetPort: client}
+    {{- range $ports }}
+    - {name: {{ .name }}, port: {{ int .port }}, targetPort: {{ .name }}, protocol: {{ .protocol }}}
+    {{- end }}
 ---
 # The peer service, which gives each member a DNS name even before it is ready.
 apiVersion: v1
@@ -22,6 +27,9 @@ spec:
   ports:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
+    {{- range $ports }}
+    - {name: {{ .name }}, port: {{ int .port }}, targetPort: {{ .name }}, protocol: {{ .protocol }}}
+    {{- end }}
 ---
 # Only members may connect to the peer port.
 apiVersion: networking.k8s.io/v1
@@ -34,7 +42,11 @@ spec:
     matchLabels: {{- include "tenure.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: client}]
+    - ports:
+        - {port: client}
+        {{- range $ports }}
+        - {port: {{ .name }}, protocol: {{ .protocol }}}
+        {{- end }}
     - ports: [{port: peer}]
       from:
         - podSelector:

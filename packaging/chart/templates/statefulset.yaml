@@ -112,6 +112,9 @@ spec:
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
+            {{- range include "tenure.protocolPorts" . | fromJsonArray }}
+            - {name: {{ .name }}, containerPort: {{ int .port }}, protocol: {{ .protocol }}}
+            {{- end }}
           # Loading a large state may take long.
           startupProbe:
             httpGet: {path: /livez, port: client, scheme: {{ ternary "HTTPS" "HTTP" .Values.tls }}}
