@@ -11,11 +11,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Dict, Iterator, List
+from typing import Any, Callable, Dict, Iterator, List, Optional
 
 import pytest
 import tenure
 from patience import LIMITS, SOON, until
+from tenure._batch import AsyncBatcher, Batcher
+from tenure._steps import ApiRequest, Reply
 
 HERE = Path(__file__).parent
 
@@ -105,6 +107,36 @@ def client(server: Server) -> Iterator[tenure.Client]:
 def name() -> str:
     """A name that no other test uses."""
     return f"test-{os.getpid()}-{next(numbers)}"
+
+
+class Network:
+    """Records the tries of all clients in this process."""
+
+    def __init__(self) -> None:
+        self.requests: List[ApiRequest] = []
+        self.intercept: Callable[[ApiRequest], Optional[Reply]] = lambda request: None
+        """If this returns a reply, the request is not sent."""
+
+    def calls(self, *prefixes: str) -> List[str]:
+        """The names of the recorded calls that start with one of the prefixes."""
+        names = (request.url.rpartition("/")[2] for request in self.requests)
+        return [name for name in names if name.startswith(prefixes)]
+
+
+@pytest.fixture
+def network(monkeypatch: pytest.MonkeyPatch) -> Network:
+    network, send, send_async = Network(), Batcher.send, AsyncBatcher.send
+
+    def record(request: ApiRequest) -> Optional[Reply]:
+        network.requests.append(request)
+        return network.intercept(request)
+
+    async def recorded(batcher: Any, request: ApiRequest) -> Reply:
+        return record(request) or await send_async(batcher, request)
+
+    monkeypatch.setattr(Batcher, "send", lambda it, request: record(request) or send(it, request))
+    monkeypatch.setattr(AsyncBatcher, "send", recorded)
+    return network
 
 
 class Programs:

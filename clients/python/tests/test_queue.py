@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import io
+import json
 import logging
 import math
 import re
@@ -17,9 +18,10 @@ from typing import Any, Dict, Iterator, List, Optional
 
 import pytest
 import tenure
-from conftest import Programs, Server
+from conftest import Network, Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
 from tenure import _queue
+from tenure._steps import ApiRequest, NoResponse
 
 
 def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
@@ -402,6 +404,62 @@ def test_a_job_that_succeeds_late_is_done(client: tenure.Client, name: str, is_a
     id = client.enqueue(name, "", max_attempts=1)
     with working(name, work, is_async, visibility=1):
         until(lambda: read_job(client, id)["state"] == "done", "the late ack")
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_an_ack_is_sent_with_the_next_receive(
+    client: tenure.Client, name: str, is_async: bool, network: Network
+) -> None:
+    ids = [client.enqueue(name, "") for _ in range(3)]
+    with working(name, lambda job: None, is_async, visibility=LONG):
+        until(lambda: read_job(client, ids[-1])["state"] == "done", "the last ack")
+    calls = network.calls("queues:receive", "queues:ack")
+    # More receive calls follow only if the last wait has timed out.
+    assert calls[:4] == ["queues:receive"] + ["queues:ack"] * 3 and calls.count("queues:ack") == 3
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_an_ack_is_sent_alone_if_its_receive_fails(
+    client: tenure.Client, name: str, is_async: bool, network: Network
+) -> None:
+    jobs: List[tenure.Job] = []
+    lost_before_the_failure = []
+
+    def intercept(request: ApiRequest) -> Optional[NoResponse]:
+        if b'"receive":' not in request.body:
+            return None
+        lost_before_the_failure.append(jobs[0]._lease.lost())
+        return NoResponse("the test has dropped it", sent=True)
+
+    network.intercept = intercept
+    id = client.enqueue(name, "")
+    with working(name, jobs.append, is_async, visibility=LONG):
+        until(lambda: read_job(client, id)["state"] == "done", "the ack")
+    assert lost_before_the_failure == [None], "the heartbeats continue until the ack has arrived"
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_a_worker_continues_after_a_refused_ack(
+    client: tenure.Client, name: str, is_async: bool
+) -> None:
+    def work(job: tenure.Job) -> None:
+        if job.text == "stale":
+            client.change("queues:nack", {"id": job.id, "token": job.token, "dead": True})
+
+    stale, id = client.enqueue(name, "stale"), client.enqueue(name, "next")
+    with working(name, work, is_async, visibility=LONG):
+        until(lambda: read_job(client, id)["state"] == "done", "the next job")
+    assert read_job(client, stale)["state"] == "dead"
+
+
+def test_the_wait_of_an_ack_ends_before_the_next_heartbeat(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    id = client.enqueue(name, "")
+    with working(name, lambda job: None, False, visibility=15):
+        until(lambda: read_job(client, id)["state"] == "done", "the ack")
+    ack = next(one for one in network.requests if one.url.endswith("queues:ack"))
+    assert json.loads(ack.body)["receive"]["wait_ms"] < 15_000 / 4
 
 
 def test_a_refused_worker_raises_the_error(client: tenure.Client) -> None:

@@ -1,8 +1,9 @@
 """Queues of jobs, and workers.
 
 A worker receives jobs, extends the visibility of each job while its handler runs, and reports the
-outcome until a server has received it. A worker that is stopped finishes its jobs, and takes no new
-ones. Failed handlers and outages are logged to the logger `tenure`.
+outcome until a server has received it. An ack is sent together with the next receive call, and
+alone if that call fails. A worker that is stopped finishes its jobs, and takes no new ones. Failed
+handlers and outages are logged to the logger `tenure`.
 
 Each attempt has a time limit. When it passes, the handler is cancelled, and the heartbeats continue
 for a few seconds while it ends. Python cannot kill a thread or a task, so a handler that keeps
@@ -281,24 +282,32 @@ class WorkerBase(HasCore):
     def _loop(self) -> Steps[None]:
         receiver, pause = secrets.token_hex(8), PAUSE_MIN
         self._core.background.spawn(self._check_connection())
-        while True:
-            # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
-            # `_waiting`.
-            self._waiting.add(receiver)
+        finished: Optional[Job] = None
+        while finished or not self._stopping:
             try:
-                if self._stopping:
-                    return
-                jobs = yield from self._receive(receiver)
+                job = yield from self._next(receiver, finished)
             except (Unavailable, Unknown, TooMuch):
                 self._core.background.spawn(self._check_connection())
                 yield Pause(pause)
                 pause = min(pause * 2, PAUSE_MAX)
                 continue
-            finally:
-                self._waiting.discard(receiver)
             pause = PAUSE_MIN
-            for job in jobs:
-                yield from self._process(job)
+            finished = job if job and (yield from self._process(job)) else None
+
+    def _next(self, receiver: str, finished: Optional[Job]) -> Steps[Optional[Job]]:
+        """Acknowledges the `finished` job, and receives the next one in the same call. The
+        heartbeats continue until the response, because the call may not have arrived."""
+        if finished is None:
+            return (yield from self._receive(receiver))
+        try:
+            with contextlib.suppress(Error):
+                if job := (yield from self._receive(receiver, finished)):
+                    return job
+            if finished in self._unreported:
+                yield from self._report(finished, *_ack(finished))
+            return None
+        finally:
+            finished._lease.end("this worker is done with it")
 
     def _check_connection(self) -> Steps[None]:
         """Logs the beginning and the end of an outage, if there is one. No job waits for this.
@@ -334,32 +343,48 @@ class WorkerBase(HasCore):
             return None if self._stopping else error
         return None
 
-    def _receive(self, receiver: str) -> Steps[List[Job]]:
-        core, sent = self._core, now()
+    def _receive(self, receiver: str, finished: Optional[Job] = None) -> Steps[Optional[Job]]:
+        core, sent, wait = self._core, now(), RECEIVE_WAIT
+        if finished:
+            # End before its next heartbeat, which the server would count as a stale token.
+            wait = min(wait, max(finished._lease.pause() - finished._lease.ttl / 10, 0))
         # Without a request id, the wait ends with its connection, and a dead client gets no job.
-        body = {**self._body, "receiver": receiver, "wait_ms": int(RECEIVE_WAIT * 1000)}
-        timeout = RECEIVE_WAIT + core.timeout
-        response = yield from core.read("/v1/queues:receive", body, timeout, timeout, retry=False)
+        body = {**self._body, "receiver": receiver, "wait_ms": int(wait * 1000)}
+        path, timeout = "/v1/queues:receive", wait + core.timeout
+        if finished:
+            path, body = _ACK, {"receipts": [_receipt(finished)], "receive": body}
+        # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
+        # `_waiting`.
+        self._waiting.add(receiver)
+        try:
+            if self._stopping:
+                return None
+            response = yield from core.read(path, body, timeout, timeout, retry=False)
+        finally:
+            self._waiting.discard(receiver)
+        if finished:
+            del self._unreported[finished]
         began = sent + int(response["waited_ms"]) / 1000
-        return [Job(core, job, began, self._job_timeout) for job in response["jobs"]]
+        jobs = response["jobs"]
+        return Job(core, jobs[0], began, self._job_timeout) if jobs else None
 
     def _handle(self, job: Job) -> object:
         """Calls the handler."""
         raise NotImplementedError
 
-    def _process(self, job: Job) -> Steps[None]:
-        """Runs the handler, and reports the outcome."""
+    def _process(self, job: Job) -> Steps[bool]:
+        """Runs the handler. Returns whether the job is done and needs an ack."""
         if self._stopping:
             self._quiet_since = now()
             yield from self._report(job, *_put_back(job))
             job._lease.end("this worker is done with it")
-        else:
-            job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
-            yield from self._attempt(job, self._handle)
+            return False
+        job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
+        return (yield from self._attempt(job, self._handle))
 
-    def _attempt(self, job: Job, call: Handler) -> Steps[None]:
-        """Reports what `call` returns or raises as the outcome of the attempt."""
-        receipt = _receipt(job)
+    def _attempt(self, job: Job, call: Handler) -> Steps[bool]:
+        """Returns whether `call` has succeeded, and reports any other outcome."""
+        receipt, is_done = _receipt(job), False
         try:
             yield from self._traced_call(job, call)
         except _Abandoned:
@@ -368,7 +393,7 @@ class WorkerBase(HasCore):
             if job._is_interrupted and not isinstance(error, (Retry, Reject, JobTimeout)):
                 # The worker has stopped the handler, so the attempt does not count.
                 self._core.deliver_later(*_put_back(job))
-                return
+                return False
             reason = "cancelled" if job._cancel_requested else _describe(error)
             nack: Json = {**receipt, "reason": reason, "dead": isinstance(error, Reject)}
             if isinstance(error, Retry) and error._delay_ms is not None:
@@ -384,9 +409,11 @@ class WorkerBase(HasCore):
                 self._core.deliver_later(*_put_back(job))
             raise
         else:
-            yield from self._report(job, _ACK, {"receipts": [receipt]})
+            self._unreported[job], is_done = _ack(job), True
         finally:
-            job._lease.end("this worker is done with it")
+            if not is_done:
+                job._lease.end("this worker is done with it")
+        return is_done
 
     def _traced_call(self, job: Job, call: Handler) -> Steps[None]:
         try:
@@ -466,6 +493,10 @@ class WorkerBase(HasCore):
 
 def _receipt(job: Job) -> Json:
     return {"id": job.id, "token": job.token}
+
+
+def _ack(job: Job) -> Tuple[str, Json]:
+    return _ACK, {"receipts": [_receipt(job)]}
 
 
 def _put_back(job: Job) -> Tuple[str, Json]:
