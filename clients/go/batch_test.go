@@ -24,6 +24,8 @@ type watchedClient struct {
 
 	mu       sync.Mutex
 	requests []string // path and body, without repetitions
+	// If intercept returns true, the request is not forwarded. Set it before the first call.
+	intercept func(w http.ResponseWriter, request string) bool
 }
 
 // watch starts the proxy. onBatch handles batches, unless it is nil.
@@ -33,11 +35,15 @@ func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		r.Body = io.NopCloser(bytes.NewReader(body))
+		request := r.URL.Path + " " + string(body)
 		c.mu.Lock()
-		if request := r.URL.Path + " " + string(body); !slices.Contains(c.requests, request) {
+		if !slices.Contains(c.requests, request) {
 			c.requests = append(c.requests, request)
 		}
 		c.mu.Unlock()
+		if c.intercept != nil && c.intercept(w, request) {
+			return
+		}
 		if r.URL.Path == "/v1/batch" && onBatch != nil {
 			onBatch(server, w, r)
 		} else {

@@ -28,7 +28,8 @@ const (
 //
 //   - While the handler runs, no other worker gets the job. JobTimeout limits that time.
 //   - When its context ends, Run takes no new jobs, and finishes the running ones.
-//   - The outcome of a job is sent repeatedly until a server responds.
+//   - The outcome of a job is sent repeatedly until a server responds. An ack is first sent
+//     together with the call that receives the next job.
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
 // If a worker dies, its job is delivered again, so a handler may run twice for one job. For effects
@@ -207,8 +208,19 @@ func (w *Worker) Run(ctx context.Context) error {
 func (w *Worker) loop(ctx, graceCtx context.Context) error {
 	receiver := fmt.Sprintf("%x", randomID())
 	failures := 0
+	var finished *Job // the last successful job, until its ack is sent
 	for ctx.Err() == nil {
-		jobs, err := w.receive(ctx, receiver)
+		jobs, err := w.receive(ctx, receiver, finished)
+		if acked := finished; acked != nil {
+			finished = nil
+			if err != nil {
+				// The job is done even if the call has failed. If the receive was the cause, the
+				// next one fails too.
+				w.sendOutcome(ctx, acked, nil)
+				continue
+			}
+			acked.stopHeartbeat()
+		}
 		if isPermanent(err) {
 			return err
 		}
@@ -227,13 +239,16 @@ func (w *Worker) loop(ctx, graceCtx context.Context) error {
 			case <-time.After(pauseMax):
 			}
 		}
-		for _, job := range jobs {
+		for _, job := range jobs { // at most one
 			if ctx.Err() != nil {
 				w.sendOutcome(ctx, job, errStopping)
-				continue
+			} else if w.process(ctx, graceCtx, job) {
+				finished = job
 			}
-			w.process(ctx, graceCtx, job)
 		}
+	}
+	if finished != nil {
+		w.sendOutcome(ctx, finished, nil)
 	}
 	return nil
 }
@@ -253,9 +268,10 @@ func (w *Worker) releaseContext(ctx context.Context) (context.Context, context.C
 	return w.client.releaseContextAfter(ctx, max(w.client.releaseTimeout, w.client.timeout/10))
 }
 
-// receive waits for a job. When ctx ends, it ends the wait, but still returns a job that was being
-// delivered: no other worker would get it before its visibility ends.
-func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
+// receive acknowledges the finished job, if there is one, and waits for the next. When ctx ends, it
+// ends the wait, but still returns a job that was being delivered: no other worker would get it
+// before its visibility ends.
+func (w *Worker) receive(ctx context.Context, receiver string, finished *Job) ([]*Job, error) {
 	type received struct {
 		jobs []*Job
 		err  error
@@ -264,7 +280,7 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 	defer cancel()
 	results := make(chan received, 1)
 	go func() {
-		jobs, err := w.receiveOnce(waiting, receiver)
+		jobs, err := w.receiveOnce(waiting, receiver, finished)
 		results <- received{jobs, err}
 	}()
 	select {
@@ -291,9 +307,16 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 // receiveOnce makes one call to receive jobs. The call has no request id, so the wait ends with its
 // connection, and a killed process gets no job. If the response is lost, the receiver's next call
 // replaces this one.
-func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, error) {
+func (w *Worker) receiveOnce(ctx context.Context, receiver string, finished *Job) ([]*Job, error) {
+	wait := receiveWait
+	if finished != nil {
+		// End before its next heartbeat, which the server would count as a stale token.
+		finished.mu.Lock()
+		wait = min(wait, max(finished.began+finished.visibility/4-bootTime(), 0))
+		finished.mu.Unlock()
+	}
 	body := Fields{"queues": []string{w.queue}, "receiver": receiver, "worker": processName(),
-		"wait_ms": receiveWait.Milliseconds()}
+		"wait_ms": wait.Milliseconds()}
 	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
 	if w.isDisconnected.Load() {
 		delete(body, "wait_ms")
@@ -301,12 +324,16 @@ func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, erro
 	if w.visibility > 0 {
 		body["visibility_ms"] = w.visibility.Milliseconds()
 	}
+	call := "queues:receive"
+	if finished != nil {
+		call, body = "queues:ack", Fields{"receipts": []Fields{finished.receipt()}, "receive": body}
+	}
 	var reply struct {
 		Jobs   []*Job
 		Waited int64 `json:"waited_ms,string"`
 	}
 	sent := bootTime()
-	err := w.client.once(ctx, receiveWait+w.client.timeout, w.client.waits, "queues:receive", body, &reply)
+	err := w.client.once(ctx, wait+w.client.timeout, w.client.waits, call, body, &reply)
 	if err != nil {
 		return nil, err
 	}
@@ -316,13 +343,14 @@ func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, erro
 	return reply.Jobs, nil
 }
 
-// process runs an attempt, and extends the job's visibility until the outcome is stored.
-func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
+// process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
+// outcome itself. The heartbeats continue until the outcome is stored.
+func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) {
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
 	beating, settled := context.WithCancel(context.WithoutCancel(graceCtx))
-	defer settled()
+	job.stopHeartbeat = settled
 	go job.heartbeat(beating, stop)
 
 	err, stopped := w.runHandler(working, job)
@@ -359,9 +387,11 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
 	if isLost {
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
 			"queue", w.queue, "job", job.ID, "error", err)
-		return
+		job.stopHeartbeat()
+	} else if err != nil {
+		w.sendOutcome(ctx, job, err)
 	}
-	w.sendOutcome(ctx, job, err)
+	return err == nil
 }
 
 // runHandler runs the handler under the time limit. It returns the handler's error, and the reason
@@ -447,7 +477,10 @@ func panicLocation() string {
 // sendOutcome retries sending a job's outcome until a server responds. If the worker is stopping,
 // it tries only briefly.
 func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
-	call, body := "queues:nack", Fields{"id": job.ID, "token": job.Token}
+	if job.stopHeartbeat != nil {
+		defer job.stopHeartbeat()
+	}
+	call, body := "queues:nack", job.receipt()
 	var how verdict
 	switch {
 	case err == nil:
@@ -498,8 +531,11 @@ type Job struct {
 	began      time.Duration // when the last successful heartbeat was sent, as a bootTime value
 	visibility time.Duration
 
-	isAbandoned atomic.Bool
+	isAbandoned   atomic.Bool
+	stopHeartbeat context.CancelFunc // nil until the attempt starts
 }
+
+func (j *Job) receipt() Fields { return Fields{"id": j.ID, "token": j.Token} }
 
 // UnmarshalJSON decodes a job in the format of the server.
 func (j *Job) UnmarshalJSON(text []byte) error {
@@ -562,8 +598,7 @@ func (j *Job) heartbeat(ctx context.Context, stop context.CancelCauseFunc) {
 			CancelRequested bool  `json:"cancel_requested"`
 		}
 		sent := bootTime()
-		body := Fields{"id": j.ID, "token": j.Token}
-		err := j.client.once(ctx, third/2, j.client.renewals, "queues:heartbeat", body, &reply)
+		err := j.client.once(ctx, third/2, j.client.renewals, "queues:heartbeat", j.receipt(), &reply)
 		if errors.Is(err, ErrFenced) {
 			stop(fmt.Errorf("tenure: %w: %w", ErrLost, err))
 			return

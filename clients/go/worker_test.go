@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"net/http"
 	"os"
 	"runtime"
 	"slices"
@@ -346,6 +347,77 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 	eventually(t, "it is done", func() bool { state, _ := job(t, client, id); return state == "done" })
 	if _, attempt := job(t, client, id); attempt != 1 {
 		t.Fatal(attempt, "attempts")
+	}
+}
+
+func awaitDone(t *testing.T, client *Client, id string) {
+	t.Helper()
+	eventually(t, "it is done", func() bool { state, _ := job(t, client, id); return state == "done" })
+}
+
+func succeed(context.Context, *Job) error { return nil }
+
+func TestAnAckIsSentWithTheNextReceive(t *testing.T) {
+	t.Parallel()
+	c, direct, queue := watch(t, nil), connect(t), unique()
+	var last string
+	for range 3 {
+		id, err := direct.Enqueue(t.Context(), queue, []byte("a"))
+		check(t, err)
+		last = id
+	}
+	stop := started(t, c.Worker(queue, succeed, Visibility(time.Hour)))
+	awaitDone(t, direct, last)
+	stop()
+	acks := c.seen("/v1/queues:ack")
+	isAlone := func(ack string) bool { return !strings.Contains(ack, `"receive"`) }
+	if len(acks) != 3 || slices.ContainsFunc(acks, isAlone) {
+		t.Fatal(acks)
+	}
+}
+
+func TestAnAckThatIsLostWithItsReceiveIsSentAloneWhileHeartbeatsContinue(t *testing.T) {
+	t.Parallel()
+	c, direct, queue := watch(t, nil), connect(t), unique()
+	held, fail := context.WithCancel(t.Context())
+	defer fail()
+	c.intercept = func(w http.ResponseWriter, request string) bool {
+		if !strings.Contains(request, `"receive"`) {
+			return false
+		}
+		<-held.Done()
+		w.WriteHeader(http.StatusBadGateway)
+		return true
+	}
+	id, err := direct.Enqueue(t.Context(), queue, []byte("a"))
+	check(t, err)
+	started(t, c.Worker(queue, succeed, Visibility(renewedTTL)))
+	eventually(t, "the ack is sent", func() bool { return len(c.seen("/v1/queues:ack")) > 0 })
+	outlast(t, direct, renewedTTL)
+	if state, _ := job(t, direct, id); state != "leased" && state != "done" {
+		t.Fatal(state)
+	}
+	fail()
+	awaitDone(t, direct, id)
+}
+
+func TestAWorkerContinuesAfterARefusedAck(t *testing.T) {
+	t.Parallel()
+	client, queue := connect(t), unique()
+	stale, err := client.Enqueue(t.Context(), queue, []byte("a"))
+	check(t, err)
+	next, err := client.Enqueue(t.Context(), queue, []byte("b"))
+	check(t, err)
+	log := logOf(client)
+	started(t, client.Worker(queue, func(ctx context.Context, job *Job) error {
+		if job.ID != stale {
+			return nil
+		}
+		return client.Change(ctx, "queues:nack", job.receipt().with(Fields{"dead": true}), nil)
+	}, Visibility(time.Hour)))
+	awaitDone(t, client, next)
+	if log.count("could not store the outcome") != 1 || log.count("cannot receive jobs") != 0 {
+		t.Error(log.text.String())
 	}
 }
 
