@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import math
 import pickle
 import time
 from pathlib import Path
@@ -29,6 +30,7 @@ from tenure._keys import key_text
 from tenure._lease import Lease
 from tenure._once import begin
 from tenure._requests import IdAllocator
+from tenure._session import start_with_lock
 from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Steps
 
 LOST = NoResponse("the connection broke", sent=True)
@@ -105,6 +107,17 @@ def test_a_response_from_another_service_is_ignored(core: Core, clock: Clock) ->
 
 def test_what_was_never_sent_is_unavailable(core: Core, clock: Clock) -> None:
     assert isinstance(play(add(core), clock, [REFUSED]), tenure.Unavailable)
+
+
+def test_a_wait_that_reaches_no_member_is_unavailable(core: Core, clock: Clock) -> None:
+    steps = start_with_lock(core, {"name": "a", "forever": True}, 3600, math.inf)
+    assert isinstance(play(steps, clock, [REFUSED]), tenure.Unavailable)
+
+
+def test_the_first_try_of_a_wait_with_its_own_session_is_short(core: Core, clock: Clock) -> None:
+    steps = core.wait("/v1/locks:acquire", {"session_id": 1}, core.wait_ids.request(), math.inf)
+    tries = play(steps, clock, [LOST, DONE])
+    assert isinstance(tries, list) and [one.timeout for one in tries] == [5 / 3, 30]
 
 
 def test_a_read_is_never_unknown(core: Core, clock: Clock) -> None:

@@ -5,20 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import json
 import math
 import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, AsyncGenerator, Coroutine, Iterator, List
+from typing import Any, AsyncGenerator, Coroutine, Iterator, List, Optional
 
 import freezegun
 import pytest
 import tenure
-from conftest import Server
+from conftest import Network, Server
 from patience import LONG, SOON, outlive, renew, skip, until
 from tenure._lease import Lease
-from tenure._steps import ApiRequest, NoResponse, Pause, Step, Steps
+from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Step, Steps
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -283,6 +284,93 @@ def test_a_session_is_renewed_while_its_lock_waits(client: tenure.Client, name: 
         finally:
             held.release()
         client.put(name, "mine", lock=waiting.result(SOON))
+
+
+def waiting_session(client: tenure.Client, name: str) -> str:
+    waiters = until(lambda: client.read("locks:get", {"name": name})["lock"]["waiters"], "the wait")
+    return str(waiters[0]["session"])
+
+
+def has_ended(client: tenure.Client, session: object) -> bool:
+    with contextlib.suppress(tenure.NotFound):
+        client.read("sessions:get", {"id": session})
+        return False
+    return True
+
+
+def test_a_lock_that_has_to_wait_takes_one_call_and_its_release_another(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    with ThreadPoolExecutor(1) as thread:
+        with client.lock(name, ttl=LONG):
+            network.requests.clear()
+            waiting = thread.submit(client.lock(name, ttl=LONG, wait=LONG).acquire)
+            session = waiting_session(client, name)
+        waiting.result(SOON).release()
+    # The tries of one call have the same body.
+    calls = {one.body: one.url for one in network.requests if session.encode() in one.body}
+    assert [url.rpartition("/")[2] for url in calls.values()] == ["locks:acquire", "txn:run"]
+
+
+def test_a_caller_that_gives_up_ends_its_session_even_if_the_acquire_is_late(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    late: List[ApiRequest] = []
+
+    def intercept(request: ApiRequest) -> Optional[ApiResponse]:
+        if request.url.endswith("locks:acquire"):
+            late.append(request)
+            raise KeyboardInterrupt
+        if not (late and request.url.endswith("sessions:end")):
+            return None
+        network.intercept = lambda request: None
+        assert client._core._http.send(late[0]).status == 200  # type: ignore[union-attr]
+        late.clear()
+        return ApiResponse(410, {"code": "SESSION_EXPIRED"})
+
+    network.intercept = intercept
+    with pytest.raises(KeyboardInterrupt):
+        client.lock(name, ttl=LONG, wait=LONG).acquire()
+    acquire = next(one for one in network.requests if name.encode() in one.body)
+    until(lambda: not late, "the late acquire")
+    until(lambda: has_ended(client, json.loads(acquire.body)["session_id"]), "the end")
+
+
+def test_a_wait_whose_session_is_ended_is_lost(client: tenure.Client, name: str) -> None:
+    with ThreadPoolExecutor(1) as thread, client.lock(name, ttl=LONG):
+        waiting = thread.submit(client.lock(name, ttl=LONG, wait=LONG).acquire)
+        client.change("sessions:end", {"id": waiting_session(client, name)})
+        assert isinstance(waiting.exception(SOON), tenure.Lost)
+
+
+def test_a_renewal_that_arrives_before_its_acquire_does_not_end_the_wait(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    def intercept(request: ApiRequest) -> None:
+        if request.url.endswith("locks:acquire"):
+            id = str(json.loads(request.body)["session_id"]).encode()
+            skip(LONG / 2)
+            until(lambda: sum(id in one.body for one in network.requests) > 2, "two renewals")
+
+    network.intercept = intercept
+    client.lock(name, ttl=LONG, wait=LONG).acquire().release()
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_a_grant_after_the_deadline_counts_only_if_a_new_renewal_succeeds(
+    client: tenure.Client, name: str, network: Network, is_alive: bool
+) -> None:
+    def intercept(request: ApiRequest) -> Optional[ApiResponse]:
+        if request.url.endswith("locks:acquire"):
+            skip(LONG)
+        elif request.url.endswith("sessions:renew") and not is_alive:
+            return ApiResponse(410, {"code": "SESSION_EXPIRED"})
+        return None
+
+    network.intercept = intercept
+    with contextlib.nullcontext() if is_alive else pytest.raises(tenure.Lost):
+        client.lock(name, ttl=LONG).acquire().release()
+    until(lambda: client.get_leader(name) is None, "the release")
 
 
 def test_a_lock_is_held_though_many_calls_wait(server: Server, name: str) -> None:

@@ -32,7 +32,8 @@ _QUICK = {
     f"/v1/{call}"
     for call in (
         *("kv:put", "kv:get", "kv:delete", "txn:run", "counters:add", "sequences:next"),
-        *("locks:acquire", "locks:release", "locks:get", "sessions:end", "queues:enqueue"),
+        *("locks:acquire", "locks:release", "locks:get", "queues:enqueue"),
+        *("sessions:create", "sessions:end"),
         *("idempotency:begin", "idempotency:complete", "idempotency:fail"),
     )
 }

@@ -60,7 +60,7 @@ from ._errors import (
     refused,
 )
 from ._http import AsyncHttp, Http
-from ._lease import Lease, monotonic, now
+from ._lease import Lease, PendingLease, monotonic, now
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
 from ._steps import ApiRequest, ApiResponse, Do, NoResponse, Pause, Step, Steps
 
@@ -335,6 +335,9 @@ class Core:
         # The timeout is enough for three tries, so a silent member does not use it up.
         one_try = one_try or max(timeout / 3, 0.3)
         until = now() + timeout
+        # A wait that creates its session is the caller's first contact. Until a member may have
+        # received it, it has the limits of a call that does not wait.
+        is_first_contact, reach_by = "session_id" in body, now() + self.timeout
         sent, reason, pause, tries = (
             False,
             "the timeout was over before the first try",
@@ -346,10 +349,12 @@ class Core:
             reply: object = None
             if not self.cluster and len(self.members) > 1:
                 reply = yield from self._choose((until - now()) / 2)
-            left = until - now()
+            left, whole = until - now(), timeout
+            if is_first_contact and not sent:
+                left, whole = min(left, reach_by - now()), min(timeout, self.timeout)
             # Skip a very short last try if nothing was sent yet: it could turn a known outcome into
             # an unknown one.
-            if left <= 0 or (tries and not sent and left < timeout / 10):
+            if left <= 0 or (tries and not sent and left < whole / 10):
                 break
             if lease is not None:
                 lease.check()
@@ -364,6 +369,8 @@ class Core:
                     reply = NoResponse(split, sent=False)
             if reply is None:
                 limit, joins = min(left, one_try), not tries and may_join(path, body)
+                if is_first_contact and not sent:
+                    limit = min(limit, max(whole / 3, 0.3))
                 reply = yield ApiRequest(self.members[member] + path, content, limit, joins)
             tries += 1
             if isinstance(reply, ApiResponse):
@@ -508,7 +515,11 @@ class Core:
             try:
                 response = yield from self.read(path, body, short, short)
             except (SessionExpired, NotFound, Fenced) as error:
-                lease.end(str(error))
+                if isinstance(lease, PendingLease):
+                    # The session may not exist yet. The call that creates it decides.
+                    yield Pause(min(short, PAUSE_MAX))
+                else:
+                    lease.end(str(error))
             except Error:
                 # Retry even after a failed login: an operator may fix it before the lease expires.
                 yield Pause(PAUSE_MIN)

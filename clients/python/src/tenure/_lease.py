@@ -13,6 +13,7 @@ written closes that gap.
 from __future__ import annotations
 
 import functools
+import math
 import os
 import random
 import time
@@ -93,3 +94,16 @@ class Lease:
     def pause(self) -> float:
         """Seconds until the next renewal: a third of the ttl, so that two more tries fit."""
         return max(0.0, self._sent + self._ttl / 3 * random.uniform(0.9, 1) - now())
+
+
+class PendingLease(Lease):
+    """Schedules the renewals of a session while the call that creates it is still open. It permits
+    nothing, so it has no deadline."""
+
+    def left(self) -> float:
+        return math.inf
+
+    @property
+    def sent(self) -> float:
+        """The time from which the session's real lease counts."""
+        return self._sent

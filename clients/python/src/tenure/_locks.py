@@ -22,11 +22,11 @@ from typing import Any, Coroutine, Dict, List, Optional, Type, TypeVar
 
 from ._core import Core, Json, milliseconds, read_payload
 from ._databases import open_transaction, refuse_transaction
-from ._errors import Error, HeldError, Invalid, Lost, NotFound, RefusedError, Unavailable, Unknown
+from ._errors import Error, Invalid, Lost, NotFound, RefusedError, Unavailable, Unknown
 from ._lease import Lease
 from ._owners import Block, BlockExit, Caller
 from ._requests import Request
-from ._session import TTL, Holding, SessionBase, abandon, process, reference, start, start_with
+from ._session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
 from ._session import end as end_session
 from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
 from ._traces import Span
@@ -34,7 +34,6 @@ from ._traces import Span
 log = logging.getLogger("tenure")
 
 RETRY_PAUSE = 0.3
-WAITS = ("wait_ms", "forever")
 _STALE_READ = "the next holder could read old data"
 
 
@@ -235,30 +234,14 @@ def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
 
 
 def _acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
-    core = lock._core
     # Each acquire is its own owner, so two parts of a program can share a session and still exclude
     # each other.
     owner = {"owner_id": f"{process()}/{secrets.token_hex(4)}"}
     if lock._session is not None:
         response = yield from _wait(lock, lock._session, owner)
         return kind(lock, lock._session, owner, response)
-    at_once = {name: value for name, value in lock._body.items() if name not in WAITS}
-
-    def first(session: int) -> Json:
-        return {"lock_acquire": {**at_once, **owner, "session": session}}
-
-    try:
-        session, responses = yield from start_with(core, SessionBase, lock._ttl, first)
-        return kind(lock, session, owner, responses["lock_acquire"])
-    except HeldError:
-        if not lock._wait:
-            raise
-    session = yield from start(core, SessionBase, lock._ttl)
-    try:
-        response = yield from _wait(lock, session, owner)
-    except BaseException:
-        abandon(session)
-        raise
+    body = {**lock._body, **owner}
+    session, response = yield from start_with_lock(lock._core, body, lock._ttl, lock._wait)
     return kind(lock, session, owner, response)
 
 
@@ -274,7 +257,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Steps[Json]:
         # This process may have been frozen until after the end of its lease.
         session.check()
     except BaseException as error:
-        if lock._session is None or isinstance(error, RefusedError):
+        if isinstance(error, RefusedError):
             request.done()
         else:
             wait = {"name": lock.name, "session": session.id, "acquire": request.meta, **owner}

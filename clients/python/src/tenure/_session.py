@@ -2,6 +2,9 @@
 
 A session is renewed in the background until it is ended or lost. Its `Lease` detects a loss with
 the local clock. A lost session is never renewed: create a new one.
+
+The client chooses the id of a session. So it can end the session even if no response comes, and
+renew it while the acquire that creates it is waiting.
 """
 
 from __future__ import annotations
@@ -12,14 +15,18 @@ import os
 import secrets
 import socket
 from dataclasses import dataclass
-from typing import Callable, Optional, Set, Tuple, Type, TypeVar
+from typing import Set, Tuple, Type, TypeVar
 
-from ._core import Core, Json, milliseconds
-from ._errors import Error, RefusedError, SessionExpired, Unavailable, Unknown
-from ._lease import Lease, now
-from ._steps import HasCore, Steps, awaiting, blocking
+from ._core import PAUSE_MAX, Core, Json, milliseconds
+from ._errors import Error, Lost, RefusedError, SessionExpired, Unavailable, Unknown
+from ._lease import Lease, PendingLease, now
+from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
 TTL = 15.0
+# Servers grant at least this ttl.
+TTL_MIN = 1.0
+
+_RENEW = "/v1/sessions:renew"
 
 
 @dataclass(eq=False)
@@ -74,50 +81,108 @@ def process() -> str:
 
 
 def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Steps[S]:
-    session, _ = yield from start_with(core, kind, ttl, None, name)
-    return session
-
-
-def start_with(
-    core: Core, kind: Type[S], ttl: float, first: Optional[Callable[[int], Json]], name: str = ""
-) -> Steps[Tuple[S, Json]]:
-    """Creates a session together with the first operation under it. If that is refused, no session
-    is created."""
-    # We choose the id, so that the session can be ended even if no response comes.
-    id = secrets.randbelow(2**63 - 1) + 1
-    host = socket.gethostname()
-    wanted = {
+    id = _new_id()
+    body = {
         "id": id,
         "ttl_ms": milliseconds(ttl, "ttl"),
-        "name": name or host,
-        "metadata": {"host": host, "pid": str(os.getpid())},
+        "name": name or socket.gethostname(),
+        "metadata": _metadata(),
     }
-    operations = [{"session_create": wanted}, *([first(id)] if first else [])]
     # The ttl counts from the first try, even if a later one gets the response.
     sent = now()
     try:
-        response = yield from core.change("/v1/txn:run", {"then": operations})
-    except (RefusedError, Unavailable):
+        created = yield from core.change("/v1/sessions:create", body)
+    except BaseException as error:
+        _undo(core, id, error)
         raise
-    except BaseException:
-        core.deliver_later("/v1/sessions:end", {"id": id})
+    lease = Lease(f"session {id}", int(created["ttl_ms"]) / 1000, sent)
+    return _keep(kind(core, id, int(created["token"]), lease))
+
+
+def start_with_lock(
+    core: Core, acquire: Json, ttl: float, wait: float
+) -> Steps[Tuple[SessionBase, Json]]:
+    """Creates a session and acquires a lock under it, in one call. Returns the session and the
+    grant. If the lock is refused, no session remains."""
+    id = _new_id()
+    body = {
+        **acquire,
+        "session_id": id,
+        "ttl_ms": milliseconds(ttl, "ttl"),
+        "session_name": socket.gethostname(),
+        "session_metadata": _metadata(),
+    }
+    label, renewal = f"session {id}", {"sessions": [{"id": id}]}
+    pending = PendingLease(label, max(ttl, TTL_MIN), now())
+    request = (core.wait_ids if wait else core.change_ids).request()
+    try:
+        if wait:
+            renewals = core.keep(pending, _RENEW, renewal, lambda it: _renewed(pending, it))
+            core.background.renew(pending, renewals)
+        grant = yield from core.wait("/v1/locks:acquire", body, request, wait)
+    except SessionExpired as error:
+        raise Lost(f"{label} is lost: it ended before the lock was granted") from error
+    except BaseException as error:
+        _undo(core, id, error)
         raise
-    created, *others = response["replies"]
-    token = int(created["session_create"]["token"])
-    lease = Lease(f"session {id}", int(created["session_create"]["ttl_ms"]) / 1000, sent)
-    session = kind(core, id, token, lease)
+    finally:
+        pending.end("the acquire has ended")
+        request.done()
+    token, ttl = int(grant["session_token"]), int(grant["ttl_ms"]) / 1000
+    lease = Lease(label, ttl, pending.sent)
+    if lease.lost():
+        # After an outage or a pause of this process, only a renewal proves that the session lives.
+        lease = Lease(label, ttl, now())
+        try:
+            yield from core.read(_RENEW, {"sessions": [{"id": id, "token": token}]})
+        except BaseException as error:
+            core.deliver_later("/v1/sessions:end", {"id": id, "token": token})
+            if isinstance(error, Error):
+                raise Lost(f"{label} is lost: it was not renewed in time") from error
+            raise
+    return _keep(SessionBase(core, id, token, lease)), grant
 
-    def renewed(response: Json) -> int:
-        [renewal] = response["renewals"]
-        lease.should_yield = renewal["should_yield"]
-        return int(renewal["ttl_ms"])
 
-    renewal = {"sessions": [{"id": id, "token": token}]}
+def _new_id() -> int:
+    return secrets.randbelow(2**63 - 1) + 1
+
+
+def _metadata() -> Json:
+    return {"host": socket.gethostname(), "pid": str(os.getpid())}
+
+
+def _undo(core: Core, id: int, error: BaseException) -> None:
+    """Ends the session in the background, if a call that failed may have created it."""
+
+    def end_once() -> Steps[Json]:
+        return core.persist(lambda: core.change("/v1/sessions:end", {"id": id}))
+
+    def end_twice() -> Steps[None]:
+        # The call may reach the server after the first end. If it is later still, the ttl applies.
+        if not (yield from end_once()):
+            yield Pause(PAUSE_MAX)
+            yield from end_once()
+
+    is_refused = isinstance(error, RefusedError) and error.outcome != "unknown"
+    if not is_refused and not isinstance(error, Unavailable):
+        core.background.finish(f"the end of session {id}", end_twice)
+
+
+def _keep(session: S) -> S:
+    """Starts renewing a new session."""
+    core, lease = session._core, session._lease
     # The renewal task must not refer to the session, which ends when it is garbage collected.
-    check = functools.partial(_check_holdings, core, id, lease, session._holdings)
-    core.background.renew(lease, core.keep(lease, "/v1/sessions:renew", renewal, renewed, check))
+    check = functools.partial(_check_holdings, core, session.id, lease, session._holdings)
+    body, renewed = {"sessions": [reference(session)]}, functools.partial(_renewed, lease)
+    core.background.renew(lease, core.keep(lease, _RENEW, body, renewed, check))
     session.check()
-    return session, others[0] if others else {}
+    return session
+
+
+def _renewed(lease: Lease, response: Json) -> int:
+    [renewal] = response["renewals"]
+    lease.should_yield = renewal["should_yield"]
+    return int(renewal["ttl_ms"])
 
 
 def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -> Steps[None]:
