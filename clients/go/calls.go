@@ -60,6 +60,9 @@ type request struct {
 	// For calls that wait in a queue: the time added to the call's timeout, and the timeout of one
 	// try.
 	maxWait, tryTime time.Duration
+	// A wait that creates its session is the caller's first contact. Until a member may have
+	// received it, it has the limits of a call that does not wait.
+	isFirstContact bool
 }
 
 // do retries a call, round robin over the endpoints, until it gets a response. A response is final,
@@ -75,12 +78,14 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 	}
 
 	timeout, pool := c.timeout, c.calls
-	waits := r.tryTime > 0
-	if waits {
-		timeout, pool = timeout+min(r.maxWait, 100*365*24*time.Hour), c.waits
-	} else if deadline, ok := ctx.Deadline(); ok && deadline != ctx.Value(jobDeadlineKey{}) {
+	if deadline, ok := ctx.Deadline(); ok && deadline != ctx.Value(jobDeadlineKey{}) {
 		// A job's deadline does not count: it would make every call of a handler retry for minutes.
 		timeout = min(time.Until(deadline), retryMax)
+	}
+	shortTry, reachBy := min(max(timeout/3, 300*time.Millisecond), 5*time.Second), bootTime()+timeout
+	waits := r.tryTime > 0
+	if waits {
+		timeout, pool = c.timeout+min(r.maxWait, 100*365*24*time.Hour), c.waits
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -93,9 +98,11 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 		last    = bootTime()
 	)
 	for try := 1; ctx.Err() == nil; try++ {
-		tryTime := min(max(timeout/3, 300*time.Millisecond), 5*time.Second)
-		if waits {
+		tryTime := shortTry
+		if waits && (wasSent || !r.isFirstContact) {
 			tryTime = r.tryTime
+		} else if waits && try > 1 && bootTime() > reachBy {
+			break
 		}
 		if now := bootTime(); now-last > retryMax {
 			break // the machine slept, and the server may have forgotten the id

@@ -51,37 +51,14 @@ func (c *Client) traceLock(
 	return lock, nil
 }
 
+// lock creates a session and acquires the lock in one call. The client chooses the session's id, so
+// that it can renew the session while the call waits, and end it if no response comes.
 func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error) {
-	// The server refuses this try if others are waiting, so it does not jump the queue.
-	lock, err := c.lockAtOnce(ctx, name, o)
-	if o.wait == 0 || !errors.Is(err, ErrHeld) {
-		return lock, withCallName("lock", err)
-	}
-	session, err := c.session(ctx, o)
-	if err != nil {
-		return nil, withCallName("lock", err)
-	}
-	lock, err = session.lock(ctx, name, o, true)
-	if err != nil {
-		// Ending the session also cancels the wait, and releases the lock if the response that
-		// granted it was lost.
-		cleanUpBriefly(func() { session.End(ctx) })
-		return nil, err
-	}
-	return lock, nil
-}
-
-// lockAtOnce creates a session and takes the lock in one transaction, which cannot wait.
-func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock, error) {
-	id, owner, create := randomID()>>1, newOwner(), o.session() // ids are below 2^63
-	create["id"] = id
-	body := Fields{"then": []Fields{{"session_create": create}, {"lock_acquire": o.acquire(name, id, owner)}}}
-	var reply struct {
-		Replies [2]struct {
-			Session sessionCreated `json:"session_create"`
-			Lock    lockGranted    `json:"lock_acquire"`
-		} `json:"replies"`
-	}
+	id, owner := max(randomID()>>1, 1), newOwner() // ids are below 2^63
+	body := o.acquire(name, owner)
+	body["session_id"], body["ttl_ms"] = id, o.ttl.Milliseconds()
+	body["session_name"], body["session_metadata"] = processName(), processMetadata()
+	// Ending the session also cancels the wait, and releases the lock if it was granted.
 	withdraw := func(ctx context.Context, _ request) error {
 		err := c.Change(ctx, "sessions:end", Fields{"id": id}, nil)
 		if errors.Is(err, ErrSessionExpired) {
@@ -89,15 +66,34 @@ func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock,
 		}
 		return err
 	}
-	sent := bootTime()
-	if err := c.grant(ctx, context.WithoutCancel(ctx), "txn:run", body, options{}, &reply, withdraw); err != nil {
-		return nil, err
+	var reply struct {
+		lockGranted
+		SessionToken uint64 `json:"session_token,string"`
+		TTL          int64  `json:"ttl_ms,string"`
 	}
-	s := c.keepSession(ctx, reply.Replies[0].Session, sent)
+	life := context.WithoutCancel(ctx)
+	stopRenewals := c.renewPending(life, id, o.ttl)
+	err := c.grant(ctx, life, "locks:acquire", body, o, &reply, withdraw)
+	sent := stopRenewals()
+	if errors.Is(err, ErrSessionExpired) {
+		return nil, fmt.Errorf("tenure: %w: the session ended before the lock was granted", ErrLost)
+	} else if err != nil {
+		return nil, withCallName("lock", err)
+	}
+	if bootTime() >= sent+usable(millis(reply.TTL)) {
+		// After an outage or a pause of this process, only a renewal proves that the session lives.
+		sent = bootTime()
+		renewal := Fields{"sessions": []Fields{{"id": id, "token": reply.SessionToken}}}
+		if err := c.Read(ctx, "sessions:renew", renewal, nil); err != nil {
+			cleanUpBriefly(func() { withdraw(life, request{}) })
+			return nil, fmt.Errorf("tenure: %w: the session was not renewed in time: %w", ErrLost, err)
+		}
+	}
+	s := c.keepSession(ctx, sessionCreated{id, reply.SessionToken, reply.TTL}, sent)
 	if lost := s.Check(); lost != nil {
-		return nil, lost // this process may have been frozen before it read the response
+		return nil, lost
 	}
-	return s.hold(ctx, name, owner, reply.Replies[1].Lock, true), nil
+	return s.hold(ctx, name, owner, reply.lockGranted, true), nil
 }
 
 // Lock takes a lock under this session.
@@ -109,16 +105,17 @@ func (s *Session) Lock(ctx context.Context, name string, options ...LockOption) 
 	if o.hasTTL {
 		return nil, invalid("lock %q ends with its session: set the TTL of the session instead", name)
 	}
-	acquire := func() (*Lock, error) { return s.lock(ctx, name, o, false) }
+	acquire := func() (*Lock, error) { return s.lock(ctx, name, o) }
 	return s.client.traceLock(ctx, name, acquire)
 }
 
-func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) (*Lock, error) {
+func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, error) {
 	if err := s.Check(); err != nil {
 		return nil, err
 	}
 	owner := newOwner()
-	body := o.acquire(name, s.id, owner)
+	body := o.acquire(name, owner)
+	body["session"] = s.id
 	var reply lockGranted
 	err := s.client.grant(ctx, s.ctx, "locks:acquire", body, o, &reply, func(ctx context.Context, r request) error {
 		return s.withdrawLock(ctx, name, owner, r.id)
@@ -129,15 +126,15 @@ func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) 
 	if err != nil {
 		return nil, withCallName("lock", err)
 	}
-	return s.hold(ctx, name, owner, reply, isOwn), nil
+	return s.hold(ctx, name, owner, reply, false), nil
 }
 
 // newOwner returns an id for one lock, so two goroutines that share a session exclude each other.
 func newOwner() string { return hostname() + "/" + pid + "/" + strconv.FormatUint(randomID(), 16) }
 
-// acquire returns the request fields that acquire a lock without waiting.
-func (o options) acquire(name string, session uint64, owner string) Fields {
-	body := Fields{"name": name, "session": session, "owner_id": owner}
+// acquire returns the request fields that acquire a lock, without the session and the wait.
+func (o options) acquire(name, owner string) Fields {
+	body := Fields{"name": name, "owner_id": owner}
 	maps.Copy(body, o.lock)
 	return body
 }
@@ -176,6 +173,7 @@ func (c *Client) grant(
 	r, ids := request{call: call, body: o.waiting(body)}, &c.changeIDs
 	if o.wait > 0 {
 		r.maxWait, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs
+		r.isFirstContact = body["session_id"] != nil
 	}
 	id, done := ids.begin()
 	r.id = &id

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"strings"
 	"testing"
@@ -214,6 +215,116 @@ func TestACallerThatStopsWaitingLeavesTheQueue(t *testing.T) {
 	next, err := client.Lock(t.Context(), "left", Wait(time.Minute))
 	check(t, err)
 	check(t, next.Release(t.Context()))
+}
+
+// startWaiting returns when a new caller waits for a lock, with the id of its session.
+func startWaiting(ctx context.Context, t *testing.T, client *Client, name string) (session string, ended chan error) {
+	t.Helper()
+	ended = make(chan error, 1)
+	go func() {
+		lock, err := client.Lock(ctx, name, TTL(time.Hour), Forever)
+		if err == nil {
+			err = lock.Release(ctx)
+		}
+		ended <- err
+	}()
+	direct := connect(t)
+	awaitWaiters(t, direct, name, 1)
+	var reply struct {
+		Lock struct{ Waiters []struct{ Session string } }
+	}
+	check(t, direct.Read(t.Context(), "locks:get", Fields{"name": name}, &reply))
+	return reply.Lock.Waiters[0].Session, ended
+}
+
+func TestALockThatHasToWaitTakesOneCallAndItsReleaseAnother(t *testing.T) {
+	t.Parallel()
+	c, name := watch(t, nil), unique()
+	holder, err := connect(t).Lock(t.Context(), name, TTL(time.Hour))
+	check(t, err)
+	_, ended := startWaiting(t.Context(), t, c.Client, name)
+	check(t, holder.Release(t.Context()))
+	check(t, <-ended)
+	if all := c.seen("/"); len(all) != 2 {
+		t.Fatal(all)
+	}
+}
+
+func TestACallerThatGivesUpEndsItsSession(t *testing.T) {
+	t.Parallel()
+	client, name := connect(t), unique()
+	_, err := client.Lock(t.Context(), name, TTL(time.Hour))
+	check(t, err)
+	ctx, cancel := context.WithCancel(t.Context())
+	session, ended := startWaiting(ctx, t, client, name)
+	cancel()
+	wants(t, <-ended, context.Canceled)
+	eventually(t, "it has ended", func() bool {
+		return errors.Is(client.Read(t.Context(), "sessions:get", Fields{"id": session}, nil), ErrNotFound)
+	})
+}
+
+func TestAWaitWhoseSessionIsEndedIsLost(t *testing.T) {
+	t.Parallel()
+	client, name := connect(t), unique()
+	_, err := client.Lock(t.Context(), name, TTL(time.Hour))
+	check(t, err)
+	session, ended := startWaiting(t.Context(), t, client, name)
+	check(t, client.Change(t.Context(), "sessions:end", Fields{"id": session}, nil))
+	wants(t, <-ended, ErrLost)
+}
+
+func TestAWaitThatReachesNoServerIsUnavailable(t *testing.T) {
+	t.Parallel()
+	_, err := unreachable(t).Lock(t.Context(), "a", TTL(time.Hour), Forever)
+	wants(t, err, ErrUnavailable)
+}
+
+func TestTheFirstTryOfAWaitIsShortInCaseItsMemberIsSilent(t *testing.T) {
+	t.Parallel()
+	way := startProxy(t)
+	way.set(0, true)
+	client := connect(t, way.Addr().String(), address)
+	client.waitTry = time.Hour
+	client.current.Store(0)
+	lock, err := client.Lock(t.Context(), unique(), TTL(time.Hour), Forever)
+	check(t, err)
+	check(t, lock.Release(t.Context()))
+}
+
+// The acquire is held back for a whole TTL, so all renewals until then are refused.
+func TestAGrantAfterTheDeadlineCountsOnlyIfANewRenewalSucceeds(t *testing.T) {
+	t.Parallel()
+	for _, wanted := range []error{nil, ErrLost} {
+		t.Run(fmt.Sprint(wanted), func(t *testing.T) {
+			t.Parallel()
+			c, name, direct := watch(t, nil), unique(), connect(t)
+			held, forward := context.WithCancel(t.Context())
+			defer forward()
+			c.intercept = func(w http.ResponseWriter, request string) bool {
+				if strings.HasPrefix(request, "/v1/locks:acquire") {
+					<-held.Done()
+				} else if strings.HasPrefix(request, "/v1/sessions:renew") && wanted != nil {
+					w.Header().Set("Content-Type", mediaProblem)
+					fmt.Fprint(w, `{"code": "SESSION_EXPIRED"}`)
+					return true
+				}
+				return false
+			}
+			ended := make(chan error, 1)
+			go func() {
+				lock, err := c.Lock(t.Context(), name, TTL(renewedTTL), Forever)
+				if err == nil {
+					err = lock.Release(t.Context())
+				}
+				ended <- err
+			}()
+			eventually(t, "a renewal is sent", func() bool { return len(c.seen("/v1/sessions:renew")) > 0 })
+			outlast(t, direct, renewedTTL)
+			forward()
+			wants(t, <-ended, wanted)
+		})
+	}
 }
 
 func TestAFrozenProcessDetectsTheLossAtItsNextCheck(t *testing.T) {

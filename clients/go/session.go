@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -37,24 +38,18 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 	if err != nil {
 		return nil, err
 	}
-	return c.session(ctx, o)
-}
-
-func (c *Client) session(ctx context.Context, o options) (*Session, error) {
+	body := Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": processMetadata()}
 	var reply sessionCreated
 	sent := bootTime()
-	if err := c.Change(ctx, "sessions:create", o.session(), &reply); err != nil {
+	if err := c.Change(ctx, "sessions:create", body, &reply); err != nil {
 		return nil, withCallName("session", err)
 	}
 	s := c.keepSession(ctx, reply, sent)
 	return s, s.Check()
 }
 
-// session returns the fields that create a session.
-func (o options) session() Fields {
-	process := Fields{"host": hostname(), "pid": pid}
-	return Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": process}
-}
+// processMetadata lets errors name the process that holds a lock.
+func processMetadata() Fields { return Fields{"host": hostname(), "pid": pid} }
 
 type sessionCreated struct {
 	ID    uint64 `json:"id,string"`
@@ -62,8 +57,38 @@ type sessionCreated struct {
 	TTL   int64  `json:"ttl_ms,string"`
 }
 
-// keepSession starts renewing a new session. sent is the time just before the first try to create
-// it: even if only a retry got a response, the TTL may have been running since the first try.
+// renewPending renews a session while the call that creates it is open. Failures prove nothing,
+// because the session may not exist yet: that call decides. stop returns the time from which the
+// lease counts, which is now or the sending of the last successful renewal.
+func (c *Client) renewPending(ctx context.Context, id uint64, ttl time.Duration) (stop func() time.Duration) {
+	var renewed atomic.Int64
+	renewed.Store(int64(bootTime()))
+	stopped := make(chan struct{})
+	timer := time.AfterFunc(ttl/3, func() {
+		for {
+			sent, pause := bootTime(), min(ttl/30, pauseMax)
+			body := Fields{"sessions": []Fields{{"id": id}}}
+			if c.once(ctx, ttl/6, c.renewals, "sessions:renew", body, nil) == nil {
+				renewed.Store(int64(sent))
+				pause = sent + ttl/3 - bootTime()
+			}
+			select {
+			case <-stopped:
+				return
+			case <-time.After(pause):
+			}
+		}
+	})
+	return func() time.Duration {
+		timer.Stop()
+		close(stopped)
+		return time.Duration(renewed.Load())
+	}
+}
+
+// keepSession starts renewing a new session. sent is the time just before a successful renewal, or
+// before the first try to create it: even if only a retry got a response, the TTL may have been
+// running since the first try.
 func (c *Client) keepSession(ctx context.Context, created sessionCreated, sent time.Duration) *Session {
 	s := &Session{
 		client: c, id: created.ID, token: created.Token,
