@@ -85,7 +85,8 @@ const SPLIT =
 const CLUSTER_WIDE = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
 /** Calls that may be part of a batch, which is as slow as its slowest call. */
 const QUICK = new Set(
-  `kv:get kv:put kv:delete txn:run sessions:end locks:acquire locks:release locks:publish locks:get
+  `kv:get kv:put kv:delete txn:run sessions:create sessions:end
+  locks:acquire locks:release locks:publish locks:get
   idempotency:begin idempotency:complete idempotency:fail queues:enqueue queues:ack queues:nack
   counters:add counters:set counters:get sequences:next
   reservations:reserve reservations:confirm reservations:cancel`
@@ -123,6 +124,11 @@ interface Plan extends CallOptions {
   /** How long one server may take before the next one is tried. */
   tryMs: number;
   isBackground?: boolean;
+  /**
+   * A wait that creates its session is the caller's first contact. It gives up at this time unless
+   * a server may have received it, and its first try is short, in case the server is silent.
+   */
+  reachBy?: number | undefined;
 }
 
 /** The redirection of all clients to a test's server, set by `tenure-client/testing`. */
@@ -407,7 +413,10 @@ export class Calls {
   #plan(changes: boolean, body: Body, { signal, retry, timeoutMs = this.timeoutMs }: CallOptions): Plan {
     const wait = waitMs(body);
     const until = notAfterNow() + wait + timeoutMs;
-    if (wait > 0) return { changes, lane: "waits", until, tryMs: WAIT_CALL_MS + this.timeoutMs, signal, retry };
+    if (wait > 0) {
+      const reachBy = "session_id" in body ? notAfterNow() + timeoutMs : undefined;
+      return { changes, lane: "waits", until, tryMs: WAIT_CALL_MS + this.timeoutMs, signal, retry, reachBy };
+    }
     // Leave time for three tries, so that one unresponsive server does not use up the timeout.
     return { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };
   }
@@ -416,8 +425,9 @@ export class Calls {
     requireRealTicks();
     const call = path.slice("/v1/".length);
     let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
+    let { reachBy } = plan;
     // The first try begins at once, so the faster, approximate clock is good enough.
-    let left = plan.until - notAfterNow();
+    let left = (reachBy ?? plan.until) - notAfterNow();
     while (left > 0 && !this.closed.aborted) {
       const at = this.#current;
       let again = PAUSE_MIN_MS;
@@ -426,12 +436,18 @@ export class Calls {
         // Retries are sent alone, in case it was their batch that failed.
         request.mayBatch = silent === 0 && plan.lane === "calls" && QUICK.has(path);
         request.isBackground = plan.isBackground;
+        if (reachBy !== undefined) {
+          // The server ends this try before the client would, so that the connection is kept.
+          request.timeoutMs = Math.min(request.timeoutMs, Math.max((this.timeoutMs * 2) / 3, 600));
+          request.headers = timeoutHeader(request.timeoutMs / 2);
+        }
         const result = await this.#send<T>(at, path, request);
         if ("value" in result) return result.value;
         const { problem } = result;
         if (!reason.endsWith(SPLIT)) reason = problem.detail;
         if (problem.code === "TIMEOUT" && plan.lane === "waits") {
           // A long wait consists of short calls. This one has timed out, so send the next.
+          if (reachBy !== undefined) [isSent, reachBy] = [true, undefined];
           left = plan.until - bootTime();
           continue;
         }
@@ -456,7 +472,8 @@ export class Calls {
         // The only server belongs to another cluster, so a retry cannot succeed.
         if (this.#servers.length === 1 && reason.endsWith(SPLIT)) break;
       }
-      left = plan.until - bootTime();
+      if (isSent) reachBy = undefined;
+      left = (reachBy ?? plan.until) - bootTime();
       silent += 1;
       // All servers are tried once before the first pause.
       if (silent < this.#servers.length) continue;
@@ -468,7 +485,7 @@ export class Calls {
       if (time + least >= left) break;
       await sleep(time, plan.signal);
       pause = Math.min(pause * 2, PAUSE_MAX_MS);
-      left = plan.until - bootTime();
+      left = (reachBy ?? plan.until) - bootTime();
     }
     if (this.closed.aborted) reason = CLOSED;
     if (isSent && plan.changes) throw new UnknownError(call, reason);
@@ -484,11 +501,7 @@ export class Calls {
       request.timeoutMs /= 2;
       await this.#recheck(at, request);
     }
-    if (request.lane === "waits") {
-      // Send a timeout, so that the server ends each short call of a wait and the connection can be
-      // reused.
-      request.headers = `grpc-timeout: ${Math.min(WAIT_CALL_MS, Math.ceil(request.timeoutMs))}m\r\n`;
-    }
+    if (request.lane === "waits") request.headers ??= timeoutHeader(request.timeoutMs);
     const result = read<T>(path, await this.#server(at).exchange(request));
     this.#cluster ??= clusterOf(result);
     this.#reported[at] = clusterOf(result) ?? this.#reported[at];
@@ -576,6 +589,11 @@ export class Calls {
     const cannotServe = error instanceof NoResponseError || (error as { code?: string }).code === "NO_QUORUM";
     if (cannotServe) this.#next(at);
   }
+}
+
+/** Makes the server end a short call of a wait, so that the connection can be reused. */
+function timeoutHeader(ms: number): string {
+  return `grpc-timeout: ${Math.min(WAIT_CALL_MS, Math.ceil(ms))}m\r\n`;
 }
 
 function waitMs({ wait_ms, forever }: Body): number {

@@ -92,7 +92,7 @@ export class Client {
 
   /** A session for several locks, or for keys that end with it. */
   async session(options: SessionOptions & CallOptions = {}): Promise<Session> {
-    return (await named("session", Session.create(this.#calls, options))).session;
+    return named("session", Session.create(this.#calls, options));
   }
 
   /** Reads a key; `undefined` if it does not exist. */

@@ -44,6 +44,11 @@ export class Lease {
     this.#sent = sent;
   }
 
+  /** The time from which the lease counts. */
+  get sent(): number {
+    return this.#sent;
+  }
+
   /** Aborted with a `LostError` when the lease is lost. A timer aborts it, so this can be late. */
   get signal(): AbortSignal {
     if (this.#over === undefined) {
@@ -58,7 +63,7 @@ export class Lease {
   lostReason(): string | undefined {
     if (this.#lostReason !== undefined) return this.#lostReason;
     const now = bootTime();
-    if (now >= this.#deadline) {
+    if (now >= this.deadline) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
       this.end(`it was not renewed for ${seconds} s, and its deadline has passed`);
     }
@@ -98,7 +103,7 @@ export class Lease {
       const now = bootTime();
       if (now < due) await this.#sleep(due - now);
       else if (await renew(this.#ttlMs / 6)) due = next();
-      else due = Math.min(bootTime() + this.#ttlMs / 30, this.#deadline);
+      else due = Math.min(bootTime() + this.#ttlMs / 30, this.deadline);
     }
   }
 
@@ -112,8 +117,18 @@ export class Lease {
     });
   }
 
-  get #deadline(): number {
+  protected get deadline(): number {
     const margin = Math.max(this.#ttlMs / 10, MARGIN_MIN_MS);
     return this.#sent + this.#ttlMs - this.#ttlMs / DRIFT - margin;
+  }
+}
+
+/**
+ * Schedules the renewals of a session while the call that creates it is still open. It permits
+ * nothing, so it has no deadline.
+ */
+export class PendingLease extends Lease {
+  protected override get deadline(): number {
+    return Infinity;
   }
 }

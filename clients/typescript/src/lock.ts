@@ -14,7 +14,7 @@ import { randomInt } from "node:crypto";
 import type { Body, Calls } from "./calls.js";
 import { brand } from "./copies.js";
 import { type Wait, waitMillis } from "./duration.js";
-import { HeldError, LostError, NotFoundError, RefusedError } from "./errors.js";
+import { LostError, NotFoundError, RefusedError } from "./errors.js";
 import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 import { alive, idle, link } from "./signals.js";
 import { Span } from "./tracing.js";
@@ -177,19 +177,13 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
   // Each acquire has its own owner id, so two tasks under one session exclude each other.
   const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
   const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
-  if (!options.session) {
-    // The server refuses this try if others are waiting, so it does not jump the queue.
-    try {
-      const change = (session: string) => ({ lock_acquire: { session, ...fields } });
-      const { session, response } = await Session.create<Grant>(calls, options, change);
-      return new LockGuard(calls, { name, owner_id, session: session.id }, response, session, options);
-    } catch (error) {
-      if (waitMs === 0 || !(error instanceof HeldError)) throw error;
-    }
-  }
-  const session = options.session ?? (await Session.create(calls, options)).session;
-  const acquire = { ...fields, session: session.id };
   const wait = waitMs === Infinity ? { forever: true } : { wait_ms: waitMs };
+  const { session } = options;
+  if (!session) {
+    const own = await Session.createWithLock<Grant>(calls, options, Object.assign(fields, wait), waitMs > 0);
+    return new LockGuard(calls, { name, owner_id, session: own.session.id }, own.grant, own.session, options);
+  }
+  const acquire = { ...fields, session: session.id };
   const id = calls.waitId();
   const either = new AbortController();
   const unlink = link(either, session.signal, signal);
@@ -200,13 +194,8 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
     id.close();
     return new LockGuard(calls, acquire, grant, session, options);
   } catch (error) {
-    const undo = async () => {
-      // Ending the lock's own session also cancels the wait, and releases the lock if it was
-      // granted.
-      if (!options.session) await session.end();
-      else if (!(error instanceof RefusedError)) await cancel(calls, acquire, id.meta, session);
-    };
-    void undo().then(id.close, id.close);
+    if (error instanceof RefusedError) id.close();
+    else void cancel(calls, acquire, id.meta, session).then(id.close, id.close);
     throw error;
   } finally {
     unlink();

@@ -5,6 +5,9 @@
 // also runs while the machine is suspended, so a process that was frozen or busy past its deadline
 // detects this at its next call, before any timer has run. A lost session is never renewed.
 //
+// The client chooses the id of a session. So it can end the session even if no response comes, and
+// renew it while the acquire that creates it is waiting.
+//
 // If an operator ends a session or takes a lock away, this is detected with the next renewal, after
 // 10 s at most. Ending a session when a process stops only saves others some time: if the call does
 // not reach a server, the session ends with its TTL.
@@ -16,8 +19,8 @@ import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
-import { RefusedError, SessionExpiredError, UnavailableError } from "./errors.js";
-import { Lease } from "./lease.js";
+import { LostError, RefusedError, SessionExpiredError, UnavailableError, UnknownError } from "./errors.js";
+import { Lease, PendingLease } from "./lease.js";
 import { idle } from "./signals.js";
 
 export interface SessionOptions {
@@ -35,6 +38,8 @@ interface Renewal {
   should_yield: string[];
 }
 
+type Renewed = { renewals: Renewal[] };
+
 /** @internal An object that a session owns, such as a lock. */
 export interface Owned {
   kind: string;
@@ -45,6 +50,10 @@ export interface Owned {
 /** The most owned objects that servers list for one session. */
 const OWNED_MAX = 1000;
 const END_AGAIN_MS = 500;
+const TTL_MS = 15_000;
+/** Servers grant at least this TTL. */
+const TTL_MIN_MS = 1000;
+const RENEW = "/v1/sessions:renew";
 
 /** @internal The host and pid that identify this process to operators. */
 export const PROCESS = { host: hostname(), pid: `${process.pid}` };
@@ -70,44 +79,67 @@ export class Session implements AsyncDisposable {
     void lease.keep((tryMs) => this.#renew(tryMs));
   }
 
-  /**
-   * @internal Creates a session. `change` adds an operation under that session to the same
-   * transaction.
-   */
-  static async create<A>(
-    calls: Calls,
-    options: SessionOptions & CallOptions,
-    change?: (session: string) => Body,
-  ): Promise<{ session: Session; response: A }> {
-    const ttl_ms = millisOr(options.ttl, "ttl");
-    const { name, signal } = options;
-    // Add the host and pid, so that errors can name the process that holds a lock.
-    const metadata = { ...PROCESS, ...options.metadata };
-    // Ids are below 2^63.
-    const id = ((BigInt(randomInt(2 ** 31)) << 32n) | BigInt(randomInt(2 ** 32))).toString();
-    const then = [{ session_create: { id, ttl_ms, name, metadata } }, ...(change ? [change(id)] : [])];
+  /** @internal */
+  static async create(calls: Calls, options: SessionOptions & CallOptions): Promise<Session> {
+    const body = describe(options);
+    const { id } = body;
+    const { signal } = options;
     signal?.throwIfAborted();
-    type Created = { replies: [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
     // Read the clock before the first try: a retry may get the remembered response, whose TTL
     // started then.
     const sent = notAfterNow();
     try {
-      const { replies } = await calls.change<Created>("/v1/txn:run", { then }, { signal });
-      const [{ session_create: created }, made] = replies;
-      const lease = new Lease(`session ${id}`, Number(created.ttl_ms), sent);
-      const session = new Session(calls, id, created.token, lease);
-      return { session, response: Object.values(made ?? {})[0] as A };
+      const created = await calls.change<{ token: string; ttl_ms: string }>("/v1/sessions:create", body, { signal });
+      return new Session(calls, id, created.token, new Lease(`session ${id}`, Number(created.ttl_ms), sent));
     } catch (error) {
-      // The session may exist although no response arrived. End it, or others would have to wait
-      // for its TTL.
-      const isClear = error instanceof RefusedError || error instanceof UnavailableError;
-      const end = () => calls.repeat("/v1/sessions:end", { id });
-      // The create request may reach the server after the first end request, so end the session
-      // twice.
-      const endAgain = () => idle(END_AGAIN_MS).then(end);
-      if (!isClear) void end().catch(endAgain).catch(() => {});
+      undo(calls, id, error);
       throw error;
     }
+  }
+
+  /**
+   * @internal Creates a session and acquires a lock under it, in one call. If the lock is refused,
+   * no session remains.
+   */
+  static async createWithLock<G>(
+    calls: Calls,
+    options: SessionOptions & CallOptions,
+    acquire: Body,
+    waits: boolean,
+  ): Promise<{ session: Session; grant: G }> {
+    const { id, ttl_ms, name, metadata } = describe(options);
+    const { signal } = options;
+    signal?.throwIfAborted();
+    const label = `session ${id}`;
+    const pending = new PendingLease(label, Math.max(ttl_ms, TTL_MIN_MS), notAfterNow());
+    if (waits) void pending.keep((tryMs) => renewPending(calls, id, pending, tryMs));
+    const body = Object.assign({ session_id: id, ttl_ms, session_name: name, session_metadata: metadata }, acquire);
+    let grant: G & { session_token: string; ttl_ms: string };
+    try {
+      grant = await calls.change("/v1/locks:acquire", body, { signal });
+    } catch (error) {
+      const cause = error instanceof UnknownError ? error.cause : error;
+      if (cause instanceof SessionExpiredError) throw new LostError(label, "it ended before the lock was granted");
+      undo(calls, id, error);
+      throw error;
+    } finally {
+      pending.end("the acquire has ended");
+    }
+    const [token, ttlMs] = [grant.session_token, Number(grant.ttl_ms)];
+    let lease = new Lease(label, ttlMs, pending.sent);
+    if (lease.lostReason() !== undefined) {
+      // After an outage or a pause of this process, only a renewal proves that the session lives.
+      lease = new Lease(label, ttlMs, notAfterNow());
+      try {
+        await calls.read(RENEW, { sessions: [{ id, token }] }, { signal });
+        lease.check();
+      } catch {
+        calls.release("/v1/sessions:end", { id, token }).catch(() => {});
+        signal?.throwIfAborted();
+        throw new LostError(label, "it was not renewed in time");
+      }
+    }
+    return { session: new Session(calls, id, token, lease), grant };
   }
 
   /** Aborted with a `LostError` when the session is lost or ended. */
@@ -159,8 +191,7 @@ export class Session implements AsyncDisposable {
 
   #renew(tryMs: number): Promise<boolean> {
     const body = { sessions: [{ id: this.id, token: this.#token }] };
-    type Renewed = { renewals: Renewal[] };
-    return this.#calls.renew<Renewed>("/v1/sessions:renew", body, tryMs, this.signal, (response, error, sent) => {
+    return this.#calls.renew<Renewed>(RENEW, body, tryMs, this.signal, (response, error, sent) => {
       const renewal = response?.renewals[0];
       const hasEnded = error instanceof SessionExpiredError || renewal?.error?.code === "SESSION_EXPIRED";
       if (hasEnded) this.#lease.end("the server says that it has ended");
@@ -187,3 +218,30 @@ export class Session implements AsyncDisposable {
 }
 
 brand({ Session });
+
+/** The fields of a new session. */
+function describe({ ttl, name, metadata }: SessionOptions) {
+  // Ids are below 2^63.
+  const id = ((BigInt(randomInt(2 ** 31)) << 32n) | BigInt(randomInt(1, 2 ** 32))).toString();
+  // Add the host and pid, so that errors can name the process that holds a lock.
+  return { id, ttl_ms: millisOr(ttl, "ttl", TTL_MS), name, metadata: { ...PROCESS, ...metadata } };
+}
+
+/** A refusal proves nothing here, because the session may not exist yet: the acquire decides. */
+function renewPending(calls: Calls, id: string, lease: PendingLease, tryMs: number): Promise<boolean> {
+  return calls.renew<Renewed>(RENEW, { sessions: [{ id }] }, tryMs, lease.signal, (response, _, sent) => {
+    const renewal = response?.renewals[0];
+    if (renewal === undefined || renewal.error) return false;
+    lease.renewed(Number(renewal.ttl_ms), sent);
+    return true;
+  });
+}
+
+/** Ends the session if a call that failed may have created it, or others would wait for its TTL. */
+function undo(calls: Calls, id: string, error: unknown): void {
+  if (error instanceof RefusedError || error instanceof UnavailableError) return;
+  const end = () => calls.release("/v1/sessions:end", { id });
+  // The call may reach the server after the first end. If it is later still, the TTL applies.
+  const endAgain = () => idle(END_AGAIN_MS).then(end);
+  void end().catch(endAgain).catch(() => {});
+}

@@ -125,7 +125,7 @@ test("waits are not batched", async () => {
 test("a free lock takes one round trip, even with a wait", async () => {
   const { client, paths } = await watched();
   const held = await client.lock("free", { ttl: "5m", wait: "1m" });
-  assert.deepEqual(paths(), ["/v1/txn:run"]);
+  assert.deepEqual(paths(), ["/v1/locks:acquire"]);
   await held.release();
   assert.equal(held.signal.reason.name, "LostError");
 });

@@ -12,6 +12,11 @@ import { block, nowhere, Program, type Role, serve, soon, until, TestProxy } fro
 
 const { client, address } = await serve();
 const waiters = async (name: string) => Number((await client.read<any>("locks:get", { name })).lock.waiter_count);
+const isNotFound = (error: { code?: string }) => error.code === "NOT_FOUND";
+const waitingSession = async (name: string): Promise<string> => {
+  await until("it waits", () => waiters(name));
+  return (await client.read<any>("locks:get", { name })).lock.waiters[0].session;
+};
 const start = (text: string, role: Role, endpoints: string) =>
   new Program(["--input-type=module", "--eval", text], role, { TENURE_ENDPOINTS: endpoints });
 
@@ -47,6 +52,7 @@ describe("locks", { concurrency: true }, () => {
   test("errors name the method that was called", async () => {
     const away = new Client({ endpoints: nowhere, timeout: "100ms" });
     await assert.rejects(away.lock("away"), /^UnavailableError: lock was not carried out/);
+    await assert.rejects(away.lock("away", { wait: Infinity }), /^UnavailableError: lock was not carried out/);
     await assert.rejects(away.change("counters:add", { name: "a" }), /counters:add was not carried out/);
   });
 
@@ -79,6 +85,45 @@ describe("locks", { concurrency: true }, () => {
     await held.release();
     await (await next).release();
     await session.end();
+  });
+
+  test("a lock that has to wait takes one call, and its release another", async () => {
+    const proxy = await TestProxy.to(address);
+    const first = await client.lock("two-calls", { ttl: LONG });
+    const waiting = new Client({ endpoints: proxy.address }).lock("two-calls", { ttl: LONG, wait: "1h" });
+    await until("it waits", () => waiters("two-calls"));
+    await first.release();
+    await (await waiting).release();
+    // On a slow machine, the wait is renewed, and continued under the same request id.
+    const acquires = proxy.count("locks:acquire");
+    assert.equal(proxy.count('"seq":1,'), acquires + 1);
+    assert.equal(proxy.count() - acquires - proxy.count("sessions:renew") - proxy.count("sessions:get"), 1);
+  });
+
+  test("the first try of a wait is short, in case its server is silent", async () => {
+    const proxy = await TestProxy.to(address);
+    await new Client({ endpoints: proxy.address, timeout: "57s" }).lock("short", { ttl: LONG, wait: "1h" }, () => {});
+    assert.equal(proxy.count("grpc-timeout: 19000m"), 1);
+  });
+
+  test("a caller that gives up ends its session", async () => {
+    const first = await client.lock("gives-up", { ttl: LONG });
+    const stop = new AbortController();
+    const waiting = client.lock("gives-up", { ttl: LONG, wait: Infinity, signal: stop.signal });
+    const id = await waitingSession("gives-up");
+    stop.abort(new Error("enough"));
+    await assert.rejects(waiting, /enough/);
+    await until("it has ended", () => client.read("sessions:get", { id }).then(() => false, isNotFound));
+    assert.equal(await waiters("gives-up"), 0);
+    await first.release();
+  });
+
+  test("a wait whose session is ended is lost", async () => {
+    const first = await client.lock("ended-wait", { ttl: LONG });
+    const lost = assert.rejects(client.lock("ended-wait", { ttl: LONG, wait: Infinity }), LostError);
+    await client.change("sessions:end", { id: await waitingSession("ended-wait") });
+    await lost;
+    await first.release();
   });
 
   test("readers share a lock, and permits have slots", async () => {
@@ -155,8 +200,7 @@ describe("locks", { concurrency: true }, () => {
   });
 
   test("a malformed response renews nothing, and does not end the process", async () => {
-    const responses = [{ session_create: { token: "1", ttl_ms: "1000" } }];
-    const odd = http.createServer((_, response) => response.end(JSON.stringify({ header: {}, replies: responses })));
+    const odd = http.createServer((_, response) => response.end(JSON.stringify({ header: {}, token: "1", ttl_ms: "1000" })));
     await new Promise<void>((ready) => odd.listen(0, "127.0.0.1", ready));
     const session = await new Client({ endpoints: `127.0.0.1:${(odd.address() as AddressInfo).port}` }).session();
     await until("it is lost", () => session.isLost);
@@ -258,6 +302,41 @@ test("a lock is renewed while it waits", async () => {
   const held = await waiting;
   held.check();
   await held.release();
+});
+
+test("a renewal that arrives before its acquire does not end the wait", async () => {
+  const proxy = await TestProxy.to(address);
+  proxy.drops = (request) => request.includes("locks:acquire");
+  const early = new Client({ endpoints: proxy.address, timeout: "5m" });
+  const waiting = early.lock("early", { ttl: "1m", wait: "1h" });
+  await until("it is sent", () => proxy.count("locks:acquire"));
+  skip(RENEWAL_MS);
+  await until("a renewal was refused", () => proxy.count("sessions:renew") > 1);
+  proxy.drops = () => false;
+  proxy.cut();
+  await (await waiting).release();
+});
+
+test("a grant after the deadline counts only if a new renewal succeeds", async () => {
+  for (const isAlive of [true, false]) {
+    const [proxy, name] = [await TestProxy.to(address), `overdue-${isAlive}`];
+    const first = await client.lock(name, { ttl: { ms: 9 * LONG_MS } });
+    const waiting = new Client({ endpoints: proxy.address, timeout: "5m" }).lock(name, { ttl: LONG, wait: "1h" });
+    const id = await waitingSession(name);
+    // Only the renewal after the grant has a token.
+    proxy.drops = (request) => request.includes("sessions:renew") && !(isAlive && request.includes('"token"'));
+    skip(LONG_MS);
+    await first.release();
+    if (isAlive) await (await waiting).release();
+    else {
+      const lost = assert.rejects(waiting, LostError);
+      await until("the grant has arrived", () => proxy.count(`"id":"${id}","token"`));
+      await client.change("sessions:end", { id });
+      proxy.drops = () => false;
+      proxy.cut();
+      await lost;
+    }
+  }
 });
 
 test("renewals do not wait behind other calls", async () => {
