@@ -49,7 +49,7 @@ Suites:
   zookeeper         ZooKeeper clients, and the same random requests to ZooKeeper and to Tenure
   consul            the tests of Consul's client for Go, and what Consul clients can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
-  packages          installs each package into an empty system; with the path of a binary, runs all checks on it
+  packages          installs each package into an empty system or project; with paths of binaries, runs all checks on them
   monitoring        the alert rules and the dashboard, with the metrics of real members
   kill-loop         kill -9 under load by the real Go client: `-rounds 50`
   cluster           three members as real processes, under network, disk and process faults:
@@ -62,7 +62,11 @@ Suites:
 Other tasks:
   tools             downloads the tools of the suites in advance
   codegen           generates crates/wire from proto/
-  dist              builds the packages in target/dist; `--binary FILE` uses that program
+  dist              builds all packages in target/packages; `x86_64` leaves out arm64, and paths of binaries are used as they are
+  stamp             writes the version and the addresses of packaging/release.toml into all files; `--check TAG`
+  smoke             the few tests that also run on macOS; with the path of a binary, takes a lock with it
+  workflows         checks .github/workflows with actionlint
+  advisories        known vulnerabilities of the dependencies; downloads their database
   bench             compares everything that etcd can do too with the real etcd
 
 Proofs:
@@ -72,6 +76,8 @@ Proofs:
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   speed             measures Tenure beside nginx, the clients of Redis, and etcd
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
+  arm64             builds a static program for arm64, and takes a lock with it in QEMU; needs Linux 6.7
+  crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives
   records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
@@ -108,8 +114,8 @@ fn tests() -> Vec<Suite> {
 
 /// Everything that `cargo xtask NAME` can run.
 fn tasks() -> Vec<Suite> {
-    let others = [rust::CODEGEN, dist::DIST, bench::BENCH];
-    [&tiers::CHECKS[..], &[rust::BUILD, rust::GENERATED_PAGES], &tiers::TOOLS, &tests(), &others].concat()
+    let others = [rust::CODEGEN, bench::BENCH];
+    [&tiers::CHECKS[..], &[rust::BUILD, rust::GENERATED_PAGES], &tiers::TOOLS, &tests(), &others, dist::TASKS].concat()
 }
 
 fn proofs() -> Vec<Suite> {
@@ -127,7 +133,7 @@ fn proofs() -> Vec<Suite> {
     ];
     let latency = latency.map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));
     let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
-    [rust::PROOFS, &[clients::PAGE_PROOF, fuzz::PROOF], &latency, bench::PROOFS, &of_protocols].concat()
+    [rust::PROOFS, &[clients::PAGE_PROOF, fuzz::PROOF], &latency, bench::PROOFS, dist::PROOFS, &of_protocols].concat()
 }
 
 fn main() -> ExitCode {

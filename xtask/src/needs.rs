@@ -24,6 +24,8 @@ const fn need(name: &'static str, probe: &'static str, packages: &'static str) -
     Need { name, version: None, probe, packages }
 }
 
+pub(crate) const ARM64_COMPILER: Need =
+    need("GCC for arm64", "command -v aarch64-linux-gnu-gcc", "gcc-aarch64-linux-gnu libc6-dev-arm64-cross");
 pub(crate) const CHROMIUM: Need =
     need("Chromium", "command -v chromium-headless-shell || command -v chromium", "chromium-headless-shell");
 pub(crate) const CLICKHOUSE: Need = need("ClickHouse", "command -v clickhouse-server", "clickhouse-server");
@@ -53,11 +55,15 @@ pub(crate) const PROTOC: Need = need(
     "protobuf-compiler libprotobuf-dev",
 );
 pub(crate) const PYTHON: Need = need("Python", "python3 -c 'import ensurepip'", "python3-venv");
+pub(crate) const PYTHON_3_11: Need =
+    need("Python", "python3 -c 'import ensurepip, tomllib'", "python3-venv").at_least("3.11");
 /// Python 3.12, for Django 6. The environment variable lets pyenv find a version that is installed
 /// but not selected.
 pub(crate) const PYTHON_3_12: Need = need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
+pub(crate) const QEMU: Need = need("QEMU", "command -v qemu-aarch64", "qemu-user");
 pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
 pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
+pub(crate) const SHELLCHECK: Need = need("ShellCheck", "command -v shellcheck", "shellcheck");
 pub(crate) const SYSTEMD: Need = need("systemd", "command -v systemd-analyze", "systemd");
 pub(crate) const XZ: Need = need("xz", "command -v xz", "xz-utils");
 

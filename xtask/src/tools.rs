@@ -148,6 +148,17 @@ pub(crate) fn consul_template(t: &Runner) -> Result<String> {
     Ok(built("consul-template"))
 }
 
+/// A directory with the programs that build a Python package and check it.
+pub(crate) fn python_packaging(t: &Runner) -> Result<String> {
+    Ok(python(t, "python-packaging", "hatchling==1.33.0 twine==7.0.0")? + "/bin")
+}
+
+pub(crate) fn actionlint(t: &Runner) -> Result<String> {
+    let module = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
+    Ok(installed("target/tools/actionlint", module, |it| t.plain().with("GOBIN", it).run("go", "install", &[module]))?
+        + "/actionlint")
+}
+
 pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {
     if t.run("sh", "-c", &["command -v cargo-deny > /dev/null"]).is_ok() {
         return Ok("cargo-deny".to_owned());
