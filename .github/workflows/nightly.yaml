@@ -1,0 +1,25 @@
+# Runs what takes too long for each change, and what can fail without a change.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  xtask:
+    strategy:
+      fail-fast: false
+      matrix:
+        task: [test --all, advisories, proof crates, proof arm64]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - run: sudo --preserve-env env "PATH=$PATH" cargo xtask ${{ matrix.task }}
