@@ -5,7 +5,9 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use tenure_machine::{Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, Txn};
+use tenure_machine::{
+    Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, SessionId, Txn,
+};
 use tenure_runtime::driver::handle::{View, with_query_context};
 use tenure_runtime::limits::offload::{LARGE_BYTES, run_blocking};
 use tenure_runtime::{Consistency, Context};
@@ -84,10 +86,16 @@ fn op(
 ) -> Result<(Op, PendingState), ApiError> {
     let (mut pending_state, mut server_input) = (PendingState::Empty, ServerInput::Nothing);
     match &mut call {
-        Call::LockAcquire(v1::LockAcquireRequest { session: 0, ttl_ms: ttl_ms @ 1.., .. })
-        | Call::LockAcquireMany(v1::LockAcquireManyRequest { session: 0, ttl_ms: ttl_ms @ 1.., .. }) => {
+        Call::LockAcquire(v1::LockAcquireRequest { session: 0, ttl_ms: ttl_ms @ 1.., session_id, .. })
+        | Call::LockAcquireMany(v1::LockAcquireManyRequest { session: 0, ttl_ms: ttl_ms @ 1.., session_id, .. }) => {
             *ttl_ms = granted_ttl(context, Some(*ttl_ms))?;
-            let session = id_for(request)?;
+            let session = match (*session_id, request) {
+                (0, _) => id_for(request)?,
+                // Without a request id, a disconnect would end the session, even if it is an older
+                // one with the same id.
+                (_, None) => return Err(invalid_field("request", "`session_id` needs a request id")),
+                (id, Some(_)) => SessionId(id),
+            };
             (pending_state, server_input) = (PendingState::Session(namespace, session), ServerInput::Session(session));
         }
         Call::LockForceRelease(it) => {

@@ -460,14 +460,13 @@ impl ResponseEncoder {
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
         }
-        // The session was created implicitly for this call, so the caller never learned its id and
-        // could not renew it.
+        // The caller can only renew a session that this call created if it has chosen the id.
         if let (Self::Change(PendingState::Session(_, created)), Rejection::SessionExpired { session }) =
             (self, &rejection)
             && created == session
         {
             error.message = "the session that was made for `ttl_ms` ended while this call waited: to wait longer, \
-                             create a session first, renew it, and name it in `session`"
+                             renew it during the wait; `session_id` lets you choose its id"
                 .to_owned();
         }
         Box::new(error)

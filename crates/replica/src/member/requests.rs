@@ -520,7 +520,7 @@ fn only_enqueues_waiter(txn: &Txn, machine: &Machine) -> bool {
         [Op::Call(logged)] => match &logged.call {
             Call::LockAcquire(it) => {
                 let is_held = || machine.is_held(txn.namespace, it.name.as_bytes());
-                txn.may_wait() && it.session != 0 && is_granted_once(it) && is_held()
+                txn.may_wait() && is_granted_once(it) && is_held()
             }
             _ => false,
         },

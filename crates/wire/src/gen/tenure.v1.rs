@@ -2713,7 +2713,7 @@ pub struct LockAcquireRequest {
     pub owner_id: ::prost::alloc::string::String,
     /// Creates a session with this TTL in milliseconds, as in SessionCreateRequest. Required unless
     /// you set `session`, and INVALID with it. The TTL runs even while the call waits: to wait longer,
-    /// create the session first and renew it.
+    /// set `session_id` and renew that session.
     #[prost(uint64, tag = "7")]
     pub ttl_ms: u64,
     /// A human-readable name for the session that `ttl_ms` creates: at most 255 bytes.
@@ -2726,6 +2726,11 @@ pub struct LockAcquireRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The id of the session that `ttl_ms` creates, from 1 to 2^63 - 1, so that you can renew it while
+    /// the call waits. Choose it at random: an id in use is refused. Needs `request`. Default: the
+    /// service chooses one.
+    #[prost(uint64, tag = "21")]
+    pub session_id: u64,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// Recommended for calls that wait: a retry with the same id finds the same waiter or
@@ -2797,7 +2802,7 @@ pub struct LockAcquireManyRequest {
     pub owner_id: ::prost::alloc::string::String,
     /// Creates a session with this TTL in milliseconds, as in SessionCreateRequest. Required unless
     /// you set `session`, and INVALID with it. The TTL runs even while the call waits: to wait longer,
-    /// create the session first and renew it.
+    /// set `session_id` and renew that session.
     #[prost(uint64, tag = "7")]
     pub ttl_ms: u64,
     /// A human-readable name for the session that `ttl_ms` creates: at most 255 bytes.
@@ -2810,6 +2815,11 @@ pub struct LockAcquireManyRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The id of the session that `ttl_ms` creates, from 1 to 2^63 - 1, so that you can renew it while
+    /// the call waits. Choose it at random: an id in use is refused. Needs `request`. Default: the
+    /// service chooses one.
+    #[prost(uint64, tag = "21")]
+    pub session_id: u64,
     /// Waiters with a higher priority are served first. May be negative. Default: 0.
     #[prost(int32, tag = "12")]
     pub priority: i32,
@@ -4594,8 +4604,8 @@ impl DedupScope {
 pub enum OnDuplicate {
     /// Returns the existing job, marked as a duplicate.
     ReturnExisting = 0,
-    /// Also replaces the payload of the existing job. Refused if that job is being worked on or
-    /// finished.
+    /// Also replaces the payload of the existing job. Refused once that job has been delivered,
+    /// because its effect key may have been used with the old payload.
     ReplacePayload = 1,
     /// Refuses the call with DUPLICATE.
     Error = 2,

@@ -88,6 +88,7 @@ struct Grant {
 struct AcquireParams<'a> {
     session: u64,
     ttl_ms: u64,
+    session_id: u64,
     session_name: &'a str,
     session_metadata: &'a BTreeMap<String, String>,
     owner_id: &'a str,
@@ -105,6 +106,7 @@ macro_rules! params {
         AcquireParams {
             session: $it.session,
             ttl_ms: $it.ttl_ms,
+            session_id: $it.session_id,
             session_name: &$it.session_name,
             session_metadata: &$it.session_metadata,
             owner_id: &$it.owner_id,
@@ -123,6 +125,9 @@ impl AcquireParams<'_> {
     fn check(&self) -> Result<(), RuleError> {
         check_owner(self.owner_id)?;
         session_id("session", self.session)?;
+        session_id("session_id", self.session_id)?;
+        let needs_ttl = "`session_id` is for the session that `ttl_ms` creates: name an existing one in `session`";
+        ensure(self.session_id == 0 || self.ttl_ms != 0, "session_id", needs_ttl)?;
         ensure(self.lock_delay_ms <= DELAY_MAX_MS, "lock_delay_ms", "a lock delay can last at most 60,000 ms")?;
         ensure(self.min_hold_ms <= MIN_HOLD_MAX_MS, "min_hold_ms", "a minimum hold can last at most 86,400,000 ms")?;
         ensure(v1::OnDeadlock::try_from(self.on_deadlock).is_ok(), "on_deadlock", "unknown `on_deadlock`")?;
