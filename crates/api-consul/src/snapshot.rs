@@ -265,7 +265,10 @@ pub(crate) async fn restore(call: &Call) -> HandlerResult {
 
 /// Continues after `Index`, the newest index of a Consul whose clients move here.
 pub(crate) async fn continue_index(call: &Call) -> HandlerResult {
-    raise_index(call, call.fields().await?.number("Index")?).await?;
+    match call.fields().await?.number("Index")? {
+        0 => return Err(ConsulError::bad_request("Index must be greater than zero")),
+        index => raise_index(call, index).await?,
+    }
     call.reply(&Value::Bool(true))
 }
 

@@ -126,7 +126,8 @@ pub(crate) fn describe_owner(metadata: &BTreeMap<String, String>, name: &str, se
     match (of("command"), of("pid"), of("host")) {
         (Some(command), Some(pid), Some(host)) => format!("`{command}` (process {pid} on {host})"),
         (None, Some(pid), Some(host)) => format!("process {pid} on {host}"),
-        (_, _, Some(host)) => format!("a process on {host}"),
+        (_, _, Some(host)) if name.is_empty() => format!("session {session} on {host}"),
+        (_, _, Some(host)) => format!("`{name}` on {host}"),
         _ if name.is_empty() => format!("session {session}"),
         _ => format!("`{name}` (session {session})"),
     }
@@ -142,6 +143,7 @@ mod tests {
         let all = metadata(&[("host", "web-3"), ("pid", "42"), ("command", "./report.sh")]);
         assert_eq!(describe_owner(&all, "x", 7), "`./report.sh` (process 42 on web-3)");
         assert_eq!(describe_owner(&metadata(&[("host", "web-3"), ("pid", "42")]), "x", 7), "process 42 on web-3");
+        assert_eq!(describe_owner(&metadata(&[("host", "db-1")]), "patroni", 7), "`patroni` on db-1");
         assert_eq!(describe_owner(&metadata(&[]), "nightly", 7), "`nightly` (session 7)");
         assert_eq!(describe_owner(&metadata(&[]), "", 7), "session 7");
     }

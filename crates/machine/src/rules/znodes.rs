@@ -30,8 +30,10 @@ use crate::types::*;
 const BATCH_ZNODES: usize = 1_000;
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// Searches and the list of locks do not reach deeper znodes, because each level is checked.
+/// Searches and the list of locks do not look below a deeper or longer path, because they check
+/// each level.
 const SEARCH_DEPTH_MAX: usize = 32;
+const SEARCH_PATH_BYTES_MAX: usize = 1_024;
 
 const NOT_A_PATH: &str = "this is not the path of a node, such as `/app/config`";
 
@@ -175,20 +177,31 @@ pub(super) fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -
     acl_allows(&node.acl, &[], perms::READ) || (view.machine.access_mode() == AccessMode::On && manages())
 }
 
-/// The first ancestor of a path whose ACL forbids the caller to list its children. An ancestor at
-/// the depth `SEARCH_DEPTH_MAX` counts as such.
-fn protected_ancestor<'p>(view: &QueryContext<'_>, path: &'p str) -> Option<&'p str> {
-    let ancestors = path.match_indices('/').map(|(at, _)| &path[..at.max(1)]);
-    let is_protected = |(depth, ancestor): &(usize, &str)| {
-        let node = view.machine.object::<Znode>(view.namespace, ancestor.as_bytes());
-        *depth == SEARCH_DEPTH_MAX || node.is_some_and(|node| !acl_lets_read(view, ancestor, node))
-    };
-    ancestors.enumerate().find(is_protected).map(|(_, ancestor)| ancestor)
+/// Finds the first ancestor of a path whose ACL forbids the caller to list its children. An
+/// ancestor beyond the limits of a search counts as such.
+#[derive(Default)]
+pub(super) struct AncestorCheck {
+    /// The last path without such an ancestor. Paths arrive in order, so they share most of theirs.
+    last_open: String,
 }
 
-/// Whether the ACLs let the caller find this path by listing children, beginning at the root.
-pub(super) fn acls_let_find(view: &QueryContext<'_>, path: &str) -> bool {
-    protected_ancestor(view, path).is_none()
+impl AncestorCheck {
+    pub(super) fn first_protected<'p>(&mut self, view: &QueryContext<'_>, path: &'p str) -> Option<&'p str> {
+        let shared = path.bytes().zip(self.last_open.bytes()).take_while(|(a, b)| a == b).count();
+        let slashes = path.match_indices('/').enumerate().skip_while(|(_, (at, _))| *at < shared);
+        for (depth, (at, _)) in slashes {
+            let ancestor = &path[..at.max(1)];
+            let is_protected = |node| !acl_lets_read(view, ancestor, node);
+            if depth == SEARCH_DEPTH_MAX
+                || at > SEARCH_PATH_BYTES_MAX
+                || view.machine.object::<Znode>(view.namespace, ancestor.as_bytes()).is_some_and(is_protected)
+            {
+                return Some(ancestor);
+            }
+        }
+        path[..path.rfind('/').map_or(0, |at| at + 1)].clone_into(&mut self.last_open);
+        None
+    }
 }
 
 /// The znodes on all levels that the caller can find, whose relative paths come after `after`. The
@@ -204,11 +217,12 @@ fn descendants<'a>(
         view.caller().visible(Kind::Znodes, from, walk, |(key, _)| key.name())
     };
     let mut rest = list(Bound::Excluded(format!("{prefix}{after}").as_bytes()));
+    let mut ancestors = AncestorCheck::default();
     std::iter::from_fn(move || {
         loop {
             let (key, node) = rest.next()?;
             let path = text(key.name());
-            let Some(protected) = protected_ancestor(view, &path) else { return Some((key, node)) };
+            let Some(protected) = ancestors.first_protected(view, &path) else { return Some((key, node)) };
             // `0` is the ASCII character after `/`.
             rest = list(Bound::Included(format!("{}0", protected.trim_end_matches('/')).as_bytes()));
         }

@@ -526,7 +526,7 @@ fn consul_agent(w: &mut Walk) {
 }
 
 fn consul_keys(w: &mut Walk) {
-    w.consul(ConsulOp::RaiseIndex(Revision(1_000_000)));
+    w.consul(ConsulOp::RaiseIndex(Revision(w.token() + 1)));
     let ids = [1, 2].map(|byte| Uuid { bytes: [byte; 16] });
     for id in ids {
         let (name, node, checks, details) = ("".into(), "n".into(), Vec::new(), value('d').into());

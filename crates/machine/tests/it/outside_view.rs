@@ -212,11 +212,44 @@ fn lists_and_searches_show_only_what_permissions_and_acls_allow() {
     world.run(v1::RoleAddRequest { name: "ada".into(), permissions, ..Default::default() });
     world.run(user("ada"));
     world.run(user("root"));
+    world.run(v1::UserAddRequest { roles: Vec::new(), ..user("eve") });
     world.run(v1::AccessEnableRequest::default());
     assert_eq!(world.locks("ada"), ["Zookeeper /app 1+0", "Tenure db 1+0", "Etcd jobs 1+1"]);
     assert_eq!(search(&world, "ada", "d"), ["/closed"]);
     assert_eq!(world.locks("root")[1], "Zookeeper /closed/in 1+0");
     assert!(world.locks("eve").is_empty());
+}
+
+#[test]
+fn a_cursor_reveals_no_lock_that_an_acl_hides() {
+    let mut world = World::new();
+    // The hidden lock is the last item that the first page examines.
+    for thousand in 0..5 {
+        let parents = (thousand * 1_000..(thousand * 1_000 + 1_000).min(4_999)).map(|n| format!("/a{n:04}"));
+        let paths: Vec<String> = parents.flat_map(|parent| [parent.clone(), parent + "/lock-"]).collect();
+        for (n, paths) in (0..).zip(paths.chunks(100)) {
+            world.zookeeper(100 + thousand * 100 + n, &Vec::from_iter(paths.iter().map(String::as_str)));
+        }
+    }
+    world.zookeeper(20, &["/closed", "/closed/secret", "/closed/secret/lock-", "/z", "/z/lock-"]);
+    let page = |request| match world.read("", Query::LockList(request)) {
+        QueryReply::LockList(page) => page,
+        _ => panic!(),
+    };
+    let after = page(v1::LockListRequest { waited: true, ..Default::default() }).next;
+    assert_eq!(after, "/closed/\u{10ffff}");
+    assert_eq!(page(v1::LockListRequest { after, ..Default::default() }).locks[0].name, "/z");
+}
+
+/// Each znode below a long path would cost a search many long comparisons.
+#[test]
+fn a_search_skips_what_is_below_a_long_path() {
+    let mut world = World::new();
+    let [short, long] = [1_000, 1_100].map(|length| format!("/{}", "x".repeat(length)));
+    world.zookeeper(20, &[&short, &format!("{short}/needle"), &long, &format!("{long}/needle")]);
+    let search = v1::ZnodeListRequest { contains: "needle".into(), ..Default::default() };
+    let QueryReply::ZnodeList(found) = world.read("", Query::ZnodeList(search)) else { panic!() };
+    assert_eq!(Vec::from_iter(found.nodes.into_iter().map(|it| it.path)), [format!("{short}/needle")]);
 }
 
 #[test]

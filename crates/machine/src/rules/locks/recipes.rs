@@ -13,7 +13,7 @@ use crate::rules::access::checks::NameSet;
 use crate::rules::locks::reads::{LISTED_HOLDS_MAX, session_description};
 use crate::rules::pages::start_after;
 use crate::rules::reads::QueryContext;
-use crate::rules::znodes::{acl_lets_read, acls_let_find};
+use crate::rules::znodes::{AncestorCheck, acl_lets_read};
 use crate::tables::permissions::Verb;
 use crate::tables::recipe_locks::{Contender, RecipeLock};
 use crate::tables::schema::Kind;
@@ -37,9 +37,17 @@ pub(super) fn list<'a>(
     let index = &view.machine.objects.indexes.recipe_locks;
     let walk = move |from: Bound<&[u8]>| index.list((protocol, view.namespace), request.prefix.as_bytes(), from);
     let after = start_after(request.after.as_bytes());
+    let mut ancestors = AncestorCheck::default();
     view.caller().visible(permission_kind(protocol), after, walk, |(prefix, _)| prefix).map(move |(prefix, lock)| {
+        let cursor = text(prefix);
+        if protocol == LockProtocol::Zookeeper
+            && let Some(protected) = ancestors.first_protected(view, &cursor)
+        {
+            // A page may end here, so the cursor must not reveal a name below the protected znode.
+            return (format!("{}/{}", protected.trim_end_matches('/'), char::MAX), None);
+        }
         let is_wanted = !request.waited || lock.waiter_count() > 0;
-        (text(prefix), is_wanted.then(|| to_message(view, protocol, prefix, lock, 0)).flatten())
+        (cursor, is_wanted.then(|| to_message(view, protocol, prefix, lock, 0)).flatten())
     })
 }
 
@@ -47,10 +55,13 @@ pub(super) fn list<'a>(
 pub(super) fn get(view: &QueryContext<'_>, protocol: LockProtocol, name: &str, waiters_max: usize) -> Option<v1::Lock> {
     let prefix = if protocol == LockProtocol::Consul { name.to_owned() } else { format!("{name}/") };
     let lock = view.machine.objects.indexes.recipe_locks.get(protocol, view.namespace, prefix.as_bytes())?;
+    if protocol == LockProtocol::Zookeeper && AncestorCheck::default().first_protected(view, &prefix).is_some() {
+        return None;
+    }
     to_message(view, protocol, prefix.as_bytes(), lock, waiters_max)
 }
 
-/// `None` if the caller may not see the lock.
+/// `None` if the caller lacks the permission to see the lock.
 fn to_message(
     view: &QueryContext<'_>,
     protocol: LockProtocol,
@@ -63,9 +74,6 @@ fn to_message(
         _ => (text(&prefix[..prefix.len() - 1]), NameSet::Prefix(prefix)),
     };
     view.caller().without_counting().may(permission_kind(protocol), Verb::Read, objects).ok()?;
-    if protocol == LockProtocol::Zookeeper && !acls_let_find(view, &text(prefix)) {
-        return None;
-    }
     let (holder_count, now) = (lock.holder_count(), view.now().0);
     let details = |contender| Details::of(view, protocol, prefix, contender);
     let holder = |contender| {
