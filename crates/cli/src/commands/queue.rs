@@ -130,7 +130,7 @@ pub(crate) struct EnqueueArgs {
     /// With --key: only until it is delivered for the first time
     #[arg(long, requires = "key")]
     until_started: bool,
-    /// With --key: replace the payload of the existing job
+    /// With --key: replace the payload of the existing job, unless it was delivered
     #[arg(long, requires = "key", conflicts_with = "unique")]
     replace: bool,
     /// With --key: fail if there is such a job (exit code 10)

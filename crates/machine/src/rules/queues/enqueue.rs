@@ -113,6 +113,11 @@ impl Commit<'_> {
         let refuse = |code, reason: String| Err(RuleError::new(code, reason).fact("job", id).fact("state", state));
         match new.on_duplicate() {
             v1::OnDuplicate::ReturnExisting => Ok(enqueued),
+            v1::OnDuplicate::ReplacePayload if job.state.is_pending() && job.token != Revision(0) => refuse(
+                // A provider may have seen the old payload under the job's effect key.
+                RuleErrorCode::InFlight,
+                format!("job {id} was delivered before, so its payload cannot be replaced"),
+            ),
             v1::OnDuplicate::ReplacePayload if job.state.is_pending() => {
                 let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
                 let job = Job { payload, ..job.clone() };
