@@ -1,6 +1,9 @@
 """Servers of `consul agent` form one cluster, and never several. CI runs these tests."""
 
 import contextlib
+import http.server
+import json
+import threading
 
 import pytest
 
@@ -10,7 +13,7 @@ from launch import until
 
 @pytest.fixture
 def node():
-    """Prepares a `consul agent` that neither bootstraps nor joins, unless its settings say so."""
+    """Prepares a `consul agent` that neither bootstraps nor joins, unless its settings ask for that."""
     with contextlib.ExitStack() as running:
 
         def prepare(name, role="server", **settings):
@@ -60,3 +63,42 @@ def test_nodes_that_may_not_bootstrap_grant_no_lock_until_they_have_joined(node)
         assert it.consul("join", first.lan).returncode == 0
         assert not acquires(it.start())
     await_voters([first, server])
+
+
+@contextlib.contextmanager
+def fake_server(reply):
+    """A LAN port with a fixed reply. Yields its address, and the list of the requests' headers."""
+    requests = []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_PUT(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            requests.append((self.path, self.headers))
+            body = json.dumps(reply).encode()
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}", requests
+        finally:
+            server.shutdown()
+
+
+def test_a_founder_grants_no_lock_until_the_expected_servers_vote(node):
+    """The servers that it has counted may found another cluster if they lose contact with it."""
+    with fake_server({"State": "waiting", "ID": 7, "Expect": 0}) as (vanishing, _):
+        founder = node("s0", bootstrap_expect=2, retry_join=[vanishing]).start(wait=False)
+        founder.until(lambda: "has 1 of 2 voters" in founder.log(), "the new cluster")
+    founder.kill()
+    founder.start(wait=False).until(lambda: founder.read("readyz"), "its own vote")
+    assert until(lambda: founder.put("/v1/session/create")).status == 500
+    assert founder.get("/v1/status/leader").json == ""
+    await_voters([founder, node("s1", retry_join=[founder.lan]).start()])
+    assert acquires(founder)

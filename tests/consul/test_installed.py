@@ -10,8 +10,8 @@ import subprocess
 import pytest
 
 from cluster import Response, request
-from launch import WAIT
-from test_forming import acquires, await_voters, node  # noqa: F401
+from launch import WAIT, reserve_port, until
+from test_forming import acquires, await_voters, fake_server, node  # noqa: F401
 
 KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 NOT_ADMITTED = 501
@@ -55,6 +55,81 @@ def test_another_machine_is_admitted_only_if_there_is_a_key(network, node, key, 
         with contextlib.closing(connection):
             connection.request("PUT", f"/v1/{path}", body, {"X-Tenure-Lan": digest})
             assert Response(connection).status == expected, path
+
+
+def from_another_machine(address, path, body=b""):
+    connection = http.client.HTTPConnection(address, timeout=WAIT, source_address=("172.17.0.1", 0))
+    with contextlib.closing(connection):
+        connection.request("PUT", path, body, {"X-Tenure-Lan": hashlib.sha256(b"tenure lan dc1 ").hexdigest()})
+        return Response(connection)
+
+
+def test_a_stranger_does_not_count_as_a_waiting_server(network, node):
+    server = node("s0", bootstrap_expect=2, bind_addr="10.9.0.1").start(wait=False)
+    hello = until(lambda: from_another_machine(server.lan, "/v1/tenure/hello", b'{"Address": "172.17.0.1:8301"}'))
+    assert hello.status == NOT_ADMITTED
+
+
+@pytest.mark.parametrize("role", ["server", "client"])
+def test_a_stranger_cannot_make_a_waiting_node_join_it(network, node, role):
+    waiting = node("n", role=role, client_addr="0.0.0.0").start(wait=False)
+    address = waiting.http.replace("127.0.0.1", "10.9.0.1")
+    assert until(lambda: from_another_machine(address, "/v1/agent/join/172.17.0.1")).status == 403
+
+
+def test_only_a_seed_gets_the_password_of_a_joining_server(node, tmp_path):
+    (tmp_path / "password").write_text("secret")
+    with fake_server({"State": "member"}) as (seed, at_seed), fake_server({"State": "member"}) as (other, at_other):
+        server = node("s0", retry_join=[seed])
+        server.variables += ["TENURE_USER=root", f"TENURE_PASSWORD_FILE={tmp_path}/password"]
+        server.start(wait=False)
+        hello = {"X-Tenure-Lan": hashlib.sha256(b"tenure lan dc1 ").hexdigest()}
+        until(lambda: request(server.lan, "PUT", "/v1/tenure/hello", {"Address": other}, headers=hello))
+        for requests, token in (at_seed, "root:secret"), (at_other, None):
+            headers = until(lambda: next((it for path, it in requests if path.endswith("/join")), None))
+            assert headers["X-Consul-Token"] == token
+
+
+def form(node, count):
+    servers = [node(f"s{n}", bootstrap_expect=count) for n in range(count)]
+    for server in servers:
+        server.write("join.json", {"retry_join": [it.lan for it in servers]}).start(wait=False)
+    await_voters(servers)
+    return servers
+
+
+def test_servers_are_replaced_one_by_one_after_they_have_left(node):
+    servers = form(node, 3)
+    assert acquires(servers[0])
+    for n in range(3):
+        old = servers.pop(0)
+        assert old.consul("leave").returncode == 0
+        old.process.wait(WAIT)
+        servers.append(node(f"new{n}", bootstrap_expect=3, retry_join=[it.lan for it in servers]).start())
+        await_voters(servers)
+    assert servers[0].put("/v1/kv/a").status == 200
+
+
+def test_a_server_that_has_left_and_returned_is_not_replaced(node):
+    servers = form(node, 3)
+    assert servers[2].consul("leave").returncode == 0
+    servers[2].process.wait(WAIT)
+    servers[2].start()
+    until(lambda: "tenure-left" not in servers[0].get("/v1/catalog/node/s2").json["Node"]["Meta"])
+    servers[2].kill()
+    added = node("s3", retry_join=[servers[0].lan]).start()
+    await_voters([*servers[:2], servers[2].start(), added])
+
+
+def test_servers_find_each_other_after_all_have_changed_their_address(node):
+    servers = form(node, 3)
+    for server in servers:
+        server.kill()
+    for server in servers:
+        port = reserve_port()
+        server.peer = f"127.0.0.1:{port}"
+        server.write("moved.json", {"ports": {"server": port}}).start(wait=False)
+    await_voters(servers)
 
 
 def test_a_server_with_a_new_host_name_keeps_its_name_and_data(node):

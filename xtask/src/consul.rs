@@ -8,10 +8,12 @@ use crate::tools::{self, build_go};
 
 pub(crate) const GO_CLIENT: Suite =
     suite("consul/go", &[PYTHON, GO], "", |t, args| with_tenure(t)?.run("python3", "go_client.py", args));
-pub(crate) const PROMISES: Suite =
-    suite("consul/promises", &[PYTHON, OPENSSL], "-n 8 test_promises.py test_python_consul.py", |t, args| {
-        pytest(&with_tenure(t)?, args)
-    });
+pub(crate) const PROMISES: Suite = suite(
+    "consul/promises",
+    &[PYTHON, OPENSSL],
+    "-n 8 test_promises.py test_python_consul.py test_forming.py test_installed.py",
+    |t, args| pytest(&with_tenure(t)?, args),
+);
 
 /// The suites that need neither the real Consul nor an application.
 pub(crate) const TESTS: &[Suite] = &[GO_CLIENT, PROMISES];

@@ -27,6 +27,10 @@ pub(crate) const OTHER_CLIENTS: &[Suite] = &[
     suite("clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
     suite("clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
     suite("clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
+    suite("clients/start", &[PYTHON], "test_start.py", |t, args| {
+        // Any environment with pytest will do.
+        crate::clients::with_member(t, "tests/etcd")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
+    }),
 ];
 
 pub(crate) const PROOFS: &[Suite] = &[

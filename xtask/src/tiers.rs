@@ -64,7 +64,7 @@ impl Tier {
             etcd::CLUSTER.with_args("-duration 20s"),
             etcd::GO_CLIENT,
             zookeeper::KAZOO.with_args("-n 2 kazoo.tests.test_lock test_locks.py"),
-            consul::PROMISES.with_args("-n 2 test_python_consul.py"),
+            consul::PROMISES.with_args("-n 2 test_python_consul.py test_forming.py"),
             dist::SITE,
         ];
         Self { suites, page: clients::PAGE.with_more_args("", PAGE_SAMPLE) }
@@ -77,7 +77,7 @@ impl Tier {
             &[zookeeper::KAZOO.with_args("-n 6 kazoo.tests.test_client kazoo.tests.test_watchers")],
             &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
             etcd::OTHER_CLIENTS,
-            &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py")],
+            &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py")],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
             &[etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::TOOL_TESTS],

@@ -87,6 +87,9 @@ impl ApiMetrics for ConsulMetrics {
     }
 }
 
+/// The key in the metadata of a member's node that `consul leave` sets.
+const LEFT_META: &str = "tenure-left";
+
 /// Serves the Consul API.
 pub struct ConsulApi {
     /// The base context, before a caller is authenticated.
@@ -106,6 +109,8 @@ pub struct ConsulApi {
     /// Whether this member has tried to register its node since it started, and has learned the
     /// result. Until then its state may be very stale.
     is_attached: AtomicBool,
+    /// Set by `consul leave`, just before this member stops.
+    is_leaving: AtomicBool,
     /// Response digests by query and index, in two generations: the current one, then the previous
     /// one.
     digests: Mutex<[HashMap<u64, u64>; 2]>,
@@ -138,6 +143,7 @@ impl ConsulApi {
             metrics,
             addresses,
             is_attached: AtomicBool::new(false),
+            is_leaving: AtomicBool::new(false),
             digests: Mutex::default(),
             context,
         }
@@ -158,7 +164,13 @@ impl ConsulApi {
         let agent =
             Agent { session: new_uuid()?, is_member: true, remove_after_ms: LEAVE_AFTER_MS, listeners: Vec::new() };
         let port = self.addresses.http.map_or(0, |address| address.port());
-        let attached = attach(&self.context.clone().into_member(), self.node.clone(), agent, port).await?;
+        let mut node = self.node.clone();
+        if self.is_leaving.load(Ordering::Relaxed) {
+            let mut details: Value = serde_json::from_str(&node.details).unwrap_or_default();
+            details["Meta"][LEFT_META] = json!("true");
+            node.details = details.to_string().into();
+        }
+        let attached = attach(&self.context.clone().into_member(), node, agent, port).await?;
         // A refusal comes from the log too. Keys, DNS and the requests that could remove its cause
         // must not depend on what is in the catalog.
         if !self.is_attached.swap(true, Ordering::Relaxed)
@@ -167,6 +179,20 @@ impl ConsulApi {
             tracing::warn!("the node of this member cannot be registered in Consul's catalog: {rejection}");
         }
         Ok(())
+    }
+
+    /// Marks this member's node as having left, until its next start.
+    pub(crate) async fn mark_as_left(&self) -> Result<(), ConsulError> {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        self.attach_self().await.inspect_err(|_| self.is_leaving.store(false, Ordering::Relaxed))
+    }
+
+    /// Whether the member with this name was stopped by `consul leave`, and has not returned.
+    pub async fn has_left(&self, name: &str) -> bool {
+        let name = name.to_owned();
+        let details = move |view: &View<'_>| view.machine.catalog_node(&name).map(|node| node.spec.details.clone());
+        let details = self.context.clone().into_member().query(Consistency::Linearizable, details).await.ok().flatten();
+        details.and_then(|it| serde_json::from_str::<Value>(&it).ok()).is_some_and(|it| it["Meta"][LEFT_META] == "true")
     }
 
     /// Returns once this member has tried to register its node, which proves that it has caught up

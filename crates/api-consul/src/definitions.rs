@@ -185,7 +185,9 @@ pub(crate) async fn reload(call: &Call) -> HandlerResult {
 }
 
 /// Removes the node of an agent, which then ends. A member only withdraws the services of its
-/// files and stops: it keeps its vote, and the services that clients have registered through it.
+/// files and stops. It keeps the services that clients have registered through it, and keeps its
+/// vote until a new server replaces it, because systemd units also run `consul leave` for a
+/// restart.
 pub(crate) async fn leave(call: &Call) -> HandlerResult {
     if call.agent.is_some() {
         call.write(removal(call.node(), Box::default(), Box::default())).await?;
@@ -193,6 +195,7 @@ pub(crate) async fn leave(call: &Call) -> HandlerResult {
     }
     files_of_member(call).await?;
     let response = apply_files(&Call::own(call.api.clone()), Definitions::read(Value::Null)?).await?;
+    call.api.mark_as_left().await?;
     tracing::info!("a client has asked this member to leave");
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
         .map_err(ConsulError::internal)?;

@@ -58,6 +58,9 @@ use tenure_runtime::listener::ListenerTls;
 pub const AGENT_HEADER: &str = "x-tenure-agent";
 /// Proves on the LAN port of `consul agent` that the caller has the `encrypt` key.
 pub const LAN_HEADER: &str = "x-tenure-lan";
+/// The refusal of `consul join` by a node that cannot check the caller's permissions.
+pub const JOIN_LOCALLY: &str =
+    "this node accepts `consul join` only on 127.0.0.1 or ::1: run it there, or use `retry_join`";
 /// The status with which a member refuses all requests of an agent. The agent tries another member.
 pub const NOT_ADMITTED: StatusCode = StatusCode::NOT_IMPLEMENTED;
 

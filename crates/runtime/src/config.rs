@@ -24,6 +24,8 @@ pub const TLS_ONLY_FILE: &str = "tls-only";
 /// The file in the data directory with the addresses of the other members, for a rejoin. Only a
 /// member that authenticates its peers has it.
 pub const PEERS_FILE: &str = "peers";
+/// The file that holds [`ConsulLan::awaited_voters`], unless that is zero.
+pub const AWAITED_FILE: &str = "awaited-voters";
 /// The file in which `tenure migrate` notes how many members the source had, if it had several.
 pub const SOURCE_MEMBERS_FILE: &str = "source-members";
 /// The prefix of the subdirectories that hold a member's files from before a rejoin.
@@ -448,6 +450,10 @@ pub struct ConsulLan {
     pub trusted: Mutex<BTreeSet<IpAddr>>,
     /// How many servers must be waiting before this one may found a cluster. 0: it never does.
     pub expect: usize,
+    /// How many voters a new cluster needs before it serves clients. 0 once it has had them.
+    pub awaited_voters: std::sync::atomic::AtomicUsize,
+    /// The peer address that each of the seeds has reported, by its name.
+    pub found_peers: tokio::sync::watch::Sender<std::collections::BTreeMap<String, String>>,
     /// The `host:port` of other servers, from `retry_join` and `consul join`.
     pub seeds: Mutex<BTreeSet<String>>,
     /// The token with which this server asks to join, if access control is on.

@@ -11,18 +11,25 @@
 //!
 //! A server without data greets all servers that it knows, until one of them is a member. Then it
 //! joins. It founds the cluster itself only if it may bootstrap, enough servers are waiting, and it
-//! has the lowest id of those that may. Of two servers that greet a common third one, at least one
+//! has the lowest id of all that may. Of two servers that greet a common third one, at least one
 //! learns of the other, and must greet it before it decides. So only servers that have no
 //! acquaintance in common can found two clusters, as in Consul.
+//!
+//! The founder is the only voter at first, and the others found another cluster if it vanishes. So
+//! a new cluster serves no client until it has had as many voters as `bootstrap_expect` says.
 //!
 //! # Who is admitted
 //!
 //! Each request must have a digest of Consul's `encrypt` key. Without a key, anyone can compute
-//! that digest. Then only `hello` is open to all. The rest is for the servers that founded the
-//! cluster or are in `retry_join`, unless the API is open to other machines anyway.
+//! that digest. Then, unless the API is open to other machines anyway, a server admits only the
+//! members, the addresses in its `retry_join`, and the servers that these have admitted while
+//! waiting. To others, a member only responds to `hello`, so that they do not found a cluster
+//! beside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,18 +40,19 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use serde_json::{Value, json};
-use tenure_api_consul::{ConsulApi, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
+use tenure_api_consul::{ConsulApi, JOIN_LOCALLY, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
 use tenure_http::body::{Body, plain};
 use tenure_http::pages::{CheckFuture, Health};
 use tenure_http::server::{HttpApi, HttpServer};
 use tenure_machine::MemberId;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router};
-use tenure_runtime::config::{ConsulLan, HttpConfig, PortProtocol};
-use tenure_runtime::driver::disk_fs::FsDisk;
+use tenure_runtime::config::{AWAITED_FILE, ConsulLan, HttpConfig, PortProtocol};
+use tenure_runtime::driver::disk_fs::{FsDisk, replace_file};
+use tenure_runtime::driver::handle::View;
 use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::metrics::Exposition;
 use tenure_runtime::peers::trust::TrustSource;
-use tenure_runtime::{Config, Context, StartError, advertise, lock};
+use tenure_runtime::{Config, Consistency, Context, StartError, advertise, lock, strip_scheme};
 use tenure_wire::tenure::v1;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -62,6 +70,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(30);
 const MEMBER_PAUSE: Duration = Duration::from_secs(2);
 const KNOWN_MAX: usize = 64;
 const BODY_MAX: usize = 16 << 10;
+const CLOSED: &str = "this server's API is closed to other machines, and it has no `encrypt` key. Give all nodes the \
+                      same key, or name this node in that server's `retry_join`, or give it TENURE_INSECURE=true";
 
 /// Uses the name in the data directory. A container gets a new host name whenever it is created.
 pub(crate) fn keep_name(config: &mut Config) -> Result<(), StartError> {
@@ -83,20 +93,20 @@ pub(crate) fn keep_name(config: &mut Config) -> Result<(), StartError> {
 #[derive(Default)]
 struct Acquaintances {
     /// When each other server was last heard from, by the address that it advertises.
-    heard: BTreeMap<SocketAddr, Instant>,
+    contacted: BTreeMap<SocketAddr, Instant>,
     is_founding: bool,
 }
 
 impl Acquaintances {
     fn add(&mut self, address: SocketAddr) {
-        self.heard.retain(|_, at| at.elapsed() < FORGET_AFTER);
-        if self.heard.len() < KNOWN_MAX || self.heard.contains_key(&address) {
-            self.heard.insert(address, Instant::now());
+        self.contacted.retain(|_, at| at.elapsed() < FORGET_AFTER);
+        if self.contacted.len() < KNOWN_MAX || self.contacted.contains_key(&address) {
+            self.contacted.insert(address, Instant::now());
         }
     }
 
     fn addresses(&self) -> BTreeSet<SocketAddr> {
-        self.heard.iter().filter(|(_, at)| at.elapsed() < FORGET_AFTER).map(|(address, _)| *address).collect()
+        self.contacted.iter().filter(|(_, at)| at.elapsed() < FORGET_AFTER).map(|(address, _)| *address).collect()
     }
 }
 
@@ -116,14 +126,14 @@ enum Greeting {
 }
 
 /// Whether this server may found the cluster. `greeted` has the responses of the last round, and
-/// `heard` the servers that it has heard from until now.
+/// `contacted` the servers that it has heard from until now.
 fn may_found(
     own_id: u64,
     expect: usize,
     greeted: &BTreeMap<SocketAddr, Greeting>,
-    heard: &BTreeSet<SocketAddr>,
+    contacted: &BTreeSet<SocketAddr>,
 ) -> bool {
-    let (mut waiting, mut mentioned) = (BTreeMap::from([(own_id, expect)]), heard.clone());
+    let (mut waiting, mut mentioned) = (BTreeMap::from([(own_id, expect)]), contacted.clone());
     for greeting in greeted.values() {
         match greeting {
             Greeting::Member | Greeting::Starting => return false,
@@ -152,6 +162,8 @@ struct Lobby {
 /// `config` what it needs to join one.
 pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Result<(), StartError> {
     let had_peers = has_had_peers(config);
+    let awaited = std::fs::read_to_string(config.data_dir.join(AWAITED_FILE)).ok().and_then(|it| it.parse().ok());
+    lan.awaited_voters.store(awaited.unwrap_or(0), Ordering::Relaxed);
     // A former member with the cluster's secret rejoins by itself.
     if !is_empty(config)? || (had_peers && TrustSource::of(config).is_ok_and(|trust| trust.is_secure())) {
         return Ok(());
@@ -162,7 +174,7 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
             Err(StartError::Dialled { caller }) => {
                 lock(&lan.seeds).insert(SocketAddr::new(caller, lan.address.port()).to_string())
             }
-            alone => return alone,
+            alone => return alone.and_then(|()| set_awaited_voters(config, &lan, 1)),
         };
         expect = 0;
     }
@@ -176,7 +188,7 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     for port in &config.ports {
         let (api, flag): (Arc<dyn HttpApi>, _) = match port.protocol {
             PortProtocol::ConsulLan => (lobby.clone(), LAN_FLAG),
-            PortProtocol::Consul => (Arc::new(WithoutCluster(lobby.lan.clone())), "--consul"),
+            PortProtocol::Consul => (Arc::new(ClientApi { lan: lobby.lan.clone(), consul: None }), "--consul"),
             _ => continue,
         };
         let listener = advertise::listen(advertise::resolve(&port.address)?, flag)?;
@@ -189,6 +201,18 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     tokio::join!(waiting, join_all(serving)).0
 }
 
+/// Stores how many voters the cluster needs before this server serves clients.
+fn set_awaited_voters(config: &Config, lan: &ConsulLan, voters: usize) -> Result<(), StartError> {
+    lan.awaited_voters.store(if voters > 1 { voters } else { 0 }, Ordering::Relaxed);
+    if voters <= 1 {
+        let _ = std::fs::remove_file(config.data_dir.join(AWAITED_FILE));
+        return Ok(());
+    }
+    let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
+    let stored = replace_file(config, AWAITED_FILE, voters.to_string().as_bytes());
+    stored.map_err(|error| StartError::Fault(format!("cannot write {AWAITED_FILE} in the data directory: {error}")))
+}
+
 /// How errors name the LAN port.
 pub(crate) const LAN_FLAG: &str = "ports.serf_lan";
 
@@ -198,6 +222,7 @@ impl Lobby {
         loop {
             let mut targets = resolve_seeds(&self.lan).await;
             targets.extend(lock(&self.known).addresses().into_iter().chain(mentioned));
+            trust(&self.lan, targets.iter().map(SocketAddr::ip));
             let greet = async |address| (address, self.greet(address).await);
             let greeted: BTreeMap<_, _> = join_all(targets.into_iter().map(greet)).await.into_iter().collect();
             mentioned = BTreeSet::new();
@@ -218,7 +243,7 @@ impl Lobby {
             }
             if self.decide_to_found(&greeted) {
                 tracing::info!("this server founds the cluster, with {} others waiting", ids.len() - 1);
-                lock(&self.lan.trusted).extend(lock(&self.known).addresses().iter().map(SocketAddr::ip));
+                set_awaited_voters(config, &self.lan, self.expect)?;
                 return check_not_dialled(config).await;
             }
             let state = match self.expect {
@@ -270,13 +295,17 @@ impl Lobby {
     /// Asks a member for a place in its cluster. The inner error is a reason to try again.
     async fn join(&self, config: &mut Config, member: SocketAddr) -> Result<Result<(), String>, StartError> {
         let request = json!({"Name": config.name, "Peer": advertise::peer_address(config)?});
-        let reply = match timeout(JOIN_TIMEOUT, call(&self.lan, member, JOIN, request)).await {
+        // Any admitted node can introduce itself as a member, so only the seeds get the password.
+        let is_seed = resolve_seeds(&self.lan).await.contains(&member);
+        let login = self.lan.login.as_deref().filter(|_| is_seed);
+        let reply = match timeout(JOIN_TIMEOUT, call(&self.lan, member, JOIN, login, request)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(reason)) => return Ok(Err(reason)),
             Err(_) => return Ok(Err("it does not respond".to_owned())),
         };
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let Some(name) = text(&reply["Name"]) else { return Ok(Err("its response has no name".to_owned())) };
+        set_awaited_voters(config, &self.lan, reply["Awaited"].as_u64().unwrap_or(0) as usize)?;
         (config.name, config.join) = (name, text(&reply["Token"]));
         if config.join.is_none() {
             // With the secret and the list of its peers, the server rejoins like any other member.
@@ -295,10 +324,13 @@ impl Lobby {
 }
 
 impl HttpApi for Lobby {
-    fn serve(self: Arc<Self>, request: Request<Body>, _: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             if let Err(refusal) = check_key(&self.lan, request.headers()) {
                 return *refusal;
+            }
+            if !admits(&self.lan, &peer) {
+                return plain(NOT_ADMITTED, CLOSED);
             }
             if request.uri().path() != HELLO {
                 return plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER);
@@ -326,16 +358,27 @@ impl Health for Lobby {
     fn metrics(&self, _: &mut Exposition) {}
 }
 
-/// Consul's HTTP API on a server that has no cluster yet.
-struct WithoutCluster(Arc<ConsulLan>);
+/// Consul's HTTP API on a server whose cluster may not have formed yet.
+pub(crate) struct ClientApi {
+    pub(crate) lan: Arc<ConsulLan>,
+    /// `None` until the member has started.
+    pub(crate) consul: Option<Arc<ConsulApi>>,
+}
 
-impl HttpApi for WithoutCluster {
-    fn serve(self: Arc<Self>, request: Request<Body>, _: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+impl HttpApi for ClientApi {
+    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        if let Some(consul) = self.consul.as_ref().filter(|_| self.lan.awaited_voters.load(Ordering::Relaxed) == 0) {
+            return consul.clone().serve(request, peer);
+        }
         let path = request.uri().path();
         let response = match (path, path.strip_prefix("/v1/agent/join/")) {
             ("/v1/status/leader", _) => respond(&json!("")),
             ("/v1/status/peers", _) => respond(&json!([])),
-            (_, Some(address)) if request.method() == Method::PUT => match self.0.add_seed(address) {
+            // No permissions can be checked yet, and a seed gets the key and the password.
+            (_, Some(_)) if !peer.address.ip().to_canonical().is_loopback() => {
+                plain(StatusCode::FORBIDDEN, JOIN_LOCALLY)
+            }
+            (_, Some(address)) if request.method() == Method::PUT => match self.lan.add_seed(address) {
                 Ok(()) => plain(StatusCode::OK, ""),
                 Err(reason) => plain(StatusCode::BAD_REQUEST, reason),
             },
@@ -350,6 +393,7 @@ impl HttpApi for WithoutCluster {
 /// The LAN port of a member.
 pub(crate) struct LanApi {
     pub(crate) lan: Arc<ConsulLan>,
+    pub(crate) name: String,
     pub(crate) consul: Arc<ConsulApi>,
     pub(crate) services: HttpServer,
     pub(crate) context: Context,
@@ -361,21 +405,25 @@ impl HttpApi for LanApi {
             if let Err(refusal) = check_key(&self.lan, request.headers()) {
                 return *refusal;
             }
-            let caller = peer.address.ip().to_canonical();
             match request.uri().path() {
-                HELLO => respond(
-                    &json!({"State": "member", "Address": self.lan.address, "Cluster": self.context.identity.cluster()}),
-                ),
-                _ if !self.admits(caller) => {
-                    let reason = "this server's API is closed to other machines, and it has no `encrypt` key. Give \
-                                  all nodes the same key, or give this server TENURE_INSECURE=true";
-                    plain(NOT_ADMITTED, reason)
+                HELLO => {
+                    let (address, cluster) = (self.lan.address, self.context.identity.cluster());
+                    let (name, peer) = (&self.name, self.context.settings.peer_urls.first().map(|it| strip_scheme(it)));
+                    respond(
+                        &json!({"State": "member", "Address": address, "Cluster": cluster, "Name": name, "Peer": peer}),
+                    )
                 }
+                _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
                 JOIN => {
                     let login = tenure_api_consul::login_of(request.headers());
                     let call = RequestMetadata::from_client(peer, Encoding::Grpc, login);
-                    let joined = self.join(call, read_json(request).await).await;
+                    let awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
+                    let mut joined = self.join(call, read_json(request).await).await;
+                    joined.iter_mut().for_each(|reply| reply["Awaited"] = json!(awaited));
                     joined.map_or_else(|reason| plain(StatusCode::CONFLICT, reason), |reply| respond(&reply))
+                }
+                _ if self.lan.awaited_voters.load(Ordering::Relaxed) > 0 => {
+                    plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER)
                 }
                 _ => self.consul.clone().serve(request, peer).await,
             }
@@ -384,12 +432,9 @@ impl HttpApi for LanApi {
 }
 
 impl LanApi {
-    fn admits(&self, caller: IpAddr) -> bool {
-        self.lan.admits_all || caller.is_loopback() || lock(&self.lan.trusted).contains(&caller)
-    }
-
-    /// Returns a join token for a new server. For a known one that has lost its data, returns what
-    /// it needs to ask for a rejoin. The caller needs the permissions of `tenure member add`.
+    /// Returns a join token for a new server, which replaces any server that has left. For
+    /// a known server that has lost its data, returns what it needs to ask for a rejoin. The caller
+    /// needs the permissions of `tenure member add`.
     async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
         let [name, peer] = ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
         let listed = self.native(&call, v1::MemberListRequest {}).await?;
@@ -397,8 +442,12 @@ impl LanApi {
             listed.members.iter().find(|it| it.peer == peer).or(listed.members.iter().find(|it| it.name == name));
         match known {
             None => {
-                let added =
-                    self.native(&call, v1::MemberAddRequest { name: name.clone(), peer, learner: false }).await?;
+                let added = match self.member_that_left(&listed.members).await {
+                    Some(id) => self.native(&call, v1::MemberReplaceRequest { id, name: name.clone(), peer }).await?,
+                    None => {
+                        self.native(&call, v1::MemberAddRequest { name: name.clone(), peer, learner: false }).await?
+                    }
+                };
                 Ok(json!({"Name": name, "Token": added.join_token}))
             }
             Some(known) if !known.started && known.peer == peer => {
@@ -422,29 +471,71 @@ impl LanApi {
         }
     }
 
+    /// A voter that `consul leave` has stopped, and that no other server is replacing.
+    async fn member_that_left(&self, members: &[v1::Member]) -> Option<u64> {
+        let is_replaced = |id| members.iter().any(|it| it.replaces == id);
+        for member in members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter && !it.connected) {
+            if !is_replaced(member.id) && self.consul.has_left(&member.name).await {
+                return Some(member.id);
+            }
+        }
+        None
+    }
+
+    /// Opens the API once the new cluster has its voters.
+    pub(crate) async fn await_voters(self: Arc<Self>, data_dir: PathBuf) {
+        let (awaited, mut logged) = (self.lan.awaited_voters.load(Ordering::Relaxed), 0);
+        if awaited == 0 {
+            return;
+        }
+        loop {
+            let voters = |view: &View<'_>| view.member.status().voters.len();
+            let voters = self.context.handle.query(Consistency::Stale, voters).await.unwrap_or(0);
+            if voters >= awaited {
+                // If the file survives a crash, the next start only counts again.
+                let _ = std::fs::remove_file(data_dir.join(AWAITED_FILE));
+                return self.lan.awaited_voters.store(0, Ordering::Relaxed);
+            }
+            if std::mem::replace(&mut logged, voters) != voters {
+                tracing::info!(
+                    "the new cluster has {voters} of {awaited} voters, and serves no client until it has all"
+                );
+            }
+            sleep(ROUND_PAUSE / 3).await;
+        }
+    }
+
     async fn native<Q: tenure_wire::Method>(&self, call: &RequestMetadata, request: Q) -> Result<Q::Reply, String> {
         let response = self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
         Q::Reply::decode(response.map_err(|status| status.message)?.into_bytes()).map_err(|error| error.to_string())
     }
 
-    /// Greets the servers in `retry_join` until the server ends, because they may not know this one.
+    /// Greets the servers in `retry_join` until the server ends, because they may not know this
+    /// one.
     pub(crate) async fn greet_seeds(self: Arc<Self>) {
         let mut warned = BTreeSet::new();
         loop {
             let seeds = resolve_seeds(&self.lan).await;
-            let mut trusted = lock(&self.lan.trusted).clone();
-            trusted.extend(seeds.iter().map(SocketAddr::ip).take(KNOWN_MAX.saturating_sub(trusted.len())));
-            *lock(&self.lan.trusted) = trusted;
+            let members = self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
+            let members = members.into_iter().flatten().filter_map(|(.., addresses)| addresses.first()?.parse().ok());
+            trust(&self.lan, seeds.iter().copied().chain(members).map(|address| address.ip()));
+            let mut found = BTreeMap::new();
             let hello = async |seed| (seed, timeout(HELLO_TIMEOUT, hello(&self.lan, seed)).await);
             for (seed, reply) in join_all(seeds.into_iter().map(hello)).await {
                 let Ok(Ok(reply)) = reply else { continue };
                 let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
                 if !clusters.contains(&0) && clusters[0] != clusters[1] && warned.insert(seed) {
                     tracing::error!(
-                        "{seed} belongs to another cluster, which grants the same locks: let only one server bootstrap \
-                         alone, and start the other with an empty `data_dir`"
+                        "{seed} belongs to another cluster. Choose the one to keep, and start the servers of the other \
+                         with an empty `data_dir` and without `bootstrap`"
                     );
                 }
+                if let (Some(name), Some(peer)) = (reply["Name"].as_str(), reply["Peer"].as_str()) {
+                    found.insert(name.to_owned(), peer.to_owned());
+                }
+            }
+            if *self.lan.found_peers.borrow() != found {
+                self.lan.found_peers.send_replace(found);
             }
             sleep(MEMBER_PAUSE).await;
         }
@@ -452,6 +543,20 @@ impl LanApi {
 }
 
 // ---- Requests between servers ----
+
+fn admits(lan: &ConsulLan, caller: &ClientInfo) -> bool {
+    let caller = caller.address.ip().to_canonical();
+    lan.admits_all || caller.is_loopback() || lock(&lan.trusted).contains(&caller)
+}
+
+/// Admits more addresses. The newest ones replace all others if there are too many.
+fn trust(lan: &ConsulLan, addresses: impl Iterator<Item = IpAddr>) {
+    let mut trusted = lock(&lan.trusted);
+    if trusted.len() > 4 * KNOWN_MAX {
+        trusted.clear();
+    }
+    trusted.extend(addresses);
+}
 
 fn check_key(lan: &ConsulLan, headers: &HeaderMap) -> Result<(), Box<Response<Body>>> {
     let sent = headers.get(LAN_HEADER).map_or(&[][..], |value| value.as_bytes());
@@ -490,17 +595,23 @@ async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
 }
 
 async fn hello(lan: &ConsulLan, address: SocketAddr) -> Result<Value, String> {
-    call(lan, address, HELLO, json!({"Address": lan.address})).await
+    call(lan, address, HELLO, None, json!({"Address": lan.address})).await
 }
 
-async fn call(lan: &ConsulLan, address: SocketAddr, path: &str, body: Value) -> Result<Value, String> {
+async fn call(
+    lan: &ConsulLan,
+    address: SocketAddr,
+    path: &str,
+    login: Option<&str>,
+    body: Value,
+) -> Result<Value, String> {
     fn text(error: impl ToString) -> String {
         error.to_string()
     }
     let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| "no response")?.map_err(text)?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
     let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, &lan.proof);
-    if let Some(login) = lan.login.as_ref().filter(|_| path == JOIN) {
+    if let Some(login) = login {
         request = request.header("x-consul-token", login);
     }
     let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(text)?;
@@ -530,7 +641,7 @@ mod tests {
     #[test]
     fn only_the_first_of_enough_waiting_servers_founds_a_cluster() {
         let absent = |id| (address(id), Greeting::Absent(String::new()));
-        for (own, expect, greeted, heard, expected) in [
+        for (own, expect, greeted, contacted, expected) in [
             (1, 3, vec![waiting(2, 3, &[]), waiting(3, 3, &[2])], vec![2, 3], true),
             (2, 3, vec![waiting(1, 3, &[]), waiting(3, 3, &[])], vec![], false),
             // Servers that may not bootstrap count, but never found the cluster.
@@ -547,8 +658,12 @@ mod tests {
             (1, 1, vec![(address(2), Greeting::Starting)], vec![], false),
             (1, 1, vec![(address(2), Greeting::Member)], vec![], false),
         ] {
-            let (greeted, heard) = (greeted.into_iter().collect(), heard.into_iter().map(address).collect());
-            assert_eq!(may_found(own, expect, &greeted, &heard), expected, "{own} with {greeted:?} and {heard:?}");
+            let (greeted, contacted) = (greeted.into_iter().collect(), contacted.into_iter().map(address).collect());
+            assert_eq!(
+                may_found(own, expect, &greeted, &contacted),
+                expected,
+                "{own} with {greeted:?} and {contacted:?}"
+            );
         }
     }
 }

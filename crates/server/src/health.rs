@@ -233,8 +233,8 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
     }
     for queue in queues {
         // How many finished jobs are kept says nothing about the queue.
-        let is_shown = |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled");
-        for (state, count) in JOB_STATES.into_iter().zip(queue.jobs.states).filter(is_shown) {
+        let is_exported = |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled");
+        for (state, count) in JOB_STATES.into_iter().zip(queue.jobs.states).filter(is_exported) {
             let ([namespace, name], help) = (labels(queue), "Jobs of a queue by state. Running jobs are `leased`.");
             out.gauge("tenure_queue_jobs", help, &[namespace, name, ("state", state)], count as f64);
         }

@@ -17,7 +17,7 @@ use tenure_runtime::{StartError, advertise};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::consul_lan::{LAN_FLAG, LanApi};
+use crate::consul_lan::{ClientApi, LAN_FLAG, LanApi};
 
 /// The bound ports, in the order of the settings.
 pub(crate) struct Ports(Vec<BoundPort>);
@@ -149,6 +149,7 @@ impl Ports {
         let addresses = ConsulAddresses { http: first(PortProtocol::Consul), dns: first(PortProtocol::Dns) };
         let consul = Arc::new(ConsulApi::new(context.clone(), config, addresses));
         http.mount(consul.clone());
+        let lan = config.as_consul.as_ref().and_then(|it| it.lan.as_ref());
         let (stop, mut serving) = (stop.shared(), Vec::new());
         for BoundPort { config: port, address, socket, tls } in self.0 {
             let stop = stop.clone().boxed();
@@ -157,18 +158,23 @@ impl Ports {
                 (PortProtocol::Metrics, Socket::Tcp(listener)) => serving.push(http.pages(tls).serve(listener, stop)),
                 (PortProtocol::Consul, Socket::Tcp(listener)) => {
                     tracing::info!("clients of Consul connect to {address}");
-                    serving.push(tenure_api_consul::dedicated_server(http, consul.clone(), tls).serve(listener, stop));
+                    let api: Arc<dyn tenure_http::server::HttpApi> = match lan {
+                        Some(lan) => Arc::new(ClientApi { lan: lan.clone(), consul: Some(consul.clone()) }),
+                        None => consul.clone(),
+                    };
+                    serving.push(tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop));
                 }
                 (PortProtocol::ConsulLan, Socket::Tcp(listener)) => {
                     tracing::info!("other nodes join at {address}");
-                    let lan = config.as_consul.as_ref().and_then(|it| it.lan.clone()).expect("a LAN port has settings");
                     let api = Arc::new(LanApi {
-                        lan,
+                        lan: lan.expect("a LAN port has settings").clone(),
+                        name: config.name.clone(),
                         consul: consul.clone(),
                         services: http.clone(),
                         context: context.clone(),
                     });
                     tasks.push(tokio::spawn(api.clone().greet_seeds()));
+                    tasks.push(tokio::spawn(api.clone().await_voters(config.data_dir.clone())));
                     serving.push(tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop));
                 }
                 (PortProtocol::ZooKeeper, Socket::Tcp(listener)) => {

@@ -72,8 +72,8 @@ impl Server {
     }
 
     /// Like [`Self::start`], for a directory that may have been used before. If it is empty, this
-    /// may take two seconds longer, and fails if an old cluster still dials this member. A server of
-    /// `consul agent` first waits for the servers that it needs.
+    /// may take two seconds longer, and fails if an old cluster still dials this member. A server
+    /// of `consul agent` first waits for the servers that it needs.
     pub fn start_unless_dialled(mut config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             consul_lan::keep_name(&mut config)?;
@@ -509,17 +509,30 @@ async fn maintain_peers(
     let may_rejoin = tls.is_some() && config.as_etcd.is_none();
     let peers = Peers::start(listener, tls, PeerLimits::default(), send_event);
     let peers = context.peers.get_or_init(|| peers).clone();
+    let lan = config.as_consul.as_ref().and_then(|consul| consul.lan.as_ref());
+    let mut found =
+        lan.map_or_else(|| tokio::sync::watch::channel(Default::default()).1, |it| it.found_peers.subscribe());
     loop {
         let list = wanted.borrow_and_update().clone();
-        peers.set_peers(list.clone());
+        // If all servers have new addresses, only `retry_join` leads to them. The handshake checks
+        // who responds there.
+        let mut dialled = list.clone();
+        for (_, name, addresses) in &mut dialled {
+            let other = found.borrow().get(name).filter(|it| !addresses.contains(it)).cloned();
+            addresses.extend(other);
+        }
+        peers.set_peers(dialled);
         // The list is also empty until the driver has published the first one.
         had_peers |= !list.is_empty();
         if may_rejoin && had_peers {
             let (config, cluster) = (config.clone(), context.identity.cluster());
             let _ = tokio::task::spawn_blocking(move || store_peers(&config, cluster, &list)).await;
         }
-        if wanted.changed().await.is_err() {
-            return;
+        tokio::select! {
+            Ok(()) = found.changed() => {}
+            changed = wanted.changed() => if changed.is_err() {
+                return;
+            },
         }
     }
 }

@@ -68,7 +68,7 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
         let script = directory.path().join("zkServer.sh");
         std::os::unix::fs::symlink(TENURE, &script).unwrap();
         let (code, reason) = run_to_exit(Command::new(&script).arg("start"));
-        assert!(code == 64 && reason.contains("start-foreground FILE"), "{reason}");
+        assert!(code == 64 && reason.contains("start-foreground [FILE]"), "{reason}");
         let mut command = Command::new(script);
         command.arg("start-foreground").arg(directory.path().join("zoo.cfg")).arg(STABLE_LEADER).env_clear();
         command.env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");

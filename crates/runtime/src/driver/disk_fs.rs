@@ -25,7 +25,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::{Disk, record_file};
 
-use crate::config::{Config, PEERS_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE};
+use crate::config::{
+    AWAITED_FILE, Config, PEERS_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
+};
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
 use crate::metrics::DurationHistogram;
@@ -37,12 +39,13 @@ const SYNC_BOUNDS: &[f64] =
 /// The file that reserves disk space for this member.
 pub const RESERVE_FILE: &str = "room";
 /// Files that the server owns and the replica must not see. They stay when the member rejoins.
-const SERVER_FILES: [&str; 8] = [
+const SERVER_FILES: [&str; 9] = [
     RESERVE_FILE,
     "applying",
     "cluster-secret",
     "members-without-tls",
     PEERS_FILE,
+    AWAITED_FILE,
     REVOKED_FILE,
     SOURCE_MEMBERS_FILE,
     TLS_ONLY_FILE,

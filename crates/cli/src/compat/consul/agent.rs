@@ -455,7 +455,7 @@ impl Agent {
                 sleep(RETRY).await;
                 continue;
             };
-            let Ok((stream, _)) = listener.accept().await else {
+            let Ok((stream, caller)) = listener.accept().await else {
                 sleep(RETRY).await;
                 continue;
             };
@@ -464,7 +464,7 @@ impl Agent {
             let service = hyper::service::service_fn(move |request| {
                 let (agent, budget) = (agent.clone(), budget.clone());
                 async move {
-                    let response = agent.respond(request, &budget).await;
+                    let response = agent.respond(request, caller.ip(), &budget).await;
                     Ok::<_, Infallible>(response.unwrap_or_else(|(status, reason)| plain(status, reason)))
                 }
             });
@@ -479,6 +479,7 @@ impl Agent {
     async fn respond(
         &self,
         request: Request<Incoming>,
+        caller: IpAddr,
         budget: &Arc<ConnectionBudget>,
     ) -> Result<Response<Body>, (StatusCode, String)> {
         // An agent that other machines may use does not know all its names.
@@ -495,6 +496,10 @@ impl Agent {
         if let (&Method::PUT, Some(server), Some((port, _))) =
             (&method, uri.path().strip_prefix("/v1/agent/join/"), &self.args.lan)
         {
+            // That server will receive the tokens of all callers.
+            if !caller.to_canonical().is_loopback() {
+                return Err((StatusCode::FORBIDDEN, tenure_api_consul::JOIN_LOCALLY.to_owned()));
+            }
             let added = self.members.add(&with_default_port(server, *port));
             return added
                 .map(|()| plain(StatusCode::OK, ""))

@@ -516,8 +516,8 @@ fn run_server(
     serve::run_prepared(config, &args)
 }
 
-/// Serves the addresses that the operator has chosen in plain text, as Consul does, and adds the LAN
-/// port. `address` is that of the node.
+/// Serves the addresses that the operator has chosen in plain text, as Consul does, and adds the
+/// LAN port. `address` is that of the node.
 fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) -> Result<Arc<ConsulLan>, Failure> {
     let mut is_open = config.insecure;
     for port in
@@ -542,6 +542,8 @@ fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) 
         admits_all: is_open || node.key.is_some(),
         trusted: Default::default(),
         expect,
+        awaited_voters: Default::default(),
+        found_peers: Default::default(),
         seeds: Default::default(),
         login: CommonArgs::from_env()?.consul_token()?,
     };

@@ -535,8 +535,6 @@ mod tests {
         for (words, expected) in [
             (&["--force-new-cluster"][..], "is not supported: the directory of one member"),
             (&["--discovery-srv=example.com"], "discovery is not supported"),
-            (&["--cors=https://a.example"], "web pages of other sites"),
-            (&["--listen-client-urls=http://127.0.0.1:1"], "also needs --advertise-client-urls"),
             (&["--listen-peer-urls=127.0.0.1:1"], "is not a URL"),
             (&["--initial-cluster=other=http://127.0.0.1:2380"], "does not have this member, `default`"),
             (&["--initial-cluster=default=http://127.0.0.1:2381"], "they must be equal"),

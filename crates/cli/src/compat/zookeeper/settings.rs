@@ -606,7 +606,6 @@ mod tests {
             ("ensembleAuthName=a", "ensembleAuthName is refused"),
             ("server.1=a:2:3 server.2=b:2:3:observer", "observers are not supported"),
             ("server.1=a:2:3 server.3=b:2:3", "contains `2`, but server.2 is not set"),
-            ("server.1=a:2:3 server.2=0.0.0.0:2:3", "quorumListenOnAllIPs=true"),
             ("server.1=a:2", "write server.ID=HOST:PORT:PORT"),
             ("server.1=a:2:3;2182", "but the line of this server has 0.0.0.0:2182"),
             ("secureClientPort=2281", "only one port"),
