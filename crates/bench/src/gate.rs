@@ -5,33 +5,38 @@
 //! core. For requests with a key, a second nginx opens a new connection each time, as the gate
 //! must.
 
+use crate::http1::HttpStream;
 use crate::load::{Load, Target, closed_loop};
-use crate::measure::RunStats;
+use crate::measure::{Rounds, RunStats};
 use crate::member::{Directory, free_port};
 use crate::peers::servers::{Server, find};
 use crate::{TenureArg, duration};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpStream;
 
 #[derive(clap::Args)]
 pub(crate) struct GateArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each table cell
-    #[arg(long, default_value = "4s", value_parser = duration)]
+    /// How long to measure each proxy in each round
+    #[arg(long, default_value = "2s", value_parser = duration)]
     duration: Duration,
+    /// How often to measure each proxy
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// Only the workloads whose name contains this
+    #[arg(long, default_value = "")]
+    only: String,
 }
 
 /// The kind of request that each client sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RequestKind {
     Get,
-    /// A POST of 256 bytes.
+    /// A POST of 256 bytes of JSON.
     Post,
     /// A POST with a new idempotency key each time. nginx just forwards the key.
     KeyedPost,
@@ -47,45 +52,26 @@ const CELLS: [(RequestKind, usize, &str); 4] = [
 pub(crate) async fn run(args: GateArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
     let application = nginx("application", None, false).await?;
-    println!("| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s |");
-    println!("|---|---|---|---|---|---|---|");
-    for (work, clients, name) in CELLS {
-        let through_nginx = async |reuses| {
-            measure(&nginx("nginx", Some(application.port), reuses).await?, work, clients, args.duration).await
-        };
-        let theirs = through_nginx(true).await?;
-        print(name, "nginx", &theirs);
-        if work == RequestKind::KeyedPost {
-            print(name, "nginx, new connections", &through_nginx(false).await?);
-        }
-        let records = free_port()?;
-        let gate = gate(&tenure, application.port, records).await?;
-        let ours = measure(&gate, work, clients, args.duration).await?;
-        print(name, "tenure gate", &ours);
-        match work {
-            RequestKind::KeyedPost => {
-                let (more, sync) = (ours.p(0.5) - theirs.p(0.5), sync_time(records).await?);
-                eprintln!(
-                    "{name}: p50 {more:.2} ms more than nginx; a sync takes {sync:.2} ms: {:.1} syncs",
-                    more / sync
-                );
-                eprintln!("{name}: {:.1} times the processor time of nginx", theirs.per_cpu() / ours.per_cpu());
+    println!("| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate / this |");
+    println!("|---|---|---|---|---|---|---|---|");
+    for (work, clients, name) in CELLS.into_iter().filter(|(.., name)| name.contains(&args.only)) {
+        let proxies =
+            &["tenure gate", "nginx", "nginx, new connections"][..2 + usize::from(work == RequestKind::KeyedPost)];
+        let mut results: Vec<_> = proxies.iter().map(|_| Rounds::default()).collect();
+        for _ in 0..args.rounds {
+            for (proxy, rounds) in proxies.iter().zip(&mut results) {
+                let server = match *proxy {
+                    "tenure gate" => gate(&tenure, application.port).await?,
+                    _ => nginx("nginx", Some(application.port), *proxy == "nginx").await?,
+                };
+                rounds.add(measure(&server, work, clients, args.duration).await?.printed(proxy, name))?;
             }
-            _ => eprintln!("{name}: {:.2}x nginx per CPU second", ours.per_cpu() / theirs.per_cpu()),
+        }
+        for (proxy, rounds) in proxies.iter().zip(&results) {
+            println!("| {name} | {proxy} | {} |", rounds.cells(results.first()));
         }
     }
     Ok(())
-}
-
-fn print(work: &str, proxy: &str, it: &RunStats) {
-    eprintln!("{proxy} {work}: {it}");
-    let (p50, p99) = (it.p(0.5), it.p(0.99));
-    println!(
-        "| {work} | {proxy} | {:.0} | {p50:.2} | {p99:.2} | {:.1} | {:.0} |",
-        it.rate(),
-        it.server_us_per_op(),
-        it.per_cpu()
-    );
 }
 
 /// Starts an nginx that either responds directly or proxies everything to `upstream`. With
@@ -116,20 +102,18 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
     Server::launch(name, command, directory, port).await
 }
 
-async fn gate(program: &PathBuf, upstream: u16, records: u16) -> Result<Server> {
+async fn gate(program: &PathBuf, upstream: u16) -> Result<Server> {
     let (directory, port) = (Directory::new("gate")?, free_port()?);
     let mut command = Command::new(program);
     command.args(["gate", &format!("http://127.0.0.1:{upstream}"), "--listen", &format!("127.0.0.1:{port}")]);
-    command
-        .args(["--records-listen", &format!("127.0.0.1:{records}"), "--data-dir"])
-        .arg(directory.path().join("data"));
+    command.args(["--records-listen", "127.0.0.1:0", "--data-dir"]).arg(directory.path().join("data"));
     Server::launch("tenure gate", command, directory, port).await
 }
 
 async fn measure(proxy: &Server, work: RequestKind, clients: usize, duration: Duration) -> Result<RunStats> {
     let mut connected = Vec::new();
     for number in 0..clients {
-        connected.push(Http::connect(proxy.port, work, number).await?);
+        connected.push(Http { stream: HttpStream::connect(proxy.port).await?, work, number, sent: 0 });
     }
     let target = Target { endpoints: Vec::new(), pids: proxy.pids()?, clients, duration, value_bytes: 256, keys: 0 };
     closed_loop(&target, connected).await
@@ -137,68 +121,24 @@ async fn measure(proxy: &Server, work: RequestKind, clients: usize, duration: Du
 
 /// A connection that sends the same HTTP request repeatedly.
 struct Http {
-    stream: BufReader<TcpStream>,
+    stream: HttpStream,
     work: RequestKind,
     number: usize,
     sent: u64,
-    line: String,
-}
-
-impl Http {
-    async fn connect(port: u16, work: RequestKind, number: usize) -> Result<Self> {
-        let stream = TcpStream::connect(("127.0.0.1", port)).await?;
-        stream.set_nodelay(true)?;
-        Ok(Self { stream: BufReader::new(stream), work, number, sent: 0, line: String::new() })
-    }
 }
 
 impl Load for Http {
     async fn operate(&mut self) -> Result<()> {
         self.sent += 1;
-        let body = "x".repeat(256);
+        let body = format!(r#"{{"item":"book","amount":2500,"note":"{}"}}"#, "x".repeat(217));
+        let post = "POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\nContent-Length: 256\r\n";
         let request = match self.work {
             RequestKind::Get => "GET /orders HTTP/1.1\r\nHost: shop\r\nAccept: */*\r\n\r\n".to_owned(),
-            RequestKind::Post => format!("POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Length: 256\r\n\r\n{body}"),
-            RequestKind::KeyedPost => format!(
-                "POST /orders HTTP/1.1\r\nHost: shop\r\nIdempotency-Key: 8f14e45f-ceea-{}-{}\r\nContent-Length: 256\r\n\r\n{body}",
-                self.number, self.sent
-            ),
+            RequestKind::Post => format!("{post}\r\n{body}"),
+            RequestKind::KeyedPost => {
+                format!("{post}Idempotency-Key: 8f14e45f-ceea-{}-{}\r\n\r\n{body}", self.number, self.sent)
+            }
         };
-        self.stream.get_mut().write_all(request.as_bytes()).await?;
-        let (mut length, mut is_first) = (0, true);
-        loop {
-            self.line.clear();
-            ensure!(self.stream.read_line(&mut self.line).await? > 0, "the proxy closed the connection");
-            let line = self.line.trim_end();
-            if line.is_empty() {
-                break;
-            }
-            ensure!(!is_first || line.contains(" 200"), "the proxy responded with `{line}`");
-            is_first = false;
-            if let Some((name, value)) = line.split_once(':')
-                && name.eq_ignore_ascii_case("content-length")
-            {
-                length = value.trim().parse()?;
-            }
-        }
-        let mut body = vec![0; length];
-        self.stream.read_exact(&mut body).await?;
-        Ok(())
+        self.stream.exchange(&request).await.map(drop)
     }
-}
-
-/// The average time that the gate's embedded member took to sync its log, in milliseconds. Syncing
-/// in a tight loop would measure half of that or less, because a disk is slower after a short idle
-/// period.
-async fn sync_time(records: u16) -> Result<f64> {
-    let mut stream = TcpStream::connect(("127.0.0.1", records)).await?;
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n").await?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await?;
-    let metric = |name: &str| -> Result<f64> {
-        let name = format!("etcd_disk_wal_fsync_duration_seconds_{name} ");
-        let line = page.lines().find_map(|line| line.strip_prefix(&name)).context("its metrics lack the syncs")?;
-        Ok(line.parse()?)
-    };
-    Ok(1000.0 * metric("sum")? / metric("count")?)
 }

@@ -5,7 +5,6 @@
 //! and each measures both clients. This module starts the two servers, both set to sync every
 //! write.
 
-use crate::member::{Directory, free_port};
 use crate::peers::servers::{Engine, Server};
 use crate::{TenureArg, duration};
 use anyhow::{Context as _, Result, ensure};
@@ -50,12 +49,8 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
     println!("|---|---|---|---|---|---|---|---|");
     for (language, command) in &args.programs {
         for &clients in &args.clients {
-            let (directory, port) = (Directory::new("languages")?, free_port()?);
-            let mut serve = Command::new(&program);
-            serve.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]);
-            serve.arg(directory.path().join("data"));
-            let tenure = Server::launch("tenure", serve, directory, port).await?;
-            let redis = Server::start(Engine::Redis).await?;
+            let tenure = Server::start(Engine::Tenure, &program).await?;
+            let redis = Server::start(Engine::Redis, &program).await?;
             let line = format!(
                 "exec {command} --tenure 127.0.0.1:{} --redis 127.0.0.1:{} --clients {clients} --seconds {}",
                 tenure.port,

@@ -1,4 +1,4 @@
-//! `tenure-bench` compares Tenure with etcd, PostgreSQL, Redis, beanstalkd and NATS. It is a tool
+//! `tenure-bench` compares Tenure with etcd, PostgreSQL, Redis and nginx. It is a tool
 //! for Tenure's developers; docs/performance.md shows its results.
 //!
 //! **How it measures.** Each server runs alone while it is measured, with fsync on, in a temporary
@@ -18,6 +18,7 @@
 mod access;
 mod cluster;
 mod gate;
+mod http1;
 mod languages;
 mod load;
 mod measure;
@@ -48,8 +49,8 @@ enum Command {
     Run(RunArgs),
     /// Run every workload on Tenure and on the real etcd, and print a Markdown table
     Compare(CompareArgs),
-    /// Measure queues, idempotency and locks against PostgreSQL, Redis, beanstalkd and NATS, and
-    /// print a Markdown table
+    /// Measure queues, idempotency and locks against PostgreSQL and Redis, and print a Markdown
+    /// table
     Peers(peers::PeersArgs),
     /// Measure `tenure gate` against nginx with the same application, and print a Markdown table
     Gate(gate::GateArgs),
@@ -60,6 +61,9 @@ enum Command {
     Languages(languages::LanguagesArgs),
     /// Measure millions of idempotency records on disk, and print a Markdown table
     Records(records::RecordsArgs),
+    /// Run the least that a durable server must do; `peers` starts this
+    #[command(hide = true)]
+    Floor(peers::floor::FloorArgs),
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -162,6 +166,8 @@ async fn main() -> Result<()> {
         Command::Access(args) => access::run(args).await,
         Command::Languages(args) => languages::run(args).await,
         Command::Records(args) => records::run(args).await,
+        // It has its own runtime, with one thread.
+        Command::Floor(args) => tokio::task::spawn_blocking(|| peers::floor::run(args)).await?,
     }
 }
 

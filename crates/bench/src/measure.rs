@@ -75,6 +75,13 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     // The second field is the program's name in parentheses and may hold spaces.
     let after = stat.rsplit(')').next().unwrap_or_default();
     let fields: Vec<&str> = after.split_whitespace().collect();
+    // Ticks are too coarse for many short processes, such as those of PostgreSQL. The exact time is
+    // only available for each thread.
+    if fields[17] == "1"
+        && let Ok(times) = std::fs::read_to_string(format!("/proc/{pid}/schedstat"))
+    {
+        return Ok(times.split(' ').next().unwrap_or_default().parse::<f64>()? / 1e9);
+    }
     let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
@@ -132,6 +139,38 @@ impl RunStats {
     }
 }
 
+/// The results of one server in all rounds.
+#[derive(Default)]
+pub(crate) struct Rounds(Vec<RunStats>);
+
+impl Rounds {
+    /// Fails if an operation has failed, because a failure may be cheaper than the work.
+    pub(crate) fn add(&mut self, round: RunStats) -> Result<()> {
+        anyhow::ensure!(round.errors == 0, "{} operations failed", round.errors);
+        self.0.push(round);
+        Ok(())
+    }
+
+    /// The cells of a table row: the medians of the rate, p50, p99, CPU time per operation, rate
+    /// per CPU second, and of how much more `ours` did per CPU second in the same round.
+    pub(crate) fn cells(&self, ours: Option<&Self>) -> String {
+        let of = |value: fn(&RunStats) -> f64| median(self.0.iter().map(value));
+        let pairs = ours.into_iter().flat_map(|ours| ours.0.iter().zip(&self.0));
+        let ratio = median(pairs.map(|(ours, theirs)| ours.per_cpu() / theirs.per_cpu()));
+        let (rate, p50, p99) = (of(RunStats::rate), of(|it| it.p(0.5)), of(|it| it.p(0.99)));
+        let (cpu, per_cpu) = (of(RunStats::server_us_per_op), of(RunStats::per_cpu));
+        format!("{rate:.0} | {p50:.2} | {p99:.2} | {cpu:.0} | {per_cpu:.0} | {ratio:.2}")
+    }
+}
+
+/// NaN if there are no values.
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let middle = |index: usize| values.get(index / 2).copied().unwrap_or(f64::NAN);
+    middle(values.len()).midpoint(middle(values.len().saturating_sub(1)))
+}
+
 impl fmt::Display for RunStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (p50, p99, p999) = (self.p(0.5), self.p(0.99), self.p(0.999));
@@ -187,6 +226,11 @@ mod tests {
             let got = h.percentile_ms(q);
             assert!((got - expected).abs() < expected * 0.04, "p{q}: {got} is not near {expected}");
         }
+    }
+
+    #[test]
+    fn the_median_ignores_an_outlier() {
+        assert_eq!([median([9.0, 1.0, 2.0].into_iter()), median([9.0, 1.0, 2.0, 3.0].into_iter())], [2.0, 2.5]);
     }
 
     #[test]

@@ -1,216 +1,159 @@
-//! `tenure-bench peers`: queues, idempotency and locks on Tenure and on the servers that people use
-//! for them today.
+//! `tenure-bench peers`: Tenure's core jobs, beside the same work in PostgreSQL and Redis.
 //!
-//! Each server runs with its strictest durability setting. NATS cannot sync every write, and the
-//! table notes that. CPU time covers all of a server's processes. The other servers' flags are in
-//! `servers.rs`; they could be tuned further.
+//! All servers do equal work with equal durability: each operation is two commits that are synced
+//! before their response, and each caller has its own connection. Tenure gets the JSON that its
+//! clients send. The *floor* gets the same requests, and only syncs them and responds.
+//!
+//! A machine's speed changes from minute to minute. So the servers take turns, each round begins
+//! with new servers, and the table has the medians. CPU time covers all of a server's processes.
 
-mod clients;
+pub(crate) mod floor;
+mod postgres;
+mod redis;
 mod scale;
 pub(crate) mod servers;
 mod tenure;
 
-use crate::load::{Load, Target, closed_loop};
-use crate::measure::RunStats;
-use crate::member::{Kind, Member, Programs};
-use crate::{TenureArg, duration, native};
+use crate::load::{Load, Rng, Target, closed_loop};
+use crate::measure::{Rounds, RunStats};
+use crate::member::Programs;
+use crate::{TenureArg, duration};
 use anyhow::Result;
-use clients::{
-    BeanstalkQueue, NatsQueue, PipelinedWorker, PostgresLock, PostgresOnce, PostgresQueue, RedisLock, RedisOnce,
-    RedisQueue, RedisShared, RedisSharedOnce, prepare_postgres,
-};
 use servers::{Engine, Server};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The size in bytes of a job's payload, or of a stored result.
+const PAYLOAD_BYTES: usize = 256;
+/// The time to live of each attempt, delivery and lock. It never passes during a measurement.
+const LEASE_MS: u64 = 60_000;
 
 #[derive(clap::Args)]
 pub(crate) struct PeersArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each table cell
-    #[arg(long, default_value = "4s", value_parser = duration)]
+    /// How long to measure each server in each round
+    #[arg(long, default_value = "2s", value_parser = duration)]
     duration: Duration,
-    /// Only the workloads whose name contains one of these, comma separated
-    #[arg(long, value_delimiter = ',')]
-    only: Vec<String>,
+    /// How often to measure each server
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// Only the workloads whose name contains this
+    #[arg(long, default_value = "")]
+    only: String,
+    /// Only these servers, comma separated
+    #[arg(long, value_delimiter = ',', default_value = "tenure,postgres,redis,floor")]
+    servers: Vec<Engine>,
     /// Instead, measure the memory used by N jobs, N records and N/10 sessions, and the effect of N
     /// leases expiring within one second
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "1000000")]
     scale: Option<u64>,
 }
 
-#[derive(Clone, Copy)]
-struct Work {
-    kind: WorkKind,
-    callers: usize,
-}
-
+/// One operation, which is two commits.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WorkKind {
-    /// Enqueue, receive and acknowledge a job of 256 bytes, one request after the other.
-    Queue,
-    /// Like `Queue`, but requests that do not depend on an earlier response are pipelined.
-    QueuePipelined,
-    /// Tenure begins and completes an idempotency record. The other servers insert a key or return
-    /// the existing one; each key is requested twice.
+enum Work {
+    /// Claims a new key with a lease, then stores a result if the claim still holds.
     Once,
-    /// Like `Once`, with all callers on one connection.
-    OnceShared,
-    /// Acquire and release one lock that all callers share.
-    Lock,
+    /// Enqueues a job, then leases one and acknowledges the previous one.
+    Job,
+    /// Takes the caller's own lock with a lease and a new token, then releases it.
+    OwnLock,
+    /// Waits for a lock that all callers share, commits a new token, and releases it.
+    SharedLock,
 }
 
-impl Work {
-    const ALL: [Self; 7] = [
-        Self { kind: WorkKind::Queue, callers: 1 },
-        Self { kind: WorkKind::QueuePipelined, callers: 1 },
-        Self { kind: WorkKind::Queue, callers: 16 },
-        Self { kind: WorkKind::QueuePipelined, callers: 16 },
-        Self { kind: WorkKind::Once, callers: 64 },
-        Self { kind: WorkKind::OnceShared, callers: 64 },
-        Self { kind: WorkKind::Lock, callers: 64 },
-    ];
+const WORKLOADS: [(&str, Work, usize); 7] = [
+    ("once, 1 caller", Work::Once, 1),
+    ("once, 64 callers", Work::Once, 64),
+    ("job, 1 caller", Work::Job, 1),
+    ("job, 64 callers", Work::Job, 64),
+    ("own lock, 1 caller", Work::OwnLock, 1),
+    ("own lock, 64 callers", Work::OwnLock, 64),
+    ("one lock, 64 waiters", Work::SharedLock, 64),
+];
 
-    fn name(self) -> String {
-        match self.kind {
-            WorkKind::Queue if self.callers == 1 => "queue, 1 worker".to_owned(),
-            WorkKind::Queue => format!("queue, {} workers", self.callers),
-            WorkKind::QueuePipelined if self.callers == 1 => "queue, 1 worker, requests sent together".to_owned(),
-            WorkKind::QueuePipelined => format!("queue, {} workers, requests sent together", self.callers),
-            WorkKind::Once => format!("idempotency, {} clients", self.callers),
-            WorkKind::OnceShared => format!("idempotency, {} callers on one connection", self.callers),
-            WorkKind::Lock => format!("one lock, {} waiters", self.callers),
-        }
+/// The names and values of one caller, which are the same for all servers.
+struct Caller {
+    work: Work,
+    name: String,
+    lock: String,
+    /// Text that does not compress well, and needs no escapes in JSON.
+    payload: String,
+    keys: u64,
+    /// The source of random ids and pauses.
+    numbers: Rng,
+}
+
+impl Caller {
+    fn new(work: Work, number: usize) -> Self {
+        let mut numbers = Rng::new(2 * number as u64 + 1);
+        let bytes = numbers.bytes(PAYLOAD_BYTES);
+        let payload = bytes.into_iter().map(|byte| char::from(b'a' + byte % 26)).collect();
+        let lock = format!("bench/lock-{}", if work == Work::SharedLock { 0 } else { number });
+        Self { work, name: format!("caller-{number}"), lock, payload, keys: 0, numbers }
     }
 
-    fn engines(self) -> &'static [Engine] {
-        match self.kind {
-            WorkKind::Queue => &[Engine::Postgres, Engine::Redis, Engine::Beanstalkd, Engine::Nats],
-            WorkKind::QueuePipelined => &[Engine::Redis, Engine::Beanstalkd],
-            WorkKind::OnceShared => &[Engine::Redis],
-            WorkKind::Once | WorkKind::Lock => &[Engine::Postgres, Engine::Redis],
-        }
+    fn next_key(&mut self) -> String {
+        self.keys += 1;
+        format!("bench/{}/{:012}", self.name, self.keys)
     }
 }
 
 pub(crate) async fn run(args: PeersArgs) -> Result<()> {
-    let programs = Programs { tenure: args.tenure.program()?, etcd: PathBuf::new() };
+    let program = args.tenure.program()?;
     if let Some(count) = args.scale {
-        return scale::run(&programs, count).await;
+        return scale::run(&Programs { tenure: program, etcd: PathBuf::new() }, count).await;
     }
-    println!("| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s |");
-    println!("|---|---|---|---|---|---|---|");
-    for work in Work::ALL {
-        let name = work.name();
-        if !args.only.is_empty() && !args.only.iter().any(|only| name.contains(only.as_str())) {
-            continue;
-        }
-        let ours = measure_tenure(&programs, work, args.duration).await?;
-        print(&name, "Tenure", &ours);
-        let mut best: Option<(f64, f64)> = None;
-        for &engine in work.engines() {
-            let theirs = measure_peer(engine, work, args.duration).await?;
-            print(&name, engine.name(), &theirs);
-            if engine.is_durable() {
-                let (rate, per_cpu) = best.unwrap_or_default();
-                best = Some((rate.max(theirs.rate()), per_cpu.max(theirs.per_cpu())));
+    println!(
+        "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s | Tenure / this |"
+    );
+    println!("|---|---|---|---|---|---|---|---|");
+    for (name, work, callers) in WORKLOADS.into_iter().filter(|(name, ..)| name.contains(&args.only)) {
+        // The floor cannot make a caller wait.
+        let engines = args.servers.iter().filter(|it| **it != Engine::Floor || work != Work::SharedLock);
+        let mut results: Vec<_> = engines.map(|engine| (*engine, Rounds::default())).collect();
+        for _ in 0..args.rounds {
+            for (engine, rounds) in &mut results {
+                rounds.add(
+                    measure(*engine, &program, work, callers, args.duration).await?.printed(engine.name(), name),
+                )?;
             }
         }
-        if let Some((rate, per_cpu)) = best {
-            eprintln!(
-                "{name}: {:.2}x the best durable peer per second, {:.2}x per server CPU second",
-                ours.rate() / rate,
-                ours.per_cpu() / per_cpu
-            );
+        let ours = results.iter().find(|(engine, _)| *engine == Engine::Tenure).map(|(_, rounds)| rounds);
+        for (engine, rounds) in &results {
+            println!("| {name} | {} | {} |", engine.name(), rounds.cells(ours));
         }
     }
     Ok(())
 }
 
-fn print(work: &str, server: &str, stats: &RunStats) {
-    eprintln!("{server} {work}: {stats}");
-    let (rate, us, per_cpu) = (stats.rate(), stats.server_us_per_op(), stats.per_cpu());
-    let (p50, p99) = (stats.p(0.5), stats.p(0.99));
-    println!("| {work} | {server} | {rate:.0} | {p50:.2} | {p99:.2} | {us:.0} | {per_cpu:.0} |");
-}
-
-fn target(pids: Vec<u32>, callers: usize, duration: Duration) -> Target {
-    Target { endpoints: Vec::new(), pids, clients: callers, duration, value_bytes: clients::JOB_BYTES, keys: 0 }
-}
-
-async fn measure_tenure(programs: &Programs, work: Work, duration: Duration) -> Result<RunStats> {
-    let member = Member::start(Kind::Tenure, programs).await?;
-    let target = Target { endpoints: vec![member.endpoint()], ..target(vec![member.pid()], work.callers, duration) };
-    match work.kind {
-        WorkKind::Queue => tenure::queue(&target, false).await,
-        WorkKind::QueuePipelined => tenure::queue(&target, true).await,
-        WorkKind::Once => tenure::once(&target, false).await,
-        WorkKind::OnceShared => tenure::once(&target, true).await,
-        WorkKind::Lock => native::lock(&target, true).await,
-    }
-}
-
-async fn measure_peer(engine: Engine, work: Work, duration: Duration) -> Result<RunStats> {
-    let server = Server::start(engine).await?;
-    if engine == Engine::Postgres {
-        prepare_postgres(&server).await?;
-    }
-    let (server, n) = (&server, work.callers);
-    match (engine, work.kind) {
-        (Engine::Redis, WorkKind::Queue) => {
-            measure_callers(server, n, duration, |i| RedisQueue::connect(server, i)).await
+async fn measure(engine: Engine, program: &Path, work: Work, count: usize, duration: Duration) -> Result<RunStats> {
+    let server = &Server::start(engine, program).await?;
+    let callers = (0..count).map(|number| Caller::new(work, number));
+    match engine {
+        Engine::Tenure | Engine::Floor => {
+            measure_all(server, duration, callers.map(|it| tenure::Connection::open(server, it))).await
         }
-        (Engine::Redis, WorkKind::QueuePipelined) => {
-            measure_callers(server, n, duration, |i| async move {
-                Ok(PipelinedWorker::new(RedisQueue::connect(server, i).await?))
-            })
-            .await
+        Engine::Redis => measure_all(server, duration, callers.map(|it| redis::Connection::open(server, it))).await,
+        Engine::Postgres => {
+            postgres::create_tables(server).await?;
+            measure_all(server, duration, callers.map(|it| postgres::Connection::open(server, it))).await
         }
-        (Engine::Redis, WorkKind::OnceShared) => {
-            let shared = RedisShared::connect(server).await?;
-            measure_callers(server, n, duration, |i| {
-                let caller = RedisSharedOnce::new(shared.clone(), i);
-                async move { Ok(caller) }
-            })
-            .await
-        }
-        (Engine::Redis, WorkKind::Once) => {
-            measure_callers(server, n, duration, |i| RedisOnce::connect(server, i)).await
-        }
-        (Engine::Redis, WorkKind::Lock) => {
-            measure_callers(server, n, duration, |i| RedisLock::connect(server, i)).await
-        }
-        (Engine::Postgres, WorkKind::Queue | WorkKind::QueuePipelined) => {
-            measure_callers(server, n, duration, |i| PostgresQueue::connect(server, i)).await
-        }
-        (Engine::Postgres, WorkKind::Once | WorkKind::OnceShared) => {
-            measure_callers(server, n, duration, |i| PostgresOnce::connect(server, i)).await
-        }
-        (Engine::Postgres, WorkKind::Lock) => {
-            measure_callers(server, n, duration, |_| PostgresLock::connect(server)).await
-        }
-        (Engine::Beanstalkd, WorkKind::QueuePipelined) => {
-            measure_callers(server, n, duration, |i| async move {
-                Ok(PipelinedWorker::new(BeanstalkQueue::connect(server, i).await?))
-            })
-            .await
-        }
-        (Engine::Beanstalkd, _) => measure_callers(server, n, duration, |i| BeanstalkQueue::connect(server, i)).await,
-        (Engine::Nats, _) => measure_callers(server, n, duration, |i| NatsQueue::connect(server, i)).await,
     }
 }
 
 /// Connects every caller, then measures them all.
-async fn measure_callers<C, F, R>(server: &Server, callers: usize, duration: Duration, connect: F) -> Result<RunStats>
-where
-    C: Load,
-    F: Fn(usize) -> R,
-    R: Future<Output = Result<C>>,
-{
+async fn measure_all<C: Load>(
+    server: &Server,
+    duration: Duration,
+    connections: impl Iterator<Item = impl Future<Output = Result<C>>>,
+) -> Result<RunStats> {
     let mut clients = Vec::new();
-    for i in 0..callers {
-        clients.push(connect(i).await?);
+    for connection in connections {
+        clients.push(connection.await?);
     }
     // List the processes only after connecting, because PostgreSQL starts one per connection.
-    closed_loop(&target(server.pids()?, callers, duration), clients).await
+    let (endpoints, pids) = (Vec::new(), server.pids()?);
+    closed_loop(&Target { endpoints, pids, clients: clients.len(), duration, value_bytes: 0, keys: 0 }, clients).await
 }

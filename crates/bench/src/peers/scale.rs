@@ -5,7 +5,7 @@
 //! bytes. The renewals run at the same rate before, while and after the leases expire. That part
 //! has no comparison, because none of the other servers has sessions.
 
-use super::clients;
+use super::redis;
 use super::servers::{Engine, Server};
 use super::tenure;
 use crate::load::in_parallel;
@@ -39,10 +39,10 @@ pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
     row("queued jobs of 256 B", "Tenure", objects, began.elapsed(), member.rss_mib()? - before);
     drop(member);
     let redis = |label: &'static str, list: bool| async move {
-        let server = Server::start(Engine::Redis).await?;
+        let server = Server::start(Engine::Redis, &programs.tenure).await?;
         let pid = *server.pids()?.first().context("no process")?;
         let (before, began) = (rss_mib(pid)?, Instant::now());
-        clients::fill_redis(&server, objects, list).await?;
+        redis::fill(&server, objects, list).await?;
         row(label, "Redis", objects, began.elapsed(), rss_mib(pid)? - before);
         anyhow::Ok(())
     };

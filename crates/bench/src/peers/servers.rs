@@ -1,5 +1,5 @@
-//! The servers that Tenure is compared with, installed from Debian packages. Each runs in a
-//! temporary directory with its strictest durability setting.
+//! The servers that are compared. Each runs in a temporary directory, and syncs every write.
+//! PostgreSQL and Redis come from Debian's packages.
 
 use crate::member::{Directory, free_port};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -8,43 +8,25 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Engine {
+    Tenure,
     /// PostgreSQL, where `synchronous_commit` is on by default.
     Postgres,
     /// Redis with `appendfsync always`.
     Redis,
-    /// beanstalkd with `-f 0`, which syncs each write.
-    Beanstalkd,
-    /// NATS with JetStream on disk. It cannot sync each write.
-    Nats,
+    /// A server that only reads, syncs and responds.
+    Floor,
 }
 
 impl Engine {
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Tenure => "Tenure",
             Self::Postgres => "PostgreSQL",
             Self::Redis => "Redis",
-            Self::Beanstalkd => "beanstalkd",
-            Self::Nats => "NATS (no fsync)",
+            Self::Floor => "floor",
         }
-    }
-
-    /// Whether acknowledged writes survive a loss of power.
-    pub(crate) fn is_durable(self) -> bool {
-        self != Self::Nats
-    }
-
-    fn program(self) -> Result<PathBuf> {
-        let name = match self {
-            Self::Postgres => "postgres",
-            Self::Redis => "redis-server",
-            Self::Beanstalkd => "beanstalkd",
-            Self::Nats => "nats-server",
-        };
-        find(name).with_context(|| {
-            format!("{name} is not installed: apt-get install postgresql redis-server beanstalkd nats-server")
-        })
     }
 }
 
@@ -58,8 +40,7 @@ pub(crate) fn find(name: &str) -> Option<PathBuf> {
     directories.find_map(|directory| Some(directory.join(name)).filter(|file| file.is_file()))
 }
 
-/// A running server that Tenure is compared with. Dropping it kills the process and removes its
-/// directory.
+/// A running server. Dropping it kills the process and removes its directory.
 pub(crate) struct Server {
     name: &'static str,
     pub(crate) port: u16,
@@ -80,25 +61,30 @@ impl Drop for Server {
 }
 
 impl Server {
-    pub(crate) async fn start(engine: Engine) -> Result<Self> {
-        let program = engine.program()?;
-        let directory = Directory::new(engine.name().split(' ').next().unwrap_or_default())?;
-        let port = free_port()?;
+    /// Starts a new server. `tenure` is the path of Tenure's program.
+    pub(crate) async fn start(engine: Engine, tenure: &Path) -> Result<Self> {
+        let installed =
+            |name| find(name).with_context(|| format!("{name} is missing: apt-get install postgresql redis-server"));
+        let program = match engine {
+            Engine::Tenure => tenure.to_owned(),
+            Engine::Postgres => installed("postgres")?,
+            Engine::Redis => installed("redis-server")?,
+            Engine::Floor => std::env::current_exe()?,
+        };
+        let (directory, port) = (Directory::new(engine.name())?, free_port()?);
         let data = directory.path().join("data");
         std::fs::create_dir(&data)?;
         let mut command = Command::new(&program);
         match engine {
+            Engine::Tenure => {
+                _ = command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(data)
+            }
             Engine::Postgres => postgres(&mut command, &program, &directory, &data, port)?,
             Engine::Redis => {
                 command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--appendonly", "yes"]);
                 command.args(["--appendfsync", "always", "--loglevel", "warning"]).arg("--dir").arg(&data);
             }
-            Engine::Beanstalkd => {
-                command.args(["-l", "127.0.0.1", "-p", &port.to_string(), "-f", "0"]).arg("-b").arg(&data);
-            }
-            Engine::Nats => {
-                command.args(["-a", "127.0.0.1", "-p", &port.to_string(), "-js"]).arg("-sd").arg(&data);
-            }
+            Engine::Floor => _ = command.args(["floor", &port.to_string()]).arg(data.join("log")),
         }
         Self::launch(engine.name(), command, directory, port).await
     }

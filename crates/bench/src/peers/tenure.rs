@@ -1,78 +1,122 @@
-//! The workloads on Tenure, using its Rust client.
+//! The workloads on Tenure, with the JSON that its clients for Python, Node and Go send.
 
-use super::clients::JOB_BYTES;
-use crate::load::{Load, Rng, Target, closed_loop, in_parallel};
-use crate::measure::RunStats;
+use super::servers::Server;
+use super::{Caller, LEASE_MS, PAYLOAD_BYTES, Work};
+use crate::http1::HttpStream;
+use crate::load::{Load, Rng, in_parallel};
 use anyhow::{Context as _, Result, bail};
-use std::time::Duration;
-use tenure_client::{BeginOutcome, Client, Delivery, Idempotent, NewJob, Queue, StoredResult};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tenure_client::{BeginOutcome, Client, NewJob, StoredResult};
 
-struct Worker {
-    queue: Queue,
-    job: Vec<u8>,
-    /// The previously received job. It is acknowledged with the next receive, as in a worker loop.
-    done: Option<Delivery>,
-    together: bool,
+pub(super) struct Connection {
+    stream: HttpStream,
+    caller: Caller,
+    /// The series of the request ids, and the last number in it.
+    series: u64,
+    seq: u64,
+    /// The last job, which is acknowledged with the next receive.
+    received: Option<Receipt>,
 }
 
-impl Load for Worker {
-    async fn operate(&mut self) -> Result<()> {
-        let enqueue = self.queue.enqueue(NewJob::new(self.job.clone()));
-        let mut receive = self.queue.receive().wait(Duration::from_secs(5));
-        if let Some(done) = self.done.take() {
-            receive = receive.ack(&done);
-        }
-        let jobs = if self.together {
-            tokio::try_join!(enqueue, receive)?.1
-        } else {
-            enqueue.await?;
-            receive.await?
+#[derive(Deserialize)]
+struct BeginReply {
+    granted: Attempt,
+}
+
+#[derive(Deserialize)]
+struct Attempt {
+    attempt: String,
+}
+
+#[derive(Deserialize)]
+struct Received {
+    jobs: Vec<Receipt>,
+}
+
+#[derive(Deserialize)]
+struct Receipt {
+    id: String,
+    token: String,
+}
+
+#[derive(Deserialize)]
+struct Grant {
+    token: String,
+    session_token: String,
+}
+
+impl Connection {
+    pub(super) async fn open(server: &Server, mut caller: Caller) -> Result<Self> {
+        let (stream, series) = (HttpStream::connect(server.port).await?, caller.numbers.next());
+        Ok(Self { stream, caller, series, seq: 0, received: None })
+    }
+
+    /// Makes a call with these fields of JSON.
+    async fn call<R: for<'a> Deserialize<'a>>(&mut self, call: &str, fields: &str) -> Result<R> {
+        let length = fields.len() + 2;
+        let request = format!(
+            "POST /v1/{call} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n\
+             Content-Length: {length}\r\n\r\n{{{fields}}}"
+        );
+        serde_json::from_slice(&self.stream.exchange(&request).await?).with_context(|| call.to_owned())
+    }
+
+    /// Like `call`, with a request id, so that the server remembers the response for a retry.
+    async fn change<R: for<'a> Deserialize<'a>>(&mut self, call: &str, fields: &str) -> Result<R> {
+        self.seq += 1;
+        let (series, seq) = (self.series, self.seq);
+        let id = format!(r#"{{"series":{{"series":"{series}","seq":"{seq}","acked_below":"{seq}"}}}}"#);
+        self.call(call, &format!(r#"{fields},"request":{id}"#)).await
+    }
+
+    async fn once(&mut self) -> Result<()> {
+        let (key, waiter, name) = (self.caller.next_key(), self.caller.numbers.next(), &self.caller.name);
+        let begin = format!(r#""key":"{key}","note":"{name}","attempt_ttl_ms":{LEASE_MS},"waiter":"{waiter:x}""#);
+        let attempt = self.change::<BeginReply>("idempotency:begin", &begin).await?.granted.attempt;
+        let complete = format!(r#""key":"{key}","attempt":{attempt},"result":{{"body":"{}"}}"#, self.caller.payload);
+        self.change::<IgnoredAny>("idempotency:complete", &complete).await.map(drop)
+    }
+
+    async fn job(&mut self) -> Result<()> {
+        let enqueue = format!(r#""queue":"jobs","jobs":[{{"payload":"{}"}}]"#, self.caller.payload);
+        self.change::<IgnoredAny>("queues:enqueue", &enqueue).await?;
+        let (receiver, name) = (self.caller.numbers.next(), &self.caller.name);
+        let receive = format!(r#""queues":["jobs"],"receiver":"{receiver:x}","worker":"{name}","wait_ms":20000"#);
+        let Received { mut jobs } = match self.received.take() {
+            None => self.call("queues:receive", &receive).await?,
+            Some(Receipt { id, token }) => {
+                let ack = format!(r#""receipts":[{{"id":"{id}","token":"{token}"}}],"receive":{{{receive}}}"#);
+                self.call("queues:ack", &ack).await?
+            }
         };
-        self.done = Some(jobs.into_iter().next().context("no job came")?);
+        self.received = Some(jobs.pop().context("no job came")?);
         Ok(())
     }
-}
 
-/// Enqueues a job, then receives a job and acknowledges the previous one. With `together`, both
-/// requests are sent at once and share a commit.
-pub(crate) async fn queue(target: &Target, together: bool) -> Result<RunStats> {
-    let mut workers = Vec::new();
-    for i in 0..target.clients {
-        let queue = Client::connect([target.endpoint(i)]).await?.queue("jobs");
-        workers.push(Worker { queue, job: Rng::new(i as u64 + 1).bytes(JOB_BYTES), done: None, together });
+    /// Each lock has its own session, which ends with the release.
+    async fn lock(&mut self) -> Result<()> {
+        let (session, Caller { name, lock, work, .. }) = (self.caller.numbers.next() >> 1, &self.caller);
+        let wait = if *work == Work::SharedLock { r#","wait_ms":20000"# } else { "" };
+        let held = format!(r#""name":"{lock}","session":{session}"#);
+        let acquire = format!(
+            r#""name":"{lock}","owner_id":"{name}/{session:x}","ttl_ms":{LEASE_MS},"session_id":{session},"session_name":"{name}","session_metadata":{{"host":"bench","pid":"4711"}}{wait}"#
+        );
+        let Grant { token, session_token } = self.change("locks:acquire", &acquire).await?;
+        let end = format!(r#"{{"session_end":{{"id":{session},"token":{session_token}}}}}"#);
+        let release = format!(r#""requires":[{{"lock_held":{{{held},"token":{token}}}}}],"then":[{end}]"#);
+        self.change::<IgnoredAny>("txn:run", &release).await.map(drop)
     }
-    closed_loop(target, workers).await
 }
 
-struct OnceCaller {
-    idempotent: Idempotent,
-    caller: usize,
-    requests: u64,
-    result: StoredResult,
-}
-
-impl Load for OnceCaller {
+impl Load for Connection {
     async fn operate(&mut self) -> Result<()> {
-        self.requests += 1;
-        let key = format!("bench/{}/{:012}", self.caller, self.requests);
-        let BeginOutcome::Granted(attempt) = self.idempotent.begin(&key).await? else { bail!("the key is new") };
-        attempt.complete(&self.result).await?;
-        Ok(())
+        match self.caller.work {
+            Work::Once => self.once().await,
+            Work::Job => self.job().await,
+            Work::OwnLock | Work::SharedLock => self.lock().await,
+        }
     }
-}
-
-/// Measures beginning and completing a new idempotency key. That takes two commits, whereas the
-/// other servers' insert takes one. With `shared`, all callers use one connection.
-pub(crate) async fn once(target: &Target, shared: bool) -> Result<RunStats> {
-    let mut callers = Vec::new();
-    let first = Client::connect([target.endpoint(0)]).await?;
-    for i in 0..target.clients {
-        let client = if shared { first.clone() } else { Client::connect([target.endpoint(i)]).await? };
-        let idempotent = client.idempotent("bench");
-        let result = StoredResult::new(Rng::new(i as u64 + 1).bytes(JOB_BYTES));
-        callers.push(OnceCaller { idempotent, caller: i, requests: 0, result });
-    }
-    closed_loop(target, callers).await
 }
 
 /// Adds `jobs` jobs to a queue, 100 per commit.
@@ -82,7 +126,7 @@ pub(super) async fn enqueue(endpoint: &str, jobs: u64) -> Result<()> {
         let queue = queue.clone();
         async move {
             let mut numbers = Rng::new(n + 1);
-            queue.enqueue_all((0..100).map(|_| NewJob::new(numbers.bytes(JOB_BYTES)))).await?;
+            queue.enqueue_all((0..100).map(|_| NewJob::new(numbers.bytes(PAYLOAD_BYTES)))).await?;
             Ok(())
         }
     })
@@ -97,7 +141,7 @@ pub(super) async fn complete(endpoint: &str, records: u64) -> Result<()> {
         async move {
             let key = format!("bench/{n:012}");
             let BeginOutcome::Granted(attempt) = idempotent.begin(&key).await? else { bail!("the key is new") };
-            attempt.complete(&StoredResult::new(Rng::new(n + 1).bytes(JOB_BYTES))).await?;
+            attempt.complete(&StoredResult::new(Rng::new(n + 1).bytes(PAYLOAD_BYTES))).await?;
             Ok(())
         }
     })
