@@ -34,39 +34,46 @@ impl<T, G: FnOnce(BoxFuture<'static, T>)> Drop for PendingRequest<T, G> {
 
 /// Awaits a request. If the caller is dropped before the response arrives, the pending request is
 /// passed to `finish`, which runs in the background.
-pub async fn finish_if_dropped<T, F>(
+pub fn finish_if_dropped<T, F>(
     client: &Client,
     request: impl Future<Output = T> + Send + 'static,
     finish: impl FnOnce(BoxFuture<'static, T>) -> F,
-) -> T
+) -> impl Future<Output = T>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let mut pending = PendingRequest(Some((Box::pin(request), |rest| client.spawn(finish(rest)))));
-    let (request, _) = pending.0.as_mut().expect("it was just created");
-    let response = request.await;
-    pending.0 = None;
-    response
+    // An `async fn` would keep the memory of the unboxed request, too.
+    let request: BoxFuture<'static, T> = Box::pin(request);
+    async move {
+        let mut pending = PendingRequest(Some((request, |rest| client.spawn(finish(rest)))));
+        let (request, _) = pending.0.as_mut().expect("it was just created");
+        let response = request.await;
+        pending.0 = None;
+        response
+    }
 }
 
 /// Awaits a request that may grant something. If the caller is dropped before the response arrives,
 /// or the response is lost, the request is passed to `on_lost`, which runs in the background.
-pub(crate) async fn undo_if_lost<T, F>(
+pub(crate) fn undo_if_lost<T, F>(
     client: &Client,
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
     on_lost: impl FnOnce(BoxFuture<'static, Result<T, Error>>) -> F + Clone,
-) -> Result<T, Error>
+) -> impl Future<Output = Result<T, Error>>
 where
     T: Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let result = finish_if_dropped(client, request, on_lost.clone()).await;
-    if let Err(error) = &result
-        && error.outcome() == Outcome::Unknown
-    {
-        client.spawn(on_lost(Box::pin(ready(Err(error.clone())))));
+    let response = finish_if_dropped(client, request, on_lost.clone());
+    async move {
+        let result = response.await;
+        if let Err(error) = &result
+            && error.outcome() == Outcome::Unknown
+        {
+            client.spawn(on_lost(Box::pin(ready(Err(error.clone())))));
+        }
+        result
     }
-    result
 }
 
 /// Retries a call that undoes a grant, or that finds a grant whose response was lost, until it gets

@@ -670,8 +670,9 @@ fn is_ignored(name: &str, without: &[String]) -> bool {
 pub fn has_forgery_token(headers: &HeaderMap, body: &[u8]) -> bool {
     let words = ["csrf", "xsrf", "requestverificationtoken"];
     let media = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let may_be_form = !media.starts_with("application/json");
     headers.keys().any(|name| words.iter().any(|word| name.as_str().contains(word)))
-        || FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some())
+        || (may_be_form && FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some()))
 }
 
 /// Decodes a name or a value of a URL-encoded form.

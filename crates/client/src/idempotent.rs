@@ -554,9 +554,11 @@ impl Idempotent {
         }
     }
 
+    /// Here and below, the futures of rare branches are boxed. Otherwise each call would allocate
+    /// and copy their memory, which is tens of kilobytes.
     async fn try_begin(&self, key: &str) -> Result<BeginOutcome, Error> {
         let begin = v1::IdempotencyBeginRequest { key: key.to_owned(), ..self.request.clone() };
-        if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).await }
+        if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).boxed().await }
     }
 
     /// Requests an attempt without waiting for a running one. The call has a request id, so a retry
@@ -648,7 +650,7 @@ impl Idempotent {
         let started = self.start(key, sent, granted).await;
         if started.is_err() {
             let attempt = self.attempt(key, token);
-            if undo(|| attempt.nothing_ran()).await.is_none() {
+            if undo(|| attempt.nothing_ran()).boxed().await.is_none() {
                 self.client.spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
             }
         }
@@ -657,7 +659,8 @@ impl Idempotent {
 
     /// Starts sending heartbeats for a granted attempt.
     async fn start(&self, key: &str, sent: BootTime, granted: v1::IdempotencyGranted) -> Result<Attempt, Error> {
-        let known = if granted.more_checkpoints { self.get(key).await?.checkpoints } else { granted.checkpoints };
+        let known =
+            if granted.more_checkpoints { self.get(key).boxed().await?.checkpoints } else { granted.checkpoints };
         let (may_repeat, ttl) =
             (self.request.on_unknown() == OnUnknown::Retry, Duration::from_millis(granted.attempt_ttl_ms));
         let inner = Arc::new(AttemptInner {
@@ -673,7 +676,7 @@ impl Idempotent {
         // heartbeat to get an exact deadline. A grant that arrives late may even have been
         // replaced.
         if (may_repeat && self.request.wait_ms > 0) || BootTime::now().since(sent) > ttl.max(TTL_MIN) / 2 {
-            attempt.heartbeat(None, None).await?;
+            attempt.heartbeat(None, None).boxed().await?;
         }
         Ok(attempt)
     }
@@ -1126,7 +1129,7 @@ impl AttemptInner {
 async fn keep_alive(inner: Arc<AttemptInner>, mut ttl: Duration) {
     loop {
         sleep(ttl.max(TTL_MIN) / 3).await;
-        match inner.heartbeat(None, None).await {
+        match inner.heartbeat(None, None).boxed().await {
             Ok(granted) => ttl = granted,
             Err(Error::Refused(problem)) if problem.code == Code::Fenced => {
                 inner.state.send_modify(|state| state.fenced = Some(*problem));

@@ -15,7 +15,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
-use http::header::{AUTHORIZATION, COOKIE, HOST, HeaderMap, HeaderName};
+use http::header::{self, AUTHORIZATION, COOKIE, HOST, HeaderMap, HeaderName};
 use sha2::{Digest, Sha256};
 use tenure_client::http::{is_guest, is_placeholder, service_of_host};
 
@@ -158,7 +158,19 @@ fn is_missing(value: &[u8]) -> bool {
 
 /// True if a header has credentials.
 pub(crate) fn is_credential(name: &HeaderName) -> bool {
-    has_word(name.as_str(), &HEADER_WORDS)
+    // Nearly every request has these, and searching for words is slow.
+    static USUAL: [HeaderName; 7] = [
+        header::HOST,
+        header::CONTENT_TYPE,
+        header::CONTENT_LENGTH,
+        header::ACCEPT,
+        header::ACCEPT_ENCODING,
+        header::USER_AGENT,
+        tenure_client::http::IDEMPOTENCY_KEY,
+    ];
+    let is_usual =
+        USUAL.contains(name) || matches!(name.as_str(), "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-proto");
+    !is_usual && has_word(name.as_str(), &HEADER_WORDS)
 }
 
 fn has_word(name: &str, words: &[&str]) -> bool {

@@ -206,7 +206,7 @@ impl GateState {
         parts.uri = whole;
         let caller = match &route.caller {
             Some(config::CallerSource::Check(pointer)) => {
-                let response = self.check(route, &parts).await?;
+                let response = Box::pin(self.check(route, &parts)).await?;
                 let (head, body) = response.into_parts();
                 let body = Limited::new(body, SHORT_RESPONSE_MAX).collect().await;
                 let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
@@ -417,7 +417,7 @@ impl GateState {
         for _ in 0..6 {
             let begun = match first.take() {
                 Some(begun) => begun,
-                None => records.begin(&keyed.key).await,
+                None => Box::pin(records.begin(&keyed.key)).await,
             };
             let error = match begun {
                 Ok(BeginOutcome::Granted(attempt)) => {
@@ -450,23 +450,23 @@ impl GateState {
                         finish_second(second.as_ref()).await;
                     }
                     if keyed.route.check.is_some() && !is_accepted {
-                        self.check(&keyed.route, &keyed.parts).await?;
+                        Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
                     }
                     self.metrics.count(Outcome::Replayed);
-                    return Err(replay_response(&keyed.route, &replay).await);
+                    return Err(Box::pin(replay_response(&keyed.route, &replay)).await);
                 }
                 Err(error) => error,
             };
             match error.code() {
                 Some(Code::Mismatch) => {}
-                Some(Code::NeedsReconcile) => match self.run_settle_hook(keyed, &records, &error).await {
+                Some(Code::NeedsReconcile) => match Box::pin(self.run_settle_hook(keyed, &records, &error)).await {
                     Some(true) => continue,
                     Some(false) => return Err(self.refuse(self.undecided(keyed, &error))),
                     None => return Err(self.refuse(self.undecided(keyed, &error).until_settled())),
                 },
                 _ => return Err(self.refuse(Rejection::of(&error))),
             }
-            let stored = match records.get(&keyed.key).await {
+            let stored = match Box::pin(records.get(&keyed.key)).await {
                 Ok(record) => record.fingerprint.map(Fingerprint::from),
                 Err(error) if error.code() == Some(Code::NotFound) => continue,
                 Err(error) => return Err(self.refuse(Rejection::of(&error))),
@@ -487,7 +487,7 @@ impl GateState {
                 if keyed.caller.name.is_none() || keyed.route.check.is_none() || is_accepted {
                     return Err(self.refuse(caller_unsure(keyed)));
                 }
-                self.check(&keyed.route, &keyed.parts).await?;
+                Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
                 is_accepted = true;
                 records = records.fingerprint(stored);
             } else {
@@ -964,7 +964,7 @@ impl Run {
                 AttemptEnd::Unknown(reason) => retry_until_response(|| attempt.abandon(&reason)).await,
             };
             if let Some(shared) = shared.filter(|_| !frees_key)
-                && let Err(error) = shared.begin(attempt.key()).await
+                && let Err(error) = Box::pin(shared.begin(attempt.key())).await
             {
                 tracing::debug!(%error, "a second record keeps its retention");
             }

@@ -207,7 +207,7 @@ impl GateState {
             response.headers_mut().append(LINK, self.routes.settings.documentation.clone());
         }
         if let Some(page) = page {
-            self.add_cors_headers(&mut response, page).await;
+            Box::pin(self.add_cors_headers(&mut response, page)).await;
         }
         if is_call && response.headers().contains_key(IDEMPOTENCY_RETRY) {
             to_grpc_error(response).await
@@ -253,7 +253,8 @@ impl GateState {
                 [CONNECTION, UPGRADE].iter().for_each(|name| drop(parts.headers.remove(name)));
                 let body = body.take().expect("the body has not been read");
                 match self.read(route, parts, body, key, fence.clone()).await {
-                    Ok(Ok(ask)) => return self.once(ask).await,
+                    // Boxed, so that requests without a key need not allocate and copy this future.
+                    Ok(Ok(ask)) => return Box::pin(self.once(ask)).await,
                     Ok(Err((without_key, read))) => {
                         parts = without_key;
                         return self.forward_fenced(parts, (UpstreamRequestBody::from(read), None), None, fence).await;
@@ -328,7 +329,8 @@ impl GateState {
             false => Reuse::Recent,
         };
         let request = Request::from_parts(parts, body);
-        let response = match with_idle_timeout(self.upstream.send(request, reuse), limit, progress.as_ref()).await {
+        let sending = std::pin::pin!(self.upstream.send(request, reuse));
+        let response = match with_idle_timeout(sending, limit, progress.as_ref()).await {
             Some(Ok(response)) => response,
             Some(Err(_)) if progress.as_ref().is_some_and(|it| it.lock().is_ok_and(|it| it.is_broken)) => {
                 self.metrics.count(Outcome::Refused);

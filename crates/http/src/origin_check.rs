@@ -23,6 +23,8 @@ use tenure_runtime::advertise::host_of;
 /// Kubernetes uses for its services. `cluster.local` is covered by `local`.
 const RESERVED_DOMAINS: [&str; 6] = ["localhost", "local", "internal", "home.arpa", "test", "svc"];
 
+static FETCH_SITE: http::HeaderName = http::HeaderName::from_static("sec-fetch-site");
+
 /// The host names under which a browser may call this member, besides IP addresses and reserved
 /// names.
 #[derive(Debug, Default)]
@@ -47,9 +49,8 @@ impl OriginCheck {
         let authority = request.uri().authority().map(|authority| authority.as_str());
         let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or("?.?"));
         // Load balancers may use any name for health checks.
-        let is_probe = is_probe(request.uri().path());
-        for host in authority.into_iter().chain(hosts).filter(|_| !is_probe) {
-            if !self.is_allowed_host(host_of(host)) {
+        for host in authority.into_iter().chain(hosts) {
+            if !self.is_allowed_host(host_of(host)) && !is_probe(request.uri().path()) {
                 let host: String = host_of(host).chars().take(255).collect();
                 return Err(format!(
                     "`{host}` is not a known name of this member: use its address, or start it with --allowed-hosts {host}"
@@ -64,11 +65,11 @@ impl OriginCheck {
         }
         // A proxy may have rewritten `Host`, so that it differs from `Origin`. `Sec-Fetch-Site`
         // still has the browser's own comparison, and pages cannot set it.
-        let is_own = headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin");
+        let is_own = || headers.get(&FETCH_SITE).is_some_and(|site| site == "same-origin");
         // The files of the web page are public, so that the page can load and show why its calls
         // are rejected.
         let is_file = is_web_ui_path(request.uri().path());
-        if !is_own && !is_file && origin.is_some_and(is_foreign) {
+        if origin.is_some_and(is_foreign) && !is_own() && !is_file {
             return Err("requests from pages of other sites are refused: if there is a proxy in between, let it \
                         forward `Host`, and start the member with --allowed-hosts"
                 .to_owned());
@@ -103,7 +104,7 @@ fn site_of(origin: &HeaderValue) -> Option<&[u8]> {
 /// True for a request from another site, unless it only follows a link. Images and frames send no
 /// `Origin`, but browsers set `Sec-Fetch-Site` for them.
 fn is_cross_site(verb: &Method, headers: &HeaderMap) -> bool {
-    let Some(site) = headers.get("sec-fetch-site") else { return false };
+    let Some(site) = headers.get(&FETCH_SITE) else { return false };
     let is = |name: &str, value: &str| headers.get(name).is_some_and(|actual| actual == value);
     let is_link = matches!(*verb, Method::GET | Method::HEAD)
         && is("sec-fetch-mode", "navigate")

@@ -48,7 +48,6 @@ pub use import::Import;
 pub use metrics::{BEGIN_OUTCOMES, FENCED_KINDS, MachineMetrics, WAIT_BOUNDS_MS, WaitHistogram};
 pub use query::{Counts, Overload};
 pub use release::{CLUSTER_VERSION, NextChange, pretend_next_release, release, supported_version};
-pub use restore::revision_at;
 pub use rules::access::checks::{NameSet, PrincipalRef};
 pub use rules::archive::{FILE_RECORDS_MAX, FinishedRecord, RecordRef};
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};

@@ -50,19 +50,10 @@ use crate::types::*;
 /// Revisions stay below this limit, so that they are exact as JSON numbers.
 const REVISION_END: u64 = 1 << 53;
 
-/// 2020-01-01, where the revisions of restored states begin to count.
-const EPOCH_UNIX_MS: u64 = 1_577_836_800_000;
 /// The smallest gap in issued numbers. It applies if an operator chooses a very low revision.
 const GAP_MIN: u64 = 1_000;
 /// The usual minimum of sequential names that each znode skips.
 const NAMES_SKIPPED: u64 = 10_000_000;
-
-/// The revision of a state that is restored at this time: 2^20 for each second since 2020, and zero
-/// before. Counting cannot reach it, and each later restore gets a higher one.
-pub fn revision_at(unix_ms: u64) -> Revision {
-    let since = u128::from(unix_ms.saturating_sub(EPOCH_UNIX_MS));
-    Revision(u64::try_from((since << 20) / 1000).unwrap_or(u64::MAX))
-}
 
 impl Machine {
     /// Turns this state into the first one of another cluster, and returns where its log begins.

@@ -83,6 +83,16 @@ impl Age {
     }
 }
 
+/// 2020-01-01, where the revisions of restored states begin to count.
+const EPOCH_UNIX_MS: u64 = 1_577_836_800_000;
+
+/// The revision of a state that is restored at this time: 2^20 for each second since 2020, and zero
+/// before. Counting cannot reach it, and each later restore gets a higher one.
+pub fn revision_at(unix_ms: u64) -> Revision {
+    let since = u128::from(unix_ms.saturating_sub(EPOCH_UNIX_MS));
+    Revision(u64::try_from((since << 20) / 1000).unwrap_or(u64::MAX))
+}
+
 impl Revision {
     pub fn next(self) -> Self {
         Self(self.0 + 1)

@@ -116,7 +116,8 @@ fn check_headers(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
 
 /// The deadline in `grpc-timeout`, for all APIs.
 pub(crate) fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
-    let Some(timeout) = headers.get("grpc-timeout") else { return Ok(None) };
+    static TIMEOUT: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
+    let Some(timeout) = headers.get(&TIMEOUT) else { return Ok(None) };
     let timeout = timeout.to_str().ok().and_then(parse_timeout);
     let timeout = timeout.ok_or_else(|| Status::internal("malformed grpc-timeout"))?;
     // If the clock cannot represent the deadline, there is none.

@@ -310,8 +310,8 @@ coded_enum! {
         Fire(Event) = 10,
         /// An operation of a transaction that could not be parsed. It fails with this message.
         Invalid(Box<str>) = 11,
-        /// Raises the revision to at least this index of another Consul, so that fencing tokens keep
-        /// growing when its clients move here. It must be the only operation of its write.
+        /// Raises the revision to at least this index of another Consul, so that fencing tokens
+        /// keep growing when its clients move here. It must be the only operation of its write.
         RaiseIndex(Revision) = 12,
     }
 }

@@ -65,6 +65,14 @@ impl RuleError {
         Self::new(RuleErrorCode::Invalid, reason).fact("field", field)
     }
 
+    /// Puts `prefix` before the name of the invalid field.
+    pub(crate) fn within(mut self, prefix: &str) -> Self {
+        for (_, field) in self.facts.iter_mut().filter(|(name, _)| &**name == "field") {
+            *field = format!("{prefix}{field}").into();
+        }
+        self
+    }
+
     /// An error for an object that is not in the state that the caller expects.
     pub(crate) fn conflict(name: &str, reason: impl Into<Box<str>>) -> Self {
         Self::new(RuleErrorCode::Conflict, reason).fact("name", name)

@@ -711,9 +711,12 @@ fn read_page_token(token: &str) -> Result<Vec<u8>, RuleError> {
 // ---- Checks ----
 
 fn check_name(scope: &str, key: &str) -> Result<(), RuleError> {
-    let is_key = (1..=1_024).contains(&key.len()) && !key.chars().any(char::is_control);
+    // Most names are printable ASCII, and a loop without an early exit checks many bytes at once.
+    let is_plain = |name: &str| name.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte));
+    let is_printable = |name: &str| is_plain(name) || !name.chars().any(char::is_control);
+    let is_key = (1..=1_024).contains(&key.len()) && is_printable(key);
     ensure(is_key, "key", "a key must have 1 to 1,024 bytes and no control characters")?;
-    let is_scope = scope.len() <= 1_024 && !scope.chars().any(char::is_control);
+    let is_scope = scope.len() <= 1_024 && is_printable(scope);
     ensure(is_scope, "scope", "a scope can have at most 1,024 bytes and no control characters")
 }
 

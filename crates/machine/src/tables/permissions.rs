@@ -41,6 +41,8 @@ pub(crate) type Namespaces = BTreeMap<NamespaceId, (Box<str>, v1::NamespaceQuota
 pub(crate) struct AccessIndex {
     pub(crate) mode: AccessMode,
     pub(crate) revision: u64,
+    /// The key that signs tokens. The driver compares it in each iteration.
+    pub(crate) token_key: Box<[u8]>,
     pub(crate) users: BTreeMap<Box<str>, UserAuth>,
     /// The ids of the logins that were ended by a logout.
     pub(crate) ended: Arc<BTreeSet<u64>>,
@@ -79,6 +81,7 @@ impl AccessIndex {
     pub(crate) fn update_settings(&mut self, new: Option<&Access>) {
         let before = self.mode;
         (self.mode, self.revision) = new.map_or_else(Default::default, |new| (new.mode, new.revision));
+        self.token_key = new.map(|new| new.token_key.clone()).unwrap_or_default();
         self.changed.mode |= self.mode != before;
     }
 

@@ -178,8 +178,8 @@ impl RecipeLocks {
         }
     }
 
-    /// Notes who has got a lock. Call this after each log entry with its time, and with `None` after
-    /// the state was loaded.
+    /// Notes who has got a lock. Call this after each log entry with its time, and with `None`
+    /// after the state was loaded.
     pub(crate) fn settle(&mut self, now: Option<LogTime>) {
         while let Some((key, waiters_before)) = self.changed.pop_first() {
             let lock = self.locks.get_mut(&key).expect("only this function removes a lock");

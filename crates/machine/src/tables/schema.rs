@@ -262,8 +262,26 @@ pub(crate) enum DropRank {
 /// see the object. Clones share them.
 ///
 /// Layout: space 5 (1 byte), namespace (4 bytes, big endian), kind (1 byte), name.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ObjectKey(Arc<[u8]>);
+
+/// The order of the bytes. A request compares hundreds of keys, and most already differ in their
+/// kind, which saves a call of `memcmp`.
+impl Ord for ObjectKey {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        match (self.0.first_chunk(), other.0.first_chunk()) {
+            (Some(a), Some(b)) if a != b => u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)),
+            _ => self.0.cmp(&other.0),
+        }
+    }
+}
+
+impl PartialOrd for ObjectKey {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl ObjectKey {
     const PREFIX: usize = Key::PREFIX + 1;

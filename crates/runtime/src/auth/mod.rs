@@ -157,9 +157,12 @@ fn required_access(path: &str) -> Option<RequiredAccess> {
     })
 }
 
+static TOKEN: http::HeaderName = http::HeaderName::from_static("token");
+static FROM_PAGE: http::HeaderName = http::HeaderName::from_static("tenure-page");
+
 /// The token, or the name and password, that a caller has sent.
 fn credentials(call: &RequestMetadata) -> Option<&HeaderValue> {
-    call.metadata.get("token").or_else(|| call.metadata.get(AUTHORIZATION))
+    call.metadata.get(&TOKEN).or_else(|| call.metadata.get(AUTHORIZATION))
 }
 
 impl Context {
@@ -173,7 +176,7 @@ impl Context {
     /// as the principal.
     pub async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
         // The page marks its requests, so that its charts show only the load of real clients.
-        if !call.metadata.contains_key("tenure-page") {
+        if !call.metadata.contains_key(&FROM_PAGE) {
             self.metrics.client_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         }
         self.handle.audit_entry.clone_from(&call.audit_entry);

@@ -476,7 +476,7 @@ impl Machine {
 
     /// The key that signs tokens. Empty before the first login.
     pub fn token_key(&self) -> &[u8] {
-        self.global::<Access>("").map_or(&[], |access| &access.token_key)
+        &self.objects.indexes.access.token_key
     }
 
     pub fn user(&self, name: &str) -> Option<&User> {

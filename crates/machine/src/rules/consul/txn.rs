@@ -9,7 +9,6 @@ use crate::entry::command::Limit;
 use crate::entry::consul::{CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
-use crate::restore::revision_at;
 use crate::rules::consul::{key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::meter::logical_bytes;

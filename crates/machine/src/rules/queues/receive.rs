@@ -66,20 +66,23 @@ impl Rule for v1::ReceiveRequest {
 
 /// Validates a receive request. `within` is the path of the field that contains it, for errors.
 pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Result<(), RuleError> {
-    let field = |name: &str| format!("{within}{name}");
+    check_receive_fields(receive).map_err(|error| error.within(within))
+}
+
+fn check_receive_fields(receive: &v1::ReceiveRequest) -> Result<(), RuleError> {
     let (queues, groups) = (&receive.queues, &receive.groups);
     let is_few = (1..=SOURCES_MAX).contains(&queues.len());
-    ensure(is_few, &field("queues"), "a receive must name 1 to 64 queues")?;
+    ensure(is_few, "queues", "a receive must name 1 to 64 queues")?;
     let is_few = groups.len() <= SOURCES_MAX && (groups.is_empty() || queues.len() == 1);
-    ensure(is_few, &field("groups"), "a receive can name at most 64 groups, and only of one queue")?;
+    ensure(is_few, "groups", "a receive can name at most 64 groups, and only of one queue")?;
     let is_few = receive.max.is_none_or(|max| (1..=JOBS_PER_CALL).contains(&(max as usize)));
-    ensure(is_few, &field("max"), "a receive can get 1 to 100 jobs")?;
-    ensure(receive.wait_ms <= WAIT_MAX_MS, &field("wait_ms"), "a receive can wait at most 20 seconds")?;
+    ensure(is_few, "max", "a receive can get 1 to 100 jobs")?;
+    ensure(receive.wait_ms <= WAIT_MAX_MS, "wait_ms", "a receive can wait at most 20 seconds")?;
     let is_short = receive.worker.len() <= NAME_MAX && receive.receiver.len() <= NAME_MAX;
-    ensure(is_short, &field("worker"), "the names of a worker and a receiver can have at most 255 bytes")?;
-    queues.iter().try_for_each(|name| check_queue_name(&field("queues"), name))?;
-    groups.iter().try_for_each(|name| check_group(&field("groups"), name))?;
-    check_visibility(&field("visibility_ms"), receive.visibility_ms)
+    ensure(is_short, "worker", "the names of a worker and a receiver can have at most 255 bytes")?;
+    queues.iter().try_for_each(|name| check_queue_name("queues", name))?;
+    groups.iter().try_for_each(|name| check_group("groups", name))?;
+    check_visibility("visibility_ms", receive.visibility_ms)
 }
 
 impl Rule for v1::QueueCancelWaitRequest {
