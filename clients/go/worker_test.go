@@ -292,7 +292,7 @@ func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
 	if err := fail("panic"); !errors.As(err, &panicked) || !strings.HasPrefix(err.Error(), "panic at worker_test.go:") {
 		t.Error(err)
 	}
-	if log.count("no route") != 1 || log.count("tenure.addressOf") != 1 || log.count("the tracker is down") != 2 {
+	if log.count("no route") != 1 || log.count(".addressOf") != 1 || log.count("the tracker is down") != 2 {
 		t.Error(log.text.String())
 	}
 }

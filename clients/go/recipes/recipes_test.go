@@ -420,6 +420,7 @@ func TestTheFirstMinute(t *testing.T) {
 	check(t, os.WriteFile(filepath.Join(directory, "main.go"), []byte(block("go")), 0o644))
 	shell := exec.Command("sh", "-ec", "go mod init example.com/nightly\n"+block("sh")+"go run .")
 	shell.Dir = directory
+	shell.Env = append(os.Environ(), "GOPROXY=off")
 	text, err := shell.CombinedOutput()
 	if err != nil || !strings.Contains(string(text), "held under token") {
 		t.Fatalf("%v: %s", err, text)
