@@ -206,7 +206,7 @@ async function loadSession({ name: id }) {
     if (protocol) Object.assign(one, { lock: { protocol, name: one.name }, isHeld: true });
   }
   const candidates = session.owned.filter(one => recipeOf(one, session));
-  const lookUp = async one => {
+  const fetchRow = async one => {
     const lock = await findLock(recipeOf(one, session), one.name.slice(0, one.name.lastIndexOf("/")));
     if (!lock) return;
     const isOwn = owner => owner.owner_id === one.name;
@@ -214,7 +214,7 @@ async function loadSession({ name: id }) {
     if (own || lock.waiters.some(isOwn)) Object.assign(one, { lock, isHeld: Boolean(own), token: own?.token ?? "0" });
   };
   // The session can be shown and ended even if a lookup fails.
-  const results = await Promise.allSettled(candidates.slice(0, LOOKUPS_MAX).map(lookUp));
+  const results = await Promise.allSettled(candidates.slice(0, LOOKUPS_MAX).map(fetchRow));
   const isComplete = candidates.length <= LOOKUPS_MAX && results.every(({ reason }) => !reason);
   return { session, isComplete: isComplete && session.owned.length >= session.owned_count };
 }

@@ -100,8 +100,8 @@ export function badge(section) {
 export async function load() {
   const found = await loadProblems();
   const { services } = found.own;
-  const shown = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap(all => all.slice(0, ROWS_MAX + 1));
-  const [samples] = await Promise.all([readHistory(), ...shown.map(addReason)]);
+  const listed = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap(all => all.slice(0, ROWS_MAX + 1));
+  const [samples] = await Promise.all([readHistory(), ...listed.map(addReason)]);
   return { ...found, samples };
 }
 

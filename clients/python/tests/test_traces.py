@@ -149,14 +149,14 @@ def test_jobs_in_a_transaction_carry_the_context_of_its_run(
 
 
 @pytest.mark.parametrize(
-    ("room", "fields"),
+    ("capacity", "fields"),
     [(61, ["traceparent", "tracestate"]), (60, ["traceparent"]), (54, [])],
 )
 def test_a_context_that_does_not_fit_is_left_out(
-    client: tenure.Client, name: str, traces: Traces, room: int, fields: List[str]
+    client: tenure.Client, name: str, traces: Traces, capacity: int, fields: List[str]
 ) -> None:
     with remote({"shop": "7"}):
-        job = read_job(client, client.enqueue(name, "", headers={"a": "é" + "x" * (8189 - room)}))
+        job = read_job(client, client.enqueue(name, "", headers={"a": "é" + "x" * (8189 - capacity)}))
     assert [field for field in ("traceparent", "tracestate") if job[field]] == fields
 
 

@@ -377,8 +377,8 @@ impl Delivery {
     }
 
     /// Whether the handler must stop: the job was cancelled, the attempt has timed out, or the
-    /// grace period of a stopping worker is over. After [`Work::stop_time`](crate::Work::stop_time),
-    /// the handler is dropped.
+    /// grace period of a stopping worker is over. After
+    /// [`Work::stop_time`](crate::Work::stop_time), the handler is dropped.
     #[must_use]
     pub fn must_stop(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)

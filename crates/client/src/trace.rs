@@ -3,7 +3,8 @@
 //! Jobs follow the [conventions for messaging]. The span of an attempt is a child of the span that
 //! enqueued its job, so one trace shows a request and its jobs.
 //!
-//! [conventions for messaging]: https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/
+//! [conventions for messaging]:
+//! https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/
 
 #[cfg(feature = "opentelemetry")]
 pub(crate) use enabled::{Span, propagate};

@@ -37,10 +37,10 @@ func check(t *testing.T, err error) {
 	}
 }
 
-func equal[T comparable](t *testing.T, what string, got, want T) {
+func equal[T comparable](t *testing.T, label string, got, want T) {
 	t.Helper()
 	if got != want {
-		t.Fatalf("%s: got %v, expected %v", what, got, want)
+		t.Fatalf("%s: got %v, expected %v", label, got, want)
 	}
 }
 

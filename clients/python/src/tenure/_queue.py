@@ -541,7 +541,7 @@ class Worker(WorkerBase):
         super().__init__(*args, **options)
         self._threads: Dict[Job, threading.Thread] = {}
         """The thread of each running handler. Removing a job claims the right to report its
-        outcome, so a handler that ends just as it is abandoned has only one."""
+        outcome, so a handler that ends while being abandoned has only one."""
         self._abandoned: List[threading.Thread] = []
 
     def _handle(self, job: Job) -> object:

@@ -146,13 +146,13 @@ def _inject(job: Json, source: Optional[context.Context] = None) -> Json:
         if not carrier or any(field in job for field in _FIELDS):
             return job
         headers = job.get("headers") or {}
-        room = HEADER_BYTES_MAX - sum(len(f"{k}{v}".encode()) for k, v in headers.items())
+        capacity = HEADER_BYTES_MAX - sum(len(f"{k}{v}".encode()) for k, v in headers.items())
     except Exception:
         return job  # The job is malformed, and the server explains that better.
     job = dict(job)
     for field in _FIELDS:
-        room -= len(carrier.get(field, ""))
-        if field in carrier and room >= 0:
+        capacity -= len(carrier.get(field, ""))
+        if field in carrier and capacity >= 0:
             job[field] = carrier[field]
     return job
 

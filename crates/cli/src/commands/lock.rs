@@ -134,8 +134,8 @@ enum LockCommand {
 /// The verbs of both `lock` and `elect`.
 #[derive(Debug, Subcommand)]
 enum LockVerb {
-    /// List the locks and elections that have a holder, including those of etcd, ZooKeeper and Consul
-    /// clients
+    /// List the locks and elections that have a holder, including those of etcd, ZooKeeper and
+    /// Consul clients
     List(ListArgs),
     /// Show the holders, the waiters and the history
     Get { name: String },
