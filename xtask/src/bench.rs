@@ -1,6 +1,6 @@
-//! Runs `tenure-bench` against the release build.
+//! Runs `tenure-bench` against the binary of the packages, or the one that `--tenure FILE` names.
 
-use crate::needs::{GO, NGINX, NODE, PYTHON, REDIS};
+use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, REDIS};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
@@ -10,6 +10,7 @@ pub(crate) const BENCH: Suite =
 
 pub(crate) const PROOFS: &[Suite] = &[
     suite("records", &[], "", |t, args| measure(t, "records", args)),
+    suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
     suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),
     BENCH.named("speed/member").with_args("--only empty,put,get"),
@@ -32,6 +33,9 @@ fn clients(t: &Runner, args: &[&str]) -> Result {
 }
 
 fn measure(t: &Runner, words: &str, args: &[&str]) -> Result {
-    tools::release(t, "tenure")?;
-    t.run(&tools::release(t, "tenure-bench")?, words, args)
+    let bench = tools::release(t, "tenure-bench")?;
+    match args.contains(&"--tenure") {
+        true => t.run(&bench, words, args),
+        false => t.run(&bench, words, &[&["--tenure", &crate::dist::server(t)?], args].concat()),
+    }
 }

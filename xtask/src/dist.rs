@@ -84,6 +84,11 @@ fn make(t: &Runner, args: &[&str]) -> Result {
     t.run(&path("packaging/build"), "target/packages", &binaries.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
+/// The server of the packages for this machine.
+pub(crate) fn server(t: &Runner) -> Result<String> {
+    compile(t, std::env::consts::ARCH, "dist", &[SERVER])
+}
+
 /// Compiles static programs, and returns the path of `tenure`. Each has its own build, so that the
 /// relay adds no features to the server's dependencies.
 fn compile(t: &Runner, architecture: &str, profile: &str, programs: &[&str]) -> Result<String> {

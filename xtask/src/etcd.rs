@@ -37,6 +37,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     CLUSTER.named("faults").with_args("-duration 30m"),
     CLUSTER.named("rejoin").with_args("-rejoin"),
     UPGRADE.named("backup").with_args("-backup -duration 1m"),
+    suite("payments", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| cluster(t, &[&["-payments", "10000"], args].concat())),
     KILL_LOOP.named("kills").with_args("-rounds 500"),
     DIFF.named("etcd").with_args("-seeds 1000"),
     E2E.with_args(""),

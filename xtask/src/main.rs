@@ -10,6 +10,7 @@ mod clients;
 mod consul;
 mod dist;
 mod etcd;
+mod frozen;
 mod fuzz;
 mod layers;
 mod names;
@@ -74,7 +75,7 @@ Proofs:
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects and continuous backups in a real S3 server
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
-  speed             measures Tenure beside nginx, the clients of Redis, and etcd
+  speed             measures the packaged binary beside PostgreSQL, Redis, nginx and etcd
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
   arm64             builds a static program for arm64, and takes a lock with it in QEMU; needs Linux 6.7
   crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives
@@ -82,11 +83,13 @@ Proofs:
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
   fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`
+  frozen            plants incompatible changes in the checkout, and checks that the frozen releases notice each
   steps             counts the steps of every call, with 100,000 objects of every kind
   members           2,000 simulated members and 10,000 clusters: an hour or more
   faults            three real members under every fault, for half an hour
   rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
   backup            what a continuous backup costs, and how much is lost with all members
+  payments          10,000 payments under faults and a restore, with none charged twice or lost: `-payments 100000`
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd
@@ -133,7 +136,15 @@ fn proofs() -> Vec<Suite> {
     ];
     let latency = latency.map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));
     let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
-    [rust::PROOFS, &[clients::PAGE_PROOF, fuzz::PROOF], &latency, bench::PROOFS, dist::PROOFS, &of_protocols].concat()
+    [
+        rust::PROOFS,
+        &[clients::PAGE_PROOF, fuzz::PROOF, frozen::PROOF],
+        &latency,
+        bench::PROOFS,
+        dist::PROOFS,
+        &of_protocols,
+    ]
+    .concat()
 }
 
 fn main() -> ExitCode {

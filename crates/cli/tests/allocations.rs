@@ -27,8 +27,12 @@ type Job = fn(&mut Caller, u64);
 
 /// Each job with its allocations, and their bytes. After an improvement, lower the numbers to what
 /// `cargo test --test allocations -- --nocapture` prints.
-const BUDGETS: [(&str, Job, [usize; 2]); 4] =
-    [("once", once, [136, 46_200]), ("job", job, [154, 53_000]), ("lock", lock, [195, 47_700]), ("gate", keyed_request, [505, 234_300])];
+const BUDGETS: [(&str, Job, [usize; 2]); 4] = [
+    ("once", once, [136, 46_200]),
+    ("job", job, [154, 53_000]),
+    ("lock", lock, [195, 47_700]),
+    ("gate", keyed_request, [505, 234_300]),
+];
 const ROUNDS: usize = 200;
 
 #[test]

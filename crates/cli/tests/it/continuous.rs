@@ -363,12 +363,12 @@ async fn a_wrong_checksum_ends_the_chain() {
 }
 
 /// `tenure backup run`, which ends with the test.
-struct Uploader(Child);
+pub(crate) struct Uploader(Child);
 
 impl Uploader {
-    fn start(endpoints: &str, location: &Location) -> Self {
+    pub(crate) fn start(endpoints: &str, url: &str, key_file: &str) -> Self {
         let mut command = Command::new(TENURE);
-        command.args(["backup", "run", &location.url, "--key-file", &location.key_file, "--interval=50ms"]);
+        command.args(["backup", "run", url, "--key-file", key_file, "--interval=50ms"]);
         Self(isolated(command.args(["--endpoints", endpoints])).stderr(std::process::Stdio::null()).spawn().unwrap())
     }
 }
@@ -385,10 +385,10 @@ async fn three_members_come_back_with_one_command_each() {
     let secret = secret_in(location.directory.path());
     let (mut members, list) = stable_three(&["--cluster-secret-file", &secret]);
     let all = members.iter().map(|member| member.address()).collect::<Vec<_>>().join(",");
-    let first = Uploader::start(&all, &location);
+    let first = Uploader::start(&all, &location.url, &location.key_file);
     wait_for("a verification", || tenure(&all, &["status"]).out.contains("; verified"));
     let source = [&location.url, "--key-file", &location.key_file];
-    let second = Uploader::start(&all, &location);
+    let second = Uploader::start(&all, &location.url, &location.key_file);
     // The member that the uploaders follow leads, and stops.
     ok(&all, &["member", "move-leader", "n0"]);
     pay(&members[1].server, "before", "paid");
@@ -396,7 +396,7 @@ async fn three_members_come_back_with_one_command_each() {
     ok(&all, &["queue", "put", "mails", "hello"]);
     drop(first);
     pay(&members[1].server, "after", "paid");
-    let third = Uploader::start(&all, &location);
+    let third = Uploader::start(&all, &location.url, &location.key_file);
     location.reach(put(&members[1].server).await).await;
     members[1..].iter_mut().for_each(|member| member.server.kill());
     drop((second, third));

@@ -20,7 +20,7 @@ fn every_response_is_printed_in_every_format() {
     });
 }
 
-fn try_all(server: &Server, format: &str) {
+pub(crate) fn try_all(server: &Server, format: &str) {
     let mut kept = BTreeMap::from([("n".to_owned(), format.to_owned())]);
     for line in SCRIPT.lines().filter(|line| !line.starts_with('#')) {
         let (keeps, command) = line.split_once(" <- ").map_or((None, line), |(keeps, command)| (Some(keeps), command));

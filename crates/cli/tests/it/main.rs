@@ -26,6 +26,7 @@ mod etcd;
 mod examples;
 mod files;
 mod formats;
+mod frozen;
 mod gate;
 mod health;
 mod http;

@@ -69,6 +69,12 @@ impl Reply {
         }
     }
 
+    /// The reply without the texts that a later release may reword.
+    #[must_use]
+    pub fn without_messages(self) -> Self {
+        self.rewritten(|_, _| Box::default())
+    }
+
     pub(crate) fn without_padding(self) -> Self {
         self.rewritten(|message, _| message.trim_end_matches(' ').into())
     }

@@ -12,6 +12,7 @@ use std::sync::Mutex;
 use tenure_machine::consul::*;
 use tenure_machine::*;
 
+use crate::frozen::Step;
 use crate::script::{meta, snapshot};
 use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
 
@@ -206,11 +207,17 @@ struct Walk {
     failures: Vec<String>,
 }
 
-fn walk(check: Check) {
+/// A log that has every command.
+pub(crate) fn log() -> Vec<Step> {
+    walk(|_, _, _| Ok(()))
+}
+
+fn walk(check: Check) -> Vec<Step> {
     let all = all_commands();
     let listed = [OF_MEMBERS, UNLIMITED, FOR_ANY_USER].into_iter().flat_map(str::split_whitespace);
     let failures = listed.filter(|name| !all.contains(*name)).map(|name| format!("{name} is not a command")).collect();
-    let w = &mut Walk { log: Log::default(), check, missing: all, failures };
+    let log = Log { steps: Some(Vec::new()), ..Log::default() };
+    let w = &mut Walk { log, check, missing: all, failures };
     w.log.run(m!(RoleAddRequest, name: ROOT));
     w.log.run(m!(UserAddRequest, name: ROOT, no_password: true, roles: [ROOT.to_owned()]));
     w.log.run(m!(UserAddRequest, name: GUEST, no_password: true));
@@ -223,6 +230,7 @@ fn walk(check: Check) {
     }
     w.failures.extend(w.missing.iter().map(|name| format!("{name} has no line in the script")));
     assert!(w.failures.is_empty(), "{}", w.failures.join("\n"));
+    w.log.steps.take().unwrap()
 }
 
 impl Walk {

@@ -9,6 +9,7 @@ mod cluster;
 mod commands;
 mod consul;
 mod deadlocks;
+mod frozen;
 mod golden;
 mod growth;
 mod limits;

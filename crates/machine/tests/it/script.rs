@@ -15,6 +15,7 @@
 //! acknowledges the numbers below 3), and `guard=NAME:TOKEN`. Output that begins with `[N]` is the
 //! reply to an earlier operation: the Nth of the script.
 
+use crate::frozen::Step;
 use crate::native;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -31,14 +32,33 @@ fn native_scripts() {
     run_all("scripts/native", Script::native);
 }
 
-fn run_all(directory: &str, begin: fn() -> Script) {
+/// The name and the log of each script, except those about later cluster versions.
+pub(crate) fn logs() -> Vec<(String, Vec<Step>)> {
+    let mut logs = Vec::new();
+    for (directory, begin) in [("scripts", Script::default as fn() -> Script), ("scripts/native", Script::native)] {
+        for file in scripts_in(directory) {
+            let (text, mut script) = (std::fs::read_to_string(&file).unwrap(), begin());
+            if !["\nknow ", "\nversion ", "\nFAULT "].iter().any(|word| text.contains(word)) {
+                script.run_lines(text.split_once("---\n").unwrap().0);
+                logs.push((file.file_stem().unwrap().display().to_string(), script.steps));
+            }
+        }
+    }
+    logs
+}
+
+fn scripts_in(directory: &str) -> Vec<std::path::PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
     let mut files: Vec<_> = std::fs::read_dir(&directory).unwrap().map(|f| f.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|e| e == "txt"));
     files.sort();
     assert!(!files.is_empty(), "the scripts are there");
+    files
+}
+
+fn run_all(directory: &str, begin: fn() -> Script) {
     let mut wrong = Vec::new();
-    for file in files {
+    for file in scripts_in(directory) {
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(text.starts_with('#'), "{}: the first line says why", file.display());
         let (commands, expected) = text.split_once("---\n").unwrap_or((&text, ""));
@@ -69,6 +89,7 @@ pub(crate) struct Script {
     tickets: u64,
     batch: Option<Vec<Txn>>,
     out: String,
+    steps: Vec<Step>,
 }
 
 impl Script {
@@ -81,13 +102,17 @@ impl Script {
     }
 
     pub(crate) fn run(mut self, commands: &str) -> String {
+        self.run_lines(commands);
+        self.out
+    }
+
+    fn run_lines(&mut self, commands: &str) {
         self.term = 1;
         for line in commands.lines().map(str::trim) {
             if !line.is_empty() && !line.starts_with('#') {
                 self.line(line);
             }
         }
-        self.out
     }
 
     fn line(&mut self, line: &str) {
@@ -146,6 +171,7 @@ impl Script {
         };
         let at = Position { index: Index(self.index), term: Term(self.term) };
         let mut out = ApplyOutput::default();
+        self.steps.push(Step::Entry(at, batch.encode()));
         if let Err(fault) = self.machine.apply_encoded(at, &batch.encode(), &mut out) {
             writeln!(self.out, "FAULT {fault}").unwrap();
             return;
@@ -185,8 +211,10 @@ impl Script {
 
     fn restore(&mut self, revision: &str, cluster: Option<&str>) {
         let identity = cluster.map(|c| (c.strip_prefix("clone=").unwrap().parse().unwrap(), [8; 16]));
-        match self.machine.restore(Revision(revision.parse().unwrap()), identity) {
+        let revision = Revision(revision.parse().unwrap());
+        match self.machine.restore(revision, identity) {
             Ok(at) => {
+                self.steps.push(Step::Restore(revision, identity.map(|(cluster, _)| cluster)));
                 self.index = at.index.0;
                 writeln!(self.out, "restored: the log begins after entry {}", at.index).unwrap();
                 // A restore keeps only the snapshot, so continue from a reloaded state.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tenure_machine::consul::*;
 use tenure_machine::*;
 
+use crate::frozen::Step;
 use crate::script::{load, snapshot};
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
@@ -28,6 +29,8 @@ pub(crate) struct Log {
     pub(crate) machine: Machine,
     /// The output of the last entry.
     pub(crate) out: ApplyOutput,
+    /// The applied entries, if they are recorded.
+    pub(crate) steps: Option<Vec<Step>>,
 }
 
 impl Log {
@@ -36,7 +39,9 @@ impl Log {
         let (index, stamp) = (self.machine.position().index.0 + 1, self.machine.stamp().plus(after_ms));
         let origin = Origin { member: MemberId(1), boot: 1, first: index << 16 };
         let batch = Batch { cluster_version: CLUSTER_VERSION, stamp, origin, txns, ..Batch::default() };
-        self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut self.out).unwrap();
+        let at = Position { index: Index(index), term: Term(1) };
+        self.steps.iter_mut().for_each(|steps| steps.push(Step::Entry(at, batch.encode())));
+        self.machine.apply(at, batch, &mut self.out).unwrap();
     }
 
     /// Applies one transaction. Returns its first result, or `Done` if it waits.

@@ -1,0 +1,142 @@
+//! The data directory, the backups and the exit codes of each release, which `tests/frozen` keeps,
+//! still work. `UPDATE=1` writes the files of this release if they are missing, and never changes
+//! any. docs/stability.md says what to do if a test fails.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use serde_json::Value;
+
+use crate::common::{Server, json, ok, tenure, wait_for};
+use crate::continuous::Uploader;
+
+const FLAGS: &[&str] = &["--name=n0", "--bcrypt-cost=4"];
+const NOWHERE: &str = "127.0.0.1:1";
+
+/// The file with this name, for each release.
+fn frozen(name: &str, write: fn(&Path)) -> Vec<PathBuf> {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
+    let own = releases.join(env!("CARGO_PKG_VERSION")).join(name);
+    if !own.exists() && std::env::var_os("UPDATE").is_some() {
+        fs::create_dir_all(own.parent().unwrap()).unwrap();
+        write(&own);
+    }
+    assert!(own.exists(), "this release is not frozen yet: run `UPDATE=1 cargo test frozen::`");
+    fs::read_dir(releases).unwrap().map(|release| release.unwrap().path().join(name)).collect()
+}
+
+#[test]
+fn frozen_exit_codes_are_unchanged() {
+    fn codes() -> String {
+        let constants = include_str!("../../src/error.rs").lines().filter_map(|line| line.split_once(" const "));
+        let codes = constants.filter_map(|(_, constant)| constant.strip_suffix(';')?.split_once(": u8 = "));
+        codes.map(|(name, code)| format!("{code} {name}\n")).collect()
+    }
+    for file in frozen("exit-codes.txt", |file| fs::write(file, codes()).unwrap()) {
+        let then = fs::read_to_string(&file).unwrap();
+        let changed = Vec::from_iter(then.lines().filter(|line| !codes().lines().any(|now| now == *line)));
+        assert!(changed.is_empty() && !then.is_empty(), "{}: {changed:?} have changed", file.display());
+    }
+}
+
+#[test]
+fn frozen_directories_start_and_frozen_backups_restore() {
+    for file in frozen("files.tar.gz", write_files) {
+        let directory = tempfile::tempdir().unwrap();
+        tar::Archive::new(GzDecoder::new(File::open(file).unwrap())).unpack(directory.path()).unwrap();
+        let path = |name: &str| directory.path().join(name).display().to_string();
+        // This replays the backup, and compares the result with the checksums of that release.
+        ok(NOWHERE, &["backup", "verify", &path("backup"), "--key-file", &path("key")]);
+        let restore = |source: &[&str], target| {
+            ok(NOWHERE, &[&["restore"], source, &["--data-dir", &path(target), "--name=n0", "--replace"]].concat())
+        };
+        restore(&[&path("backup"), "--key-file", &path("key")], "from-backup");
+        restore(&[&path("saved")], "from-saved");
+        for data in ["data", "from-backup", "from-saved"] {
+            check_contents(&Server::start_in(tempfile::tempdir().unwrap(), path(data).into(), FLAGS));
+        }
+    }
+}
+
+/// Checks what does not depend on the time that has passed.
+fn check_contents(server: &Server) {
+    for part in ["snapshot", "log"] {
+        for (command, expected) in
+            [("get", "kept"), ("counter get", "7"), ("config get", "kept"), ("queue jobs", "ready")]
+        {
+            let found = ok(&server.address, &[&Vec::from_iter(command.split(' '))[..], &[part]].concat());
+            assert!(found.contains(expected), "{command} {part}: {found}");
+        }
+        for key in [0, RECORDS - 1] {
+            let replay = server.post("/v1/idempotency:begin", format!(r#"{{"key": "{part}/{key}"}}"#)).body;
+            assert!(replay.contains("paid"), "{part}/{key}: {replay}");
+        }
+    }
+}
+
+/// With a low memory limit, these are enough to fill a record file.
+const RECORDS: usize = 40;
+
+/// Runs every command before a snapshot, and again after it, while a backup follows the log.
+fn write_files(archive: &Path) {
+    let mut server = Server::start(&[FLAGS, &["--memory-soft-limit=4MiB", "--memory-hard-limit=4MiB"]].concat());
+    let (directory, address) = (server.data.parent().unwrap().to_owned(), server.address.clone());
+    let path = |name: &str| directory.join(name).display().to_string();
+    fs::write(path("key"), "0123456789abcdef0123456789abcdef\n").unwrap();
+    let fill = |part: &str, format| {
+        crate::formats::try_all(&server, format);
+        for command in ["put {} kept", "counter add {} 7", "config put {} kept", "queue put {} kept"] {
+            ok(&address, &Vec::from_iter(command.replace("{}", part).split(' ')));
+        }
+        let result = format!(r#"{{"body": "{}"}}"#, "paid".repeat(1_000));
+        for key in (0..RECORDS).map(|key| format!(r#""key": "{part}/{key}""#)) {
+            let begun = server.post("/v1/idempotency:begin", format!(r#"{{{key}, "retention_ms": 3000000000000}}"#));
+            let attempt = &serde_json::from_str::<Value>(&begun.body).unwrap()["granted"]["attempt"];
+            let complete = format!(r#"{{{key}, "attempt": {attempt}, "result": {result}}}"#);
+            assert_eq!(server.post("/v1/idempotency:complete", complete).status, 200);
+        }
+    };
+    fill("snapshot", "json");
+    // The base of the backup makes the member take a snapshot.
+    let uploader = Uploader::start(&address, &path("backup"), &path("key"));
+    let await_backup = || {
+        let revision = |response: &Value| response["revision"].as_str().and_then(|it| it.parse::<u64>().ok());
+        let newest = revision(&json(&address, &["put", "marker", "set"])["header"]);
+        let verify = ["backup", "verify", &path("backup"), "--key-file", &path("key"), "-o", "json"];
+        let stored = || revision(&serde_json::from_str(&tenure(NOWHERE, &verify).out).unwrap_or_default());
+        wait_for("the backup", || stored() >= newest);
+    };
+    await_backup();
+    fill("log", "yaml");
+    await_backup();
+    drop(uploader);
+    server.kill();
+    copy_and_save(&directory);
+    mark_as_another_release(&server.data.join("checksum"));
+
+    let mut tar = tar::Builder::new(GzEncoder::new(File::create(archive).unwrap(), Compression::best()));
+    tar.mode(tar::HeaderMode::Deterministic);
+    ["data", "backup"].iter().for_each(|name| tar.append_dir_all(name, path(name)).unwrap());
+    ["key", "saved"].iter().for_each(|name| tar.append_path_with_name(path(name), name).unwrap());
+    tar.into_inner().unwrap().finish().unwrap();
+}
+
+/// Saves a backup file from a copy of the directory, because that takes a new snapshot.
+fn copy_and_save(directory: &Path) {
+    let copy = tempfile::tempdir().unwrap();
+    let data = copy.path().join("data");
+    fs::create_dir(&data).unwrap();
+    for file in fs::read_dir(directory.join("data")).unwrap().flatten().filter(|it| it.path().is_file()) {
+        fs::copy(file.path(), data.join(file.file_name())).unwrap();
+    }
+    let server = Server::start_in(copy, data, FLAGS);
+    ok(&server.address, &["backup", "save", directory.join("saved").to_str().unwrap()]);
+}
+
+/// Makes every build replay the log before it starts, and compare the result with this file.
+fn mark_as_another_release(file: &Path) {
+    let text = fs::read_to_string(file).unwrap().replace("\nrelease ", "\nrelease frozen-");
+    let lines = &text[..text.rfind("crc32c ").unwrap()];
+    fs::write(file, format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes()))).unwrap();
+}
