@@ -56,7 +56,7 @@ func newCluster(o *options, net *network, directory string) (c *cluster, err err
 		if net != nil {
 			m.IP, m.Port, m.Peer = nodeIP(i), 2379, 2380
 			m.Enter = func() error { return enter(net.names[i], func() error { return nil }) }
-			if m.disk, err = newDisk(m.Dir+".image", m.Dir); err != nil {
+			if m.disk, err = newDisk(m.Dir+".image", m.Dir, diskSize+int64(o.payments)*diskPerPayment); err != nil {
 				return nil, err
 			}
 			m.Dir = filepath.Join(m.Dir, "data")
@@ -65,7 +65,7 @@ func newCluster(o *options, net *network, directory string) (c *cluster, err err
 			return nil, err
 		}
 	}
-	if o.upgrade {
+	if o.upgrade || o.payments > 0 {
 		return c, nil // the scenario chooses each member's release
 	}
 	return c, servers.Start()

@@ -18,14 +18,17 @@ type disk struct {
 	loop  string // "loop3"
 }
 
-const diskSize = 1 << 30 // the image is sparse, so only written blocks use space
+const (
+	diskSize       = 1 << 30 // the image is sparse, so only written blocks use space
+	diskPerPayment = 16 << 10
+)
 
-func newDisk(image, at string) (*disk, error) {
+func newDisk(image, at string, size int64) (*disk, error) {
 	file, err := os.Create(image)
 	if err != nil {
 		return nil, err
 	}
-	err = file.Truncate(diskSize)
+	err = file.Truncate(size)
 	file.Close()
 	if err != nil {
 		return nil, err

@@ -20,7 +20,8 @@
 //
 // With -upgrade, no faults are injected. The members are upgraded, go back, and are upgraded again,
 // under load from all four protocols: see upgrade.go. With -backup, the program measures a
-// continuous backup instead: see backup.go.
+// continuous backup instead: see backup.go. With -payments, it counts charges at a payment provider
+// under faults: see payments.go.
 //
 // Jumping clocks, and bugs that need one exact order of packets, are tested by the simulation.
 package main
@@ -54,12 +55,18 @@ type options struct {
 	backup    bool
 	rate      int
 	records   int
+	payments  int
+	report    string
 	loopback  bool
 	list      bool
 	etcd      bool
 }
 
 func main() {
+	if role := os.Getenv(roleVariable); role != "" {
+		fmt.Fprintln(os.Stderr, role+":", runRole(role))
+		os.Exit(1)
+	}
 	var o options
 	flag.StringVar(&o.command, "cmd", os.Getenv("CLUSTER_CMD"), "command that starts a member, with {name} {dir} {ip} {port} {peer} {cluster} {cluster_urls}; a path alone is an etcd binary (env CLUSTER_CMD)")
 	flag.IntVar(&o.members, "members", 3, "number of members: 3 or 5")
@@ -72,11 +79,13 @@ func main() {
 	flag.BoolVar(&o.check, "selfcheck", false, "test the checks: modify a real history in several ways, and require that each modification is detected")
 	flag.BoolVar(&o.rejoin, "rejoin", false, "instead of the usual faults, damage every kind of file, and time the rejoin of a wiped member with 100 MiB of state")
 	flag.BoolVar(&o.upgrade, "upgrade", false, "instead of faults, upgrade three members, go back, upgrade again and finish; implies -loopback. With -selfcheck, require that ungated changes fail")
-	flag.StringVar(&o.next, "next", "gated", "with -upgrade: the value of TENURE_NEXT_RELEASE for the new release")
-	flag.StringVar(&o.old, "old", "", "with -upgrade: the binary of a real earlier release; -cmd is then the new release")
+	flag.StringVar(&o.next, "next", "gated", "with -upgrade or -payments: the value of TENURE_NEXT_RELEASE for the new release")
+	flag.StringVar(&o.old, "old", "", "with -upgrade or -payments: the binary of a real earlier release; -cmd is then the new release")
 	flag.BoolVar(&o.backup, "backup", false, "instead of faults, measure a continuous backup, kill all three members and restore them; implies -loopback")
-	flag.IntVar(&o.rate, "rate", 500, "with -backup: keyed requests per second")
+	flag.IntVar(&o.rate, "rate", 500, "with -backup: keyed requests per second; with -payments: the most payments per second")
 	flag.IntVar(&o.records, "records", 1_000_000, "with -backup: idempotency records to create first")
+	flag.IntVar(&o.payments, "payments", 0, "make this many payments under faults, restore all members, and count the charges; then do so without keys and tokens")
+	flag.StringVar(&o.report, "report", "", "with -payments: write the report into the documentation of the repository in this directory")
 	flag.BoolVar(&o.loopback, "loopback", false, "use no namespaces, and only the faults that work on loopback")
 	flag.BoolVar(&o.list, "list", false, "list the faults")
 	flag.Parse()
@@ -106,6 +115,9 @@ func start(o *options) (int, error) {
 	}
 	if o.backup && (o.members != 3 || launch.IsEtcd(o.command) || o.rate < 1 || o.upgrade || o.rejoin || o.check) {
 		return 2, errors.New("-backup needs three members of Tenure and a positive -rate, and excludes other modes")
+	}
+	if o.payments != 0 && (o.payments < 100 || o.members != 3 || launch.IsEtcd(o.command) || o.rate < 1 || o.upgrade || o.backup || o.rejoin || o.check || o.loopback) {
+		return 2, errors.New("-payments must be at least 100, needs three members of Tenure and a positive -rate, and excludes other modes")
 	}
 	o.loopback = o.loopback || o.upgrade || o.backup
 	if directory := os.Getenv(insideVariable); directory != "" {
@@ -148,6 +160,8 @@ func inside(o *options, directory string) (int, error) {
 		err = t.upgrade(o.next)
 	case o.backup:
 		err = t.proveBackup()
+	case o.payments > 0:
+		err = t.provePayments()
 	case o.check:
 		err = t.selfcheck()
 	default:
@@ -196,6 +210,8 @@ func (t *test) check(name string, err error) bool {
 		repeat = fmt.Sprintf("-seed %d -selfcheck", t.o.seed)
 	} else if t.o.backup {
 		repeat = fmt.Sprintf("-seed %d -backup -rate %d -records %d -duration %v", t.o.seed, t.o.rate, t.o.records, t.o.duration)
+	} else if t.o.payments > 0 {
+		repeat = fmt.Sprintf("-seed %d -payments %d -rate %d -old '%s'", t.o.seed, t.o.payments, t.o.rate, t.o.old)
 	} else if t.o.rejoin {
 		repeat = fmt.Sprintf("-seed %d -members %d -rejoin", t.o.seed, t.o.members)
 	}

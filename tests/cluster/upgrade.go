@@ -43,8 +43,19 @@ type upgrade struct {
 // release is a binary with its environment, as the arguments of `env`.
 type release struct{ name, program string }
 
+// releases returns the two ends of an upgrade. next is the value of TENURE_NEXT_RELEASE.
+func (o *options) releases(next string) (old, new release) {
+	binary := strings.Fields(o.command)[0]
+	old, new = release{"old", "-u TENURE_NEXT_RELEASE " + cmp.Or(o.old, binary)}, release{"new", "-u TENURE_NEXT_RELEASE " + binary}
+	if o.old == "" {
+		new.program = "TENURE_NEXT_RELEASE=" + next + " " + binary
+	}
+	return old, new
+}
+
 type memberStatus struct {
-	ClusterVersion int `json:"cluster_version"`
+	Committed      uint64 `json:"committed_index,string"`
+	ClusterVersion int    `json:"cluster_version"`
 	Upgrade        string
 	Members        []struct {
 		Name, Version  string
@@ -80,12 +91,9 @@ func (t *test) selfcheckUpgrade() {
 
 // upgrade runs the scenario on an empty cluster. next is the value of TENURE_NEXT_RELEASE.
 func (t *test) upgrade(next string) error {
-	c, binary := t.cluster, strings.Fields(t.o.command)[0]
+	c := t.cluster
 	u := &upgrade{test: t, pretends: t.o.old == "", version: 1}
-	u.old, u.new = release{"old", "-u TENURE_NEXT_RELEASE " + cmp.Or(t.o.old, binary)}, release{"new", "-u TENURE_NEXT_RELEASE " + binary}
-	if u.pretends {
-		u.new.program = "TENURE_NEXT_RELEASE=" + next + " " + binary
-	}
+	u.old, u.new = t.o.releases(next)
 	for _, m := range c.members {
 		u.zookeeper = append(u.zookeeper, fmt.Sprint(m.IP, ":", launch.Reserve()))
 		u.consul = append(u.consul, fmt.Sprint(m.IP, ":", launch.Reserve()))
