@@ -47,8 +47,10 @@ def beside(peer, label):
     return [bar("Tenure", ours), bar(peer, theirs)]
 
 
-def peers(work, *others):
-    return [bar(it, row("peers", work, it)[0]) for it in ("Tenure", "PostgreSQL", "Redis", *others)]
+def peers(work):
+    """The floor cannot make a caller wait, so it has no row for a shared lock."""
+    servers = ["Tenure", "PostgreSQL", "Redis", "floor"][: 3 if "waiters" in work else 4]
+    return [bar(it, row("speed", "[speed/peers]", work, it)[3]) for it in servers]
 
 
 def size(label):
@@ -61,7 +63,9 @@ def client(language, callers):
 
 
 def gate(work, column):
-    proxies = {"Tenure": "tenure gate", "nginx": "nginx"}
+    proxies = {"Tenure": "tenure gate", "nginx": "nginx", "nginx, new": "nginx, new connections"}
+    if "key" not in work:
+        del proxies["nginx, new"]
     return [bar(name, row("speed", "[speed/gate]", work, it)[column]) for name, it in proxies.items()]
 
 
@@ -107,10 +111,13 @@ def charts():
     yield (
         "peers",
         [
-            ("Jobs, one worker", RATE, peers("queue, 1 worker", "beanstalkd")),
-            ("Jobs, 16 workers", RATE, peers("queue, 16 workers", "beanstalkd")),
-            ("Idempotent operations, 64 clients", RATE, peers("idempotency, 64 clients")),
-            ("Handoffs of one lock, 64 waiters", RATE, peers("one lock, 64 waiters")),
+            ("once, 64 callers", CPU, peers("once, 64 callers")),
+            ("A job, 64 callers", CPU, peers("job, 64 callers")),
+            ("An own lock, 64 callers", CPU, peers("own lock, 64 callers")),
+            ("One lock, 64 waiters", CPU, peers("one lock, 64 waiters")),
+            ("once, one caller", CPU, peers("once, 1 caller")),
+            ("A job, one caller", CPU, peers("job, 1 caller")),
+            ("An own lock, one caller", CPU, peers("own lock, 1 caller")),
             ("Memory for a queued job", "bytes; less is better", size("queued jobs of 256 B")),
             ("Memory for an idempotency key", "bytes; less is better", size("completed idempotency records of 256 B")),
         ],

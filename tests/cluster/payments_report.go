@@ -168,9 +168,9 @@ func writeReport(p, control *paymentsRun) error {
 
 func replaceIn(path, pattern, text string) error {
 	old, err := os.ReadFile(path)
-	place := regexp.MustCompile(pattern)
-	if err != nil || !place.Match(old) {
+	position := regexp.MustCompile(pattern)
+	if err != nil || !position.Match(old) {
 		return cmp.Or(err, fmt.Errorf("%s does not contain %s", path, pattern))
 	}
-	return os.WriteFile(path, place.ReplaceAllLiteral(old, []byte(text)), 0o644)
+	return os.WriteFile(path, position.ReplaceAllLiteral(old, []byte(text)), 0o644)
 }

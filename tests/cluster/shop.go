@@ -197,9 +197,9 @@ func (s *shop) book(receipt string) error {
 	return err
 }
 
-// lookUp returns the receipt of an attempt with an unknown outcome, or "" if it can no longer
+// queryCharge returns the receipt of an attempt with an unknown outcome, or "" if it can no longer
 // lead to a charge.
-func (s *shop) lookUp(index, effectKey string, age time.Duration) (string, error) {
+func (s *shop) queryCharge(index, effectKey string, age time.Duration) (string, error) {
 	receipt, err := s.callProvider("/lookup", url.Values{"route": {index}, "key": {effectKey}})
 	switch {
 	case err != nil:
@@ -214,7 +214,7 @@ func (s *shop) lookUp(index, effectKey string, age time.Duration) (string, error
 
 func (s *shop) settle(index string, result func(receipt string) any) tenure.Settle {
 	return func(_ context.Context, attempt tenure.UnknownAttempt) (tenure.Verdict, error) {
-		receipt, err := s.lookUp(index, attempt.EffectKey, attempt.Age)
+		receipt, err := s.queryCharge(index, attempt.EffectKey, attempt.Age)
 		if receipt == "" {
 			return tenure.NotDone(), err
 		}
@@ -271,7 +271,7 @@ func (s *shop) handler() http.Handler {
 			return
 		}
 		order, _ := url.ParseQuery(attempt.Query)
-		receipt, err := s.lookUp(order.Get("route"), attempt.EffectKey, time.Duration(attempt.Age)*time.Millisecond)
+		receipt, err := s.queryCharge(order.Get("route"), attempt.EffectKey, time.Duration(attempt.Age)*time.Millisecond)
 		if receipt == "" {
 			respond(w, `{"decision": "release"}`, err)
 		} else {

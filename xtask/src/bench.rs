@@ -36,6 +36,6 @@ fn measure(t: &Runner, words: &str, args: &[&str]) -> Result {
     let bench = tools::release(t, "tenure-bench")?;
     match args.contains(&"--tenure") {
         true => t.run(&bench, words, args),
-        false => t.run(&bench, words, &[&["--tenure", &crate::dist::server(t)?], args].concat()),
+        false => t.run(&bench, words, &[args, &["--tenure", &crate::dist::server(t)?]].concat()),
     }
 }

@@ -204,7 +204,11 @@ fn launch(kind: Kind, program: &Path, directory: &Path, address: &MemberAddress,
     let (client, peer) = (format!("127.0.0.1:{}", address.port), address.peer());
     match kind {
         Kind::Tenure => {
-            command.args(["serve", "--data-dir", &data, "--listen", &client, "--peer-listen", &peer]);
+            command.args(["serve", "--data-dir", &data, "--listen", &client]);
+            // With a peer port, a new single member first listens two seconds for an old cluster.
+            if flags.iter().any(|flag| flag == "--cluster" || flag == "--join") {
+                command.args(["--peer-listen", &peer]);
+            }
         }
         Kind::Etcd => {
             let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));

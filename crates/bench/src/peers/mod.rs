@@ -133,12 +133,12 @@ async fn measure(engine: Engine, program: &Path, work: Work, count: usize, durat
     let callers = (0..count).map(|number| Caller::new(work, number));
     match engine {
         Engine::Tenure | Engine::Floor => {
-            measure_all(server, duration, callers.map(|it| tenure::Connection::open(server, it))).await
+            measure_all(server, duration, callers.map(|it| tenure::TenureCaller::open(server, it))).await
         }
-        Engine::Redis => measure_all(server, duration, callers.map(|it| redis::Connection::open(server, it))).await,
+        Engine::Redis => measure_all(server, duration, callers.map(|it| redis::RedisCaller::open(server, it))).await,
         Engine::Postgres => {
             postgres::create_tables(server).await?;
-            measure_all(server, duration, callers.map(|it| postgres::Connection::open(server, it))).await
+            measure_all(server, duration, callers.map(|it| postgres::PostgresCaller::open(server, it))).await
         }
     }
 }

@@ -54,7 +54,7 @@ pub(super) async fn create_tables(server: &Server) -> Result<()> {
     Ok(connect(server).await?.batch_execute(TABLES).await?)
 }
 
-pub(super) struct Connection {
+pub(super) struct PostgresCaller {
     client: Client,
     caller: Caller,
     steps: Vec<Statement>,
@@ -62,7 +62,7 @@ pub(super) struct Connection {
     received: i64,
 }
 
-impl Connection {
+impl PostgresCaller {
     pub(super) async fn open(server: &Server, caller: Caller) -> Result<Self> {
         let client = connect(server).await?;
         client.execute("insert into locks (name) values ($1) on conflict do nothing", &[&caller.lock]).await?;
@@ -79,7 +79,7 @@ impl Connection {
     }
 }
 
-impl Load for Connection {
+impl Load for PostgresCaller {
     async fn operate(&mut self) -> Result<()> {
         let key = self.caller.next_key();
         let (Self { client, steps, .. }, Caller { name, lock, payload, .. }) = (&*self, &self.caller);

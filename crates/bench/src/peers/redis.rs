@@ -93,7 +93,7 @@ impl Redis {
     }
 }
 
-pub(super) struct Connection {
+pub(super) struct RedisCaller {
     redis: Redis,
     caller: Caller,
     /// The digests of `STORE`, `ACQUIRE` and `RELEASE`.
@@ -102,7 +102,7 @@ pub(super) struct Connection {
     received: Option<String>,
 }
 
-impl Connection {
+impl RedisCaller {
     pub(super) async fn open(server: &Server, caller: Caller) -> Result<Self> {
         let mut redis = Redis::connect(server).await?;
         // This fails for all callers but the first, which is harmless.
@@ -150,7 +150,7 @@ impl Connection {
     }
 }
 
-impl Load for Connection {
+impl Load for RedisCaller {
     async fn operate(&mut self) -> Result<()> {
         match self.caller.work {
             Work::Once => self.once().await,

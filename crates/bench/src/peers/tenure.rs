@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tenure_client::{BeginOutcome, Client, NewJob, StoredResult};
 
-pub(super) struct Connection {
+pub(super) struct TenureCaller {
     stream: HttpStream,
     caller: Caller,
     /// The series of the request ids, and the last number in it.
@@ -46,7 +46,7 @@ struct Grant {
     session_token: String,
 }
 
-impl Connection {
+impl TenureCaller {
     pub(super) async fn open(server: &Server, mut caller: Caller) -> Result<Self> {
         let (stream, series) = (HttpStream::connect(server.port).await?, caller.numbers.next());
         Ok(Self { stream, caller, series, seq: 0, received: None })
@@ -109,7 +109,7 @@ impl Connection {
     }
 }
 
-impl Load for Connection {
+impl Load for TenureCaller {
     async fn operate(&mut self) -> Result<()> {
         match self.caller.work {
             Work::Once => self.once().await,
