@@ -156,7 +156,8 @@ def test_a_context_that_does_not_fit_is_left_out(
     client: tenure.Client, name: str, traces: Traces, capacity: int, fields: List[str]
 ) -> None:
     with remote({"shop": "7"}):
-        job = read_job(client, client.enqueue(name, "", headers={"a": "é" + "x" * (8189 - capacity)}))
+        headers = {"a": "é" + "x" * (8189 - capacity)}
+        job = read_job(client, client.enqueue(name, "", headers=headers))
     assert [field for field in ("traceparent", "tracestate") if job[field]] == fields
 
 

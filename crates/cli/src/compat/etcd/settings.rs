@@ -537,7 +537,13 @@ mod tests {
             (&["--discovery-srv=example.com"], "discovery is not supported"),
             (&["--listen-peer-urls=127.0.0.1:1"], "is not a URL"),
             (&["--initial-cluster=other=http://127.0.0.1:2380"], "does not have this member, `default`"),
-            (&["--initial-cluster=default=http://127.0.0.1:2381"], "they must be equal"),
+            (
+                &[
+                    "--initial-cluster=default=http://127.0.0.1:2381",
+                    "--initial-advertise-peer-urls=http://127.0.0.1:2380",
+                ],
+                "they must be equal",
+            ),
             (&["--initial-cluster-state=old"], "`new` or `existing`"),
             (
                 &["--cert-file=/c", "--listen-client-urls=http://0.0.0.0:1", "--advertise-client-urls=http://a:1"],
