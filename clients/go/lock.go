@@ -78,6 +78,10 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 	if errors.Is(err, ErrSessionExpired) {
 		return nil, fmt.Errorf("tenure: %w: the session ended before the lock was granted", ErrLost)
 	} else if err != nil {
+		// A call that waits creates the session first, and may be refused later.
+		if refused := new(*RefusedError); o.wait > 0 && errors.As(err, refused) && !errors.Is(err, ErrUnknown) {
+			cleanUpBriefly(func() { withdraw(life, request{}) })
+		}
 		return nil, withCallName("lock", err)
 	}
 	if bootTime() >= sent+usable(millis(reply.TTL)) {

@@ -120,7 +120,7 @@ export class Session implements AsyncDisposable {
     } catch (error) {
       const cause = error instanceof UnknownError ? error.cause : error;
       if (cause instanceof SessionExpiredError) throw new LostError(label, "it ended before the lock was granted");
-      undo(calls, id, error);
+      undo(calls, id, error, waits);
       throw error;
     } finally {
       pending.end("the acquire has ended");
@@ -238,8 +238,9 @@ function renewPending(calls: Calls, id: string, lease: PendingLease, tryMs: numb
 }
 
 /** Ends the session if a call that failed may have created it, or others would wait for its TTL. */
-function undo(calls: Calls, id: string, error: unknown): void {
-  if (error instanceof RefusedError || error instanceof UnavailableError) return;
+function undo(calls: Calls, id: string, error: unknown, waits = false): void {
+  // A call that waits creates the session first, and may be refused later.
+  if ((error instanceof RefusedError && !waits) || error instanceof UnavailableError) return;
   const end = () => calls.release("/v1/sessions:end", { id });
   // The call may reach the server after the first end. If it is later still, the TTL applies.
   const endAgain = () => idle(END_AGAIN_MS).then(end);

@@ -96,7 +96,11 @@ fn op(
                 (_, None) => return Err(invalid_field("request", "`session_id` needs a request id")),
                 (id, Some(_)) => SessionId(id),
             };
-            (pending_state, server_input) = (PendingState::Session(namespace, session), ServerInput::Session(session));
+            server_input = ServerInput::Session(session);
+            // A chosen id may be used again, so a replayed timeout must not end its session.
+            if *session_id == 0 {
+                pending_state = PendingState::Session(namespace, session);
+            }
         }
         Call::LockForceRelease(it) => {
             tracing::warn!(

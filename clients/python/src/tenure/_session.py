@@ -123,7 +123,7 @@ def start_with_lock(
     except SessionExpired as error:
         raise Lost(f"{label} is lost: it ended before the lock was granted") from error
     except BaseException as error:
-        _undo(core, id, error)
+        _undo(core, id, error, waits=bool(wait))
         raise
     finally:
         pending.end("the acquire has ended")
@@ -151,8 +151,9 @@ def _metadata() -> Json:
     return {"host": socket.gethostname(), "pid": str(os.getpid())}
 
 
-def _undo(core: Core, id: int, error: BaseException) -> None:
-    """Ends the session in the background, if a call that failed may have created it."""
+def _undo(core: Core, id: int, error: BaseException, waits: bool = False) -> None:
+    """Ends the session in the background, if a call that failed may have created it. A call that
+    waits creates it first, and may be refused later."""
 
     def end_once() -> Steps[Json]:
         return core.persist(lambda: core.change("/v1/sessions:end", {"id": id}))
@@ -164,7 +165,7 @@ def _undo(core: Core, id: int, error: BaseException) -> None:
             yield from end_once()
 
     is_refused = isinstance(error, RefusedError) and error.outcome != "unknown"
-    if not is_refused and not isinstance(error, Unavailable):
+    if (waits or not is_refused) and not isinstance(error, Unavailable):
         core.background.finish(f"the end of session {id}", end_twice)
 
 

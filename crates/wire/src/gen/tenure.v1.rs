@@ -2727,8 +2727,8 @@ pub struct LockAcquireRequest {
         ::prost::alloc::string::String,
     >,
     /// The id of the session that `ttl_ms` creates, from 1 to 2^63 - 1, so that you can renew it while
-    /// the call waits. Choose it at random: an id in use is refused. Needs `request`. Default: the
-    /// service chooses one.
+    /// the call waits. Choose it at random: an id in use is refused. Needs `request`. If the wait
+    /// fails, end the session yourself. Default: the service chooses an id, and ends that session.
     #[prost(uint64, tag = "21")]
     pub session_id: u64,
     #[prost(string, tag = "14")]
@@ -2816,8 +2816,8 @@ pub struct LockAcquireManyRequest {
         ::prost::alloc::string::String,
     >,
     /// The id of the session that `ttl_ms` creates, from 1 to 2^63 - 1, so that you can renew it while
-    /// the call waits. Choose it at random: an id in use is refused. Needs `request`. Default: the
-    /// service chooses one.
+    /// the call waits. Choose it at random: an id in use is refused. Needs `request`. If the wait
+    /// fails, end the session yourself. Default: the service chooses an id, and ends that session.
     #[prost(uint64, tag = "21")]
     pub session_id: u64,
     /// Waiters with a higher priority are served first. May be negative. Default: 0.
@@ -3052,7 +3052,7 @@ pub struct LockCancelWaitRequest {
     /// Required. The lock that the Acquire is waiting for.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The waiting session. Required, unless the Acquire created its own session and you set
+    /// The waiting session. Required, unless the service chose it for the Acquire and you set
     /// `acquire`.
     #[prost(uint64, tag = "2")]
     pub session: u64,
