@@ -14,7 +14,7 @@ const MACHINE: &str = "--package tenure-machine --test it frozen::";
 /// What is changed, in which file and how, and the arguments of `cargo test` that must then fail.
 type Plant = (&'static str, &'static str, &'static [(&'static str, &'static str)], &'static str);
 
-const PLANTS: [Plant; 7] = [
+const PLANTS: [Plant; 8] = [
     (
         "default",
         "crates/machine/src/rules/idempotency.rs",
@@ -52,6 +52,7 @@ const PLANTS: [Plant; 7] = [
         "--package tenure-replica --lib golden",
     ),
     ("exit", "crates/cli/src/error.rs", &[("LOST: u8 = 76", "LOST: u8 = 75")], "--test it frozen_exit"),
+    ("gate", "crates/gate/src/caller.rs", &[(r#"["sess", "sid""#, r#"["theme", "sid""#)], "--test it gate::frozen::"),
 ];
 
 /// `args` name the changes to plant. Without any, it plants all.

@@ -15,7 +15,7 @@ const FLAGS: &[&str] = &["--name=n0", "--bcrypt-cost=4"];
 const NOWHERE: &str = "127.0.0.1:1";
 
 /// The file with this name, for each release.
-fn frozen(name: &str, write: fn(&Path)) -> Vec<PathBuf> {
+fn frozen(name: &str, write: impl FnOnce(&Path)) -> Vec<PathBuf> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
     let own = releases.join(env!("CARGO_PKG_VERSION")).join(name);
     if !own.exists() && std::env::var_os("UPDATE").is_some() {
@@ -26,18 +26,24 @@ fn frozen(name: &str, write: fn(&Path)) -> Vec<PathBuf> {
     fs::read_dir(releases).unwrap().map(|release| release.unwrap().path().join(name)).collect()
 }
 
+/// Checks that `now` still has every line that a release has in its file with this name.
+pub(crate) fn check_lines(name: &str, now: &str) {
+    for file in frozen(name, |file| fs::write(file, now).unwrap()) {
+        let then = fs::read_to_string(&file).unwrap();
+        let changed = Vec::from_iter(then.lines().filter(|old| !now.lines().any(|new| new == *old)));
+        assert!(changed.is_empty() && !then.is_empty(), "{}: {changed:#?} have changed", file.display());
+    }
+}
+
 #[test]
 fn frozen_exit_codes_are_unchanged() {
-    fn codes() -> String {
-        let constants = include_str!("../../src/error.rs").lines().filter_map(|line| line.split_once(" const "));
-        let codes = constants.filter_map(|(_, constant)| constant.strip_suffix(';')?.split_once(": u8 = "));
-        codes.map(|(name, code)| format!("{code} {name}\n")).collect()
-    }
-    for file in frozen("exit-codes.txt", |file| fs::write(file, codes()).unwrap()) {
-        let then = fs::read_to_string(&file).unwrap();
-        let changed = Vec::from_iter(then.lines().filter(|line| !codes().lines().any(|now| now == *line)));
-        assert!(changed.is_empty() && !then.is_empty(), "{}: {changed:?} have changed", file.display());
-    }
+    let constants = include_str!("../../src/error.rs").lines().filter_map(|line| line.split_once(" const "));
+    let codes = constants.filter_map(|(_, constant)| constant.strip_suffix(';')?.split_once(": u8 = "));
+    let codes = codes.map(|(name, code)| format!("{code} {name}\n"));
+    // A unit test of `error.rs` checks the command line against this table.
+    let errors = include_str!("../../../../tests/errors.txt").lines().filter(|line| !line.starts_with('#'));
+    let errors = errors.map(|row| Vec::from_iter(row.split_whitespace()).join(" ") + "\n");
+    check_lines("exit-codes.txt", &String::from_iter(codes.chain(errors)));
 }
 
 #[test]

@@ -198,6 +198,18 @@ fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
 }
 
 #[test]
+fn exit_code_75_costs_a_job_no_attempt() {
+    let (server, directory) = (Server::start(&[]), tempfile::tempdir().unwrap());
+    let (at, runs) = (&server.address, directory.path().join("runs"));
+    ok(at, &["queue", "configure", "q", "--max-attempts", "1"]);
+    ok(at, &["queue", "put", "q", "x"]);
+    let script = r#"echo >> "$0"; [ "$(wc -l < "$0")" -gt 1 ] || exit 75"#;
+    let _worker = worker(at, &["--", "sh", "-c", script, runs.to_str().unwrap()]);
+    wait_for("a second run", || lines(&runs) == 2 || count(at, "dead") > 0);
+    assert_eq!(count(at, "dead"), 0);
+}
+
+#[test]
 fn a_job_that_cannot_be_passed_to_a_command_is_refused() {
     let server = Server::start(&[]);
     for (job, field) in [

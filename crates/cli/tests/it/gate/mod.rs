@@ -12,6 +12,7 @@
 //! - `bad_http`: attempts to split or join requests.
 //! - `operating` and `settings`: the command line and the settings file.
 //! - `fences`: writes of old lock owners.
+//! - `frozen`: a retry could run again after an upgrade of the gate.
 //! - `real`: other people's programs.
 //! - `chaos`: random cuts and kills.
 
@@ -20,6 +21,7 @@ mod bad_http;
 mod chaos;
 mod draft;
 mod fences;
+mod frozen;
 mod once;
 mod operating;
 mod passing;
