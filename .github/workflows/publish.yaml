@@ -1,5 +1,5 @@
 # Uploads a release to the registries, after a maintainer has published its draft and approved the
-# environment `publish`. Each registry has its own job, so that a failed upload can be repeated.
+# environments. Each registry has its own job, so that a failed upload can be repeated.
 name: Publish
 
 on:
@@ -13,10 +13,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        registry: [pypi, npm, crates, go, image, chart]
+        registry: [pypi-client, pypi-server, npm, crates, go, image, chart]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    environment: publish
+    # On PyPI, two new projects cannot name the same workflow and environment as their publisher.
+    environment: ${{ matrix.registry == 'pypi-server' && 'publish-server' || 'publish' }}
     permissions:
       contents: write # Creates the tags of the Go modules.
       id-token: write # Logs in to PyPI.
@@ -34,12 +35,13 @@ jobs:
           gh release download "$TAG" --dir target/packages
           cd target/packages
           sha256sum --check --strict SHA256SUMS
-          mkdir pypi && mv ./*.whl "tenure-${TAG#v}.tar.gz" pypi
+          mkdir pypi-server && mv tenure_server-*.whl pypi-server
+          mkdir pypi-client && mv tenure-*.whl "tenure-${TAG#v}.tar.gz" pypi-client
 
-      - if: matrix.registry == 'pypi'
+      - if: startsWith(matrix.registry, 'pypi')
         uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33 # v1.14.2
         with:
-          packages-dir: target/packages/pypi
+          packages-dir: target/packages/${{ matrix.registry }}
           skip-existing: true
 
       - if: matrix.registry == 'npm'
@@ -57,14 +59,20 @@ jobs:
       - if: matrix.registry == 'crates'
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
-        run: rustup toolchain install && cargo publish --locked --workspace --no-verify
+        run: |
+          rustup toolchain install
+          for name in tenure-wire tenure-poll-loop tenure-client tenure-guard; do
+            cargo info --registry crates-io "$name@${TAG#v}" > /dev/null 2>&1 ||
+              cargo publish --locked --no-verify --package "$name"
+          done
 
       - if: matrix.registry == 'go'
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           for module in clients/go clients/go/oteltenure; do
-            gh api "repos/$GITHUB_REPOSITORY/git/refs" -f "ref=refs/tags/$module/$TAG" -f "sha=$(git rev-parse HEAD)"
+            gh api --silent "repos/$GITHUB_REPOSITORY/git/ref/tags/$module/$TAG" 2> /dev/null ||
+              gh api "repos/$GITHUB_REPOSITORY/git/refs" -f "ref=refs/tags/$module/$TAG" -f "sha=$(git rev-parse HEAD)"
           done
 
       - if: matrix.registry == 'image'

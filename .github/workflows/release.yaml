@@ -22,6 +22,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install
       - run: cargo xtask stamp --check "$GITHUB_REF_NAME"
+      - run: 'cargo test --locked frozen::'
       # As root, xtask installs the system packages that it needs.
       - run: sudo --preserve-env env "PATH=$PATH" cargo xtask dist
       - run: sudo --preserve-env env "PATH=$PATH" cargo xtask packages "$X86_64" "$ARM64"

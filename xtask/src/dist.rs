@@ -95,11 +95,14 @@ fn compile(t: &Runner, architecture: &str, profile: &str, programs: &[&str]) -> 
     // Without an explicit target, the flags would apply to procedural macros, which cannot be
     // static.
     let target = format!("{architecture}-unknown-linux-gnu");
+    // The text of a panic names its source file, but should not name the machine that built it.
+    let home = std::env::var("CARGO_HOME").unwrap_or(std::env::var("HOME").unwrap_or_default() + "/.cargo");
+    let flags = format!("{FLAGS} --remap-path-prefix={home}=cargo");
     let t = if architecture == "x86_64" {
-        t.with("RUSTFLAGS", &format!("{FLAGS} -C link-arg=-Wl,-z,pack-relative-relocs"))
+        t.with("RUSTFLAGS", &format!("{flags} -C link-arg=-Wl,-z,pack-relative-relocs"))
     } else {
         t.run("rustup", "target add", &[&target])?;
-        t.with("RUSTFLAGS", &format!("{FLAGS} -C linker={architecture}-linux-gnu-gcc"))
+        t.with("RUSTFLAGS", &format!("{flags} -C linker={architecture}-linux-gnu-gcc"))
     };
     for program in programs {
         t.cargo(&format!("build --locked --profile {profile} {program} --target"), &[&target])?;
