@@ -190,7 +190,7 @@ func (c *Client) Issuer(ctx context.Context) (string, error) {
 	var status struct {
 		Issuer string `json:"issuer_id"`
 	}
-	err := c.Read(ctx, "status", nil, &status)
+	err := c.Read(ctx, "status", Fields{"linearizable": true}, &status)
 	return status.Issuer, err
 }
 

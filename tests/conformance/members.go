@@ -122,7 +122,7 @@ func (c *cluster) leader() (leader int, err error) {
 	return leader, err
 }
 
-// do kills, freezes, continues, starts, splits or restores a member.
+// do kills, freezes, continues, starts, wipes, splits or restores a member.
 func (c *cluster) do(verb string, i int) error {
 	m := c.members[i]
 	switch verb {
@@ -130,6 +130,12 @@ func (c *cluster) do(verb string, i int) error {
 		m.Kill()
 		return nil
 	case "start":
+		return m.Spawn()
+	case "wipe":
+		m.Kill()
+		if err := os.RemoveAll(m.Dir); err != nil {
+			return err
+		}
 		return m.Spawn()
 	case "split":
 		// Simulates a member whose disk was replaced, and which is started without `--join`.
@@ -151,7 +157,7 @@ func (c *cluster) do(verb string, i int) error {
 	case "continue":
 		return m.Resume()
 	}
-	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `split`, `restore`, `freeze` or `continue`", verb)
+	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `wipe`, `split`, `restore`, `freeze` or `continue`", verb)
 }
 
 type response struct {

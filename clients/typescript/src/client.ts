@@ -87,7 +87,8 @@ export class Client {
    * token, because tokens of different issuers cannot be compared.
    */
   async issuer(options?: CallOptions): Promise<string> {
-    return (await named("issuer", this.#calls.read<{ issuer_id: string }>("/v1/status", {}, options))).issuer_id;
+    const status = this.#calls.read<{ issuer_id: string }>("/v1/status", { linearizable: true }, options);
+    return (await named("issuer", status)).issuer_id;
   }
 
   /** A session for several locks, or for keys that end with it. */

@@ -18,7 +18,9 @@ use crate::{ApiError, Routes, decode_request, errors, into_status, invalid_field
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
-    native_unary(router, context, "/tenure.v1.Status/Get", |context, _: v1::StatusGetRequest| get(context));
+    native_unary(router, context, "/tenure.v1.Status/Get", |context, request: v1::StatusGetRequest| {
+        get(context, if request.linearizable { Consistency::Linearizable } else { Consistency::Stale })
+    });
     native_unary(
         router,
         context,
@@ -45,7 +47,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     let run = async {
         let (mut last, mut sent_at) = (None, tokio::time::Instant::now());
         loop {
-            let status = get(context.clone()).await.map_err(into_status)?;
+            let status = get(context.clone(), Consistency::Stale).await.map_err(into_status)?;
             let summary = StatusSummary::of(&status);
             if last.as_ref() != Some(&summary) || sent_at.elapsed() >= HEARTBEAT_INTERVAL {
                 (last, sent_at) = (Some(summary), tokio::time::Instant::now());
@@ -82,7 +84,7 @@ impl StatusSummary {
     }
 }
 
-async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
+async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGetReply, ApiError> {
     let apis = context.api_status();
     let (watchers, requests) =
         (apis.etcd_watchers, context.metrics.client_requests.load(std::sync::atomic::Ordering::Relaxed));
@@ -112,12 +114,14 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
         let (keys, services) = if may_see_stats { machine.consul_counts() } else { (0, 0) };
         let consul =
             v1::ConsulStatus { keys, services, address, dns_address, endless_node: node.to_owned(), endless_sessions };
+        // A guard would take the zeros of an empty state for an issuer, and refuse the real one.
+        let issuer = Some(machine.issuer()).filter(|_| machine.cluster() != 0);
         v1::StatusGetReply {
             consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),
             health: Some(to_health(view.member.health())),
             member_id: status.member.0,
             cluster_id: machine.cluster(),
-            issuer_id: machine.issuer().iter().map(|byte| format!("{byte:02x}")).collect(),
+            issuer_id: issuer.iter().flatten().map(|byte| format!("{byte:02x}")).collect(),
             leader: status.leader.map_or(0, |leader| leader.0),
             raft_term: status.term,
             committed_index: status.committed,
@@ -159,7 +163,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             name: status.name,
         }
     };
-    query(&context, Consistency::Stale, read).await
+    query(&context, consistency, read).await
 }
 
 fn to_health(health: Health) -> v1::ClusterHealth {

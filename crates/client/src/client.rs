@@ -425,7 +425,7 @@ impl Client {
             return None;
         }
         let auth_token = self.inner.credentials.current().auth_token;
-        let status = grpc::call(channel, &auth_token, v1::StatusGetRequest {}).await.ok()?;
+        let status = grpc::call(channel, &auth_token, v1::StatusGetRequest::default()).await.ok()?;
         wrong_cluster(status.cluster_id, ours)
     }
 
@@ -763,9 +763,9 @@ impl Client {
     /// compared, so a resource can remember whose tokens it accepts.
     ///
     /// # Errors
-    /// If no member responds.
+    /// If no member with a majority responds.
     pub async fn issuer(&self) -> Result<String, Error> {
-        Ok(self.read(v1::StatusGetRequest {}).await?.issuer_id)
+        Ok(self.read(v1::StatusGetRequest { linearizable: true }).await?.issuer_id)
     }
 
     /// The id of the issuer of the last fencing token that this client received. Makes no call, so

@@ -24,6 +24,7 @@ use tenure_wire::tenure::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 
 use crate::credentials::Credentials;
 use crate::error::{Error, Outcome, Problem};
@@ -140,7 +141,7 @@ pub(crate) struct Pipeline {
 struct ConnectionInfo {
     /// The id of the cluster that this client uses. 0 if it has not connected yet.
     cluster: AtomicU64,
-    /// The issuer of the fencing tokens, as the member reported it when the connection was opened.
+    /// The issuer of the fencing tokens, as the last member that knew it has reported it.
     issuer: Mutex<String>,
     /// Incremented on every connect and disconnect, so it is odd while connected.
     epoch: AtomicU64,
@@ -251,13 +252,46 @@ struct Link {
     replies: tonic::Streaming<v1::Replies>,
     /// Whether the connection was opened with a login.
     is_authenticated: bool,
+    identity: Identity,
+}
+
+/// What a member has said about its cluster.
+struct Identity {
     /// The id of the member's cluster. 0 if unknown.
     cluster: u64,
     /// The issuer of the cluster's fencing tokens. Empty if unknown.
     issuer: String,
+    /// Set while the member is new or rejoins, to ask it for its cluster again.
+    ask_again: Option<Channel>,
 }
 
 impl Dispatcher {
+    /// Remembers the cluster and the issuer of a member, if it knows them.
+    ///
+    /// # Errors
+    /// The member serves another cluster than `ours`.
+    fn adopt(&self, identity: &Identity, ours: u64) -> Result<(), String> {
+        wrong_cluster(identity.cluster, ours).map_or(Ok(()), Err)?;
+        // The two cluster ids are equal unless one is unknown (0), so `max` picks the known id.
+        self.info.cluster.store(ours.max(identity.cluster), Ordering::Relaxed);
+        if identity.cluster != 0 {
+            identity.issuer.clone_into(&mut self.info.issuer.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+        Ok(())
+    }
+
+    /// Asks a member that had no state for its cluster again. This must precede its responses,
+    /// because one of them may be a token, whose issuer the caller then expects to know.
+    async fn identify(&self, identity: &mut Identity) -> Result<(), String> {
+        let Some(channel) = identity.ask_again.clone() else { return Ok(()) };
+        let auth_token = self.credentials.current().auth_token;
+        let status = timeout(self.current_timeout, grpc::call(channel, &auth_token, v1::StatusGetRequest::default()));
+        if let Ok(Ok(v1::StatusGetReply { cluster_id: cluster @ 1.., issuer_id, .. })) = status.await {
+            *identity = Identity { cluster, issuer: issuer_id, ask_again: None };
+        }
+        self.adopt(identity, self.info.cluster.load(Ordering::Relaxed))
+    }
+
     async fn run(mut self) {
         let mut waiting = Vec::new();
         // Connect only when there is something to send.
@@ -298,15 +332,11 @@ impl Dispatcher {
             let endpoint = remote.authority();
             match timeout(self.current_timeout, open(remote, &self.credentials)).await {
                 Ok(Ok(link)) => {
-                    if let Some(reason) = wrong_cluster(link.cluster, ours) {
+                    if let Err(reason) = self.adopt(&link.identity, ours) {
                         failures.push(format!("{endpoint}: {reason}"));
                         self.next += 1;
                         continue;
                     }
-                    // The two cluster ids are equal unless one is unknown (0), so `max` picks the
-                    // known id.
-                    self.info.cluster.store(ours.max(link.cluster), Ordering::Relaxed);
-                    link.issuer.clone_into(&mut self.info.issuer.lock().unwrap_or_else(PoisonError::into_inner));
                     self.links += 1;
                     self.current_timeout = self.connect_timeout;
                     tracing::debug!(endpoint, link = self.links, "connected");
@@ -364,7 +394,10 @@ impl Dispatcher {
                     }
                 }
                 message = link.replies.message() => match message {
-                    Ok(Some(replies)) => state.receive(replies),
+                    Ok(Some(replies)) => match self.identify(&mut link.identity).await {
+                        Ok(()) => state.receive(replies),
+                        Err(reason) => break reason,
+                    },
                     Ok(None) => break "the server closed the stream".to_owned(),
                     Err(status) => {
                         denial = grpc::denial(&status);
@@ -513,7 +546,7 @@ async fn choose_cluster(remotes: &[Remote], credentials: &Credentials, limit: Du
         remotes.iter().map(|remote| timeout(limit, open(remote, credentials))).collect();
     let mut votes = BTreeMap::new();
     while let Some(opened) = opening.next().await {
-        let Ok(Ok(Link { cluster: cluster @ 1.., .. })) = opened else { continue };
+        let Ok(Ok(Link { identity: Identity { cluster: cluster @ 1.., .. }, .. })) = opened else { continue };
         let count = votes.entry(cluster).or_insert(0_usize);
         *count += 1;
         if *count > remotes.len() / 2 {
@@ -535,12 +568,18 @@ async fn open(remote: &Remote, credentials: &Credentials) -> Result<Link, Error>
     // Open the stream and fetch the status concurrently, to avoid an extra round trip.
     let (opened, status) = tokio::join!(
         grpc::exchange(channel.clone(), &auth_token, ReceiverStream::new(outgoing)),
-        grpc::call(channel, &auth_token, v1::StatusGetRequest {}),
+        grpc::call(channel.clone(), &auth_token, v1::StatusGetRequest::default()),
     );
     let unavailable = |status: &tonic::Status| Error::Unavailable { reason: remote.explain(status_message(status)) };
     let replies = opened.map_err(|status| grpc::denial(&status).unwrap_or_else(|| unavailable(&status)))?;
+    let ask_again = status.as_ref().is_ok_and(|status| status.cluster_id == 0).then_some(channel);
     let v1::StatusGetReply { cluster_id: cluster, issuer_id: issuer, .. } = status.unwrap_or_default();
-    Ok(Link { requests, replies, is_authenticated: auth_token.is_some(), cluster, issuer })
+    Ok(Link {
+        requests,
+        replies,
+        is_authenticated: auth_token.is_some(),
+        identity: Identity { cluster, issuer, ask_again },
+    })
 }
 
 fn status_message(status: &tonic::Status) -> String {

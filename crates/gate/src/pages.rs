@@ -48,7 +48,8 @@ async fn page(gate: &GateState, request: Request<Incoming>) -> Result<Response<F
 async fn ready(gate: &GateState) -> (StatusCode, String) {
     // A gate that is not ready gets no requests, so their tokens cannot show a restore.
     if gate.tokens.are_replaced()
-        && let Ok(Ok(status)) = timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest {})).await
+        && let Ok(Ok(status)) =
+            timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest::default())).await
     {
         gate.tokens.observe(0, status.revision);
     }

@@ -236,7 +236,7 @@ def run(on: HasCore, txn: Txn, *, timeout: Optional[float] = None) -> Steps[TxnR
 def issuer(on: HasCore) -> Steps[str]:
     """Returns the issuer of the fencing tokens: 32 hexadecimal digits. Pass it to a guard, because
     the tokens of two clusters cannot be compared."""
-    return str((yield from on._core.read("/v1/status", {}))["issuer_id"])
+    return str((yield from on._core.read("/v1/status", {"linearizable": True}))["issuer_id"])
 
 
 def change(

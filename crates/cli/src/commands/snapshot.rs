@@ -160,7 +160,7 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
 
 /// A backup of a disputed state is still saved, because an operator may want to inspect each.
 async fn warn_if_states_differ((channel, auth_token): (Channel, AuthToken)) {
-    if let Ok(status) = grpc::call(channel, &auth_token, StatusGetRequest {}).await
+    if let Ok(status) = grpc::call(channel, &auth_token, StatusGetRequest::default()).await
         && status.alarms.iter().any(|alarm| alarm == ProblemKind::StatesDiffer.name())
     {
         let name = status.name;

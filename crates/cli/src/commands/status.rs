@@ -161,7 +161,7 @@ async fn probe_one(endpoint: String, name: String, (tls, proof): Credentials, ti
     let mut denial = None;
     let response = match dial(&endpoint, tls.as_ref(), timeout, Duration::ZERO).await {
         Ok((remote, channel)) => {
-            let response = grpc::call(channel, &proof, StatusGetRequest {}).await;
+            let response = grpc::call(channel, &proof, StatusGetRequest::default()).await;
             denial = response.as_ref().err().and_then(grpc::denial);
             response.map_err(|status| remote.explain(status.message().to_owned()))
         }

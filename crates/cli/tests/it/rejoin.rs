@@ -108,6 +108,26 @@ fn two_wiped_members_found_no_second_cluster() {
     assert!(paths(&cluster.members[1].server.data, "set-aside").is_empty());
 }
 
+/// A guard remembers the first issuer that it sees, so a wrong one would block a resource for good.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_data_names_no_wrong_issuer() {
+    let mut cluster = Cluster::start();
+    (0..3).for_each(|n| cluster.wipe(n));
+    cluster.begin(1);
+    cluster.members[1].server.await_log("waiting for n0");
+    let status = |query: &str| cluster.members[1].server.get(&format!("/v1/status{query}"));
+    assert!(status("").body.contains(r#""issuer_id":"""#), "{}", status("").body);
+    assert_eq!(status("?linearizable=true").status, 503);
+
+    // This connection is older than the cluster.
+    let client = tenure_client::Client::connect([cluster.members[1].address()]).await.unwrap();
+    [0, 2].into_iter().for_each(|n| cluster.begin(n));
+    cluster.members[1].server.await_ready();
+    let issuer = client.issuer().await.unwrap();
+    let _session = client.session().await.unwrap();
+    assert_eq!((issuer.len(), client.issuer_of_tokens()), (32, issuer));
+}
+
 #[test]
 fn neither_a_wrong_secret_nor_a_removed_member_gets_in() {
     let mut cluster = Cluster::start();

@@ -142,7 +142,7 @@ async fn a_caller_that_hangs_up_leaves_no_change_without_its_line() {
     });
     let fixture = fixture.await;
     let mut all = Caller::new(fixture.channel().await);
-    let consul = all.call(v1::StatusGetRequest {}).await.unwrap().into_inner().consul.unwrap().address;
+    let consul = all.call(v1::StatusGetRequest::default()).await.unwrap().into_inner().consul.unwrap().address;
     let own = fixture.server.address().to_string();
     let ways = [
         (&own, "PUT /v1/kv/KEY", r#"{"value":"x"}"#),

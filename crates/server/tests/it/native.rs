@@ -609,7 +609,7 @@ async fn a_request_on_the_pipeline_is_as_large_as_alone() {
 async fn status() {
     let fixture = Fixture::start().await;
     let mut status = Caller::new(fixture.channel().await);
-    let found = status.call(v1::StatusGetRequest {}).await.unwrap().into_inner();
+    let found = status.call(v1::StatusGetRequest::default()).await.unwrap().into_inner();
     assert_eq!((found.name.as_str(), found.revision, found.leader), ("n0", 1, found.member_id));
     assert!(found.issuer_id.len() == 32 && found.alarms.is_empty() && found.db_bytes > 0);
     fixture.server.stop().await;

@@ -6392,7 +6392,12 @@ reply!(BackupReportReply, "tenure.v1", "BackupReportReply", header);
 method!(BackupForgetRequest, "/tenure.v1.Backups/Forget", BackupForgetReply);
 reply!(BackupForgetReply, "tenure.v1", "BackupForgetReply", header);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusGetRequest {}
+pub struct StatusGetRequest {
+    /// Respond only when this member has applied everything that was committed before the call. This
+    /// needs a majority. Set it to read `issuer_id`.
+    #[prost(bool, tag = "1")]
+    pub linearizable: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusWatchRequest {
     /// The shortest time between two responses: 250 to 60,000 ms. If nothing changes, a response is
@@ -6442,11 +6447,12 @@ pub struct StatusGetReply {
     /// This member's human-readable name, as set by `--name`.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Identifies the cluster. It is the same on all members.
+    /// Identifies the cluster. It is the same on all members, or 0 while the member is new or rejoins.
     #[prost(uint64, tag = "3")]
     pub cluster_id: u64,
     /// 32 hexadecimal digits, chosen at random when the cluster first started. Tokens of
-    /// different issuers cannot be compared.
+    /// different issuers cannot be compared. Empty while the member is new or rejoins, unless the
+    /// request is `linearizable`.
     #[prost(string, tag = "4")]
     pub issuer_id: ::prost::alloc::string::String,
     /// The leader known to this member, by its id. 0: none.
