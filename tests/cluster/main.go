@@ -80,7 +80,7 @@ func main() {
 	flag.BoolVar(&o.rejoin, "rejoin", false, "instead of the usual faults, damage every kind of file, and time the rejoin of a wiped member with 100 MiB of state")
 	flag.BoolVar(&o.upgrade, "upgrade", false, "instead of faults, upgrade three members, go back, upgrade again and finish; implies -loopback. With -selfcheck, require that ungated changes fail")
 	flag.StringVar(&o.next, "next", "gated", "with -upgrade or -payments: the value of TENURE_NEXT_RELEASE for the new release")
-	flag.StringVar(&o.old, "old", "", "with -upgrade or -payments: the binary of a real earlier release; -cmd is then the new release")
+	flag.StringVar(&o.old, "old", "", "the binary of a real earlier release, and -cmd is the new one; without -payments, implies -upgrade")
 	flag.BoolVar(&o.backup, "backup", false, "instead of faults, measure a continuous backup, kill all three members and restore them; implies -loopback")
 	flag.IntVar(&o.rate, "rate", 500, "with -backup: keyed requests per second; with -payments: the most payments per second")
 	flag.IntVar(&o.records, "records", 1_000_000, "with -backup: idempotency records to create first")
@@ -110,6 +110,7 @@ func start(o *options) (int, error) {
 	if o.members != 3 && o.members != 5 {
 		return 2, errors.New("-members must be 3 or 5")
 	}
+	o.upgrade = o.upgrade || o.old != "" && o.payments == 0
 	if o.upgrade && (o.members != 3 || launch.IsEtcd(o.command) || o.check && o.old != "") {
 		return 2, errors.New("-upgrade needs three members of Tenure, and its -selfcheck cannot use -old")
 	}

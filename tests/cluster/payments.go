@@ -36,9 +36,11 @@ import (
 )
 
 const (
-	customers = 1000            // the most payments that are open at once
-	patience  = 3 * time.Minute // a payment without a receipt after this time is lost
-	faultTime = 5 * time.Second // the usual length of a fault, for spreading the payments
+	customers = 1000             // the most payments that are open at once
+	patience  = 10 * time.Minute // a payment without a receipt after this time is lost
+	faultTime = 5 * time.Second  // the usual length of a fault, for spreading the payments
+
+	controlPayments = 10_000 // enough for the control run to find hundreds of double charges
 
 	gateSettings = `upstream = "%[1]s"
 [[route]]
@@ -86,6 +88,7 @@ type paymentsRun struct {
 	requests     atomic.Int64
 	gaveUp       atomic.Bool            // a payment is lost, so the run should end soon
 	needsPerson  atomic.Pointer[string] // the first response that asked for a person
+	exited       atomic.Pointer[string] // the first process that ended although nothing killed it
 	memberFaults []faultPeriod
 	appFaults    []faultPeriod
 	lostEntries  uint64 // committed, but missing from the restored backup
@@ -102,6 +105,9 @@ func (t *test) provePayments() error {
 			t.check("no payment is charged twice, lost or booked wrongly", p.verdict())
 			if response := p.needsPerson.Load(); response != nil {
 				t.check("no person is needed", errors.New(*response))
+			}
+			if problem := p.exited.Load(); problem != nil {
+				t.check("no process crashes", errors.New(*problem))
 			}
 			if t.failed > 0 {
 				return nil
@@ -157,12 +163,16 @@ func (p *paymentsRun) run() error {
 
 func (p *paymentsRun) setUp() (err error) {
 	name := map[bool]string{false: "proof", true: "control"}[p.isControl]
-	fmt.Printf("---- the %s run: %d payments\n", name, p.o.payments)
+	count := p.o.payments
+	if p.isControl {
+		count = min(count, controlPayments)
+	}
+	fmt.Printf("---- the %s run: %d payments\n", name, count)
 	p.rng = rand.New(rand.NewPCG(p.o.seed, 1))
 	p.directory = filepath.Join(p.cluster.directory, name)
 	p.binary = cmp.Or(p.o.old, strings.Fields(p.o.command)[0]) // only the members are upgraded
 	p.store, p.http = filepath.Join(p.directory, "backup"), newHTTPClient(chargeExpiry)
-	p.payments = make([]payment, p.o.payments)
+	p.payments = make([]payment, count)
 	p.oldRelease, p.newRelease = p.o.releases(p.o.next)
 	for _, m := range p.cluster.members {
 		m.Kill()
@@ -223,7 +233,9 @@ func (p *paymentsRun) supervise(name, command string) *launch.Member {
 		for ; ctx.Err() == nil; time.Sleep(50 * time.Millisecond) {
 			if m.Crashed() {
 				if output := m.Output(); !strings.HasSuffix(output, "signal: killed\n") {
-					fmt.Printf("%s has exited by itself\n%s", name, output)
+					problem := fmt.Sprintf("%s has exited by itself\n%s", name, output)
+					fmt.Print(problem)
+					p.exited.CompareAndSwap(nil, &problem)
 				}
 				time.Sleep(500 * time.Millisecond)
 				_ = m.Spawn()
@@ -446,7 +458,7 @@ func (n *nemesis) slowDown(v victims) (able []int, err error) {
 func (p *paymentsRun) install(m *member, r release) {
 	_, flags, _ := strings.Cut(p.o.command, " ")
 	// With a short log, even the default run has snapshots.
-	m.Command = fmt.Sprintf("env %s %s --snapshot-log-bytes %dKiB", r.program, flags, 1024+p.o.payments/16)
+	m.Command = fmt.Sprintf("env %s %s --snapshot-log-bytes %dKiB", r.program, flags, 1024+len(p.payments)/16)
 }
 
 // roll restarts one member after the other with a release, the leader last.

@@ -128,22 +128,23 @@ func (p *paymentsRun) staleWrites() int {
 }
 
 func writeReport(p, control *paymentsRun) error {
-	total, faults := commas(len(p.payments)), len(p.memberFaults)+len(p.appFaults)
+	total, faults := commas(len(p.payments)), commas(len(p.memberFaults)+len(p.appFaults))
 	twice, lostCount := p.count(everyRoute, chargedTwice), p.count(everyRoute, lost)
-	controlTwice, sorted := commas(control.count(everyRoute, chargedTwice)), p.latencies(0, p.took)
+	controlTwice := commas(control.count(everyRoute, chargedTwice)) + " of " + commas(len(control.payments))
+	sorted := p.latencies(0, p.took)
 	build := "a debug build"
 	if p.o.old != "" {
-		build = "two builds (`-old`)"
+		build = "two builds"
 	}
 	var text strings.Builder
-	fmt.Fprintf(&text, "**%s payments under %d faults: %d charged twice, %d lost.** Without keys and tokens, %s were charged twice,\n"+
+	fmt.Fprintf(&text, "**%s payments under %s faults: %d charged twice, %d lost.** Without keys and tokens, %s were charged twice,\n"+
 		"and %s lost. The payments took %.0f s, with seed %d and %s on %d cores.\n\n%s\n",
 		total, faults, twice, lostCount, controlTwice, commas(control.count(everyRoute, lost)),
 		p.took.Seconds(), p.o.seed, build, runtime.NumCPU(), p.table())
 	fmt.Fprintf(&text, "The customers sent %s payment requests, including the repeats after the restore. Writes of stale\n"+
-		"workers that PostgreSQL refused: %d. Committed log entries that the restore lost: at least %d.\n\n"+
+		"workers that PostgreSQL refused: %s. Committed log entries that the restore lost: at least %d.\n\n"+
 		"### The control run\n\nThe same routes, without keys, hooks and tokens:\n\n%s\n",
-		commas(int(p.requests.Load())), p.staleWrites(), p.lostEntries, control.table())
+		commas(int(p.requests.Load())), commas(p.staleWrites()), p.lostEntries, control.table())
 	fmt.Fprintf(&text, "### Timeline\n\n![The time to a receipt during the run, and the periods of the faults](images/payments.svg)\n\n"+
 		"The median time to a receipt was %.2f s, the 99th percentile %.1f s, and the longest %.1f s.\n\n"+
 		"| Fault | First at | Times | Payments begun | Median | Slowest |\n|---|--:|--:|--:|--:|--:|\n",
@@ -158,7 +159,7 @@ func writeReport(p, control *paymentsRun) error {
 		fmt.Fprintf(&text, "| %s | %.0f s | %d | %s | %.2f s | %.1f s |\n", name, groups[name][0].from.Seconds(),
 			len(groups[name]), commas(len(during)), percentile(during, 50), percentile(during, 100))
 	}
-	line := fmt.Sprintf("[%s payments under %d faults](docs/payments.md): %d charged twice and %d lost. Without keys and tokens, %s were charged twice.",
+	line := fmt.Sprintf("[%s payments under %s faults](docs/payments.md): %d charged twice and %d lost. Without keys and tokens, %s were charged twice.",
 		total, faults, twice, lostCount, controlTwice)
 	return cmp.Or(
 		replaceIn(filepath.Join(p.o.report, "docs/payments.md"), `(?s)<!-- report -->.*<!-- end -->`, "<!-- report -->\n\n"+text.String()+"\n<!-- end -->"),

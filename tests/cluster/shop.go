@@ -153,6 +153,9 @@ func runRole(role string) (err error) {
 		return http.ListenAndServe(os.Getenv("LISTEN"), tenure.WrapServer(s.handler()))
 	}
 	issuer, err := s.client.Issuer(context.Background())
+	for errors.Is(err, tenure.ErrUnavailable) {
+		issuer, err = s.client.Issuer(context.Background())
+	}
 	if err != nil {
 		return err
 	}

@@ -38,6 +38,11 @@ pub(crate) const PROOFS: &[Suite] = &[
     CLUSTER.named("rejoin").with_args("-rejoin"),
     UPGRADE.named("backup").with_args("-backup -duration 1m"),
     suite("payments", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| cluster(t, &[&["-payments", "10000"], args].concat())),
+    // Only a debug build can pretend to be the next release, so here the upgrade is to another build.
+    suite("million", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| {
+        let (old, new) = (tools::release(t, "tenure")?, crate::dist::server(t)?);
+        cluster_of(t, &new, &[&["-payments", "1000000", "-rate", "1000", "-old", &old], args].concat())
+    }),
     KILL_LOOP.named("kills").with_args("-rounds 500"),
     DIFF.named("etcd").with_args("-seeds 1000"),
     E2E.with_args(""),
@@ -94,8 +99,12 @@ fn e2e(t: &Runner, args: &[&str]) -> Result {
 
 /// Starts members as separate processes. The suite creates their networks, disks and directories.
 fn cluster(t: &Runner, args: &[&str]) -> Result {
+    cluster_of(t, &ours(t, "tenure")?, args)
+}
+
+fn cluster_of(t: &Runner, binary: &str, args: &[&str]) -> Result {
     let flags = "--name {name} --data-dir {dir} --listen {ip}:{port} --peer-listen {ip}:{peer} --cluster {cluster}";
-    let member = format!("{} serve {flags} --insecure", ours(t, "tenure")?);
+    let member = format!("{binary} serve {flags} --insecure");
     let t = t.in_directory("tests").with("CLUSTER_CMD", &member).with("TENURE_CLUSTER_SECRET", TEST_SECRET);
     t.run(&build_go(&t, "tests", "./cluster", "cluster")?, "", args)
 }

@@ -77,7 +77,7 @@ Proofs:
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   speed             measures the packaged binary beside PostgreSQL, Redis, nginx and etcd
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
-  arm64             builds a static program for arm64, and takes a lock with it in QEMU; needs Linux 6.7
+  arm64             builds a static program for arm64, and takes a lock with it in QEMU
   crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives
   records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
   latency           the tests that measure a time, with their limits on it; needs an idle machine
@@ -89,7 +89,8 @@ Proofs:
   faults            three real members under every fault, for half an hour
   rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
   backup            what a continuous backup costs, and how much is lost with all members
-  payments          10,000 payments under faults and a restore, with none charged twice or lost: `-payments 100000`
+  payments          10,000 payments under faults and a restore, with none charged twice or lost: `-seed 17`
+  million           the same with a million payments and optimised builds: `-payments 100000`
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd
