@@ -38,7 +38,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     CLUSTER.named("rejoin").with_args("-rejoin"),
     UPGRADE.named("backup").with_args("-backup -duration 1m"),
     suite("payments", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| cluster(t, &[&["-payments", "10000"], args].concat())),
-    // Only a debug build can pretend to be the next release, so here the upgrade is to another build.
+    // Only a debug build can pretend to be the next release, so this upgrades to another build.
     suite("million", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| {
         let (old, new) = (tools::release(t, "tenure")?, crate::dist::server(t)?);
         cluster_of(t, &new, &[&["-payments", "1000000", "-rate", "1000", "-old", &old], args].concat())

@@ -162,9 +162,13 @@ impl World {
             let mut files = n.disk.names().into_iter().filter_map(|name| record_file::id_of(&name));
             n.member.as_ref().is_none_or(|it| files.all(|file| it.machine().record_file(file).is_some()))
         };
-        let is_done = |w: &Self| w.records.unread.is_empty() && members.iter().all(|node| is_tidy(&w.nodes[*node]));
+        // A replacement that is under way may remove a member during this check.
+        let unread = |w: &Self| -> Vec<(usize, u64)> {
+            w.records.unread.iter().copied().filter(|it| w.nodes[it.0].condition != NodeCondition::Removed).collect()
+        };
+        let is_done = |w: &Self| unread(w).is_empty() && members.iter().all(|node| is_tidy(&w.nodes[*node]));
         for _ in 0..10 {
-            for (node, file) in self.records.unread.clone() {
+            for (node, file) in unread(self) {
                 let Some(member) = &mut self.nodes[node].member else { continue };
                 self.records.tickets.insert(member.read_records(file, None), Some(file));
                 self.poll_soon(node);
@@ -174,7 +178,7 @@ impl World {
             }
         }
         // An absent voter may have the last copy.
-        match self.records.unread.clone() {
+        match unread(self) {
             unread if unread.is_empty() => Err("a member keeps a dead record file".to_owned()),
             unread => unread.into_iter().try_for_each(|(node, file)| self.check_loss(node, file)),
         }
