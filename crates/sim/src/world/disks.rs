@@ -94,7 +94,8 @@ impl World {
 
     pub(super) fn await_repairs(&mut self, node: usize) -> Result<(), String> {
         for _ in 0..30 {
-            if self.would_restart(node) {
+            // A replacement that is under way may remove the member meanwhile.
+            if self.nodes[node].condition == NodeCondition::Removed || self.would_restart(node) {
                 return Ok(());
             }
             self.run_to(self.now + SECOND, |_| false)?;
