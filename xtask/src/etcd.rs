@@ -16,18 +16,22 @@ pub(crate) const CLUSTER_SELFCHECK: Suite = CLUSTER.named("cluster-selfcheck").w
 pub(crate) const UPGRADE: Suite = suite("upgrade", &[GO], "-upgrade", cluster);
 pub(crate) const UPGRADE_SELFCHECK: Suite = UPGRADE.named("upgrade-selfcheck").with_args("-upgrade -selfcheck");
 
-pub(crate) const GO_CLIENT: Suite = suite("clients/go", &[GO, SQLITE], "", |t, args| {
-    t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run("go", "test -count=1 ./clients/...", args)
+pub(crate) const GO_CLIENT: Suite = suite("etcd-clients/go", &[GO, SQLITE], "", |t, args| {
+    t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run(
+        "go",
+        "test -count=1 ./etcd/clients/... ./locks",
+        args,
+    )
 });
 
 pub(crate) const OTHER_CLIENTS: &[Suite] = &[
-    suite("clients/etcd3", &[GO, PYTHON], "grpc_test.py", |t, args| etcd3(t, args)?.run(t, "")),
-    suite("clients/etcd3-py", &[GO, PYTHON], "gateway_test.py", |t, args| etcd3_py(t, args)?.run(t, "")),
-    suite("clients/node", &[GO, NODE], "", |t, args| node(t, args)?.run(t, "")),
-    suite("clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
-    suite("clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
-    suite("clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
-    suite("clients/start", &[PYTHON], "test_start.py", |t, args| {
+    suite("etcd-clients/etcd3", &[GO, PYTHON], "grpc_test.py", |t, args| etcd3(t, args)?.run(t, "")),
+    suite("etcd-clients/etcd3-py", &[GO, PYTHON], "gateway_test.py", |t, args| etcd3_py(t, args)?.run(t, "")),
+    suite("etcd-clients/node", &[GO, NODE], "", |t, args| node(t, args)?.run(t, "")),
+    suite("etcd-clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
+    suite("etcd-clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
+    suite("etcd-clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
+    suite("etcd-clients/start", &[PYTHON], "test_start.py", |t, args| {
         // Any environment with pytest will do.
         crate::clients::with_member(t, "tests/etcd")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
     }),
@@ -46,23 +50,24 @@ pub(crate) const PROOFS: &[Suite] = &[
     KILL_LOOP.named("kills").with_args("-rounds 500"),
     DIFF.named("etcd").with_args("-seeds 1000"),
     E2E.with_args(""),
-    suite("clients/lag", &[GO, PYTHON, NODE, JAVA], "", |t, _| {
+    suite("etcd-clients/lag", &[GO, PYTHON, NODE, JAVA], "", |t, _| {
         let clients = [etcd3(t, &["grpc_test.py"])?, etcd3_py(t, &["gateway_test.py"])?, node(t, &[])?, java(t, &[])?];
         (0..10).flat_map(|_| &clients).try_for_each(|client| client.run(t, "-lag 30ms"))
     }),
     // Unlike the short version of this suite, this one uses TLS and requires the client to log in.
-    suite("clients/go", &[GO, SQLITE], "", |t, args| {
-        beside(t, "tests", &format!("{SECURE} go test -count=1 ./clients/go"), args)
+    suite("etcd-clients/go", &[GO, SQLITE], "", |t, args| {
+        beside(t, "tests", &format!("{SECURE} go test -count=1 ./etcd/clients/go"), args)
     }),
-    suite("clients/rust", &[GO, PROTOC], "", |t, args| {
+    suite("etcd-clients/rust", &[GO, PROTOC], "", |t, args| {
         ClientTests::new("rust", &[env!("CARGO"), "test", "--test", "secured", "--"], args).run(&rust(t)?, "")
     }),
-    suite("clients/rust-shipped", &[GO, PROTOC, IP, ROOT], "", shipped_rust_tests),
+    suite("etcd-clients/rust-shipped", &[GO, PROTOC, IP, ROOT], "", shipped_rust_tests),
     suite("patroni", &[GO, PYTHON, POSTGRESQL], "", |t, args| {
         application(&t.with("PATRONI", &tools::patroni(t)?), "patroni", args)
     }),
     suite("kubernetes", &[GO], "", |t, args| {
-        let server = build_go(t, "tests/kubernetes", "k8s.io/kubernetes/cmd/kube-apiserver", "kube-apiserver")?;
+        let server =
+            build_go(t, "tests/etcd/kube-apiserver", "k8s.io/kubernetes/cmd/kube-apiserver", "kube-apiserver")?;
         application(&t.with("KUBE_APISERVER", &server), "kubernetes", args)
     }),
 ];
@@ -93,8 +98,8 @@ fn with_etcd(t: &Runner, program: &str, args: &[&str]) -> Result {
 /// Runs etcd's own end-to-end tests, with `tenure` in place of the `etcd` binary.
 fn e2e(t: &Runner, args: &[&str]) -> Result {
     tools::etcd(t)?;
-    let t = t.in_directory("tests/e2e").with("ETCD", &ours(t, "tenure")?).with("ETCD_TOOLS", &built(""));
-    t.with("TENURE_CLUSTER_SECRET", TEST_SECRET).run(&build_go(&t, "tests/e2e", ".", "e2e")?, "", args)
+    let t = t.in_directory("tests/etcd/e2e").with("ETCD", &ours(t, "tenure")?).with("ETCD_TOOLS", &built(""));
+    t.with("TENURE_CLUSTER_SECRET", TEST_SECRET).run(&build_go(&t, "tests/etcd/e2e", ".", "e2e")?, "", args)
 }
 
 /// Starts members as separate processes. The suite creates their networks, disks and directories.
@@ -109,7 +114,7 @@ fn cluster_of(t: &Runner, binary: &str, args: &[&str]) -> Result {
     t.run(&build_go(&t, "tests", "./cluster", "cluster")?, "", args)
 }
 
-/// The command that runs the tests of one client, in its directory below `tests/clients`.
+/// The command that runs the tests of one client, in its directory below `tests/etcd/clients`.
 struct ClientTests {
     directory: String,
     command: Vec<String>,
@@ -118,11 +123,11 @@ struct ClientTests {
 impl ClientTests {
     fn new(directory: &str, words: &[&str], args: &[&str]) -> Self {
         let command = words.iter().chain(args).map(|&word| word.to_owned()).collect();
-        Self { directory: format!("tests/clients/{directory}"), command }
+        Self { directory: format!("tests/etcd/clients/{directory}"), command }
     }
 
     /// Runs the tests against three members with TLS and users. `flags` are for
-    /// `tests/clients/beside`.
+    /// `tests/etcd/clients/beside`.
     fn run(&self, t: &Runner, flags: &str) -> Result {
         let command: Vec<&str> = self.command.iter().map(String::as_str).collect();
         beside(t, &self.directory, &format!("{SECURE} -members 3 {flags}"), &command)
@@ -138,21 +143,21 @@ fn etcd3_py(t: &Runner, args: &[&str]) -> Result<ClientTests> {
 }
 
 fn node(t: &Runner, args: &[&str]) -> Result<ClientTests> {
-    tools::node_modules(t, "tests/clients/node")?;
+    tools::node_modules(t, "tests/etcd/clients/node")?;
     let to_stdout = "--test-reporter-destination=stdout";
     let words = ["node", "--test", "--test-reporter=spec", to_stdout, "--test-reporter=./count.js", to_stdout];
     Ok(ClientTests::new("node", &words, args))
 }
 
 fn java(t: &Runner, args: &[&str]) -> Result<ClientTests> {
-    let jars = tools::jars(t, "jetcd", "tests/clients/java")? + "/*";
+    let jars = tools::jars(t, "jetcd", "tests/etcd/clients/java")? + "/*";
     Ok(ClientTests::new("java", &["java", "-cp", &jars, "Jetcd.java"], args))
 }
 
 /// Compiles the Rust client's tests, which takes minutes.
 fn rust(t: &Runner) -> Result<Runner> {
     tools::etcd(t)?;
-    let t = t.in_directory("tests/clients/rust").with("CARGO_TARGET_DIR", &path("target/clients-rust"));
+    let t = t.in_directory("tests/etcd/clients/rust").with("CARGO_TARGET_DIR", &path("target/clients-rust"));
     let t = t.with("CARGO_PROFILE_DEV_DEBUG", "0").with("ETCDCTL", &built("etcdctl")).with("CARGO", env!("CARGO"));
     t.run(env!("CARGO"), "test --no-run", &[]).map(|()| t)
 }
@@ -164,7 +169,7 @@ fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
     let network = r#"export SUBJECT_CMD="$SUBJECT_CMD --auth-token-ttl 2s" && ip link set lo up && exec "$@""#;
     let tests = r#"$ETCDCTL user add root:rootpwd && $ETCDCTL user grant-role root root &&
         exec $CARGO test --test shipped --test shipped_namespace -- --include-ignored --skip test_cluster "$@""#;
-    let beside = build_go(t, "tests", "./clients/beside", "beside")?;
+    let beside = build_go(t, "tests", "./etcd/clients/beside", "beside")?;
     let words = [network, "sh", &beside, "-port", "2379", "sh", "-c", tests, "sh"];
     with_members(&rust(t)?)?.run("unshare", "--net sh -c", &[&words, args].concat())
 }
@@ -172,11 +177,15 @@ fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
 /// Runs an application's test program (Patroni or Kubernetes), which kills members itself when
 /// necessary.
 fn application(t: &Runner, name: &str, args: &[&str]) -> Result {
-    with_members(t)?.run(&build_go(t, "tests", &format!("./clients/{name}"), name)?, SECURE, args)
+    with_members(t)?.run(&build_go(t, "tests", &format!("./etcd/clients/{name}"), name)?, SECURE, args)
 }
 
-/// Runs a command against members that `tests/clients/beside` starts. The command finds them
+/// Runs a command against members that `tests/etcd/clients/beside` starts. The command finds them
 /// through etcdctl's environment variables.
 fn beside(t: &Runner, directory: &str, flags: &str, command: &[&str]) -> Result {
-    with_members(t)?.in_directory(directory).run(&build_go(t, "tests", "./clients/beside", "beside")?, flags, command)
+    with_members(t)?.in_directory(directory).run(
+        &build_go(t, "tests", "./etcd/clients/beside", "beside")?,
+        flags,
+        command,
+    )
 }

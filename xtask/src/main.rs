@@ -46,7 +46,7 @@ Suites:
   page              the web page in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
   diff-etcd         the same random operations against the real etcd and Tenure: `-seed 17`
   e2e               a sample of etcd's own end-to-end tests
-  clients           unmodified etcd clients for Go, Python, Node and Java, and etcdctl; most with TLS and users
+  etcd-clients      unmodified etcd clients for Go, Python, Node and Java, and etcdctl; most with TLS and users
   zookeeper         ZooKeeper clients, and the same random requests to ZooKeeper and to Tenure
   consul            the tests of Consul's client for Go, and what Consul clients can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
@@ -94,7 +94,7 @@ Proofs:
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd
-  clients           ten rounds of etcd's clients with members that lag, the Go client with TLS and users, and the Rust client
+  etcd-clients      ten rounds of etcd's clients with members that lag, the Go client with TLS and users, and the Rust client
   patroni           PostgreSQL under Patroni on three members: switchover, kill -9 of the primary and of the leader
   kubernetes        two API servers of Kubernetes on three members whose leaders are killed; ten minutes to build
   zookeeper         more seeds and clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both

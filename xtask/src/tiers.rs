@@ -117,9 +117,9 @@ const SECOND_DOWNLOADS: &[Download] = &[
     (&PYTHON, "etcd3", tools::etcd3),
     (&PYTHON, "etcd3-py", tools::etcd3_py),
     (&PYTHON_3_12, "other versions of web frameworks", tools::other_frameworks),
-    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/clients/java")),
+    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/etcd/clients/java")),
     (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
-    (&NODE, "etcd3", |t| node_modules(t, "tests/clients/node")),
+    (&NODE, "etcd3", |t| node_modules(t, "tests/etcd/clients/node")),
     (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
 ];
 

@@ -37,7 +37,7 @@ import (
 	"syscall"
 	"time"
 
-	"tenure.dev/tests/clients/members"
+	"tenure.dev/tests/etcd/clients/members"
 	"tenure.dev/tests/launch"
 )
 

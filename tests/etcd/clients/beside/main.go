@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"time"
 
-	"tenure.dev/tests/clients/members"
+	"tenure.dev/tests/etcd/clients/members"
 )
 
 func main() {

@@ -36,7 +36,7 @@ import (
 	"syscall"
 	"time"
 
-	"tenure.dev/tests/clients/members"
+	"tenure.dev/tests/etcd/clients/members"
 	"tenure.dev/tests/launch"
 )
 

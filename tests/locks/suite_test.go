@@ -138,7 +138,7 @@ func (m member) consulSession(name string) string {
 // codeBlock returns the first block of this language in a guide.
 func codeBlock(t *testing.T, guide, language string) string {
 	t.Helper()
-	page := must[[]byte](t)(os.ReadFile("../../../docs/moving/" + guide + ".md"))
+	page := must[[]byte](t)(os.ReadFile("../../docs/moving/" + guide + ".md"))
 	block := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindSubmatch(page)
 	if block == nil {
 		t.Fatalf("%s.md has no block of %s", guide, language)

@@ -1,4 +1,4 @@
-module tenure.dev/tests/e2e
+module tenure.dev/tests/etcd/e2e
 
 go 1.26.0
 

@@ -1,4 +1,4 @@
-module tenure.dev/tests/kubernetes
+module tenure.dev/tests/etcd/kube-apiserver
 
 go 1.26.0
 

@@ -3,7 +3,7 @@
 // The variables of etcdctl (ETCDCTL_ENDPOINTS and others) select the server. Otherwise, SUBJECT_CMD
 // starts one: it is a command with {dir} {port} {peer}, or the path of an etcd binary. Tests run in
 // parallel on one server, each with its own key prefix. So a test must not expect exact revisions,
-// which ../../etcd/diff compares.
+// which ../../diff compares.
 package clients
 
 import (
