@@ -1,4 +1,4 @@
-"""Draws the charts of docs/performance.md from the benchmark output in docs/performance.
+"""Draws the charts of docs/operating/performance.md from the benchmark output in docs/operating/performance.
 
 A chart is a list of comparisons: a title, a unit, and each server's result. The same numbers become
 the chart's alternative text in the page.
@@ -8,7 +8,7 @@ import html
 import pathlib
 import re
 
-DOCS = pathlib.Path(__file__).resolve().parents[1] / "docs"
+DOCS = pathlib.Path(__file__).resolve().parents[1] / "docs/operating"
 STYLE = (
     "svg{--paper:#f6f7f9;--ours:#2f5fd0;--peer:#9aa3b0;--quiet:#59616e;fill:#1b1f27}"
     "@media(prefers-color-scheme:dark){svg{--paper:#272a35;--ours:#92b4ff;--peer:#6b7482;--quiet:#a0a8b5;fill:#e6e8ec}}"
@@ -27,7 +27,7 @@ def row(file, *labels):
         if tuple(it.strip() for it in cells[: len(labels)]) == labels:
             numbers = [re.search(r"\d[\d.]*", it.replace(",", "")) for it in cells[len(labels) :]]
             return [it and float(it[0]) for it in numbers]
-    raise SystemExit(f"docs/performance/{file}.txt has no row {labels}")
+    raise SystemExit(f"docs/operating/performance/{file}.txt has no row {labels}")
 
 
 def number(value):
@@ -177,6 +177,6 @@ def files():
             file = f"performance/{name}-{at}.svg"
             text = "\n".join(description(*it) for it in half)
             page, count = re.subn(rf"!\[[^]]*\]\({file}\)", f"![{text}]({file})", page)
-            assert count == 1, f"docs/performance.md must show {file}"
-            yield file, svg(half)
-    yield "performance.md", page
+            assert count == 1, f"docs/operating/performance.md must show {file}"
+            yield f"operating/{file}", svg(half)
+    yield "operating/performance.md", page

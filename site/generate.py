@@ -14,8 +14,9 @@ DOCS = ROOT / "docs"
 
 def check_generated():
     expected = {DOCS / name: text for name, text in [*reference.pages(), *charts.files()]}
+    pages = [it for it in DOCS.glob("reference/**/*.md") if reference.NOTICE in it.read_text()]
     stale = []
-    for file in sorted({*expected, *DOCS.glob("reference/**/*.md"), *DOCS.glob("performance/*.svg")}):
+    for file in sorted({*expected, *pages, *DOCS.glob("operating/performance/*.svg")}):
         old, new = file.read_text() if file.exists() else "", expected.get(file, "")
         if old == new:
             continue

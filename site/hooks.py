@@ -25,12 +25,13 @@ from pygments.util import ClassNotFound
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 HOME = "docs/README.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
+GENERATED = ("api", "commands", "metrics", "settings")
 # These pages mention nearly every term, so the search would rank them above the guides.
-DEMOTED = ("docs/record.md", "CHANGELOG.md", "docs/reference/")
+DEMOTED = ("docs/internals/record.md", "CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
 # Most searches come from users, so pages for contributors rank lower too.
-INTERNAL = ("ARCHITECTURE.md", "crates/", "tests/", "docs/adding-", "docs/design/", "docs/formats", "docs/naming")
+INTERNAL = ("ARCHITECTURE.md", "crates/", "tests/", "docs/contributing/", "docs/design/", "docs/internals/formats")
 # Words that readers search for, and that the headings of the right page lack.
-KEYWORDS = {"docs/operating/backup.md": ["backup"], "docs/access.md": ["users", "permissions"]}
+KEYWORDS = {"docs/operating/backup.md": ["backup"], "docs/operating/access.md": ["users", "permissions"]}
 
 
 def parser():

@@ -35,10 +35,10 @@ const (
 	releaseTimeout = 700 * time.Millisecond
 )
 
-// Fields is the JSON body of a call, as described in docs/http.md.
+// Fields is the JSON body of a call, as described in docs/guides/http.md.
 type Fields map[string]any
 
-// Change makes any call of docs/http.md that changes something, such as "locks:acquire-many". It
+// Change makes any call of docs/guides/http.md that changes something, such as "locks:acquire-many". It
 // has a request id, and is retried like every other change. The response is decoded into reply,
 // unless that is nil.
 func (c *Client) Change(ctx context.Context, call string, body Fields, reply any) error {
@@ -47,7 +47,7 @@ func (c *Client) Change(ctx context.Context, call string, body Fields, reply any
 	return c.do(ctx, request{call: call, body: body, id: &id}, reply)
 }
 
-// Read makes any call of docs/http.md that changes nothing, such as "locks:get" or "queues".
+// Read makes any call of docs/guides/http.md that changes nothing, such as "locks:get" or "queues".
 func (c *Client) Read(ctx context.Context, call string, body Fields, reply any) error {
 	return c.do(ctx, request{call: call, body: body}, reply)
 }

@@ -6,7 +6,7 @@ package main
 //
 // Before the restore, this program only ends faults and restarts processes. A control run without
 // keys and tokens follows, and must charge twice. shop.go has the application, and
-// docs/payments.md explains what the result means.
+// docs/internals/payments.md explains what the result means.
 
 import (
 	"cmp"

@@ -1,6 +1,6 @@
 package main
 
-// The report of the payments proof: a section of docs/payments.md, its chart, and a line of
+// The report of the payments proof: a section of docs/internals/payments.md, its chart, and a line of
 // README.md.
 
 import (
@@ -145,7 +145,7 @@ func writeReport(p, control *paymentsRun) error {
 		"workers that PostgreSQL refused: %s. Committed log entries that the restore lost: at least %d.\n\n"+
 		"### The control run\n\nThe same routes, without keys, hooks and tokens:\n\n%s\n",
 		commas(int(p.requests.Load())), commas(p.staleWrites()), p.lostEntries, control.table())
-	fmt.Fprintf(&text, "### Timeline\n\n![The time to a receipt during the run, and the periods of the faults](images/payments.svg)\n\n"+
+	fmt.Fprintf(&text, "### Timeline\n\n![The time to a receipt during the run, and the periods of the faults](../images/payments.svg)\n\n"+
 		"The median time to a receipt was %.2f s, the 99th percentile %.1f s, and the longest %.1f s.\n\n"+
 		"| Fault | First at | Times | Payments begun | Median | Slowest |\n|---|--:|--:|--:|--:|--:|\n",
 		percentile(sorted, 50), percentile(sorted, 99), percentile(sorted, 100))
@@ -159,10 +159,10 @@ func writeReport(p, control *paymentsRun) error {
 		fmt.Fprintf(&text, "| %s | %.0f s | %d | %s | %.2f s | %.1f s |\n", name, groups[name][0].from.Seconds(),
 			len(groups[name]), commas(len(during)), percentile(during, 50), percentile(during, 100))
 	}
-	line := fmt.Sprintf("[%s payments under %s faults](docs/payments.md): %d charged twice and %d lost. Without keys and tokens, %s were charged twice.",
+	line := fmt.Sprintf("[%s payments under %s faults](docs/internals/payments.md): %d charged twice and %d lost. Without keys and tokens, %s were charged twice.",
 		total, faults, twice, lostCount, controlTwice)
 	return cmp.Or(
-		replaceIn(filepath.Join(p.o.report, "docs/payments.md"), `(?s)<!-- report -->.*<!-- end -->`, "<!-- report -->\n\n"+text.String()+"\n<!-- end -->"),
+		replaceIn(filepath.Join(p.o.report, "docs/internals/payments.md"), `(?s)<!-- report -->.*<!-- end -->`, "<!-- report -->\n\n"+text.String()+"\n<!-- end -->"),
 		replaceIn(filepath.Join(p.o.report, "README.md"), `\[.*\]\(docs/payments\.md\).*`, line),
 		os.WriteFile(filepath.Join(p.o.report, "docs/images/payments.svg"), []byte(p.chart()), 0o644))
 }

@@ -25,7 +25,7 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 /// The conformance scenarios for our clients. `-selfcheck` injects bugs into a client, which the
 /// scenarios must detect.
 pub(crate) const CONFORMANCE: Suite =
-    suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/clients.md", conformance);
+    suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/guides/clients.md", conformance);
 
 pub(crate) const PYTHON_CLIENT: Suite = suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
     let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());

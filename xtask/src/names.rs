@@ -1,5 +1,6 @@
-//! Checks that identifiers and file names use the standard terms of `docs/naming.md`, that a type
-//! name has one meaning within a crate, and that the files which comments mention exist.
+//! Checks that identifiers and file names use the standard terms of `docs/contributing/naming.md`,
+//! that a type name has one meaning within a crate, and that the files which comments mention
+//! exist.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -72,7 +72,7 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
 
 /// Whether a file is maintained by this project, so that its wording can be changed.
 fn is_our_text(name: &str) -> bool {
-    let others = ["CHANGELOG.md", "docs/record.md", "xtask/src/names.rs", "xtask/src/tidy.rs"];
+    let others = ["CHANGELOG.md", "docs/internals/record.md", "xtask/src/names.rs", "xtask/src/tidy.rs"];
     let kinds = ["rs", "proto", "md", "py", "ts", "js", "go", "sql", "html", "sh", "yaml", "toml", "txt"];
     name.rsplit_once('.').is_some_and(|(_, kind)| kinds.contains(&kind)) && !is_copied(name) && !others.contains(&name)
 }

@@ -59,7 +59,7 @@ impl Tier {
             clients::PYTHON_CLIENT,
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
-            clients::CONFORMANCE.with_args("-table ../docs/clients.md"),
+            clients::CONFORMANCE.with_args("-table ../docs/guides/clients.md"),
             rust::SIM.with_args("all --tier first"),
             etcd::CLUSTER.with_args("-duration 20s"),
             etcd::GO_CLIENT,

@@ -20,7 +20,7 @@ def blocks(page: str, language: str) -> List[str]:
 @pytest.fixture(autouse=True)
 def files(programs: Programs) -> None:
     shop, nightly = blocks("README.md", "python")
-    test_shop, test_lock = blocks("docs/testing.md", "python")
+    test_shop, test_lock = blocks("docs/start/testing.md", "python")
     texts = {"shop": shop, "nightly": nightly, "test_shop": test_shop, "test_lock": test_lock}
     for name, text in texts.items():
         (programs.directory / f"{name}.py").write_text(text)
@@ -42,7 +42,7 @@ def test_the_report_is_written(programs: Programs) -> None:
 
 
 def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Programs) -> None:
-    [program] = blocks("docs/outages.md", "python")
+    [program] = blocks("docs/guides/outages.md", "python")
     with testing.serve() as server:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         assert programs.run("-c", program) == "refreshed\n"
@@ -51,7 +51,7 @@ def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Pr
 
 
 def test_the_cache_is_refreshed_during_an_outage(programs: Programs, reserved: str) -> None:
-    [program] = blocks("docs/outages.md", "python")
+    [program] = blocks("docs/guides/outages.md", "python")
     programs.environment["TENURE_ENDPOINTS"] = reserved
     output, _ = programs.start("-c", program, role="impatient").communicate(timeout=SOON)
     assert output == "refreshed\n"

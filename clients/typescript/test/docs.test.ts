@@ -1,4 +1,4 @@
-// The JavaScript in docs/testing.md, run as a reader would run it.
+// The JavaScript in docs/start/testing.md, run as a reader would run it.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
@@ -11,7 +11,7 @@ test("the tests of the payment endpoint pass", async (t) => {
   // Inside this package, the files can import both Express and the client.
   const directory = mkdtempSync(join(import.meta.dirname, "docs-"));
   t.after(() => rmSync(directory, { recursive: true }));
-  const page = readFileSync(join(import.meta.dirname, "../../../../docs/testing.md"), "utf8");
+  const page = readFileSync(join(import.meta.dirname, "../../../../docs/start/testing.md"), "utf8");
   for (const [, name = "", text = ""] of page.matchAll(/`([\w.]+)`:\n\n```js\n(.*?)```/gs)) {
     writeFileSync(join(directory, name), text);
   }

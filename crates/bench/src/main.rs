@@ -1,5 +1,5 @@
 //! `tenure-bench` compares Tenure with etcd, PostgreSQL, Redis and nginx. It is a tool
-//! for Tenure's developers; docs/performance.md shows its results.
+//! for Tenure's developers; docs/operating/performance.md shows its results.
 //!
 //! **How it measures.** Each server runs alone while it is measured, with fsync on, in a temporary
 //! directory. Both sides get the same requests from one load generator on the same machine. The

@@ -1,4 +1,4 @@
-//! Compares one Tenure member with one etcd member, for docs/performance.md.
+//! Compares one Tenure member with one etcd member, for docs/operating/performance.md.
 
 use crate::load::{self, Target};
 use crate::measure::cpu_seconds;

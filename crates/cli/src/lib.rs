@@ -3,7 +3,7 @@
 //! The commands are in `commands/`, and the commands that imitate other servers are in `compat/`.
 //! They share `connection.rs` (endpoints and logins), `error.rs` (messages and exit codes),
 //! `output/`, and `supervise/`, which runs the programs of `lock`, `once`, `queue work` and others.
-//! The flags use the words of `docs/naming.md`.
+//! The flags use the words of `docs/contributing/naming.md`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

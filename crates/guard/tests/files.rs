@@ -318,11 +318,12 @@ fn a_mounted_file_is_refused_with_advice() {
     }
 }
 
-/// The script in docs/guards-objects.md, used together with this library.
+/// The script in docs/guides/guards-objects.md, used together with this library.
 #[test]
 #[ignore = "needs flock"]
 fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guards-objects.md")).unwrap();
+    let page =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/guards-objects.md")).unwrap();
     let (_, script) = page.split_once("```sh\n# publish.sh\n").unwrap();
     let (script, _) = script.split_once("```").unwrap();
     let guarded = Guarded::new();

@@ -1,5 +1,5 @@
 //! What differs between Linux and macOS: clocks, socket options, and how processes are found.
-//! `docs/platforms.md` describes the consequences for users.
+//! `docs/operating/platforms.md` describes the consequences for users.
 //!
 //! The implementation for macOS uses only interfaces that Linux has too. A debug build on Linux
 //! selects it if the variable `PRETEND_MACOS` is set, so the tests run it without a Mac.
@@ -9,7 +9,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
-compile_error!("Tenure runs on Linux and macOS. On Windows, use WSL 2: see docs/platforms.md.");
+compile_error!("Tenure runs on Linux and macOS. On Windows, use WSL 2: see docs/operating/platforms.md.");
 
 #[cfg(target_os = "linux")]
 mod linux;

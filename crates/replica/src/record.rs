@@ -1,5 +1,5 @@
-//! The on-disk format of the log: segment headers and records. docs/formats.md describes the
-//! layout.
+//! The on-disk format of the log: segment headers and records. docs/internals/formats.md describes
+//! the layout.
 //!
 //! A record is recognised only at the position, in the segment and in the directory for which it
 //! was written. So neither leftovers of a reused file nor bytes in a client's value can pass for a

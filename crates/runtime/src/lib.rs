@@ -2,8 +2,8 @@
 //! watches, listeners, authentication, limits, and the connections to other members.
 //!
 //! This crate parses no client protocol. An API gets connections from `listener` or calls from a
-//! `call::Router`, and turns them into requests for the `driver`. `docs/adding-a-protocol.md`
-//! walks through an example.
+//! `call::Router`, and turns them into requests for the `driver`.
+//! `docs/contributing/adding-a-protocol.md` walks through an example.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod advertise;

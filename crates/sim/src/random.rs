@@ -1,8 +1,8 @@
 //! Our own seeded generator, so that a seed gives the same run on every machine and with every
 //! release of every library.
 //!
-//! It must never change: a different constant would invalidate every seed in docs/record.md. It is
-//! not suitable for cryptography.
+//! It must never change: a different constant would invalidate every seed in
+//! docs/internals/record.md. It is not suitable for cryptography.
 
 /// PCG (XSH-RR 64/32): 64 bits of state, 32 bits per draw.
 #[derive(Clone, Debug, Default)]

@@ -59,7 +59,8 @@ fn the_list_and_the_quiz_fit_a_terminal() {
 
 #[test]
 fn the_first_groups_are_the_five_jobs_of_the_tutorial() {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/tutorial.md")).unwrap();
+    let page =
+        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/start/tutorial.md")).unwrap();
     let positions: Vec<_> = GROUPS[..5].iter().map(|(title, _)| page.find(&format!("# {title}\n"))).collect();
     assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}");
 }

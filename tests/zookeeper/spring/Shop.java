@@ -6,7 +6,7 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.jdbc.UncategorizedSQLException;
 import org.springframework.jdbc.core.JdbcTemplate;
 
-/** The application around the code of docs/java.md. It runs one command for each line of input. */
+/** The application around the code of docs/guides/java.md. It runs one command for each line of input. */
 @SpringBootApplication
 public class Shop {
   private static final Scanner INPUT = new Scanner(System.in);

@@ -1,4 +1,4 @@
-"""The code of docs/java.md, in two Spring Boot processes that compete for its locks.
+"""The code of docs/guides/java.md, in two Spring Boot processes that compete for its locks.
 
     spring/spring.py [MEMBERS]
 
@@ -21,7 +21,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 
 
 def blocks(language):
-    return re.findall(rf"```{language}\n(.*?)```", (HERE.parents[2] / "docs/java.md").read_text(), re.DOTALL)
+    return re.findall(rf"```{language}\n(.*?)```", (HERE.parents[2] / "docs/guides/java.md").read_text(), re.DOTALL)
 
 
 def compile_page(setup):

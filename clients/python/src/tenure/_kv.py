@@ -150,7 +150,7 @@ class Txn:
         booked = client.run(Txn().if_absent("seat/12").put("seat/12", "ann").add("sold", max=200))
 
     Its methods return the transaction itself. `require`, `compare`, `then` and `otherwise` accept
-    everything else that the HTTP API has (docs/http/transactions.md).
+    everything else that the HTTP API has (docs/guides/http/transactions.md).
     """
 
     def __init__(self) -> None:
@@ -246,7 +246,7 @@ def change(
 
         client.change("counters:set", {"name": "visits", "value": 0})
 
-    docs/http.md describes the calls. Numbers of 64 bits are text in the response.
+    docs/guides/http.md describes the calls. Numbers of 64 bits are text in the response.
     """
     try:
         return (yield from on._core.change(f"/v1/{call}", body or {}, timeout))

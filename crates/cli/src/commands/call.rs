@@ -27,7 +27,7 @@ const REQUEST_FIELD: u32 = 15;
   tenure call queues:receive '{\"queues\": [\"mails\"], \"worker\": \"me\"}'
   tenure call locks:get '{\"name\": \"nightly\"}'
 
-docs/http.md and /openapi.json of every member describe the fields of each call.")]
+docs/guides/http.md and /openapi.json of every member describe the fields of each call.")]
 pub(crate) struct CallArgs {
     /// The call, as in the path of the HTTP API: queues:nack for POST /v1/queues:nack
     #[arg(value_name = "CALL")]
@@ -113,7 +113,7 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
    \"otherwise\": [{\"range\": {\"key\": \"seat/12\", \"end\": \"seat/13\"}}]}
 
 Keys, locks, counters, jobs and the rest can be in one transaction: `then` and `otherwise` take \
-the body of each call under its name, and lists in lists as `txn`. docs/http/transactions.md has all \
+the body of each call under its name, and lists in lists as `txn`. docs/guides/http/transactions.md has all \
 conditions.
 
 `requires` refuses the whole unless it holds, such as the lock that a command runs under:

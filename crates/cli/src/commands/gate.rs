@@ -49,7 +49,7 @@ const UNKNOWN: &str = "needs-reconcile";
   curl -H 'Idempotency-Key: 8f14e45f-ceea-467f' -d item=3 127.0.0.1:8080/orders
 
 Send the same request again: the application sees it once, and you get the same response. \
-docs/gate.md describes how the gate treats each response, and the settings file."
+docs/guides/gate.md describes how the gate treats each response, and the settings file."
 )]
 pub(crate) struct GateArgs {
     #[command(subcommand)]

@@ -26,7 +26,7 @@ pub(crate) enum GuardCommand {
 Then, in the transaction of the write: select tenure_fence('reports/nightly', 34);
 
 Installing it again changes nothing. To upgrade, install a later version. The comment at the top \
-of the SQL lists every statement, and docs/guards.md explains them.")]
+of the SQL lists every statement, and docs/guides/guards.md explains them.")]
     Sql {
         /// The kind of database
         #[arg(value_enum)]
@@ -44,7 +44,7 @@ of the SQL lists every statement, and docs/guards.md explains them.")]
 
 Readers find the old content or the new one, never a mix. The directory PATH.fence keeps the \
 highest token: do not delete it. The exit code is 12 if the token is stale. \
-See docs/guards-objects.md for details.")]
+See docs/guides/guards-objects.md for details.")]
     File(FileArgs),
 }
 

@@ -195,7 +195,7 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "`tenure call queues:configure` sets the others; docs/http/queues.md lists them.")]
+#[command(after_help = "`tenure call queues:configure` sets the others; docs/guides/http/queues.md lists them.")]
 pub(crate) struct ConfigureArgs {
     /// The queue; it is created if it does not exist
     queue: String,

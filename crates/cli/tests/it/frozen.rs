@@ -1,6 +1,6 @@
 //! The data directory, the backups and the exit codes of each release, which `tests/frozen` keeps,
 //! still work. `UPDATE=1` writes the files of this release if they are missing, and never changes
-//! any. docs/stability.md says what to do if a test fails.
+//! any. docs/reference/stability.md says what to do if a test fails.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

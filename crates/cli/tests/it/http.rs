@@ -5,7 +5,8 @@
 //!   never responds with an internal error, and bad input changes nothing. The calls come from the
 //!   description, so new ones are tested automatically. `transports.rs` tests the other APIs.
 //! - `h2`: `/openapi.json` is a valid document.
-//! - `h3`: the commands in docs/http.md and docs/http/ have the responses that the pages show.
+//! - `h3`: the commands in docs/guides/http.md and docs/guides/http/ have the responses that the
+//!   pages show.
 //! - `h4`: `ETag`, `If-Match` and `If-None-Match`.
 //! - `h5`: the statements in the proto files and the documentation are true (`claims.txt`).
 
@@ -213,7 +214,7 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
 #[test]
 #[ignore = "needs curl, jq"]
 fn h3_the_page_shows_the_responses_of_its_commands() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides");
     check_page(&docs.join("http.md"));
     for entry in fs::read_dir(docs.join("http")).unwrap() {
         check_page(&entry.unwrap().path());
@@ -230,8 +231,8 @@ fn check_page(file: &Path) {
     fs::write(directory.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
     let blocks = examples.iter().enumerate().map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
-    // The commands in docs/http.md read streams for one second. A busy machine may need longer to
-    // deliver the first events.
+    // The commands in docs/guides/http.md read streams for one second. A busy machine may need
+    // longer to deliver the first events.
     let until_synced = r#"until_synced() {
         mkfifo stream
         curl -N "$@" >stream &
@@ -270,7 +271,8 @@ fn check_page(file: &Path) {
     }
 }
 
-/// A block of commands from docs/http.md, with the preceding text and the documented response.
+/// A block of commands from docs/guides/http.md, with the preceding text and the documented
+/// response.
 struct Example<'p> {
     text: &'p str,
     commands: &'p str,
@@ -293,7 +295,7 @@ fn examples(page: &str) -> (Vec<Example<'_>>, &str) {
     (examples, rest)
 }
 
-/// Formats responses for docs/http.md: wraps lines, and omits repeated headers.
+/// Formats responses for docs/guides/http.md: wraps lines, and omits repeated headers.
 fn formatted(out: &str, with_header: bool) -> String {
     let values: Result<Vec<Json>, _> = serde_json::Deserializer::from_str(out).into_iter().collect();
     let Ok(mut values) = values else { return out.trim_end().to_owned() };

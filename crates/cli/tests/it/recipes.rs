@@ -40,7 +40,7 @@ fn the_first_commands_of_the_readme_work() {
 #[ignore = "needs PostgreSQL, curl, script, Python, user namespaces"]
 fn the_tutorial_and_all_recipes_work_one_after_the_other() {
     let (postgres, computer) = (Postgres::start(), Computer::new());
-    let tutorial = page("docs/tutorial.md");
+    let tutorial = page("docs/start/tutorial.md");
     let tutorial_steps = steps(&tutorial.replace(section(&tutorial, "## Three machines"), ""));
     let _server = computer.serve(&tutorial_steps[0].commands, "http://127.0.0.1:2379");
     let mut terminal = computer.terminal();
@@ -59,7 +59,7 @@ fn the_tutorial_and_all_recipes_work_one_after_the_other() {
 #[test]
 #[ignore = "needs curl, script, user namespaces"]
 fn the_tutorial_grows_a_cluster_to_three_members() {
-    let (computer, tutorial) = (Computer::new(), page("docs/tutorial.md"));
+    let (computer, tutorial) = (Computer::new(), page("docs/start/tutorial.md"));
     let start = steps(section(&tutorial, "## Start"));
     let mut members = vec![computer.serve(&start[0].commands, "http://127.0.0.1:2379")];
     let mut terminal = computer.terminal();
@@ -80,7 +80,7 @@ fn the_tutorial_grows_a_cluster_to_three_members() {
 #[test]
 #[ignore = "needs curl, script, user namespaces"]
 fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
-    let (computer, tutorial) = (Computer::new(), page("docs/tutorial.md"));
+    let (computer, tutorial) = (Computer::new(), page("docs/start/tutorial.md"));
     let start = steps(section(&tutorial, "## Start"));
     let _server = computer.serve(&start[0].commands, "http://127.0.0.1:2379");
     let mut terminal = computer.terminal();
@@ -133,10 +133,10 @@ fn the_operating_guides_work_one_after_the_other() {
         done &) < /dev/null > /dev/null",
     );
     let guides = [
-        ("access.md", "## Turn it on while clients run", 0..2),
-        ("access.md", "## Roles", 0..1),
-        ("access.md", "## Turn it on while clients run", 2..4),
-        ("access.md", "## Teams in one cluster", 0..1),
+        ("operating/access.md", "## Turn it on while clients run", 0..2),
+        ("operating/access.md", "## Roles", 0..1),
+        ("operating/access.md", "## Turn it on while clients run", 2..4),
+        ("operating/access.md", "## Teams in one cluster", 0..1),
         ("operating/monitor.md", "## In a terminal", 0..1),
         ("operating/monitor.md", "## In a browser", 0..1),
         ("operating/monitor.md", "## With Prometheus", 0..1),
@@ -265,7 +265,7 @@ impl<'c> Operator<'c> {
 /// The program `make-report` does not exist, so this script fails after its first step.
 #[test]
 fn a_report_that_fails_leaves_the_last_one_unchanged() {
-    let (directory, page) = (tempfile::tempdir().unwrap(), page("docs/guards-objects.md"));
+    let (directory, page) = (tempfile::tempdir().unwrap(), page("docs/guides/guards-objects.md"));
     let (_, script) = blocks(&page).find(|(_, block)| block.contains("make-report")).unwrap();
     let report = directory.path().join("report.json");
     fs::write(&report, "the last one").unwrap();

@@ -258,7 +258,7 @@ async fn no_write_commits_after_a_fence_timed_out<DB: TestDialect>() {
 }
 
 async fn the_example_of_the_guide_waits_for_other_writers<DB: TestDialect>() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guards.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/guards.md")).unwrap();
     let example = page.split("```").find(|block| block.contains("insert into tenure_fence")).unwrap();
     let home = home::<DB>().await;
     let (mut mine, mut other) = (home.connect().await, home.connect().await);

@@ -1,7 +1,7 @@
 //! The parts of all encodings: numbers, byte strings, lists and hashes.
 //!
 //! Numbers are LEB128, signed ones zigzag first. Byte strings and lists begin with their length.
-//! docs/formats.md shows examples.
+//! docs/internals/formats.md shows examples.
 //!
 //! Every later release can read what this one writes. So each stored value begins with its format
 //! version, and the numbers below never change. One value has exactly one encoding: numbers are

@@ -1,7 +1,7 @@
 //! The commands of the state machine. An entry of the log carries a batch of transactions.
 //!
 //! Each type is declared with its numbers, which determine its bytes: see `coded.rs`, and
-//! docs/formats.md for examples. The numbers are stored and never change.
+//! docs/internals/formats.md for examples. The numbers are stored and never change.
 
 use crate::entry::calls::{Call, CallMessage};
 use crate::entry::codec::{self, DecodeError, Reader, Write as _};

@@ -7,7 +7,7 @@
 //!
 //! The key comes first, at a fixed position, because ordered maps compare keys far more often than
 //! they read anything else. A record is one allocation with about 30 bytes beside key and value;
-//! docs/performance.md shows what that saves.
+//! docs/operating/performance.md shows what that saves.
 
 use crate::entry::codec::{DecodeError, Reader, Write as _};
 use crate::entry::coded::Coded;

@@ -2,7 +2,7 @@
 //!
 //! A frozen log has one line for each entry: its bytes, and what it led to in that release. The
 //! last line is the snapshot at its end. `UPDATE=1` writes the files of this release if they are
-//! missing, and never changes any. docs/stability.md says what to do if a test fails.
+//! missing, and never changes any. docs/reference/stability.md says what to do if a test fails.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,4 @@
-//! The frames on connections between members. `docs/formats.md` describes their format.
+//! The frames on connections between members. `docs/internals/formats.md` describes their format.
 //!
 //! No input causes a panic. A frame is returned whole and unchanged, or there is an error and the
 //! connection must end. A frame that is too long is refused as soon as its length is known, before

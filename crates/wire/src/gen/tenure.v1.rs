@@ -6310,7 +6310,7 @@ pub struct LogEntry {
     /// The Raft term of the leader that proposed it.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// A batch of transactions, as in docs/formats.md. Empty if the entry has none.
+    /// A batch of transactions, as in docs/internals/formats.md. Empty if the entry has none.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
     /// An operator has made the members skip this entry.

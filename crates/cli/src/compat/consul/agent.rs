@@ -73,7 +73,7 @@ const UNREAD_TIME: Duration = Duration::from_secs(20);
   tenure agent --join n0.internal:2379
   tenure agent --join n0:2379 --user agent --password-file /etc/tenure/agent
 
-A request without a token has the permissions of the agent's user. See docs/consul.md.")]
+A request without a token has the permissions of the agent's user. See docs/moving/consul-clients.md.")]
 pub(crate) struct AgentArgs {
     /// Members to connect to, comma separated; they name the others
     #[arg(long, env = "TENURE_AGENT_JOIN", required = true, value_delimiter = ',', value_name = "HOST:PORT,...")]

@@ -13,7 +13,7 @@ const REFUSED: [(&str, &str); 6] = [
     // Even with the default policy `allow`, other policies can deny.
     (
         "acl.enabled acl_datacenter",
-        "give Tenure's users their permissions instead of Consul's ACLs: see docs/access.md",
+        "give Tenure's users their permissions instead of Consul's ACLs: see docs/operating/access.md",
     ),
     (
         "verify_incoming verify_incoming_https verify_incoming_rpc auto_config.authorization.enabled",
@@ -21,12 +21,12 @@ const REFUSED: [(&str, &str); 6] = [
     ),
     (
         "verify_outgoing verify_server_hostname auto_encrypt.tls auto_config.enabled",
-        "give members TENURE_CLUSTER_SECRET_FILE and agents TENURE_CACERT: see docs/consul.md",
+        "give members TENURE_CLUSTER_SECRET_FILE and agents TENURE_CACERT: see docs/moving/consul-clients.md",
     ),
     (
         "http_config.block_endpoints http_config.allow_write_http_from:allow-write-http-from* \
          serf_lan_allowed_cidrs:serf-lan-allowed-cidrs*",
-        "use a firewall, or give Tenure's users their permissions: see docs/access.md",
+        "use a firewall, or give Tenure's users their permissions: see docs/operating/access.md",
     ),
     ("limits.request_limits.mode", "see docs/operating/limits.md for Tenure's own limits"),
     ("audit.enabled", "set TENURE_AUDIT_LOG"),

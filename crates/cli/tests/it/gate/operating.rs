@@ -22,7 +22,7 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Two gates on one machine, each started as in the beginning of docs/gate.md.
+/// Two gates on one machine, each started as in the beginning of docs/guides/gate.md.
 #[test]
 fn a_second_gate_starts_beside_the_first() {
     let app = App::charging();
