@@ -32,7 +32,7 @@ const VERSIONS = 10;
 const BELOW = 20;
 
 const byPrefix =
-  resource =>
+  (resource) =>
   ({ prefix, after }) =>
     all(resource, { prefix, after });
 
@@ -70,7 +70,7 @@ export function draw({ part, reply, hasConsul }, route) {
 }
 
 /** A link to a key. Keys that are not text are identified by their bytes in base64. */
-const keyLink = record =>
+const keyLink = (record) =>
   record.key === undefined ? link("bytes", record.key_bytes, `base64: ${record.key_bytes}`) : link("key", record.key);
 
 const endsWith = ({ session }) => session !== "0" && link("session", session, `session …${session.slice(-4)}`);
@@ -102,13 +102,13 @@ const TABLES = {
       id: "keys",
       label: "Keys",
       ...found,
-      states: record => [record.session === "0" ? ["plain", "permanent"] : ["held", "temporary"]],
+      states: (record) => [record.session === "0" ? ["plain", "permanent"] : ["held", "temporary"]],
       order: "Key",
       actions: keyActions,
-      key: record => record.key ?? `\0${record.key_bytes}`,
+      key: (record) => record.key ?? `\0${record.key_bytes}`,
       columns: [
         ["Key", keyLink],
-        ["Size", record => size(record.size), null, "size"],
+        ["Size", (record) => size(record.size), null, "size"],
         numberColumn("Version", "version"),
         numberColumn("Last revision", "mod_revision", "less"),
         ["Owned by", endsWith, "less"],
@@ -120,14 +120,14 @@ const TABLES = {
       id: "settings",
       label: "Settings",
       ...found,
-      age: config => now() - config.time_ms,
-      key: config => config.key,
+      age: (config) => now() - config.time_ms,
+      key: (config) => config.key,
       columns: [
-        ["Key", config => link("config", config.key)],
+        ["Key", (config) => link("config", config.key)],
         numberColumn("Version", "version"),
-        ["Changed", config => config.time_ms !== "0" && ago(now() - config.time_ms), null, "time_ms"],
-        ["By", config => config.author],
-        ["Comment", config => config.comment],
+        ["Changed", (config) => config.time_ms !== "0" && ago(now() - config.time_ms), null, "time_ms"],
+        ["By", (config) => config.author],
+        ["Comment", (config) => config.comment],
       ],
       empty: [h("p", {}, "No settings yet. Try:"), shell(command("config put", [], ["shop/prices", '{"coffee": 3}']))],
     }),
@@ -136,8 +136,8 @@ const TABLES = {
       id: "counters",
       label: "Counters",
       ...found,
-      key: counter => counter.name,
-      columns: [["Counter", counter => link("counter", counter.name)], numberColumn("Value", "value")],
+      key: (counter) => counter.name,
+      columns: [["Counter", (counter) => link("counter", counter.name)], numberColumn("Value", "value")],
       empty: [h("p", {}, "No counters yet. Try:"), shell(command("counter add", [], ["visits"]))],
     }),
   sequences: (found, route) =>
@@ -145,8 +145,8 @@ const TABLES = {
       id: "sequences",
       label: "Sequences",
       ...found,
-      key: sequence => sequence.name,
-      columns: [["Sequence", sequence => link("sequence", sequence.name)], numberColumn("Next number", "next")],
+      key: (sequence) => sequence.name,
+      columns: [["Sequence", (sequence) => link("sequence", sequence.name)], numberColumn("Next number", "next")],
       empty: [h("p", {}, "No sequences yet. Try:"), shell(command("counter next", [], ["invoices"]))],
     }),
   pools: (found, route) =>
@@ -155,16 +155,16 @@ const TABLES = {
       label: "Pools",
       ...found,
       waiters: "waiter_count",
-      states: pool => [
+      states: (pool) => [
         Number(pool.waiter_count)
           ? ["waiting", "has waiters"]
           : Number(pool.available)
             ? ["done", "available"]
             : ["over", "used up"],
       ],
-      key: pool => pool.name,
+      key: (pool) => pool.name,
       columns: [
-        ["Pool", pool => link("pool", pool.name)],
+        ["Pool", (pool) => link("pool", pool.name)],
         numberColumn("Available", "available"),
         numberColumn("Held", "held"),
         numberColumn("Confirmed", "confirmed"),
@@ -178,11 +178,11 @@ const TABLES = {
       id: "nodes",
       label: "Znodes",
       ...found,
-      key: node => node.path,
+      key: (node) => node.path,
       columns: [
-        ["Znode", node => (node.protected ? drawName(node.path) : link("node", node.path))],
-        ["Children", node => node.children > 0 && children(node.path, count(node.children)), null, "children"],
-        ["Size", node => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
+        ["Znode", (node) => (node.protected ? drawName(node.path) : link("node", node.path))],
+        ["Children", (node) => node.children > 0 && children(node.path, count(node.children)), null, "children"],
+        ["Size", (node) => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
         ["Owned by", endsWith, "less"],
       ],
       empty: "No children.",
@@ -193,10 +193,10 @@ const TABLES = {
       id: "consul-keys",
       label: "Consul keys",
       ...found,
-      key: record => record.key,
+      key: (record) => record.key,
       columns: [
-        ["Key", record => link("consul-key", record.key)],
-        ["Size", record => size(record.size), null, "size"],
+        ["Key", (record) => link("consul-key", record.key)],
+        ["Size", (record) => size(record.size), null, "size"],
         numberColumn("Last revision", "mod_revision", "less"),
         ["Locked by", endsWith],
       ],
@@ -229,27 +229,27 @@ async function versions(name) {
   return cached;
 }
 
-const directory = name => (name.endsWith("/") ? name : `${name}/`);
+const directory = (name) => (name.endsWith("/") ? name : `${name}/`);
 
 const key = {
   title: "Key",
   async load({ name }) {
     const [records, below] = await Promise.all([
-      versions(name).catch(error => (error.code === "NOT_FOUND" ? [] : Promise.reject(error))),
+      versions(name).catch((error) => (error.code === "NOT_FOUND" ? [] : Promise.reject(error))),
       list("kv", { key: directory(name), prefix: true, keys_only: true, limit: BELOW + 1 }),
     ]);
     return { name, records, below };
   },
   draw({ name, records, below }) {
     const [record] = records;
-    const names = below.records.filter(one => one.key !== name).slice(0, BELOW);
+    const names = below.records.filter((one) => one.key !== name).slice(0, BELOW);
     const more = names.length
       ? [
           h("h3", {}, `Keys under ${directory(name)}`),
           h(
             "ul",
             {},
-            names.map(one => h("li", { key: one.key ?? one.key_bytes }, keyLink(one))),
+            names.map((one) => h("li", { key: one.key ?? one.key_bytes }, keyLink(one))),
           ),
           Number(below.count) > BELOW
             ? h(
@@ -319,21 +319,21 @@ const bytes = {
 
 const valueText = ({ value, value_bytes: bytes }) => value ?? bytes;
 
-const base64 = text => btoa(Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join(""));
+const base64 = (text) => btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
 /**
  * Converts a value to text for a text box, and returns a function that converts it back. A text box
  * supports only one kind of line break, so values that mix them are edited as base64.
  */
 function editable({ value, value_bytes: bytes }) {
-  const asBytes = { back: text => ({ value_bytes: text.trim() }) };
+  const asBytes = { back: (text) => ({ value_bytes: text.trim() }) };
   if (value === undefined) return { ...asBytes, text: bytes, hint: "The value is not text, so it is shown as base64." };
   const bare = value.replaceAll("\r\n", "\n");
-  if (bare === value && !value.includes("\r")) return { text: value, back: text => ({ value: text }) };
+  if (bare === value && !value.includes("\r")) return { text: value, back: (text) => ({ value: text }) };
   if (bare.replaceAll("\n", "\r\n") === value && !bare.includes("\r")) {
     return {
       text: bare,
-      back: text => ({ value: text.replaceAll("\n", "\r\n") }),
+      back: (text) => ({ value: text.replaceAll("\n", "\r\n") }),
       hint: "Lines end with CR LF, and are saved that way.",
     };
   }
@@ -398,8 +398,7 @@ function editDialog(first) {
     refused(error, { text }) {
       if (error.code === "SESSION_EXPIRED") {
         current = { ...current, session: "0" };
-        const description =
-          "The key was deleted when its session ended. Saving recreates it without a session.";
+        const description = "The key was deleted when its session ended. Saving recreates it without a session.";
         return h("p", { role: "alert" }, description);
       }
       if (error.code !== "CONFLICT") return null;
@@ -422,7 +421,7 @@ function editDialog(first) {
 
 // ---- Settings ----
 
-const text = version => version.content ?? version.content_bytes;
+const text = (version) => version.content ?? version.content_bytes;
 
 const config = {
   title: "Settings",
@@ -432,7 +431,7 @@ const config = {
       list("configs:history", { key: name }),
     ]);
     const number = tab ?? current.version?.version;
-    const read = version => (Number(version) ? get("configs", { key: name, version }) : null);
+    const read = (version) => (Number(version) ? get("configs", { key: name, version }) : null);
     const chosen = await read(number);
     const before = chosen && Number(number) > 1 ? await read(String(BigInt(number) - 1n)).catch(() => null) : null;
     return { current, history, chosen: chosen?.version, before: before?.version };
@@ -501,11 +500,11 @@ const config = {
         id: "versions",
         label: "Versions",
         rows: [...history.versions].sort((a, b) => b.version - a.version),
-        key: version => version.version,
+        key: (version) => version.version,
         columns: [
           [
             "Version",
-            version =>
+            (version) =>
               h(
                 "a",
                 {
@@ -517,7 +516,7 @@ const config = {
           ],
           [
             "State",
-            version =>
+            (version) =>
               version.version === at
                 ? state("held", "current")
                 : version.version === candidate
@@ -526,9 +525,9 @@ const config = {
                     ? state("over", "deleted")
                     : "",
           ],
-          ["By", version => version.author],
-          ["Comment", version => version.comment],
-          ["When", version => Number(version.time_ms) > 0 && exactTime(version.time_ms)],
+          ["By", (version) => version.author],
+          ["Comment", (version) => version.comment],
+          ["When", (version) => Number(version.time_ms) > 0 && exactTime(version.time_ms)],
         ],
         empty: "No versions.",
       }),
@@ -615,20 +614,20 @@ const pool = {
       h("h3", {}, "Holds"),
       sortableTable(route, {
         age: "age_ms",
-        states: hold => [[{ HELD: "held", CONFIRMED: "done" }[hold.state] ?? "over", hold.state.toLowerCase()]],
+        states: (hold) => [[{ HELD: "held", CONFIRMED: "done" }[hold.state] ?? "over", hold.state.toLowerCase()]],
         more: holds.length === LIMIT,
         id: "holds",
         label: "Holds",
         rows: holds,
-        key: hold => hold.id,
+        key: (hold) => hold.id,
         columns: [
-          ["Holder", hold => hold.owner_id || `hold ${hold.id}`],
+          ["Holder", (hold) => hold.owner_id || `hold ${hold.id}`],
           numberColumn("Units", "quantity"),
-          ["Held for", hold => since(hold.age_ms), null, "age_ms"],
-          ["Lease", hold => hold.state === "HELD" && left(hold.remaining_ms)],
+          ["Held for", (hold) => since(hold.age_ms), null, "age_ms"],
+          ["Lease", (hold) => hold.state === "HELD" && left(hold.remaining_ms)],
           [
             "Action",
-            hold =>
+            (hold) =>
               hold.state === "HELD" &&
               button("Cancel", {
                 title: `Cancel hold ${hold.id} of ${name}?`,
@@ -649,12 +648,12 @@ const pool = {
               id: "pool-waiters",
               label: "Waiting",
               rows: waiters,
-              key: waiter => waiter.position,
+              key: (waiter) => waiter.position,
               columns: [
-                ["Waiter", waiter => waiter.owner_id || "unknown"],
-                ["Position", waiter => waiter.position],
-                ["Units", waiter => count(waiter.quantity)],
-                ["Since", waiter => ago(waiter.waited_ms)],
+                ["Waiter", (waiter) => waiter.owner_id || "unknown"],
+                ["Position", (waiter) => waiter.position],
+                ["Units", (waiter) => count(waiter.quantity)],
+                ["Since", (waiter) => ago(waiter.waited_ms)],
               ],
               empty: "",
             }),

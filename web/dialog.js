@@ -13,8 +13,8 @@ function quoted(word) {
   // zsh reads `=word` as a command.
   if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word)) return word;
   if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
-  const octal = char =>
-    Array.from(new TextEncoder().encode(char), byte => `\\${byte.toString(8).padStart(3, "0")}`).join("");
+  const octal = (char) =>
+    Array.from(new TextEncoder().encode(char), (byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
   return `$'${word.replace(/[\\']/g, "\\$&").replace(INVISIBLE, octal)}'`;
 }
 
@@ -24,7 +24,7 @@ function quoted(word) {
  */
 export function command(verb, flags = [], names = []) {
   const endpoint = preferredEndpoint().replace(/^https?:\/\//, "");
-  const dashes = names.some(name => String(name).startsWith("-")) ? ["--"] : [];
+  const dashes = names.some((name) => String(name).startsWith("-")) ? ["--"] : [];
   const target = ["--endpoints", endpoint, ...(namespace ? ["--namespace", namespace] : [])];
   return ["tenure", ...verb.split(" "), ...target, ...flags, ...dashes, ...names].map(quoted).join(" ");
 }
@@ -35,9 +35,9 @@ export const callCommand = (call, message) => command("call", [], [call, JSON.st
 /** The field for the reason of a change, which the history or the audit log shows. */
 export const REASON = { label: "Reason (kept for later review)" };
 
-export const shell = text => h("div", { class: "shell" }, copyButton(text));
+export const shell = (text) => h("div", { class: "shell" }, copyButton(text));
 
-const ended = text => (/[.!?]$/.test(text) ? text : `${text}.`);
+const ended = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
 
 /** Renders an error with its consequence and advice, in the same order as on the command line. */
 export function drawError(error) {
@@ -58,7 +58,7 @@ export function drawError(error) {
 export const ASK_ADMIN = " Ask an administrator to run:";
 
 /** The command that grants a missing permission. */
-export const grant = missing => shell(command(`role grant ROLE ${missing.permission}`, flags(missing)));
+export const grant = (missing) => shell(command(`role grant ROLE ${missing.permission}`, flags(missing)));
 
 /** Draws a response, or the error that replaced it: see `readLists`. */
 export const drawResponse = (reply, draw) =>
@@ -95,8 +95,8 @@ export function openDialog({
   wide,
   call,
   message,
-  shell: line = values => callCommand(call, message(values)),
-  send = values => change(call, message(values)),
+  shell: line = (values) => callCommand(call, message(values)),
+  send = (values) => change(call, message(values)),
   refused,
   done,
   closesDetails,
@@ -114,7 +114,7 @@ export function openDialog({
   const preview = h("div", {});
   const button = h("button", { type: "submit", class: harmful ? "harmful" : "main" }, confirmLabel);
   const redraw = () => line && patch(preview, h("div", {}, shell(typeof line === "function" ? line(values()) : line)));
-  const report = progress => {
+  const report = (progress) => {
     output.replaceChildren(progress);
     return dialog.open;
   };
@@ -131,7 +131,7 @@ export function openDialog({
     dialog.showModal();
   };
 
-  const submit = async event => {
+  const submit = async (event) => {
     event.preventDefault();
     button.disabled = true;
     output.replaceChildren(h("p", { class: "quiet" }, "Sending…"));
@@ -162,7 +162,7 @@ export function openDialog({
     Object.values(inputs).some(({ control }) => control.matches("textarea") && control.value !== control.defaultValue);
 
   /** Pressing Escape by mistake must not discard typed text. */
-  const confirmClose = event => {
+  const confirmClose = (event) => {
     if (!isWritten() || output.querySelector(".kept")) return;
     event.preventDefault();
     output.replaceChildren(
@@ -170,7 +170,7 @@ export function openDialog({
     );
   };
 
-  const closeByLink = event => event.target.closest("a") && dialog.close();
+  const closeByLink = (event) => event.target.closest("a") && dialog.close();
   const dialog = h(
     "dialog",
     {
@@ -201,7 +201,7 @@ export function openDialog({
   document.body.append(dialog);
   dialog.showModal();
   // Closing or reloading the tab would also discard the text.
-  window.onbeforeunload = event => {
+  window.onbeforeunload = (event) => {
     if (isWritten()) event.preventDefault();
   };
 }
@@ -240,7 +240,7 @@ function input(
 
 /** The kind of permission that each call needs, by the first word of its path. */
 const CHANGED = {
-  ...Object.fromEntries(Object.keys(KINDS).map(kind => [kind, kind])),
+  ...Object.fromEntries(Object.keys(KINDS).map((kind) => [kind, kind])),
   kv: "keys",
   reservations: "pools",
   // No permission is needed, because users may end their own sessions.
@@ -302,7 +302,7 @@ const CALLS_MAX = 100;
  */
 export function bulkButton(text, rows, { call, message, byIds, past, skipped, precondition, done, ...options }) {
   const size = byIds ? IDS_MAX : CALLS_MAX;
-  const messages = (values, part) => (byIds ? [message(values, part)] : part.map(row => message(values, row)));
+  const messages = (values, part) => (byIds ? [message(values, part)] : part.map((row) => message(values, row)));
   const [replies, failed, unknown] = [[], [], new Set()];
   let left = rows;
   let changed = 0;
@@ -322,11 +322,11 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
     while (left.length && report(h("p", {}, progress(), summary(), " Close this to stop."))) {
       const part = left.slice(0, size);
       // Do not check rows with an unknown outcome: they may reflect our own change.
-      const stale = (await precondition?.(part.filter(row => !unknown.has(row)))) ?? [];
-      left = left.filter(row => !stale.includes(row));
+      const stale = (await precondition?.(part.filter((row) => !unknown.has(row)))) ?? [];
+      left = left.filter((row) => !stale.includes(row));
       if (stale.length) continue;
       const sent = messages(values, part);
-      const responses = await (byIds ? change(call, sent[0]) : batch(call, sent)).catch(error => error);
+      const responses = await (byIds ? change(call, sent[0]) : batch(call, sent)).catch((error) => error);
       const isRefused = responses instanceof Error;
       const open = part.filter((row, at) => {
         const response = responses[at] ?? responses;
@@ -346,15 +346,15 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
   };
   return button(text, {
     call,
-    shell: values =>
+    shell: (values) =>
       messages(values, rows)
-        .map(one => callCommand(call, one))
+        .map((one) => callCommand(call, one))
         .join("\n"),
     ...options,
     // Omit the command line if the rows need several requests: it would be too long to be useful.
     ...(rows.length > size && { shell: null }),
     send,
-    refused: error =>
+    refused: (error) =>
       left.length < rows.length || unknown.size
         ? h("p", { class: "refusal", role: "alert" }, `${ended(error.message)} ${summary()} It is safe to try again.`)
         : null,
@@ -377,7 +377,7 @@ export const exportButton = (countLabel, rows, call, message, description, selec
     past: "exported",
     shell: null,
     done(replies) {
-      const lines = replies.map(reply => `${JSON.stringify(reply.record ?? reply.job)}\n`);
+      const lines = replies.map((reply) => `${JSON.stringify(reply.record ?? reply.job)}\n`);
       const href = URL.createObjectURL(new Blob(lines));
       h("a", { href, download: `${call.split(":")[0]}.jsonl` }).click();
       setTimeout(() => URL.revokeObjectURL(href), 60_000);

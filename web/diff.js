@@ -14,7 +14,7 @@ export function diff(before, after) {
   if (before === after) return h("p", { class: "quiet" }, "No difference.");
   const lines =
     a.length * b.length > LINES_MAX ** 2
-      ? [...a.map(text => ["-", text]), ...b.map(text => ["+", text])]
+      ? [...a.map((text) => ["-", text]), ...b.map((text) => ["+", text])]
       : compared(a, b);
   const near = lines.map((_, at) =>
     lines.slice(Math.max(0, at - AROUND), at + AROUND + 1).some(([sign]) => sign !== " "),
@@ -41,7 +41,7 @@ function compared(a, b) {
     }
   }
   const lines = [];
-  for (let i = 0, j = 0; i < a.length || j < b.length;) {
+  for (let i = 0, j = 0; i < a.length || j < b.length; ) {
     if (i < a.length && j < b.length && a[i] === b[j]) {
       lines.push([" ", a[i]]);
       i += 1;

@@ -19,7 +19,7 @@ export function h(tag, props = {}, ...children) {
     else if (name.startsWith("on") || name === "clock") node[name] = node.own[name] = value;
     else node.setAttribute(name, value === true ? "" : value);
   }
-  node.append(...children.flat(Infinity).filter(child => child !== null && child !== undefined && child !== false));
+  node.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
   if (props["data-keep"]) node.given = node.value;
   return node;
 }
@@ -54,8 +54,10 @@ export function patch(old, next) {
 }
 
 function patchChildren(old, next) {
-  const wanted = new Set([...next.childNodes].map(child => child.key));
-  const known = new Map([...old.childNodes].filter(child => child.key !== undefined).map(child => [child.key, child]));
+  const wanted = new Set([...next.childNodes].map((child) => child.key));
+  const known = new Map(
+    [...old.childNodes].filter((child) => child.key !== undefined).map((child) => [child.key, child]),
+  );
   let at = old.firstChild;
   for (const child of [...next.childNodes]) {
     while (at && at.key !== undefined && !wanted.has(at.key)) at = removeAndAdvance(at);
@@ -108,10 +110,10 @@ export function span(ms) {
 }
 
 const WORDS = {
-  ago: ms => (ms < 1_000 ? "now" : `${span(ms)} ago`),
-  for: ms => span(ms),
-  left: ms => (ms >= 0 ? "over" : `${span(-ms)} left`),
-  in: ms => (ms >= 0 ? "now" : `in ${span(-ms)}`),
+  ago: (ms) => (ms < 1_000 ? "now" : `${span(ms)} ago`),
+  for: (ms) => span(ms),
+  left: (ms) => (ms >= 0 ? "over" : `${span(-ms)} left`),
+  in: (ms) => (ms >= 0 ? "now" : `in ${span(-ms)}`),
 };
 
 /** Cached, because creating a formatter costs more than using it a hundred times. */
@@ -151,14 +153,17 @@ export function showExact() {
  * Self-updating times: how long ago something happened, how long it has lasted, and how much time
  * remains.
  */
-export const ago = ms => clock(now() - Number(ms), "ago");
-export const since = ms => clock(now() - Number(ms), "for");
-export const left = ms => clock(now() + Number(ms), "left");
+export const ago = (ms) => clock(now() - Number(ms), "ago");
+export const since = (ms) => clock(now() - Number(ms), "for");
+export const left = (ms) => clock(now() + Number(ms), "left");
 const TIME_OF_DAY = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 /** A past moment, in milliseconds since 1970: its time of day, and how long ago it was. */
-export const when = unixMs => [`${TIME_OF_DAY.format(Number(unixMs))} `, h("small", {}, clock(Number(unixMs), "ago"))];
+export const when = (unixMs) => [
+  `${TIME_OF_DAY.format(Number(unixMs))} `,
+  h("small", {}, clock(Number(unixMs), "ago")),
+];
 /** A self-updating countdown to a time, given in milliseconds since 1970. */
-export const moment = unixMs => clock(Number(unixMs), "in");
+export const moment = (unixMs) => clock(Number(unixMs), "in");
 
 /**
  * Visible times are updated every second, and off-screen times only once in this many seconds,
@@ -169,7 +174,7 @@ let tick = 0;
 
 function updateTimes() {
   tick = (tick + 1) % OFFSCREEN_PERIOD;
-  const isVisible = time => {
+  const isVisible = (time) => {
     // Measuring an element that the browser has skipped would force its layout. Old browsers lack
     // `checkVisibility`.
     if (time.checkVisibility?.({ contentVisibilityAuto: true }) === false) return false;
@@ -182,7 +187,7 @@ function updateTimes() {
 }
 
 /** Resolves after the browser has laid out and painted the next frame. */
-export const afterPaint = () => new Promise(done => requestAnimationFrame(() => setTimeout(done)));
+export const afterPaint = () => new Promise((done) => requestAnimationFrame(() => setTimeout(done)));
 
 /** A slow browser skips ticks until this time, or it would have no time left for clicks. */
 let pausedUntil = 0;
@@ -219,7 +224,7 @@ export const valueSize = (text, bytes = "") =>
 const GROUPED = new Intl.NumberFormat("en");
 
 /** A count with its digits grouped. The API sends 64-bit numbers as text. */
-export const count = number => GROUPED.format(BigInt(number ?? 0));
+export const count = (number) => GROUPED.format(BigInt(number ?? 0));
 
 /** `1 lock`, `3 locks`. */
 export const plural = (number, one, many = `${one}s`) => `${count(number)} ${Number(number) === 1 ? one : many}`;
@@ -229,7 +234,7 @@ export const verb = (number, many, one = `${many}s`) => (Number(number) === 1 ? 
 
 /** A button that copies its text when clicked, for tokens, ids and commands. */
 export function copyButton(text, label = text) {
-  const copy = event => {
+  const copy = (event) => {
     const button = event.currentTarget;
     toClipboard(String(text));
     button.classList.add("copied");
@@ -292,7 +297,7 @@ export function link(kind, name, text = name, more = {}) {
 }
 
 /** Whether a URL parameter belongs to the details pane. All other parameters belong to the list. */
-export const isDetailParam = field => /^(kind|name|at|tab|reason|jobs|holds)\b/.test(field);
+export const isDetailParam = (field) => /^(kind|name|at|tab|reason|jobs|holds)\b/.test(field);
 
 /**
  * The URL that opens an object's details beside the current list, or the URL of the list alone.
@@ -300,7 +305,7 @@ export const isDetailParam = field => /^(kind|name|at|tab|reason|jobs|holds)\b/.
  */
 export function address(kind, name) {
   const fields = new URLSearchParams(location.hash.split("?")[1] ?? "");
-  [...fields.keys()].filter(isDetailParam).forEach(field => fields.delete(field));
+  [...fields.keys()].filter(isDetailParam).forEach((field) => fields.delete(field));
   if (kind) {
     fields.set("kind", kind);
     fields.set("name", name);
@@ -318,7 +323,8 @@ export function collapsible(key, summary, make) {
 }
 
 /** Renders a text from the member, in which backticks enclose code. */
-export const withCode = text => text.split(/\x60([^\x60]+)\x60/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
+export const withCode = (text) =>
+  text.split(/\x60([^\x60]+)\x60/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
 
 export const state = (tone, text) => h("span", { class: `state ${tone}` }, text);
 
@@ -353,7 +359,7 @@ addEventListener("changed", () => {
  * are no rows. `heading` can render a custom column heading.
  */
 export function table({ id, columns, rows, key, empty, label, heading = () => null }) {
-  const byKey = new Map(rows.map(row => [key(row), row]));
+  const byKey = new Map(rows.map((row) => [key(row), row]));
   const element = document.getElementById(id);
   const before = drawn.get(id);
   // Changing the filter or page replaces the rows immediately, except during a click, which must
@@ -366,7 +372,7 @@ export function table({ id, columns, rows, key, empty, label, heading = () => nu
   let order = [...byKey.keys()];
   let fresh = 0;
   if (isFrozen) {
-    fresh = order.filter(name => !before.rows.has(name)).length;
+    fresh = order.filter((name) => !before.rows.has(name)).length;
     order = before.order;
   }
   const all = new Map([
@@ -376,9 +382,9 @@ export function table({ id, columns, rows, key, empty, label, heading = () => nu
   drawn.set(id, { order, rows: all, urls: isFrozen ? before.urls : urls });
   if (!order.length && !fresh) return h("div", { key: id, class: "empty" }, empty);
   // On small screens a row is a block, and each cell shows its own heading.
-  const cells = row => columns.map(([name, cell, rank]) => h("td", { "data-label": name, class: rank }, cell(row)));
-  const line = name => h("tr", { key: name, class: byKey.has(name) ? null : "gone" }, cells(all.get(name)));
-  const flush = event => {
+  const cells = (row) => columns.map(([name, cell, rank]) => h("td", { "data-label": name, class: rank }, cell(row)));
+  const line = (name) => h("tr", { key: name, class: byKey.has(name) ? null : "gone" }, cells(all.get(name)));
+  const flush = (event) => {
     drawn.delete(id);
     event.currentTarget.blur();
     dispatchEvent(new Event("redraw"));
@@ -396,7 +402,7 @@ export function table({ id, columns, rows, key, empty, label, heading = () => nu
         h(
           "tr",
           {},
-          columns.map(column => heading(column) || h("th", { scope: "col", class: column[2] }, column[0])),
+          columns.map((column) => heading(column) || h("th", { scope: "col", class: column[2] }, column[0])),
         ),
       ),
       h("tbody", {}, order.map(line)),

@@ -48,32 +48,32 @@ export async function load({ of = "", prefix = "", actor = "" }) {
   if (cache.filter !== filter) cache = { filter, sources: {} };
   const { sources } = cache;
   // Sessions have no names that a prefix could match.
-  const kinds = (actor ? KINDS_WITH_ACTOR : Object.keys(KINDS)).filter(kind =>
+  const kinds = (actor ? KINDS_WITH_ACTOR : Object.keys(KINDS)).filter((kind) =>
     of ? kind === of : !prefix || kind !== "session",
   );
-  const reads = kinds.flatMap(kind => {
+  const reads = kinds.flatMap((kind) => {
     const right = KINDS[kind][1];
     // For a user who may read only some prefixes, watch each of those prefixes.
     const parts = mayReadAll(right, prefix)
       ? [prefix]
-      : readPermissions(right, prefix).flatMap(one => one.prefix || []);
-    return parts.map(prefix => {
+      : readPermissions(right, prefix).flatMap((one) => one.prefix || []);
+    return parts.map((prefix) => {
       const source = (sources[`${kind} ${prefix}`] ??= { kind, prefix, actor: actor.toLowerCase(), rows: [] });
       return kind === "lock" ? readLocks(source) : readChanges(source);
     });
   });
   await Promise.all(reads);
   const read = Object.values(sources);
-  return { rows: newest(read.flatMap(source => source.rows)), missed: read.some(source => source.missed) };
+  return { rows: newest(read.flatMap((source) => source.rows)), missed: read.some((source) => source.missed) };
 }
 
-const newest = rows =>
+const newest = (rows) =>
   rows.sort((a, b) => b.at - a.at || b.revision - a.revision || b.index - a.index).slice(0, ROWS_MAX);
 
 /** Adds the rows that match the actor filter. Reads overlap, so duplicate rows are dropped. */
 function add(source, rows) {
-  const matches = row => !source.actor || row.people?.join("\n").toLowerCase().includes(source.actor);
-  source.rows = newest([...new Map([...source.rows, ...rows.filter(matches)].map(row => [row.key, row])).values()]);
+  const matches = (row) => !source.actor || row.people?.join("\n").toLowerCase().includes(source.actor);
+  source.rows = newest([...new Map([...source.rows, ...rows.filter(matches)].map((row) => [row.key, row])).values()]);
 }
 
 async function readLocks(source) {
@@ -127,8 +127,8 @@ async function poll(source, from) {
   const target = kind === "key" ? { key: prefix } : kind === "session" ? { kind, prev: true } : { kind, name: prefix };
   try {
     const { events, resume, header } = await changes({ ...target, ...from, prefix: true, brief: true, wait_ms: 1 });
-    add(source, events.filter(event => event.type === "PUT" || event.type === "DELETE").map(changeRow));
-    const isFull = events.length >= POLL_EVENTS || events.some(event => event.type === "RESYNC_REQUIRED");
+    add(source, events.filter((event) => event.type === "PUT" || event.type === "DELETE").map(changeRow));
+    const isFull = events.length >= POLL_EVENTS || events.some((event) => event.type === "RESYNC_REQUIRED");
     return { resume, isFull, revision: Number(header.revision) };
   } catch (error) {
     if (error.code !== "COMPACTED") throw error;
@@ -137,11 +137,11 @@ async function poll(source, from) {
 }
 
 /** The labels for a put and a delete. */
-const words = kind => (kind === "session" ? ["began", "ended"] : ["changed", "deleted"]);
+const words = (kind) => (kind === "session" ? ["began", "ended"] : ["changed", "deleted"]);
 
 function changeRow({ type, revision, index, kind, name, record, facts, prev_facts: before, unix_ms: at }) {
   const known = { ...before, ...facts };
-  const metadata = Object.fromEntries(["host", "command", "user"].map(fact => [fact, known[`metadata.${fact}`]]));
+  const metadata = Object.fromEntries(["host", "command", "user"].map((fact) => [fact, known[`metadata.${fact}`]]));
   const isSession = kind === "session";
   const details = record
     ? [type === "PUT" ? `version ${record.version}, ${size(record.size)}` : ""]
@@ -167,7 +167,7 @@ function changeRow({ type, revision, index, kind, name, record, facts, prev_fact
 /** Instances have no details of their own, so their link opens the service. */
 const linked = ({ kind, name }) => link(kind, kind === "service" ? name.slice(0, name.lastIndexOf("/")) : name, name);
 
-const note = text => h("p", { key: text, class: "quiet" }, text);
+const note = (text) => h("p", { key: text, class: "quiet" }, text);
 
 export function draw({ rows, missed }, route) {
   const { of = "", prefix = "", actor } = route;
@@ -187,15 +187,15 @@ export function draw({ rows, missed }, route) {
       id: "events",
       label: "Events",
       rows,
-      key: row => row.key,
+      key: (row) => row.key,
       columns: [
         // A member has no timestamps for changes that happened before it started.
-        ["When", row => (row.at ? when(row.at) : "earlier")],
-        ["What", row => row.action()],
-        ["Kind", row => row.kind, "less"],
+        ["When", (row) => (row.at ? when(row.at) : "earlier")],
+        ["What", (row) => row.action()],
+        ["Kind", (row) => row.kind, "less"],
         ["Name", linked],
-        ["Who", row => row.actor()],
-        ["Details", row => row.details],
+        ["Who", (row) => row.actor()],
+        ["Details", (row) => row.details],
       ],
       empty:
         (Object.hasOwn(KINDS, of) && hidden(KINDS[of][1], prefix)) || "No recent changes. New ones will appear here.",

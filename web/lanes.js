@@ -4,7 +4,7 @@ import { h, now, span } from "./dom.js";
 
 /** Round durations that can serve as the tick interval of a time axis. */
 const STEPS = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 10_800, 21_600, 43_200, 86_400].map(
-  seconds => 1_000 * seconds,
+  (seconds) => 1_000 * seconds,
 );
 const LINES_MAX = 4;
 
@@ -16,10 +16,10 @@ const LINES_MAX = 4;
 export function lanes(rows, label) {
   const longest = Math.max(
     1_000,
-    ...rows.flatMap(row => [...row.bars.map(bar => bar.from), ...row.marks.map(mark => mark.at)]),
+    ...rows.flatMap((row) => [...row.bars.map((bar) => bar.from), ...row.marks.map((mark) => mark.at)]),
   );
-  const step = STEPS.find(step => longest / step <= LINES_MAX) ?? longest / LINES_MAX;
-  const part = ms => `${((100 * ms) / longest).toFixed(2)}%`;
+  const step = STEPS.find((step) => longest / step <= LINES_MAX) ?? longest / LINES_MAX;
+  const part = (ms) => `${((100 * ms) / longest).toFixed(2)}%`;
   const bar = ({ from, to, tone, text }) =>
     h(
       "span",
@@ -40,7 +40,7 @@ export function lanes(rows, label) {
   return h(
     "figure",
     { class: "lanes", "aria-label": label, style: { "--step": part(step) } },
-    rows.map(row =>
+    rows.map((row) =>
       h(
         "div",
         { key: row.key, class: "lane" },
@@ -52,7 +52,7 @@ export function lanes(rows, label) {
       "figcaption",
       {},
       h("span", {}, "now"),
-      lines.map(ms => h("span", { style: { right: part(ms) } }, span(ms))),
+      lines.map((ms) => h("span", { style: { right: part(ms) } }, span(ms))),
     ),
   );
 }
@@ -69,8 +69,8 @@ const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle
 export function chart(title, all, value, words) {
   const end = now();
   const begin = Math.min(all[0]?.at ?? end, end - 60_000);
-  const x = at => ((100 * (at - begin)) / (end - begin)).toFixed(2);
-  const samples = all.filter(one => value(one) !== null);
+  const x = (at) => ((100 * (at - begin)) / (end - begin)).toFixed(2);
+  const samples = all.filter((one) => value(one) !== null);
   const highest = Math.max(...samples.map(value), 1e-9);
   const parts = [];
   samples.forEach((one, index) => {
@@ -80,7 +80,7 @@ export function chart(title, all, value, words) {
     parts.at(-1).push(point);
   });
   const newest = end - samples.at(-1)?.at < GAP ? words(value(samples.at(-1))) : "no data";
-  const step = STEPS.find(step => (end - begin) / step <= LINES_MAX) ?? end - begin;
+  const step = STEPS.find((step) => (end - begin) / step <= LINES_MAX) ?? end - begin;
   const ticks = [];
   for (let at = Math.ceil(begin / step) * step; at < end; at += step) ticks.push(at);
   return h(
@@ -100,8 +100,8 @@ export function chart(title, all, value, words) {
         role: "img",
         "aria-label": `${title}: now ${newest}, at most ${words(highest)}`,
       },
-      ticks.map(at => h("path", { xmlns: true, d: `M${x(at)} 0V32` })),
-      parts.map(points => [
+      ticks.map((at) => h("path", { xmlns: true, d: `M${x(at)} 0V32` })),
+      parts.map((points) => [
         h("polygon", { xmlns: true, points: `${points[0][0]},32 ${points.join(" ")} ${points.at(-1)[0]},32` }),
         h("polyline", { xmlns: true, points: points.join(" ") }),
       ]),
@@ -111,8 +111,8 @@ export function chart(title, all, value, words) {
       {},
       // Labels near the edges would be cut off.
       ticks
-        .filter(at => x(at) > 9 && x(at) < 91)
-        .map(at => h("span", { style: { left: `${x(at)}%` } }, TIME.format(at).slice(0, step < 60_000 ? 8 : 5))),
+        .filter((at) => x(at) > 9 && x(at) < 91)
+        .map((at) => h("span", { style: { left: `${x(at)}%` } }, TIME.format(at).slice(0, step < 60_000 ? 8 : 5))),
     ),
   );
 }

@@ -45,7 +45,7 @@ export function filter(route, label, field = "prefix", page = "after") {
 
 /** A drop-down bound to one URL parameter; `choices` maps its values to labels. */
 export function choice(route, label, field, choices) {
-  const set = event => (location.hash = to(route, { [field]: event.target.value, after: "" }));
+  const set = (event) => (location.hash = to(route, { [field]: event.target.value, after: "" }));
   return h(
     "label",
     { class: "filter", key: `choice-${field}` },
@@ -103,7 +103,7 @@ export function hidden(kind, prefix = "") {
 /** A sortable column for a numeric field. Zeros are faint, so that other numbers stand out. */
 export const numberColumn = (name, field, rank) => [
   name,
-  row => (Number(row[field]) ? count(row[field]) : h("small", {}, "0")),
+  (row) => (Number(row[field]) ? count(row[field]) : h("small", {}, "0")),
   rank,
   field,
 ];
@@ -137,7 +137,7 @@ let earlyClick = null;
 function isFiltered(route, id, button) {
   const boxes = [...button.closest("#list, #open").querySelectorAll("input[data-field]")];
   // Compare without line breaks, because a text box drops them.
-  const typed = boxes.find(box => box.value !== (route[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
+  const typed = boxes.find((box) => box.value !== (route[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
   if (!typed) return true;
   // On a touch screen, the box may keep the focus, and then fires no change event.
   typed.onchange({ target: typed });
@@ -172,22 +172,22 @@ export function sortableTable(
   { rows, more, states, age, waiters, matches, filtered, actions, page, ...options },
 ) {
   const { id, columns, empty } = options;
-  const chosen = name => route[`${id}.${name}`] ?? "";
+  const chosen = (name) => route[`${id}.${name}`] ?? "";
   const choose = (name, value) => to(route, { [`${id}.${name}`]: value });
   const value = (of, row) => (of.call ? of(row) : Number(row[of]));
-  const statesOf = row => states?.(row).filter(Boolean) ?? [];
+  const statesOf = (row) => states?.(row).filter(Boolean) ?? [];
   const rank = ([tone]) => TONES.indexOf(tone);
-  const drawStates = row => statesOf(row).map(pair => [state(...pair), " "]);
-  if (states) columns.splice(1, 0, ["State", drawStates, null, row => -Math.min(...statesOf(row).map(rank))]);
+  const drawStates = (row) => statesOf(row).map((pair) => [state(...pair), " "]);
+  if (states) columns.splice(1, 0, ["State", drawStates, null, (row) => -Math.min(...statesOf(row).map(rank))]);
 
   const within = rows.filter(
-    row =>
+    (row) =>
       (!matches || matches(row)) &&
       (!age || isWithin(1_000 * chosen("age"), value(age, row))) &&
       (!waiters || isWithin(Number(chosen("waiters")), value(waiters, row))),
   );
   const word = chosen("state");
-  const found = within.filter(row => !word || statesOf(row).some(pair => pair[1] === word));
+  const found = within.filter((row) => !word || statesOf(row).some((pair) => pair[1] === word));
   const counts = new Map();
   // If a word has several tones, its tab gets the most urgent one.
   for (const [tone, word] of within.flatMap(statesOf).sort((a, b) => rank(b) - rank(a)))
@@ -201,7 +201,7 @@ export function sortableTable(
     .map((row, at) => [by[3] ? value(by[3], row) : at, row])
     .sort(([a], [b]) => sign * ((a > b) - (a < b)))
     .map(([, row]) => row);
-  const heading = column => {
+  const heading = (column) => {
     const [name, , rank, of] = column;
     const isFirst = column === columns[0];
     // The first click sorts names in ascending order, and numbers in descending order.
@@ -222,7 +222,7 @@ export function sortableTable(
       filters.length ? `Filter: ${filters.join("; ")}.` : "No filter is set.",
       found.length > PAGE_SIZE ? " This includes the rows on all pages of the list." : "",
     ].join(""),
-    isReady: button => isFiltered(route, id, button),
+    isReady: (button) => isFiltered(route, id, button),
   };
   repeatEarlyClick(id);
   return [
@@ -289,4 +289,4 @@ export function namedList(kind, route, { prefix = route.prefix, page = "after", 
  * Renders the remaining time of a lease. 0 means unknown, because the cluster has no leader. A
  * Consul session may have no TTL.
  */
-export const lease = ms => Number(ms) > 0 && (ms > 1e15 ? "no limit" : left(ms));
+export const lease = (ms) => Number(ms) > 0 && (ms > 1e15 ? "no limit" : left(ms));

@@ -18,7 +18,7 @@ const OTHER_USER = new Error("another user has logged in");
  * The headers of every call. With `tenure-page`, the member does not count the call as client load.
  * The token is sent in a header, because proxies log URLs.
  */
-export const commonHeaders = login => ({
+export const commonHeaders = (login) => ({
   "tenure-page": "1",
   ...(login && { authorization: `Bearer ${login.token}` }),
 });
@@ -27,7 +27,7 @@ export const commonHeaders = login => ({
  * Whether a response that did not come from a member appears to be a proxy's login: a form, a
  * redirect to one, or an authentication error.
  */
-export const isLogin = response =>
+export const isLogin = (response) =>
   response.ok || response.type === "opaqueredirect" || [401, 403, 407].includes(response.status);
 
 /**
@@ -50,7 +50,7 @@ export function follow(root, report, login = null) {
       let isLoggedOut = false;
       try {
         if (!isPaused)
-          await listen(root, login, current, status => {
+          await listen(root, login, current, (status) => {
             failures = 0;
             report({ live: true, isLoggedOut: false, status });
           });
@@ -64,7 +64,7 @@ export function follow(root, report, login = null) {
       }
       if (!isPaused) report({ live: false, reason, isUnknown, isLoggedOut });
       // After an authentication error, wait for a login instead of retrying.
-      await new Promise(done => {
+      await new Promise((done) => {
         wake = done;
         if (!isUnknown) setTimeout(done, RETRY_DELAYS[Math.min(failures++, RETRY_DELAYS.length - 1)]);
       });
@@ -109,7 +109,7 @@ export function follow(root, report, login = null) {
   return {
     use,
     /** Called when the member rejects a token. If a newer login exists, the page receives it. */
-    refused: token => (login?.token === token ? use(null) : report({ login })),
+    refused: (token) => (login?.token === token ? use(null) : report({ login })),
     /** Ends the stream while the page is hidden. */
     setPaused(isHidden) {
       isPaused = isHidden;
@@ -139,7 +139,7 @@ async function listen(root, login, control, onStatus) {
     });
     if (!response.ok) throw await responseError(response);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let text = ""; ;) {
+    for (let text = ""; ; ) {
       const { value, done } = await reader.read();
       if (done) return;
       wait();
@@ -169,7 +169,7 @@ async function responseError(response) {
   }
 }
 
-const proxyError = response =>
+const proxyError = (response) =>
   Object.assign(new Error(`status ${response.status} from a proxy or load balancer`), {
     isLoggedOut: isLogin(response),
   });
@@ -179,7 +179,7 @@ if (typeof SharedWorkerGlobalScope !== "undefined") {
   let member;
   let newest;
   let newestAt;
-  const report = update => {
+  const report = (update) => {
     if (update.status) newestAt = performance.now();
     newest = { ...newest, ...update };
     for (const page of pages) page.postMessage(update);
@@ -194,7 +194,7 @@ if (typeof SharedWorkerGlobalScope !== "undefined") {
       },
       bye: () => pages.delete(page),
       use: (login, isOut) => member.use(login, isOut),
-      refused: token => member.refused(token),
+      refused: (token) => member.refused(token),
     };
     page.onmessage = ({ data: [call, ...values] }) => calls[call](...values);
   };

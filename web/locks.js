@@ -42,15 +42,15 @@ export const PROTOCOLS = {
 
 // A member of an older release does not send the protocol.
 export const lockKind = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].kind;
-export const isNative = lock => lockKind(lock) === "lock";
-export const lockLink = lock => link(lockKind(lock), lock.name);
+export const isNative = (lock) => lockKind(lock) === "lock";
+export const lockLink = (lock) => link(lockKind(lock), lock.name);
 
 /** The lock with this protocol and name, with its first waiters. Undefined if it is free. */
 export const findLock = async (protocol, name) =>
-  (await list("locks", { name })).locks.find(lock => lock.protocol === protocol && lock.name === name);
+  (await list("locks", { name })).locks.find((lock) => lock.protocol === protocol && lock.name === name);
 
 /** Consul clients wait by polling, so the member cannot count them. */
-const waiterCount = lock => (lock.protocol === "CONSUL" ? NaN : Number(lock.waiter_count));
+const waiterCount = (lock) => (lock.protocol === "CONSUL" ? NaN : Number(lock.waiter_count));
 
 /** The maximum number of locks in the wait graph. Locks with the longest waits are chosen. */
 const GRAPH_MAX = 40;
@@ -67,9 +67,9 @@ export async function load({ prefix = "", after = "" }) {
     .slice(0, GRAPH_MAX);
   // Ignore failed reads: a lock may have been released since the list was read.
   const details = await Promise.all(
-    longest.map(lock => get("locks", { name: lock.name, events_limit: 1 }).catch(() => null)),
+    longest.map((lock) => get("locks", { name: lock.name, events_limit: 1 }).catch(() => null)),
   );
-  return { locks, waits: details.filter(Boolean).map(reply => reply.lock) };
+  return { locks, waits: details.filter(Boolean).map((reply) => reply.lock) };
 }
 
 /**
@@ -99,7 +99,9 @@ const COMMAND_MAX = 60;
 export function holder(owner, lock = {}) {
   const title = describeSession(isNative(lock) ? owner : recipeClient(owner, lock));
   const [host, ...rest] = title.split(" · ");
-  const program = rest.map(part => ` · ${part.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/")}`).join("");
+  const program = rest
+    .map((part) => ` · ${part.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/")}`)
+    .join("");
   const name = host === owner.metadata?.host ? host.replace(/\.[a-z].*/i, "") : host;
   const short = program.length > COMMAND_MAX ? `${program.slice(0, COMMAND_MAX)}…` : program;
   return link("session", owner.session, [h("strong", {}, name), short], { class: "holder", title });
@@ -116,41 +118,41 @@ const published = ({ value, value_bytes: bytes }) =>
 const protocolTitle = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].title;
 
 export function draw({ locks, waits }, route) {
-  const first = lock => lock.holders[0];
-  const age = lock => Number(first(lock)?.held_ms ?? 0);
+  const first = (lock) => lock.holders[0];
+  const age = (lock) => Number(first(lock)?.held_ms ?? 0);
   const [, drawWaiters] = numberColumn("Waiting", "waiter_count");
-  const seesOthers = ["keys", "nodes"].every(kind => mayReadAll(kind, route.prefix));
+  const seesOthers = ["keys", "nodes"].every((kind) => mayReadAll(kind, route.prefix));
   return [
     top(title, filter(route, "Names that begin with")),
-    drawResponse(locks, found => [
+    drawResponse(locks, (found) => [
       namedList("locks", route, {
         id: "locks",
         label: "Locks",
         ...found,
         age,
         waiters: waiterCount,
-        states: lock => [
+        states: (lock) => [
           Number(lock.waiter_count) ? [isNative(lock) ? "waiting" : "held", "has waiters"] : ["held", "held"],
           lock.should_yield && ["waiting", "should yield"],
         ],
-        key: lock => `${lock.protocol} ${lock.name}`,
+        key: (lock) => `${lock.protocol} ${lock.name}`,
         columns: [
           ["Lock", lockLink],
           ...(found.rows.every(isNative) ? [] : [["Protocol", protocolTitle, null, protocolTitle]]),
           [
             "Held by",
-            lock => [
+            (lock) => [
               first(lock) ? holder(first(lock), lock) : "",
               Number(lock.holder_count) > 1 ? ` and ${count(lock.holder_count - 1)} more` : "",
             ],
           ],
-          ["Value", lock => first(lock) && published(first(lock)), "less"],
-          ["Held for", lock => first(lock) && since(first(lock).held_ms), null, age],
-          ["Lease", lock => lease(first(lock)?.remaining_ms), "less"],
-          ["Token", lock => first(lock) && copyButton(first(lock).token), "less"],
+          ["Value", (lock) => first(lock) && published(first(lock)), "less"],
+          ["Held for", (lock) => first(lock) && since(first(lock).held_ms), null, age],
+          ["Lease", (lock) => lease(first(lock)?.remaining_ms), "less"],
+          ["Token", (lock) => first(lock) && copyButton(first(lock).token), "less"],
           [
             "Waiting",
-            lock => (Number.isNaN(waiterCount(lock)) ? h("small", {}, "unknown") : drawWaiters(lock)),
+            (lock) => (Number.isNaN(waiterCount(lock)) ? h("small", {}, "unknown") : drawWaiters(lock)),
             null,
             "waiter_count",
           ],
@@ -201,17 +203,17 @@ function graph(waits) {
         : h(
             "ul",
             {},
-            (below.get(owner.session) ?? []).map(next => node(next.owner, next.lock, [...above, owner.session])),
+            (below.get(owner.session) ?? []).map((next) => node(next.owner, next.lock, [...above, owner.session])),
           ),
     );
   };
-  const holders = waits.flatMap(lock => lock.holders.slice(0, 1));
+  const holders = waits.flatMap((lock) => lock.holders.slice(0, 1));
   // In a deadlock every holder waits, so the tree can begin with any of them.
-  const roots = [...holders.filter(owner => !waiting.has(owner.session)), ...holders];
+  const roots = [...holders.filter((owner) => !waiting.has(owner.session)), ...holders];
   return h(
     "ul",
     { class: "graph" },
-    roots.map(owner => (drawn.has(owner.session) ? null : node(owner, null, []))),
+    roots.map((owner) => (drawn.has(owner.session) ? null : node(owner, null, []))),
   );
 }
 
@@ -228,8 +230,8 @@ function history(lock) {
   const rows = new Map();
   // Prefer current holders and waiters as the source of a row's label: they have more details than
   // events.
-  const known = new Map([...lock.holders, ...lock.waiters].map(owner => [owner.session, owner]));
-  const row = owner => {
+  const known = new Map([...lock.holders, ...lock.waiters].map((owner) => [owner.session, owner]));
+  const row = (owner) => {
     if (!rows.has(owner.session))
       rows.set(owner.session, {
         key: owner.session,
@@ -239,7 +241,7 @@ function history(lock) {
       });
     return rows.get(owner.session);
   };
-  for (const event of lock.events.filter(event => event.kind in ENDS).slice(-ENDED_MAX)) {
+  for (const event of lock.events.filter((event) => event.kind in ENDS).slice(-ENDED_MAX)) {
     const ended = Math.max(0, now() - event.unix_ms);
     row(event).bars.push({
       from: ended + Number(event.after_ms),
@@ -259,12 +261,12 @@ function history(lock) {
 /** A form that finds who held the lock at a given time. `route.at` is a minute in local time. */
 function heldAt({ events, holders }, route) {
   const from = new Date(route.at).getTime();
-  const grants = new Map(events.filter(one => one.kind === "granted").map(one => [one.token, Number(one.unix_ms)]));
+  const grants = new Map(events.filter((one) => one.kind === "granted").map((one) => [one.token, Number(one.unix_ms)]));
   // If the grant event is no longer in the history, derive its time from the hold's duration.
   const hold = (owner, end, ms) => ({ owner, begin: grants.get(owner.token) ?? end - ms, end });
   const holds = [
-    ...events.filter(one => one.kind in ENDS).map(one => hold(one, Number(one.unix_ms), one.after_ms)),
-    ...holders.filter(one => one.depth).map(one => hold(one, now(), one.held_ms)),
+    ...events.filter((one) => one.kind in ENDS).map((one) => hold(one, Number(one.unix_ms), one.after_ms)),
+    ...holders.filter((one) => one.depth).map((one) => hold(one, now(), one.held_ms)),
   ];
   const found = holds.filter(({ begin, end }) => begin < from + 60_000 && end >= from);
   const oldest = Number(events[0]?.unix_ms ?? now());
@@ -300,14 +302,14 @@ function summary(lock) {
   return h("p", { class: "lead" }, held, waiters);
 }
 
-const holderValue = one => (published(one) === one.value ? one.value : secret(one.value, one.value_bytes));
+const holderValue = (one) => (published(one) === one.value ? one.value : secret(one.value, one.value_bytes));
 
 const lock = {
   title: "Lock",
   load: ({ name }) => get("locks", { name }),
   draw({ lock }, route) {
     const [first] = lock.holders;
-    const release = holder =>
+    const release = (holder) =>
       button("Force release", {
         title: `Take ${lock.name} away from its holder?`,
         confirmLabel: "Force release",
@@ -328,7 +330,7 @@ const lock = {
     return [
       summary(lock),
       lock.events.length || first ? history(lock) : null,
-      lock.holders.map(one =>
+      lock.holders.map((one) =>
         h(
           "section",
           { key: `${one.session} ${one.token}`, class: "card" },
@@ -352,13 +354,13 @@ const lock = {
               id: "waiters",
               label: "Waiting",
               rows: lock.waiters,
-              key: waiter => `${waiter.session} ${waiter.owner_id}`,
+              key: (waiter) => `${waiter.session} ${waiter.owner_id}`,
               columns: [
                 ["Waiter", holder],
-                ["Position", waiter => waiter.position],
-                ["Priority", waiter => waiter.priority || ""],
-                ["Waiting for", waiter => since(waiter.waited_ms)],
-                ["Gives up", waiter => (Number(waiter.wait_remaining_ms) ? left(waiter.wait_remaining_ms) : "")],
+                ["Position", (waiter) => waiter.position],
+                ["Priority", (waiter) => waiter.priority || ""],
+                ["Waiting for", (waiter) => since(waiter.waited_ms)],
+                ["Gives up", (waiter) => (Number(waiter.wait_remaining_ms) ? left(waiter.wait_remaining_ms) : "")],
               ],
               empty: "",
             }),
@@ -370,13 +372,13 @@ const lock = {
         id: "lock-events",
         label: "History",
         rows: [...lock.events].reverse(),
-        key: event => `${event.token} ${event.kind} ${event.session} ${event.detail}`,
+        key: (event) => `${event.token} ${event.kind} ${event.session} ${event.detail}`,
         columns: [
-          ["When", event => when(event.unix_ms)],
+          ["When", (event) => when(event.unix_ms)],
           ["What", eventState],
-          ["Token", event => copyButton(event.token)],
+          ["Token", (event) => copyButton(event.token)],
           ["Who", holder],
-          ["Reason", event => event.detail],
+          ["Reason", (event) => event.detail],
         ],
         empty: "No events in the last seven days.",
       }),
@@ -396,10 +398,10 @@ const recipeLock = (protocol, objectTitle, kind) => ({
       const text = isVisible && kind !== "node" ? "This lock is free." : "This lock is free, or you may not see it.";
       return h("p", { class: "lead" }, text);
     }
-    const object = owner => link(kind, owner.owner_id);
+    const object = (owner) => link(kind, owner.owner_id);
     return [
       summary(lock),
-      lock.holders.map(one =>
+      lock.holders.map((one) =>
         h(
           "section",
           { key: one.owner_id, class: "card" },
@@ -421,11 +423,11 @@ const recipeLock = (protocol, objectTitle, kind) => ({
               id: "waiters",
               label: "Waiting",
               rows: lock.waiters,
-              key: waiter => waiter.owner_id,
+              key: (waiter) => waiter.owner_id,
               columns: [
-                ["Waiter", waiter => holder(waiter, lock)],
-                ["Position", waiter => waiter.position],
-                ["Waiting for", waiter => since(waiter.waited_ms)],
+                ["Waiter", (waiter) => holder(waiter, lock)],
+                ["Position", (waiter) => waiter.position],
+                ["Waiting for", (waiter) => since(waiter.waited_ms)],
                 [objectTitle, object],
               ],
               empty: "",

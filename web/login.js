@@ -23,17 +23,17 @@ function reason(error) {
   return drawError(error);
 }
 
-const seconds = error => Math.max(1, Math.ceil(Number(error.retry_after_ms ?? 0) / 1_000));
+const seconds = (error) => Math.max(1, Math.ceil(Number(error.retry_after_ms ?? 0) / 1_000));
 
 function show(isNeeded) {
-  const field = more => h("input", { required: true, autocapitalize: "none", spellcheck: "false", ...more });
+  const field = (more) => h("input", { required: true, autocapitalize: "none", spellcheck: "false", ...more });
   // Password managers recognize the fields by these names.
   const user = field({ name: "username", autocomplete: "username", value: lastUser });
   const password = field({ name: "password", autocomplete: "current-password", type: "password" });
   const button = h("button", { type: "submit", class: "main" }, "Log in");
   const errorText = h("p", { id: "login-error", class: "refusal", role: "alert" });
 
-  const submit = async event => {
+  const submit = async (event) => {
     event.preventDefault();
     if (button.disabled) return;
     button.disabled = true;
@@ -96,7 +96,7 @@ function show(isNeeded) {
 export const frame = h("div", { id: "who" });
 
 export function draw() {
-  const others = access.namespaces.filter(name => name !== (namespace || "default"));
+  const others = access.namespaces.filter((name) => name !== (namespace || "default"));
   const names = [...others, namespace || "default"].sort();
   const switchNamespace = ({ target }) => {
     const search = target.value === "default" ? "" : `?${new URLSearchParams({ namespace: target.value })}`;
@@ -112,7 +112,7 @@ export function draw() {
         ? h(
             "select",
             { key: `names ${names}`, "aria-label": "Namespace", "data-keep": true, onchange: switchNamespace },
-            names.map(name => h("option", { value: name, selected: name === (namespace || "default") }, name)),
+            names.map((name) => h("option", { value: name, selected: name === (namespace || "default") }, name)),
           )
         : null,
       access.user ? h("strong", { key: "user", title: access.roles.join(", ") || "no roles" }, access.user) : null,

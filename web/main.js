@@ -18,7 +18,7 @@ import * as members from "./members.js";
 import * as events from "./events.js";
 
 const SECTIONS = { now, locks, work, data, services, cluster: members, events };
-const DETAIL_VIEWS = Object.assign({}, ...Object.values(SECTIONS).map(section => section.detailViews ?? {}));
+const DETAIL_VIEWS = Object.assign({}, ...Object.values(SECTIONS).map((section) => section.detailViews ?? {}));
 
 /** The interval between reloads of a view: when the revision has changed, and when it has not. */
 const RELOAD_AFTER_CHANGE = 1_000;
@@ -166,7 +166,7 @@ function frame() {
       {
         class: "skip",
         href: "#list",
-        onclick: event => {
+        onclick: (event) => {
           event.preventDefault();
           list.querySelector("a, button, input")?.focus();
         },
@@ -244,7 +244,7 @@ function follow(before, after, wasCovered) {
   if (after && (before?.kind !== after.kind || before.name !== after.name)) open.focus({ preventScroll: true });
   if (after || !before) return;
   const href = address(before.kind, before.name);
-  const back = [...list.querySelectorAll("a")].find(link => link.getAttribute("href") === href);
+  const back = [...list.querySelectorAll("a")].find((link) => link.getAttribute("href") === href);
   back?.focus({ preventScroll: !wasCovered });
 }
 
@@ -295,11 +295,11 @@ function onStatus() {
   const again = isLoggedOut && h("button", { type: "button", onclick: () => location.reload() }, "Log in again");
   patch(alarm, h("p", { id: "trouble", hidden: !wrong }, h("span", { role: "alert" }, wrong), " ", again || old));
   title();
-  const members = status?.members.map(member => [member.name, member.connected, member.leader]);
+  const members = status?.members.map((member) => [member.name, member.connected, member.leader]);
   const before = renderedMembers;
   const progress = [status?.backups, status?.upgrade];
   renderedMembers = JSON.stringify([live, status?.has_majority, status?.health, members, progress]);
-  if (renderedMembers !== before) panes.forEach(pane => pane.draw());
+  if (renderedMembers !== before) panes.forEach((pane) => pane.draw());
   for (const pane of panes) pane.tick();
   menu();
 }
@@ -315,7 +315,7 @@ async function onSearch() {
   found.hidden = !text;
   if (!text) return;
   // Wait until the user stops typing.
-  await new Promise(done => setTimeout(done, PAUSE));
+  await new Promise((done) => setTimeout(done, PAUSE));
   if (generation !== searching) return;
   const results = await find(text);
   if (generation !== searching) return;
@@ -325,18 +325,18 @@ async function onSearch() {
       id: "results",
       label: "Search results",
       rows: results.matches,
-      key: row => `${row.kind} ${row.name}`,
+      key: (row) => `${row.kind} ${row.name}`,
       columns: [
         [
           "Name",
-          row =>
+          (row) =>
             h(
               "a",
               { href: `#${row.section}?${new URLSearchParams({ kind: row.kind, name: row.name })}`, onclick: leave },
               row.displayName ?? row.name,
             ),
         ],
-        ["Kind", row => DETAIL_VIEWS[row.kind].title],
+        ["Kind", (row) => DETAIL_VIEWS[row.kind].title],
       ],
       empty: results.failed.length
         ? ""
@@ -346,7 +346,7 @@ async function onSearch() {
             ? "No matching names."
             : "No matches among the names that you can see.",
     }),
-    ...results.failed.map(failure => h("p", { class: "refusal" }, `Could not load ${failure}`)),
+    ...results.failed.map((failure) => h("p", { class: "refusal" }, `Could not load ${failure}`)),
     results.more && results.matches.length
       ? h("p", { class: "quiet" }, "There may be more. Type more of the name.")
       : "",
@@ -363,19 +363,19 @@ function leave(event) {
 frame();
 let finding;
 search.addEventListener("input", () => (finding = onSearch()));
-search.addEventListener("keydown", async event => {
+search.addEventListener("keydown", async (event) => {
   if (event.key !== "Enter") return;
   await finding;
   found.querySelector("a")?.click();
 });
 // Closes the results but not the details, even if the focus is among the results.
-search.parentNode.addEventListener("keydown", event => {
+search.parentNode.addEventListener("keydown", (event) => {
   if (event.key !== "Escape") return;
   event.stopPropagation();
   leave();
   search.focus();
 });
-search.parentNode.addEventListener("focusout", event => {
+search.parentNode.addEventListener("focusout", (event) => {
   if (!search.parentNode.contains(event.relatedTarget)) found.hidden = true;
 });
 search.addEventListener("focus", () => (found.hidden = !search.value));
@@ -383,7 +383,7 @@ search.addEventListener("focus", () => (found.hidden = !search.value));
 // pointer.
 document.addEventListener(
   "click",
-  event => {
+  (event) => {
     if (event.detail > 1 && event.target.closest("a, button, summary")) {
       event.preventDefault();
       event.stopPropagation();
@@ -391,7 +391,7 @@ document.addEventListener(
   },
   true,
 );
-document.addEventListener("keydown", event => {
+document.addEventListener("keydown", (event) => {
   // Ignore auto-repeat of Enter: it would confirm the dialog that has just opened.
   if (event.repeat && event.key === "Enter" && !event.target.closest("textarea")) event.preventDefault();
   if (event.key === "/" && !event.target.closest("input, textarea, select, dialog")) {
@@ -416,16 +416,16 @@ addEventListener("access", () => {
   const before = reader;
   reader = JSON.stringify([access.mode, access.user, access.permissions]);
   // No reload is needed for the first login, because the initial load waits for it.
-  if (before && before !== reader) panes.forEach(pane => pane.read());
-  else panes.forEach(pane => pane.draw());
+  if (before && before !== reader) panes.forEach((pane) => pane.read());
+  else panes.forEach((pane) => pane.draw());
 });
-addEventListener("redraw", () => panes.forEach(pane => pane.draw()));
+addEventListener("redraw", () => panes.forEach((pane) => pane.draw()));
 addEventListener("changed", () => {
   navigate();
   panes[0].read();
 });
-document.addEventListener("visibilitychange", () => panes.forEach(pane => pane.tick()));
-setInterval(() => panes.forEach(pane => pane.tick()), RELOAD_AFTER_CHANGE);
+document.addEventListener("visibilitychange", () => panes.forEach((pane) => pane.tick()));
+setInterval(() => panes.forEach((pane) => pane.tick()), RELOAD_AFTER_CHANGE);
 // Keep the problem counts in the navigation up to date, whichever section is open.
 const mark = () => document.hidden || currentRoute().section === "now" || now.loadProblems().then(menu);
 setInterval(mark, BADGE_INTERVAL);

@@ -15,7 +15,7 @@ export const title = "Cluster";
  */
 export async function load({ part, after }) {
   if (part === "users") return { of: await users.load() };
-  return { sessions: await all("sessions", { after }).catch(error => error) };
+  return { sessions: await all("sessions", { after }).catch((error) => error) };
 }
 
 const PARTS = [
@@ -25,27 +25,32 @@ const PARTS = [
 
 function health(member, status) {
   if (member.id !== status.member_id && !member.connected && !member.synced) return state("wrong", "down");
-  const texts = status.health.problems.filter(problem => problem.member === member.name).map(problem => problem.text);
+  const texts = status.health.problems
+    .filter((problem) => problem.member === member.name)
+    .map((problem) => problem.text);
   return texts.length ? state("wrong", withCode(texts.join(". "))) : state("done", "up");
 }
 
 /** A backup's times are 0 until it has stored or verified something. */
 function drawBackups(backups) {
-  const time = unixMs => (Number(unixMs) > 0 ? when(unixMs) : "never");
+  const time = (unixMs) => (Number(unixMs) > 0 ? when(unixMs) : "never");
   return [
     h("h2", {}, "Backups"),
     table({
       id: "backups",
       label: "Backups",
       rows: backups,
-      key: backup => backup.name,
+      key: (backup) => backup.name,
       columns: [
-        ["Backup", backup => h("strong", {}, backup.name)],
-        ["Stored up to", backup => [time(backup.stored_unix_ms), " ", backup.error ? state("wrong", backup.error) : ""]],
-        ["Lag", backup => Number(backup.stored_unix_ms) > 0 && span(backup.lag_ms ?? 0)],
+        ["Backup", (backup) => h("strong", {}, backup.name)],
+        [
+          "Stored up to",
+          (backup) => [time(backup.stored_unix_ms), " ", backup.error ? state("wrong", backup.error) : ""],
+        ],
+        ["Lag", (backup) => Number(backup.stored_unix_ms) > 0 && span(backup.lag_ms ?? 0)],
         [
           "Verified",
-          backup =>
+          (backup) =>
             backup.verification_error ? state("wrong", backup.verification_error) : time(backup.verified_unix_ms),
         ],
       ],
@@ -67,7 +72,7 @@ function drawMembers(sessions, route) {
   const members = [...(status?.members ?? [])].sort((a, b) => (a.name < b.name ? -1 : 1));
   const zookeeper = status?.zookeeper;
   const consulKeys = isRoot() ? status?.consul?.keys : 0;
-  const lead = member =>
+  const lead = (member) =>
     button("Make leader", {
       title: `Make ${member.name} the leader?`,
       confirmLabel: "Make leader",
@@ -81,18 +86,18 @@ function drawMembers(sessions, route) {
       id: "members",
       label: "Members",
       rows: members,
-      key: member => member.id,
+      key: (member) => member.id,
       columns: [
-        ["Member", member => [h("strong", {}, member.name), " ", member.leader ? state("held", "leader") : ""]],
-        ["State", member => health(member, status)],
-        ["Address", member => member.client_urls[0]],
-        ["Behind by", member => member.lag !== undefined && plural(member.lag, "entry", "entries")],
-        ["Memory", member => member.memory_used_bytes && size(member.memory_used_bytes)],
-        ["Disk free", member => member.disk_free_bytes && size(member.disk_free_bytes)],
-        ["Version", member => member.version],
+        ["Member", (member) => [h("strong", {}, member.name), " ", member.leader ? state("held", "leader") : ""]],
+        ["State", (member) => health(member, status)],
+        ["Address", (member) => member.client_urls[0]],
+        ["Behind by", (member) => member.lag !== undefined && plural(member.lag, "entry", "entries")],
+        ["Memory", (member) => member.memory_used_bytes && size(member.memory_used_bytes)],
+        ["Disk free", (member) => member.disk_free_bytes && size(member.disk_free_bytes)],
+        ["Version", (member) => member.version],
         [
           "Action",
-          member => status.has_majority && !member.leader && member.role === "VOTER" && isUp(member) && lead(member),
+          (member) => status.has_majority && !member.leader && member.role === "VOTER" && isUp(member) && lead(member),
         ],
       ],
       empty: "",
@@ -124,25 +129,25 @@ function drawMembers(sessions, route) {
         ]
       : null,
     h("h2", {}, "Sessions"),
-    drawResponse(sessions, found => [
+    drawResponse(sessions, (found) => [
       namedList("sessions", route, {
         id: "sessions",
         label: "Sessions",
         ...found,
         age: "age_ms",
-        key: session => session.id,
+        key: (session) => session.id,
         columns: [
           [
             "Session",
-            session => link("session", session.id, session.name || session.id),
+            (session) => link("session", session.id, session.name || session.id),
             null,
-            session => session.name,
+            (session) => session.name,
           ],
-          ["Host", session => h("strong", {}, session.metadata.host), null, session => session.metadata.host ?? ""],
-          ["Age", session => since(session.age_ms), null, "age_ms"],
-          ["Lease", session => lease(session.remaining_ms)],
+          ["Host", (session) => h("strong", {}, session.metadata.host), null, (session) => session.metadata.host ?? ""],
+          ["Age", (session) => since(session.age_ms), null, "age_ms"],
+          ["Lease", (session) => lease(session.remaining_ms)],
           numberColumn("Owns", "owned_count"),
-          ["Kind", session => session.lease && "etcd lease"],
+          ["Kind", (session) => session.lease && "etcd lease"],
         ],
         empty: "No client has a session.",
       }),
@@ -205,11 +210,11 @@ async function loadSession({ name: id }) {
     const protocol = { LOCK: "TENURE", CONSUL_KEY: "CONSUL" }[one.kind];
     if (protocol) Object.assign(one, { lock: { protocol, name: one.name }, isHeld: true });
   }
-  const candidates = session.owned.filter(one => recipeOf(one, session));
-  const fetchRow = async one => {
+  const candidates = session.owned.filter((one) => recipeOf(one, session));
+  const fetchRow = async (one) => {
     const lock = await findLock(recipeOf(one, session), one.name.slice(0, one.name.lastIndexOf("/")));
     if (!lock) return;
-    const isOwn = owner => owner.owner_id === one.name;
+    const isOwn = (owner) => owner.owner_id === one.name;
     const own = lock.holders.find(isOwn);
     if (own || lock.waiters.some(isOwn)) Object.assign(one, { lock, isHeld: Boolean(own), token: own?.token ?? "0" });
   };
@@ -221,7 +226,7 @@ async function loadSession({ name: id }) {
 
 /** A sentence that names the locks that a session loses when it ends. */
 function lostLocks({ owned }, isComplete) {
-  const held = owned.filter(one => one.isHeld);
+  const held = owned.filter((one) => one.isHeld);
   const names = held.slice(0, NAMED_LOCKS_MAX).map(({ lock }, at) => [at ? ", " : "", h("code", {}, lock.name)]);
   const rest = held.length > NAMED_LOCKS_MAX ? ` and ${count(held.length - NAMED_LOCKS_MAX)} more` : "";
   return [
@@ -250,12 +255,12 @@ const session = {
         id: "owned",
         label: "Owned by the session",
         rows: [...session.owned].sort((a, b) => Boolean(b.lock) - Boolean(a.lock)),
-        key: one => `${one.kind} ${one.name}`,
+        key: (one) => `${one.kind} ${one.name}`,
         columns: [
-          ["Relation", one => (one.lock && !one.isHeld ? "waits for" : (OWNED[one.kind][1] ?? "holds"))],
+          ["Relation", (one) => (one.lock && !one.isHeld ? "waits for" : (OWNED[one.kind][1] ?? "holds"))],
           ["Name", owned],
           ["Kind", ownedKind],
-          ["Token", one => one.token !== "0" && copyButton(one.token)],
+          ["Token", (one) => one.token !== "0" && copyButton(one.token)],
         ],
         empty: Number(session.owned_count) ? "Nothing that you can see." : "Nothing.",
       }),

@@ -35,16 +35,16 @@ const WAITS_MAX = 12;
 /** The kinds of objects that are checked for problems. */
 const CHECKED = ["idempotency", "queues", "schedules", "services", "locks"];
 
-const isIdle = queue =>
+const isIdle = (queue) =>
   Number(queue.ready) &&
   !queue.settings.paused &&
   ![queue.leased, queue.receivers, queue.pause_remaining_ms].some(Number);
 
 async function queues(of) {
   const before = await all("queues", of);
-  const idle = new Map(before.rows.filter(isIdle).map(queue => [queue.name, queue.ready]));
+  const idle = new Map(before.rows.filter(isIdle).map((queue) => [queue.name, queue.ready]));
   if (!idle.size) return before;
-  await new Promise(done => setTimeout(done, RECHECK_DELAY));
+  await new Promise((done) => setTimeout(done, RECHECK_DELAY));
   const queues = await all("queues", of);
   for (const queue of queues.rows) queue.isIdle = isIdle(queue) && Number(queue.ready) >= Number(idle.get(queue.name));
   return queues;
@@ -52,17 +52,17 @@ async function queues(of) {
 
 /** The lists that are read from each namespace. Each can fail independently. */
 const PARTS = {
-  attempts: of => all("idempotency", { ...of, all_scopes: true, state: "needs-reconcile" }, "records"),
+  attempts: (of) => all("idempotency", { ...of, all_scopes: true, state: "needs-reconcile" }, "records"),
   queues,
-  schedules: of => all("schedules", of),
-  services: of => all("services", of),
-  locks: of => all("locks", { ...of, waited: true }),
-  pools: of => all("pools", { ...of, waited: true }),
+  schedules: (of) => all("schedules", of),
+  services: (of) => all("services", of),
+  locks: (of) => all("locks", { ...of, waited: true }),
+  pools: (of) => all("pools", { ...of, waited: true }),
 };
 
 /** Reads the objects of one namespace that may indicate a problem. */
 async function check(name) {
-  const read = await Promise.allSettled(Object.values(PARTS).map(part => part({ namespace: name })));
+  const read = await Promise.allSettled(Object.values(PARTS).map((part) => part({ namespace: name })));
   const of = { name, failed: [], cut: [] };
   Object.keys(PARTS).forEach((part, at) => {
     const { value, reason } = read[at];
@@ -76,15 +76,15 @@ async function check(name) {
   const long = of.locks.filter(isNative).filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
   if (long.length > HISTORIES_MAX) of.cut.push("locks");
   const checked = long.sort((a, b) => b.waited_ms - a.waited_ms).slice(0, HISTORIES_MAX);
-  await Promise.all(checked.map(async lock => (lock.usual = await longestHold(lock.name, name))));
-  of.long = checked.filter(lock => lock.holders[0].held_ms > 2 * lock.usual);
+  await Promise.all(checked.map(async (lock) => (lock.usual = await longestHold(lock.name, name))));
+  of.long = checked.filter((lock) => lock.holders[0].held_ms > 2 * lock.usual);
   return of;
 }
 
 /** The longest earlier hold of a lock, as a baseline: a nightly backup is slow every night. */
 async function longestHold(name, namespace) {
   const { lock } = await get("locks", { name, namespace: namespace || "default", waiters_limit: 1 }).catch(() => ({}));
-  const before = lock?.events.filter(event => event.kind === "released").map(event => Number(event.after_ms)) ?? [];
+  const before = lock?.events.filter((event) => event.kind === "released").map((event) => Number(event.after_ms)) ?? [];
   return Math.max(0, ...before);
 }
 
@@ -100,7 +100,9 @@ export function badge(section) {
 export async function load() {
   const found = await loadProblems();
   const { services } = found.own;
-  const listed = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap(all => all.slice(0, ROWS_MAX + 1));
+  const listed = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap((all) =>
+    all.slice(0, ROWS_MAX + 1),
+  );
   const [samples] = await Promise.all([readHistory(), ...listed.map(addReason)]);
   return { ...found, samples };
 }
@@ -108,11 +110,11 @@ export async function load() {
 /** Adds the reason why one of a service's instances is critical. */
 async function addReason(service) {
   const reply = await get("services", { service: service.service, all: true }).catch(() => null);
-  service.reason = reply?.instances.find(one => one.health === "CRITICAL" && one.reason)?.reason;
+  service.reason = reply?.instances.find((one) => one.health === "CRITICAL" && one.reason)?.reason;
 }
 
 export async function loadProblems() {
-  const names = access.namespaces.filter(name => name !== (namespace || "default"));
+  const names = access.namespaces.filter((name) => name !== (namespace || "default"));
   const [own, others] = [await check(namespace), []];
   // Check namespaces sequentially, so that the user's next request does not queue behind all of
   // them.
@@ -132,8 +134,8 @@ export function trouble() {
   if (!live) return `This member is not responding: ${reason}.`;
   if (status.has_majority) return null;
   const down = status.members
-    .filter(member => !isUp(member))
-    .map(member => member.name)
+    .filter((member) => !isUp(member))
+    .map((member) => member.name)
     .sort();
   return `No majority: writes are refused. Down: ${down.join(" and ") || "unknown"}.`;
 }
@@ -143,7 +145,7 @@ export const dataAge = () =>
   cluster.status && ["This data is stale", cluster.readAt ? [": last updated ", ago(now() - cluster.readAt)] : "", "."];
 
 /** The problems of these kinds. The server judges the cluster's health; the page only shows it. */
-const ofKinds = (...kinds) => cluster.status.health.problems.filter(problem => kinds.includes(problem.kind));
+const ofKinds = (...kinds) => cluster.status.health.problems.filter((problem) => kinds.includes(problem.kind));
 
 /** The state of the cluster: its colour and its name. */
 export function condition() {
@@ -164,7 +166,7 @@ function headline(problems, { failed, cut }) {
   if (trouble()) return null;
   const { level, summary, voters, synced_voters: synced, tolerated_failures: spare } = status.health;
   const isWeakened = ofKinds("DOWN", "BEHIND").length > 0;
-  const leader = status.members.find(member => member.id === status.leader)?.name;
+  const leader = status.members.find((member) => member.id === status.leader)?.name;
   const members = voters > 1 ? `${synced} of ${voters} members are up, and ${leader} is the leader. ` : "";
   const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
   const callers = `${plural(status.lock_waiters, "caller")} ${verb(status.lock_waiters, "are", "is")} waiting`;
@@ -180,8 +182,8 @@ function headline(problems, { failed, cut }) {
 }
 
 function loss(spare) {
-  const sentence = kind => {
-    const names = ofKinds(kind).map(problem => problem.member);
+  const sentence = (kind) => {
+    const names = ofKinds(kind).map((problem) => problem.member);
     return names.length ? `${names.join(" and ")} ${verb(names.length, "are", "is")} ${kind.toLowerCase()}. ` : "";
   };
   const then =
@@ -194,8 +196,8 @@ function verdict(problems, failed, cut) {
     return `${cut.length ? "At least " : ""}${plural(problems, "problem")} ${verb(problems, "need")} attention.`;
   if (failed.length) return "Some data could not be loaded.";
   if (cut.length) return "No problems found, but not everything was checked.";
-  if (CHECKED.every(kind => mayReadAll(kind))) return WELL;
-  return CHECKED.some(kind => may("read", kind))
+  if (CHECKED.every((kind) => mayReadAll(kind))) return WELL;
+  return CHECKED.some((kind) => may("read", kind))
     ? "No problems found in what you can see."
     : "Your roles do not let you check for problems.";
 }
@@ -217,26 +219,27 @@ const examples = () =>
 
 // ---- Problems, the worst first ----
 
-const wrong = text => state("wrong", text);
+const wrong = (text) => state("wrong", text);
 
 /** Problems of members, which affect all namespaces. */
 function alarms() {
   const { status } = cluster;
   if (!status) return [];
-  const down = ofKinds("DOWN").map(problem => `member \`${problem.member}\``);
+  const down = ofKinds("DOWN").map((problem) => `member \`${problem.member}\``);
   // The headline already names the members that are down.
-  const isNamed = ({ kind, text }) => ["NO_MAJORITY", "DOWN"].includes(kind) || down.some(name => text.includes(name));
+  const isNamed = ({ kind, text }) =>
+    ["NO_MAJORITY", "DOWN"].includes(kind) || down.some((name) => text.includes(name));
   return [
     ...status.health.problems
-      .filter(problem => !isNamed(problem))
+      .filter((problem) => !isNamed(problem))
       .map(({ member, text }) => (member ? `${member}: ${text}` : text)),
-    ...access.full.map(name => `The namespace ${name} is full: writes that would exceed its limits are refused`),
+    ...access.full.map((name) => `The namespace ${name} is full: writes that would exceed its limits are refused`),
   ];
 }
 
-const isPartlyCritical = service => Number(service.critical) && !isDown(service);
+const isPartlyCritical = (service) => Number(service.critical) && !isDown(service);
 
-const critical = service => {
+const critical = (service) => {
   const all = ["passing", "warning", "critical", "draining"].reduce((sum, health) => sum + Number(service[health]), 0);
   const message = `${service.critical} of ${plural(all, "instance")} critical`;
   return [
@@ -253,20 +256,20 @@ const WARNINGS = ["without workers", "partly critical", "held unusually long"];
  * it in a namespace, and a function that renders its row.
  */
 const KINDS = [
-  ["services", "service", "down", of => of.services.filter(isDown), critical],
+  ["services", "service", "down", (of) => of.services.filter(isDown), critical],
   [
     "work",
     "queue",
     "stopped",
-    of => of.queues.filter(queue => Number(queue.pause_remaining_ms)),
-    queue => [link("queue", queue.name), wrong("paused: too many failures")],
+    (of) => of.queues.filter((queue) => Number(queue.pause_remaining_ms)),
+    (queue) => [link("queue", queue.name), wrong("paused: too many failures")],
   ],
   [
     "work",
     "attempt",
     "with an unknown outcome",
-    of => of.attempts,
-    record => [
+    (of) => of.attempts,
+    (record) => [
       link("once", recordName(record), record.key),
       wrong("outcome unknown"),
       h("span", {}, "for ", since(record.since_ms), record.note && ` · ${record.note}`, ` · ${unknownReason(record)}`),
@@ -277,15 +280,15 @@ const KINDS = [
     "work",
     "queue",
     "with dead jobs",
-    of => of.queues.filter(queue => Number(queue.dead)),
-    queue => [link("queue", queue.name), wrong(plural(queue.dead, "dead job"))],
+    (of) => of.queues.filter((queue) => Number(queue.dead)),
+    (queue) => [link("queue", queue.name), wrong(plural(queue.dead, "dead job"))],
   ],
   [
     "work",
     "schedule",
     "late",
-    of => of.schedules.filter(schedule => Number(schedule.late_ms) || schedule.last_error),
-    schedule => [
+    (of) => of.schedules.filter((schedule) => Number(schedule.late_ms) || schedule.last_error),
+    (schedule) => [
       link("schedule", schedule.name),
       wrong(schedule.last_error ? "its queue refused a job" : `late by ${span(schedule.late_ms)}`),
     ],
@@ -294,29 +297,23 @@ const KINDS = [
     "work",
     "queue",
     "without workers",
-    of => of.queues.filter(queue => queue.isIdle),
-    queue => [
+    (of) => of.queues.filter((queue) => queue.isIdle),
+    (queue) => [
       link("queue", queue.name),
       state("waiting", `${plural(queue.ready, "job")} and no worker`),
       h("span", {}, "for ", since(queue.oldest_ready_ms)),
     ],
   ],
-  [
-    "services",
-    "service",
-    "partly critical",
-    of => of.services.filter(isPartlyCritical),
-    critical,
-  ],
+  ["services", "service", "partly critical", (of) => of.services.filter(isPartlyCritical), critical],
   [
     "locks",
     "lock",
     "held unusually long",
     // All long-held locks together count as one problem.
-    of => (of.long.length ? [of.long] : []),
-    locks => [
+    (of) => (of.long.length ? [of.long] : []),
+    (locks) => [
       state("waiting", "Held unusually long while others wait:"),
-      locks.map(lock =>
+      locks.map((lock) =>
         h(
           "span",
           {},
@@ -333,7 +330,7 @@ const KINDS = [
 /** The number of problems, and their rows. */
 function problems({ own, others }) {
   const texts = alarms();
-  const rows = texts.map(text => [-1, h("li", { key: text }, wrong(withCode(text)))]);
+  const rows = texts.map((text) => [-1, h("li", { key: text }, wrong(withCode(text)))]);
   let all = texts.length;
   // Each namespace other than the selected one gets one summary row, which links to it.
   for (const of of others) {
@@ -352,7 +349,7 @@ function problems({ own, others }) {
     const visible = found.slice(0, found.length > ROWS_MAX + 1 ? ROWS_MAX : found.length).map(draw);
     // The first part of a row is the link to the object, which serves as the row's key.
     rows.push(
-      ...visible.map(parts => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]),
+      ...visible.map((parts) => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]),
     );
     const rest = found.length - visible.length;
     const more = `${plural(rest, `more ${kind}`)} ${problem}`;
@@ -364,20 +361,20 @@ function problems({ own, others }) {
 /** What clients and jobs wait for. */
 function waiting({ locks, pools, queues }) {
   const callers = ({ waiter_count: number }) => `${plural(number, "caller")} waiting`;
-  const ofLock = lock => {
+  const ofLock = (lock) => {
     const [first] = lock.holders;
     const text = callers(lock) + (first ? ` for ${holder(first, lock).textContent}` : "");
     return [lockLink(lock), lock.waited_ms, isNative(lock) ? text : `${PROTOCOLS[lock.protocol].title}: ${text}`];
   };
   const waits = [
     ...locks.filter(isNative).map(ofLock),
-    ...pools.map(pool => [link("pool", pool.name), pool.waited_ms, callers(pool)]),
+    ...pools.map((pool) => [link("pool", pool.name), pool.waited_ms, callers(pool)]),
     ...queues
-      .filter(queue => Number(queue.ready) && queue.oldest_ready_ms > LONG_READY)
-      .map(queue => [link("queue", queue.name), queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
+      .filter((queue) => Number(queue.ready) && queue.oldest_ready_ms > LONG_READY)
+      .map((queue) => [link("queue", queue.name), queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
   ];
   // The standbys of an election wait for weeks, so they get a neutral colour and their own scale.
-  const standbys = locks.filter(lock => !isNative(lock)).map(ofLock);
+  const standbys = locks.filter((lock) => !isNative(lock)).map(ofLock);
   return [waitPanel("Waiting", "waiting", waits), waitPanel("Waiting or on standby", "plain", standbys)];
 }
 
@@ -400,12 +397,12 @@ function waitPanel(title, tone, rows) {
 export function draw(data) {
   const every = [data.own, ...data.others];
   const [all, rows] = problems(data);
-  const failed = every.flatMap(of => of.failed);
-  const cut = [...new Set([...every.flatMap(of => of.cut), ...(data.isCut ? ["namespaces"] : [])])];
+  const failed = every.flatMap((of) => of.failed);
+  const cut = [...new Set([...every.flatMap((of) => of.cut), ...(data.isCut ? ["namespaces"] : [])])];
   const { samples } = data;
   return [
     h("div", { id: "headline" }, headline(all, { failed, cut })),
-    failed.map(failure => h("p", { class: "refusal", key: failure }, `Could not load ${failure}`)),
+    failed.map((failure) => h("p", { class: "refusal", key: failure }, `Could not load ${failure}`)),
     all ? h("section", { class: "problems", "aria-label": "Problems" }, h("ul", {}, rows)) : null,
     waiting(data.own),
     isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
@@ -417,13 +414,13 @@ export function draw(data) {
       chart(
         "Disk sync",
         samples,
-        one => (Number(one.syncs) ? one.sync_us / one.syncs / 1_000 : null),
-        ms => `${ms.toFixed(ms < 10 ? 1 : 0)} ms`,
+        (one) => (Number(one.syncs) ? one.sync_us / one.syncs / 1_000 : null),
+        (ms) => `${ms.toFixed(ms < 10 ? 1 : 0)} ms`,
       ),
     ),
   ];
 }
 
-const perSecond = field => sample => (1_000 * sample[field]) / Math.max(1, sample.duration_ms);
+const perSecond = (field) => (sample) => (1_000 * sample[field]) / Math.max(1, sample.duration_ms);
 
-const rate = number => (number < 10 ? number.toFixed(1) : count(Math.round(number)));
+const rate = (number) => (number < 10 ? number.toFixed(1) : count(Math.round(number)));

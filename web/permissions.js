@@ -32,7 +32,7 @@ export const VERBS = ["read", "write", "manage"];
 export const isRoot = () => access.mode !== "on" || access.roles.includes("root");
 
 // The server compares names by their bytes. Here each byte becomes one character.
-const toBytes = text => Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join("");
+const toBytes = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
 
 /**
  * The range of names with this prefix. The end is exclusive, or undefined if the range is
@@ -53,14 +53,14 @@ function range({ prefix, name, key, range_end: end }) {
 
 const granted = (verb, kind) =>
   access.permissions.filter(
-    permission =>
+    (permission) =>
       permission[verb] &&
       permission.kind === kind &&
       (OF_CLUSTER.includes(kind) || permission.namespace === stored(namespace)),
   );
 
 /** Permissions in the namespace `default` have an empty namespace. */
-const stored = name => (name === "default" ? "" : name);
+const stored = (name) => (name === "default" ? "" : name);
 
 export const may = (verb, kind) => isRoot() || granted(verb, kind).length > 0;
 
@@ -94,7 +94,7 @@ export const flags = ({ prefix, name }) => (name ? ["--name", name] : prefix ? [
 /** The user's read permissions that overlap the names beginning with `prefix`. */
 export function readPermissions(kind, prefix) {
   const [first, end] = below(toBytes(prefix));
-  return granted("read", kind).filter(permission => {
+  return granted("read", kind).filter((permission) => {
     const [from, to] = range(permission);
     return (end === undefined || from < end) && (to === undefined || to > first);
   });

@@ -16,41 +16,41 @@ const RESULTS_MAX = 50;
  * row's name, its display name if that differs, and the request field for a prefix.
  */
 const LISTS = [
-  ["locks", "lock", "locks", {}, reply => reply.locks, row => row.name, null, "prefix"],
-  ["work", "queue", "queues", {}, reply => reply.queues, row => row.name, null, "prefix"],
-  ["work", "schedule", "schedules", {}, reply => reply.schedules, row => row.name, null, "prefix"],
+  ["locks", "lock", "locks", {}, (reply) => reply.locks, (row) => row.name, null, "prefix"],
+  ["work", "queue", "queues", {}, (reply) => reply.queues, (row) => row.name, null, "prefix"],
+  ["work", "schedule", "schedules", {}, (reply) => reply.schedules, (row) => row.name, null, "prefix"],
   [
     "work",
     "once",
     "idempotency",
     { all_scopes: true },
-    reply => reply.records,
+    (reply) => reply.records,
     recordName,
-    row => [row.scope, row.key].filter(Boolean).join(" "),
+    (row) => [row.scope, row.key].filter(Boolean).join(" "),
   ],
   [
     "data",
     "key",
     "kv",
     { prefix: true, keys_only: true },
-    reply => reply.records.filter(row => row.key !== undefined),
-    row => row.key,
+    (reply) => reply.records.filter((row) => row.key !== undefined),
+    (row) => row.key,
     null,
     "key",
   ],
-  ["data", "config", "configs", {}, reply => reply.configs, row => row.key, null, "prefix"],
-  ["data", "counter", "counters", {}, reply => reply.counters, row => row.name, null, "prefix"],
-  ["data", "sequence", "sequences", {}, reply => reply.sequences, row => row.name, null, "prefix"],
-  ["data", "pool", "pools", {}, reply => reply.pools, row => row.name, null, "prefix"],
-  ["services", "service", "services", {}, reply => reply.services, row => row.service],
+  ["data", "config", "configs", {}, (reply) => reply.configs, (row) => row.key, null, "prefix"],
+  ["data", "counter", "counters", {}, (reply) => reply.counters, (row) => row.name, null, "prefix"],
+  ["data", "sequence", "sequences", {}, (reply) => reply.sequences, (row) => row.name, null, "prefix"],
+  ["data", "pool", "pools", {}, (reply) => reply.pools, (row) => row.name, null, "prefix"],
+  ["services", "service", "services", {}, (reply) => reply.services, (row) => row.service],
   [
     "cluster",
     "session",
     "sessions",
     {},
-    reply => reply.sessions,
-    row => row.id,
-    row => [row.name, row.id].filter(Boolean).join(" "),
+    (reply) => reply.sessions,
+    (row) => row.id,
+    (row) => [row.name, row.id].filter(Boolean).join(" "),
   ],
 ];
 
@@ -67,7 +67,7 @@ const SEARCHES = [
     call: "consul-keys",
     rows: "keys",
     name: "key",
-    narrow: prefix => ({ prefix }),
+    narrow: (prefix) => ({ prefix }),
   },
   {
     kind: "node",
@@ -75,7 +75,7 @@ const SEARCHES = [
     call: "nodes",
     rows: "nodes",
     name: "path",
-    narrow: text => ({ path: text.match(/^(\/.+)\//)?.[1] }),
+    narrow: (text) => ({ path: text.match(/^(\/.+)\//)?.[1] }),
   },
 ];
 
@@ -94,7 +94,7 @@ export async function find(typed) {
   // Their permissions have the same names as their rows.
   const searches = SEARCHES.filter(({ api, rows }) => cluster.status?.[api] && may("read", rows));
   const searched = searches.map(async ({ kind, call, rows, name, narrow }) => {
-    const search = fields => all(call, { contains: text, ...fields }, rows, SEARCH_PAGES_MAX, RESULTS_MAX);
+    const search = (fields) => all(call, { contains: text, ...fields }, rows, SEARCH_PAGES_MAX, RESULTS_MAX);
     try {
       const first = await search({});
       more ||= Boolean(first.more);
@@ -134,6 +134,6 @@ export async function find(typed) {
   const matches = [...found.values()].sort(
     (a, b) => a.displayName.length - b.displayName.length || (a.displayName < b.displayName ? -1 : 1),
   );
-  const isAll = Object.keys(KINDS).every(kind => OF_CLUSTER.includes(kind) || mayReadAll(kind));
+  const isAll = Object.keys(KINDS).every((kind) => OF_CLUSTER.includes(kind) || mayReadAll(kind));
   return { matches: matches.slice(0, RESULTS_MAX), failed, isAll, more: more || matches.length > RESULTS_MAX };
 }

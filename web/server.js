@@ -74,13 +74,13 @@ export const hasLogin = () => Boolean(login);
 
 let open;
 /** Calls wait for this promise while a login is necessary. */
-let entry = new Promise(done => (open = done));
+let entry = new Promise((done) => (open = done));
 
 let isOpen = false;
 
 function setOut(isOut) {
   access.isOut = isOut;
-  if (isOut && isOpen) entry = new Promise(done => (open = done));
+  if (isOut && isOpen) entry = new Promise((done) => (open = done));
   if (!isOut) open();
   isOpen = !isOut;
 }
@@ -102,7 +102,7 @@ export async function loadAccess() {
   const generation = (accessRequested += 1);
   const { token } = login ?? {};
   // A stale read also works without a majority.
-  const reply = await send("access?stale=true", {}, false).catch(error => error);
+  const reply = await send("access?stale=true", {}, false).catch((error) => error);
   if (generation !== accessRequested) return;
   accessLoaded = generation;
   if (reply.code === "UNAUTHENTICATED" && token) return onUnauthenticated(token);
@@ -180,7 +180,7 @@ const OF_CLUSTER = /^(access|users|roles|namespaces|members|status)\b/;
  */
 export const namespace = new URLSearchParams(location.search).get("namespace") ?? "";
 
-const within = path => (namespace && !OF_CLUSTER.test(path) ? { namespace } : {});
+const within = (path) => (namespace && !OF_CLUSTER.test(path) ? { namespace } : {});
 
 /** Sends a call. If the member requires a login, the call waits for one and is then retried. */
 async function request(path, init, isChange) {
@@ -283,15 +283,15 @@ export async function all(resource, query, name = resource, pagesMax = PAGES_MAX
 }
 
 /** Reads the changes since `resume`. */
-export const changes = message => post("watch:poll", message, {}, false);
+export const changes = (message) => post("watch:poll", message, {}, false);
 
 /**
  * Reads several lists at once: `{ locks: list("locks") }`. A list that fails is replaced by its
  * error, so that the others can be shown. If all fail, this throws.
  */
 export async function readLists(reads) {
-  const replies = await Promise.all(Object.values(reads).map(read => read.catch(error => error)));
-  if (replies.every(reply => reply instanceof Error)) throw replies[0];
+  const replies = await Promise.all(Object.values(reads).map((read) => read.catch((error) => error)));
+  if (replies.every((reply) => reply instanceof Error)) throw replies[0];
   return Object.fromEntries(Object.keys(reads).map((name, at) => [name, replies[at]]));
 }
 
@@ -303,16 +303,16 @@ const pendingIds = new Map();
  * is applied only once. This holds across dialogs, because users close a dialog and open it again.
  */
 export async function change(call, message) {
-  const send = ([id]) => post(call, message, { "idempotency-key": id }, true).then(reply => [reply]);
+  const send = ([id]) => post(call, message, { "idempotency-key": id }, true).then((reply) => [reply]);
   return (await withIds(call, [message], send))[0];
 }
 
 /** Gives `send` a request id for each message, and keeps the ids whose outcome stays unknown. */
 async function withIds(call, messages, send) {
-  const texts = messages.map(message => JSON.stringify([call, message]));
-  const wasUnknown = texts.map(text => pendingIds.has(text));
-  texts.forEach(text => pendingIds.set(text, pendingIds.get(text) ?? requestId()));
-  const responses = await send(texts.map(text => pendingIds.get(text))).catch(error => error);
+  const texts = messages.map((message) => JSON.stringify([call, message]));
+  const wasUnknown = texts.map((text) => pendingIds.has(text));
+  texts.forEach((text) => pendingIds.set(text, pendingIds.get(text) ?? requestId()));
+  const responses = await send(texts.map((text) => pendingIds.get(text))).catch((error) => error);
   texts.forEach((text, at) => {
     const { outcome, retryable } = responses[at] ?? responses;
     // If a retry is rejected with a retryable error, the first attempt may still have succeeded.
@@ -322,11 +322,11 @@ async function withIds(call, messages, send) {
   return responses;
 }
 
-export const isRead = call => call.endsWith(":get");
+export const isRead = (call) => call.endsWith(":get");
 
 /** Sends one call for each message in a single request. Returns a reply or a `ApiError` for each. */
 export const batch = (call, messages) =>
-  withIds(call, messages, async ids => {
+  withIds(call, messages, async (ids) => {
     const calls = messages.map((message, at) => ({
       path: `/v1/${call}`,
       body: { ...within(call), ...message, ...(isRead(call) && staleness()) },
@@ -338,7 +338,7 @@ export const batch = (call, messages) =>
 
 /** `crypto.randomUUID` requires https. */
 function requestId() {
-  return [...crypto.getRandomValues(new Uint8Array(16))].map(byte => byte.toString(16).padStart(2, "0")).join("");
+  return [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
 // ---- The state of the cluster ----
@@ -361,8 +361,8 @@ export const isUp = ({ id, connected }) => (id === cluster.status.member_id ? cl
 /** The address for copied commands: the leader, this member, or any other that is up. */
 export function preferredEndpoint() {
   const up = cluster.status?.members.filter(isUp) ?? [];
-  const own = up.find(member => member.id === cluster.status.member_id);
-  return (up.find(member => member.leader) ?? own ?? up[0])?.client_urls[0] ?? location.origin;
+  const own = up.find((member) => member.id === cluster.status.member_id);
+  return (up.find((member) => member.leader) ?? own ?? up[0])?.client_urls[0] ?? location.origin;
 }
 
 let setStatusKnown;
@@ -370,7 +370,7 @@ let setStatusKnown;
  * Resolves with the first status, which reports whether there is a majority. Some proxies buffer
  * streams, so it also resolves after a short timeout.
  */
-export const statusKnown = new Promise(done => {
+export const statusKnown = new Promise((done) => {
   setStatusKnown = done;
   setTimeout(done, 2_000);
 });
@@ -404,10 +404,10 @@ export async function readHistory() {
   const known = history;
   const newest = () => known.samples.at(-1)?.at ?? 0;
   const reply = await request(`status:history?after_unix_ms=${newest()}`, {}, false).catch(() => null);
-  const samples = (reply?.samples ?? []).map(one => ({ ...one, at: Number(one.unix_ms) }));
+  const samples = (reply?.samples ?? []).map((one) => ({ ...one, at: Number(one.unix_ms) }));
   // A concurrent call may have added some of them.
-  const added = samples.filter(one => one.at > newest());
-  known.samples = [...known.samples, ...added].filter(one => one.at > now() - HISTORY_SPAN);
+  const added = samples.filter((one) => one.at > newest());
+  known.samples = [...known.samples, ...added].filter((one) => one.at > now() - HISTORY_SPAN);
   return known.samples;
 }
 
@@ -432,7 +432,7 @@ function onLogin({ login: next, isOut }) {
 
 let greet;
 /** Resolves when the shared worker has reported the login of the other tabs, if there is one. */
-const greeted = new Promise(done => {
+const greeted = new Promise((done) => {
   greet = done;
   setTimeout(done, 1_500);
 });
@@ -446,9 +446,9 @@ function share() {
   const call = (...values) => port.postMessage(values);
   port.onmessage = ({ data }) => onUpdate(data);
   call("hello", login);
-  live = { use: (next, isOut) => call("use", next, isOut), refused: token => call("refused", token) };
+  live = { use: (next, isOut) => call("use", next, isOut), refused: (token) => call("refused", token) };
   addEventListener("pagehide", () => call("bye"));
-  addEventListener("pageshow", event => event.persisted && call("hello", login));
+  addEventListener("pageshow", (event) => event.persisted && call("hello", login));
   // During an upgrade, the request may reach another member, which does not have this build's
   // files.
   worker.onerror = () => {
@@ -472,7 +472,7 @@ export async function listen() {
   setInterval(() => document.hidden || refresh(), ACCESS_INTERVAL);
   // The shared worker needs half a second to start, so read the first status directly.
   request("status", {}, false).then(
-    status => cluster.status ?? onUpdate({ live: true, status }),
+    (status) => cluster.status ?? onUpdate({ live: true, status }),
     () => {},
   );
   if (isShared) return;

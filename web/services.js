@@ -12,9 +12,9 @@ const worstFirst = (a, b) => Object.keys(TONES).indexOf(a.health) - Object.keys(
 
 export const load = ({ after }) => all("services", { after });
 
-export const isDown = service => Number(service.critical) && !Number(service.passing) && !Number(service.warning);
+export const isDown = (service) => Number(service.critical) && !Number(service.passing) && !Number(service.warning);
 
-const states = service => [
+const states = (service) => [
   isDown(service)
     ? ["wrong", "down"]
     : Number(service.critical) + Number(service.warning)
@@ -33,10 +33,10 @@ export const draw = (found, route) => [
     ...found,
     prefix: "",
     states,
-    key: service => service.service,
+    key: (service) => service.service,
     columns: [
-      ["Service", service => link("service", service.service)],
-      ...["Passing", "Warning", "Critical", "Draining"].map(name => numberColumn(name, name.toLowerCase())),
+      ["Service", (service) => link("service", service.service)],
+      ...["Passing", "Warning", "Critical", "Draining"].map((name) => numberColumn(name, name.toLowerCase())),
     ],
     empty: [
       h("p", {}, "No services are registered. Try:"),
@@ -49,7 +49,7 @@ const service = {
   title: "Service",
   load: ({ name }) => get("services", { service: name, all: true }),
   draw({ instances, guarded, guard_percent: percent }, { name: service }) {
-    const passing = instances.filter(one => one.health === "PASSING").length;
+    const passing = instances.filter((one) => one.health === "PASSING").length;
     const act = (text, verb, instance, description, harmful) =>
       button(text, {
         title: `${text} ${instance.instance}?`,
@@ -65,11 +65,7 @@ const service = {
         }),
       });
     return [
-      h(
-        "p",
-        { class: "lead" },
-        `${passing} of ${plural(instances.length, "instance")} healthy.`,
-      ),
+      h("p", { class: "lead" }, `${passing} of ${plural(instances.length, "instance")} healthy.`),
       guarded
         ? h(
             "p",
@@ -79,7 +75,7 @@ const service = {
         : null,
       [...instances]
         .sort(worstFirst)
-        .map(one =>
+        .map((one) =>
           h(
             "section",
             { key: one.instance, class: "card" },

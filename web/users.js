@@ -30,11 +30,11 @@ export function draw(data) {
         id: "users",
         label: "Users",
         rows: users,
-        key: user => user.name,
+        key: (user) => user.name,
         columns: [
-          ["User", user => link("user", user.name)],
-          ["Roles", user => user.roles.map((role, at) => [at ? ", " : "", link("role", role)])],
-          ["Login", user => (user.no_password ? "certificate" : "password")],
+          ["User", (user) => link("user", user.name)],
+          ["Roles", (user) => user.roles.map((role, at) => [at ? ", " : "", link("role", role)])],
+          ["Login", (user) => (user.no_password ? "certificate" : "password")],
         ],
         empty: ["No users yet. Start with ", h("code", {}, "root"), ", who has all permissions."],
       }),
@@ -47,12 +47,13 @@ export function draw(data) {
         id: "roles",
         label: "Roles",
         rows: roles,
-        key: role => role.name,
+        key: (role) => role.name,
         columns: [
-          ["Role", role => link("role", role.name)],
+          ["Role", (role) => link("role", role.name)],
           [
             "May",
-            role => (role.name === "root" ? "do everything" : role.permissions.slice(0, PERMISSIONS_MAX).map(summary)),
+            (role) =>
+              role.name === "root" ? "do everything" : role.permissions.slice(0, PERMISSIONS_MAX).map(summary),
           ],
         ],
         empty: "No roles yet. A role grants permissions to its users.",
@@ -66,8 +67,8 @@ export function draw(data) {
         id: "namespaces",
         label: "Namespaces",
         rows: namespaces,
-        key: one => one.name,
-        columns: [["Namespace", one => link("namespace", one.name)], ...USED],
+        key: (one) => one.name,
+        columns: [["Namespace", (one) => link("namespace", one.name)], ...USED],
         empty: "",
       }),
       more(next),
@@ -76,7 +77,7 @@ export function draw(data) {
   ];
 }
 
-const more = next =>
+const more = (next) =>
   next
     ? h(
         "p",
@@ -101,7 +102,7 @@ async function one(resource, name) {
 const PERMISSIONS_MAX = 5;
 
 function summary(right) {
-  const verbs = VERBS.filter(verb => right[verb]).join(", ") || "do nothing with";
+  const verbs = VERBS.filter((verb) => right[verb]).join(", ") || "do nothing with";
   const where = right.namespace ? [" in ", h("code", {}, right.namespace)] : "";
   const scope = OF_CLUSTER.includes(right.kind) ? "" : [": ", names(right)];
   return h("div", {}, `${verbs} ${KINDS[right.kind]}`, scope, where);
@@ -146,10 +147,10 @@ function mode(users) {
           id: "would-refuse",
           label: "Calls that would be refused",
           rows: refused,
-          key: row => row.user,
+          key: (row) => row.user,
           columns: [
-            ["User", row => (row.user ? link("user", row.user) : "not logged in")],
-            ["Would be refused", row => count(row.times)],
+            ["User", (row) => (row.user ? link("user", row.user) : "not logged in")],
+            ["Would be refused", (row) => count(row.times)],
           ],
           empty: "Nothing would have been refused since this member started.",
         })
@@ -160,7 +161,7 @@ function mode(users) {
         ? h(
             "div",
             { class: "buttons" },
-            buttons.map(one => one()),
+            buttons.map((one) => one()),
           )
         : h(
             "p",
@@ -186,19 +187,19 @@ const own = () => [
   ),
 ];
 
-const roles = names => (names.length ? `the ${names.length > 1 ? "roles" : "role"} ${names.join(", ")}` : "no role");
+const roles = (names) => (names.length ? `the ${names.length > 1 ? "roles" : "role"} ${names.join(", ")}` : "no role");
 
 const permissionTable = (permissions, more = []) =>
   table({
     id: "permissions",
     label: "Permissions",
     rows: permissions,
-    key: right => JSON.stringify(right),
+    key: (right) => JSON.stringify(right),
     columns: [
-      ["May", right => VERBS.filter(verb => right[verb]).join(", ")],
-      ["Kind", right => KINDS[right.kind]],
-      ["Names", right => (OF_CLUSTER.includes(right.kind) ? "" : names(right))],
-      ["Namespace", right => (OF_CLUSTER.includes(right.kind) ? "" : right.namespace || "default")],
+      ["May", (right) => VERBS.filter((verb) => right[verb]).join(", ")],
+      ["Kind", (right) => KINDS[right.kind]],
+      ["Names", (right) => (OF_CLUSTER.includes(right.kind) ? "" : names(right))],
+      ["Namespace", (right) => (OF_CLUSTER.includes(right.kind) ? "" : right.namespace || "default")],
       ...more,
     ],
     empty: "No permissions yet.",
@@ -214,8 +215,8 @@ const PASSWORD = {
 };
 
 function addUser({ users, roles }) {
-  const isFirst = users.users && !users.users.some(user => user.name === "root");
-  const known = ["root", ...(roles.roles ?? []).map(role => role.name).filter(name => name !== "root")];
+  const isFirst = users.users && !users.users.some((user) => user.name === "root");
+  const known = ["root", ...(roles.roles ?? []).map((role) => role.name).filter((name) => name !== "root")];
   return button("Add user", {
     title: "Add a user",
     confirmLabel: "Add",
@@ -226,7 +227,7 @@ function addUser({ users, roles }) {
       role: {
         label: "Role",
         value: isFirst ? "root" : "",
-        choices: [["", "none"], ...known.map(name => [name, name])],
+        choices: [["", "none"], ...known.map((name) => [name, name])],
       },
     },
     call: "users:add",
@@ -243,8 +244,8 @@ const user = {
   },
   draw({ user, roles: all }) {
     const { name } = user;
-    const has = all.filter(role => user.roles.includes(role.name));
-    const others = ["root", ...all.map(role => role.name)].filter(
+    const has = all.filter((role) => user.roles.includes(role.name));
+    const others = ["root", ...all.map((role) => role.name)].filter(
       (role, at, list) => !user.roles.includes(role) && list.indexOf(role) === at,
     );
     return [
@@ -252,8 +253,8 @@ const user = {
       user.roles.includes("root")
         ? h("p", {}, "This user has all permissions.")
         : permissionTable(
-            has.flatMap(role => role.permissions.map(right => ({ ...right, role: role.name }))),
-            [["From role", right => link("role", right.role)]],
+            has.flatMap((role) => role.permissions.map((right) => ({ ...right, role: role.name }))),
+            [["From role", (right) => link("role", right.role)]],
           ),
       h(
         "div",
@@ -263,7 +264,7 @@ const user = {
               title: `Give ${name} a role`,
               confirmLabel: "Add",
               description: "The permissions apply immediately.",
-              fields: { role: { label: "Role", value: others[0], choices: others.map(role => [role, role]) } },
+              fields: { role: { label: "Role", value: others[0], choices: others.map((role) => [role, role]) } },
               call: "users:grant",
               message: ({ role }) => ({ name, role }),
               shell: ({ role }) => command("user grant", [], [name, role]),
@@ -275,7 +276,9 @@ const user = {
               confirmLabel: "Remove",
               harmful: true,
               description: "This applies immediately, even to open streams.",
-              fields: { role: { label: "Role", value: user.roles[0], choices: user.roles.map(role => [role, role]) } },
+              fields: {
+                role: { label: "Role", value: user.roles[0], choices: user.roles.map((role) => [role, role]) },
+              },
               call: "users:revoke",
               message: ({ role }) => ({ name, role }),
             })
@@ -325,10 +328,10 @@ const permission = ({ verbs, kind, prefix, where }) => ({
   kind,
   prefix: OF_CLUSTER.includes(kind) ? "" : prefix,
   namespace: OF_CLUSTER.includes(kind) || where === "default" ? "" : where,
-  ...Object.fromEntries(verbs.split(",").map(verb => [verb, true])),
+  ...Object.fromEntries(verbs.split(",").map((verb) => [verb, true])),
 });
 
-const inNamespace = right => (right.namespace ? ["--namespace", right.namespace] : []);
+const inNamespace = (right) => (right.namespace ? ["--namespace", right.namespace] : []);
 
 const role = {
   title: "Role",
@@ -338,10 +341,10 @@ const role = {
       name === "root" ? { name, permissions: [] } : one("roles", name),
       list("users", { limit: LIMIT }),
     ]);
-    return { role, users: users.filter(user => user.roles.includes(name)) };
+    return { role, users: users.filter((user) => user.roles.includes(name)) };
   },
   draw({ role: { name, permissions }, users }) {
-    const revoke = right =>
+    const revoke = (right) =>
       button("Remove", {
         title: `Remove this permission from ${name}?`,
         confirmLabel: "Remove",
@@ -380,10 +383,10 @@ const role = {
                   },
                   kind: { label: "Kind", value: "locks", choices: Object.entries(KINDS) },
                   prefix: { label: "Names that begin with", hint: "Leave empty for all names.", required: false },
-                  where: { label: "Namespace", value: "default", choices: access.namespaces.map(one => [one, one]) },
+                  where: { label: "Namespace", value: "default", choices: access.namespaces.map((one) => [one, one]) },
                 },
                 call: "roles:grant",
-                message: values => ({ name, permission: permission(values) }),
+                message: (values) => ({ name, permission: permission(values) }),
                 shell(values) {
                   const right = permission(values);
                   return command(
@@ -430,15 +433,15 @@ const LIMITS = [
   ["requests_per_second", "--max-requests", "Maximum requests per second to each member"],
 ];
 
-const limitFields = quota =>
+const limitFields = (quota) =>
   Object.fromEntries(
     LIMITS.map(([field, , label], at) => [
       field,
       { label, type: "number", value: quota[field] ?? 0, hint: at ? null : "0 means no limit." },
     ]),
   );
-const limits = values => Object.fromEntries(LIMITS.map(([field]) => [field, values[field] || 0]));
-const limitFlags = values => LIMITS.flatMap(([field, flag]) => (Number(values[field]) ? [flag, values[field]] : []));
+const limits = (values) => Object.fromEntries(LIMITS.map(([field]) => [field, values[field] || 0]));
+const limitFlags = (values) => LIMITS.flatMap(([field, flag]) => (Number(values[field]) ? [flag, values[field]] : []));
 
 const addNamespace = () =>
   button("Create namespace", {
@@ -472,7 +475,7 @@ const namespace = {
                 confirmLabel: "Change",
                 fields: limitFields(quota),
                 call: "namespaces:configure",
-                message: values => ({ name, quota: limits(values) }),
+                message: (values) => ({ name, quota: limits(values) }),
               }),
               button("Delete", {
                 title: `Delete the namespace ${name}?`,

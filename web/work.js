@@ -32,16 +32,16 @@ export const load = ({ prefix, after, key }) =>
     records: listRecords(key),
   });
 
-const later = queue => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
-const lastMinute = queue => Number(queue.done_last_minute ?? 0) + Number(queue.failed_last_minute ?? 0);
+const later = (queue) => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
+const lastMinute = (queue) => Number(queue.done_last_minute ?? 0) + Number(queue.failed_last_minute ?? 0);
 const rate = ({ done_last_minute: done, failed_last_minute: failed }) =>
   [Number(done) && `${count(done)} done`, Number(failed) && `${count(failed)} failed`].filter(Boolean).join(", ");
-const oldest = queue => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
+const oldest = (queue) => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
 
 export function draw({ queues, schedules, records }, route) {
   return [
     top(title, filter(route, "Names that begin with")),
-    drawResponse(queues, found =>
+    drawResponse(queues, (found) =>
       namedList("queues", route, {
         id: "queues",
         label: "Queues",
@@ -49,46 +49,46 @@ export function draw({ queues, schedules, records }, route) {
         states: queueStates,
         age: oldest,
         waiters: "ready",
-        key: queue => queue.name,
+        key: (queue) => queue.name,
         columns: [
-          ["Queue", queue => link("queue", queue.name)],
+          ["Queue", (queue) => link("queue", queue.name)],
           numberColumn("Ready", "ready"),
           [
             "Oldest",
-            queue => (Number(queue.ready) ? since(queue.oldest_ready_ms) : ""),
+            (queue) => (Number(queue.ready) ? since(queue.oldest_ready_ms) : ""),
             null,
-            queue => oldest(queue) || 0,
+            (queue) => oldest(queue) || 0,
           ],
           numberColumn("Running", "leased"),
           ["Last minute", rate, null, lastMinute],
-          ["Later", queue => later(queue) || h("small", {}, "0"), "less", later],
+          ["Later", (queue) => later(queue) || h("small", {}, "0"), "less", later],
           numberColumn("Dead", "dead"),
         ],
         empty: [h("p", {}, "No queues yet. Try:"), shell(command("queue put", [], ["mails", "hello"]))],
       }),
     ),
     h("h2", {}, "Schedules"),
-    drawResponse(schedules, found =>
+    drawResponse(schedules, (found) =>
       namedList("schedules", route, {
         id: "schedules",
         label: "Schedules",
         ...found,
         page: null,
-        states: schedule => [
+        states: (schedule) => [
           schedule.last_error && ["wrong", "its queue refused a job"],
           schedule.paused ? ["over", "paused"] : Number(schedule.late_ms) ? ["wrong", "late"] : ["done", "active"],
         ],
-        key: schedule => schedule.name,
+        key: (schedule) => schedule.name,
         columns: [
-          ["Schedule", schedule => link("schedule", schedule.name)],
-          ["When", schedule => [schedule.calendar, " ", h("small", {}, schedule.time_zone || "UTC")]],
+          ["Schedule", (schedule) => link("schedule", schedule.name)],
+          ["When", (schedule) => [schedule.calendar, " ", h("small", {}, schedule.time_zone || "UTC")]],
           [
             "Next",
             ({ next_unix_ms: [next] }) => next && moment(next),
             null,
             ({ next_unix_ms: [next] }) => Number(next ?? 0),
           ],
-          ["Queue", schedule => link("queue", schedule.queue)],
+          ["Queue", (schedule) => link("queue", schedule.queue)],
         ],
         empty: [
           h("p", {}, "No schedules yet. Try:"),
@@ -97,22 +97,22 @@ export function draw({ queues, schedules, records }, route) {
       }),
     ),
     h("header", { class: "top" }, h("h2", {}, "Done once"), filter(route, "Keys that begin with", "key")),
-    drawResponse(records, found =>
+    drawResponse(records, (found) =>
       namedList("idempotency", route, {
         id: "once",
         label: "Done once",
         ...found,
         prefix: route.key ?? "",
         page: null,
-        states: record => [recordState(record)],
+        states: (record) => [recordState(record)],
         age: "since_ms",
         actions: recordActions,
         key: recordName,
         columns: [
-          ["Key", record => link("once", recordName(record), record.key), null, record => record.key],
-          ["Scope", record => record.scope, "less"],
-          ["Note", record => record.note],
-          ["When", record => ago(record.since_ms), null, "since_ms"],
+          ["Key", (record) => link("once", recordName(record), record.key), null, (record) => record.key],
+          ["Scope", (record) => record.scope, "less"],
+          ["Note", (record) => record.note],
+          ["When", (record) => ago(record.since_ms), null, "since_ms"],
         ],
         empty: [
           h("p", {}, "Nothing yet. Run a command only once, even if you repeat it:"),
@@ -123,7 +123,7 @@ export function draw({ queues, schedules, records }, route) {
   ];
 }
 
-const stopped = queue =>
+const stopped = (queue) =>
   queue.settings.paused
     ? ["over", "paused"]
     : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
@@ -135,7 +135,7 @@ function activity(queue) {
   return lastMinute(queue) ? ["held", "working"] : ["plain", "idle"];
 }
 
-const queueStates = queue => [Number(queue.dead) && ["wrong", "dead jobs"], stopped(queue) || activity(queue)];
+const queueStates = (queue) => [Number(queue.dead) && ["wrong", "dead jobs"], stopped(queue) || activity(queue)];
 
 // ---- Done once: idempotency records ----
 
@@ -156,10 +156,10 @@ const WORDS = {
   skipped: "unknown, counts as done",
   "needs-reconcile": "needs a decision",
 };
-const recordState = record => [TONES[record.state], WORDS[record.state] ?? record.state];
+const recordState = (record) => [TONES[record.state], WORDS[record.state] ?? record.state];
 
 /** Encodes a record's scope and key, which together identify it, as a single name for URLs. */
-export const recordName = record => JSON.stringify([record.scope, record.key]);
+export const recordName = (record) => JSON.stringify([record.scope, record.key]);
 
 /**
  * Decodes a record's name into scope and key. Tolerates invalid names, because shared URLs are
@@ -179,15 +179,17 @@ const SCOPES_MAX = 20;
 const SEARCH_PAGES_MAX = 2;
 
 /** The gate keeps a second record of most requests, to recognise a retry with other credentials. */
-const isSecondRecord = record => record.scope.startsWith("gate ") && !record.note;
+const isSecondRecord = (record) => record.scope.startsWith("gate ") && !record.note;
 
 /** One row for each piece of work. A list may also contain a record twice. */
-const distinct = records => [
-  ...new Map(records.filter(record => !isSecondRecord(record)).map(record => [recordName(record), record])).values(),
+const distinct = (records) => [
+  ...new Map(
+    records.filter((record) => !isSecondRecord(record)).map((record) => [recordName(record), record]),
+  ).values(),
 ];
 
 /** Why the outcome of a record's work is unknown. */
-export const unknownReason = record => record.reason || "its process died or lost contact";
+export const unknownReason = (record) => record.reason || "its process died or lost contact";
 
 /**
  * Lists records. The server can only filter the keys of one scope. So if there are too many to
@@ -198,15 +200,15 @@ export const unknownReason = record => record.reason || "its process died or los
 export async function listRecords(prefix, known) {
   const first = known ?? (await all("idempotency", { all_scopes: true }, "records"));
   if (!prefix) return { ...first, rows: distinct(first.rows) };
-  if (!first.more) return { rows: distinct(first.rows.filter(record => record.key.startsWith(prefix))) };
-  const scopes = [...new Set(["", ...first.rows.map(record => record.scope)])].slice(0, SCOPES_MAX);
-  const ids = scopes.map(scope => ({ scope, key: prefix }));
+  if (!first.more) return { rows: distinct(first.rows.filter((record) => record.key.startsWith(prefix))) };
+  const scopes = [...new Set(["", ...first.rows.map((record) => record.scope)])].slice(0, SCOPES_MAX);
+  const ids = scopes.map((scope) => ({ scope, key: prefix }));
   const [replies, ...found] = await Promise.all([
     batch("idempotency:get", ids),
-    ...scopes.map(scope => all("idempotency", { scope, prefix }, "records", SEARCH_PAGES_MAX)),
+    ...scopes.map((scope) => all("idempotency", { scope, prefix }, "records", SEARCH_PAGES_MAX)),
   ]);
-  const exact = replies.flatMap(reply => reply.record ?? []);
-  const listed = [first, ...found].flatMap(one => one.rows).filter(record => record.key.startsWith(prefix));
+  const exact = replies.flatMap((reply) => reply.record ?? []);
+  const listed = [first, ...found].flatMap((one) => one.rows).filter((record) => record.key.startsWith(prefix));
   return { rows: distinct([...listed, ...exact]), more: first.more };
 }
 
@@ -226,7 +228,7 @@ function recordActions(records, selection) {
       // meanwhile.
       async precondition(part) {
         const replies = part.length ? await batch("idempotency:get", part.map(id)) : [];
-        const error = replies.find(reply => reply.code && reply.code !== "NOT_FOUND");
+        const error = replies.find((reply) => reply.code && reply.code !== "NOT_FOUND");
         if (error) throw error;
         return part.filter((record, at) => replies[at].record?.state !== record.state);
       },
@@ -309,7 +311,7 @@ const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key,
 
 const once = {
   title: "Done once",
-  displayName: name => parseRecordName(name).key,
+  displayName: (name) => parseRecordName(name).key,
   load: ({ name }) => get("idempotency", parseRecordName(name)),
   draw({ record }) {
     return [
@@ -372,7 +374,7 @@ const queue = {
   },
   draw({ queue, state: selected, rows, more }, route) {
     const { name } = queue;
-    const pause = paused =>
+    const pause = (paused) =>
       button(paused ? "Pause" : "Resume", {
         title: `${paused ? "Pause" : "Resume"} ${name}?`,
         confirmLabel: paused ? "Pause" : "Resume",
@@ -393,7 +395,7 @@ const queue = {
       h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.pause_remaining_ms))),
       tabs(
         route,
-        STATES.map(name => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
+        STATES.map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
         selected,
       ),
       selected === "dead" ? filter(route, "Only reasons that contain", "reason", "jobs") : null,
@@ -405,23 +407,23 @@ const queue = {
         // them.
         more: more || (rows.length === READY_MAX && selected === "ready" && queue.ready > READY_MAX),
         page: selected !== "ready" && "jobs",
-        matches: job => !route.reason || errors(job).some(text => text.includes(route.reason)),
+        matches: (job) => !route.reason || errors(job).some((text) => text.includes(route.reason)),
         filtered: route.reason && `reasons that contain “${route.reason}”`,
         age: "age_ms",
         actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
-        key: job => job.id,
+        key: (job) => job.id,
         columns: [
-          ["Job", job => link("job", job.id)],
-          ["Age", job => since(job.age_ms), null, "age_ms"],
+          ["Job", (job) => link("job", job.id)],
+          ["Age", (job) => since(job.age_ms), null, "age_ms"],
           numberColumn("Attempt", "attempt"),
           ...(selected === "dead"
             ? [
                 ["Payload", payloadStart],
-                ["Last error", job => h("span", { class: "excerpt" }, errors(job)[0])],
+                ["Last error", (job) => h("span", { class: "excerpt" }, errors(job)[0])],
               ]
             : [
-                ["Payload", job => size(job.payload_size), null, "payload_size"],
-                ["Worker or reason", job => job.worker || (errors(job)[0] ?? "")],
+                ["Payload", (job) => size(job.payload_size), null, "payload_size"],
+                ["Worker or reason", (job) => job.worker || (errors(job)[0] ?? "")],
               ]),
         ],
         empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
@@ -438,7 +440,7 @@ function jobActions(jobs, selection, queue, selected) {
   const act = (confirmLabel, options) =>
     bulkButton(
       `${confirmLabel} ${countLabel}`,
-      jobs.map(job => job.id),
+      jobs.map((job) => job.id),
       {
         title: `${confirmLabel} ${plural(jobs.length, `${selected === "leased" ? "running" : selected} job`)} of ${name}?`,
         confirmLabel,
@@ -454,7 +456,7 @@ function jobActions(jobs, selection, queue, selected) {
         call: "queues:redrive",
         byIds: true,
         message: (_, ids) => ({ queue: name, ids }),
-        shell: () => command("queue redrive", [], [name, ...jobs.map(job => job.id)]),
+        shell: () => command("queue redrive", [], [name, ...jobs.map((job) => job.id)]),
         past: "retried",
         skipped: "no longer dead, or a newer job has the same key",
       }),
@@ -495,7 +497,7 @@ function payloadStart({ payload_start: start, payload_size: bytes }) {
 }
 
 /** The error of the last attempt, and the reason why the job ended. */
-const errors = job => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
+const errors = (job) => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 
 function retried({ count: retried, skipped, key_holder: holder }) {
   if (!Number(skipped)) return null;
@@ -574,13 +576,13 @@ const job = {
         id: "attempts",
         label: "Attempts",
         rows: [...job.attempts].reverse(),
-        key: attempt => attempt.token,
+        key: (attempt) => attempt.token,
         columns: [
-          ["Started", attempt => ago(attempt.began_ms)],
-          ["Took", attempt => span(attempt.began_ms - attempt.ended_ms)],
-          ["Worker", attempt => attempt.worker],
-          ["Outcome", attempt => state(attempt.how === "released" ? "plain" : "wrong", attempt.how)],
-          ["Error", attempt => h("pre", {}, attempt.error)],
+          ["Started", (attempt) => ago(attempt.began_ms)],
+          ["Took", (attempt) => span(attempt.began_ms - attempt.ended_ms)],
+          ["Worker", (attempt) => attempt.worker],
+          ["Outcome", (attempt) => state(attempt.how === "released" ? "plain" : "wrong", attempt.how)],
+          ["Error", (attempt) => h("pre", {}, attempt.error)],
         ],
         empty: "No attempt has ended yet.",
       }),
@@ -608,7 +610,7 @@ const schedule = {
   load: ({ name }) => get("schedules", { name }),
   draw({ schedule }) {
     const { name, time_zone: zone } = schedule;
-    const there = unixMs =>
+    const there = (unixMs) =>
       new Date(Number(unixMs)).toLocaleString(undefined, {
         timeZone: isSupportedZone(zone) ? zone || "UTC" : undefined,
         weekday: "short",
@@ -658,7 +660,7 @@ const schedule = {
       h(
         "ol",
         {},
-        schedule.next_unix_ms.map(unixMs => h("li", { key: unixMs }, there(unixMs), ", ", moment(unixMs))),
+        schedule.next_unix_ms.map((unixMs) => h("li", { key: unixMs }, there(unixMs), ", ", moment(unixMs))),
       ),
       h(
         "div",

@@ -7,7 +7,7 @@
 /** The time between two steps, in ms. Most stories happen too fast to follow. */
 const PACE = 650;
 const main = document.querySelector("main");
-const pause = ms => new Promise(resolve => setTimeout(resolve, ms));
+const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 /** Aborts the running story. */
 let running = new AbortController();
 /**
@@ -24,7 +24,7 @@ function element(tag, attributes, ...children) {
 }
 
 /** Renders the backquoted parts of a text as code. */
-const withCode = text => text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
 
 function link(story, ...children) {
   const made = element("a", { href: `#${story.name}` }, ...children);
@@ -33,7 +33,7 @@ function link(story, ...children) {
 }
 
 function contents(groups) {
-  const card = story =>
+  const card = (story) =>
     element("li", {}, link(story, element("strong", {}, story.title), element("span", {}, story.intro)));
   const group = ({ title, stories }) =>
     element("section", {}, element("h2", {}, title), element("ul", {}, stories.map(card)));
@@ -122,7 +122,7 @@ async function* events(story, signal, status) {
   for (let rest = "", piece; !(piece = await reader.read()).done; ) {
     const lines = (rest + piece.value).split("\n");
     rest = lines.pop();
-    yield* lines.map(line => JSON.parse(line));
+    yield* lines.map((line) => JSON.parse(line));
   }
 }
 
@@ -153,7 +153,7 @@ function chapter(story, group, next) {
       status.className = "refusal";
       status.replaceChildren(...withCode(error instanceof TypeError ? "The server is not responding." : error.message));
     }
-    acts.querySelectorAll(".act:has(figure:empty)").forEach(act => act.remove());
+    acts.querySelectorAll(".act:has(figure:empty)").forEach((act) => act.remove());
     acts.append(rule(story, next));
     button.textContent = "Run it again";
     button.onclick = run;
@@ -171,10 +171,10 @@ function chapter(story, group, next) {
 
 function show(groups) {
   running.abort();
-  const stories = groups.flatMap(group => group.stories);
-  const at = stories.findIndex(story => `#${story.name}` === location.hash);
+  const stories = groups.flatMap((group) => group.stories);
+  const at = stories.findIndex((story) => `#${story.name}` === location.hash);
   const story = stories[at];
-  const group = groups.find(group => group.stories.includes(story));
+  const group = groups.find((group) => group.stories.includes(story));
   main.replaceChildren(...(story ? chapter(story, group, stories[at + 1]) : contents(groups)));
   document.title = `${story?.title ?? "Tour"} · Tenure`;
   clicked = null;
@@ -183,9 +183,9 @@ function show(groups) {
 }
 
 fetch("./stories.json")
-  .then(response => response.json())
+  .then((response) => response.json())
   .then(
-    groups => {
+    (groups) => {
       addEventListener("hashchange", () => show(groups));
       show(groups);
     },
