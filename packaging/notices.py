@@ -45,7 +45,9 @@ def rust_documents() -> pathlib.Path:
 def crates(target: str) -> list[Component]:
     tree = ["cargo", "tree", "--locked", "--target", target, "--edges", "normal,no-proc-macro", "--prefix", "none"]
     linked = {tuple(line.split()[:2]) for program in PROGRAMS for line in output(*tree, *program).splitlines()}
-    metadata = output("cargo", "metadata", "--locked", "--format-version", 1, "--all-features", "--filter-platform", target)
+    metadata = output(
+        "cargo", "metadata", "--locked", "--format-version", 1, "--all-features", "--filter-platform", target
+    )
     found = []
     for crate in json.loads(metadata)["packages"]:
         # The crates of this repository have no `source`.

@@ -117,7 +117,14 @@ class Member(Running):
     def command(self):
         given = {flag.split("=")[0] for flag in self.flags}
         return [
-            TENURE, "serve", "--name", self.name, "--data-dir", self.data, "--peer-listen", self.peer,
+            TENURE,
+            "serve",
+            "--name",
+            self.name,
+            "--data-dir",
+            self.data,
+            "--peer-listen",
+            self.peer,
             *(f"{flag}={self.host}:{self.reserved.get(flag, 0)}" for flag in self.LISTENERS),
             *(f"{flag}={value}" for flag, value in self.DEFAULTS.items() if flag not in given),
             *self.flags,

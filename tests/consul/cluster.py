@@ -74,8 +74,10 @@ class Member(launch.Member):
     def is_ready(self):
         response = self.get(f"/v1/health/node/{self.name}")
         # With access control on, the member refuses to list the nodes.
-        return response.status in (401, 403) or response.status == 200 and any(
-            it["CheckID"] == "serfHealth" and it["Status"] == "passing" for it in response.json
+        return (
+            response.status in (401, 403)
+            or response.status == 200
+            and any(it["CheckID"] == "serfHealth" and it["Status"] == "passing" for it in response.json)
         )
 
     def leads(self):
@@ -172,11 +174,18 @@ class ConsulProcess(Member):
         ports = {"http": self.port_of("--consul"), "dns": self.port_of("--dns"), "serf_lan": self.port_of("--listen")}
         ports |= {"server": int(self.peer.split(":")[1]), "serf_wan": -1, "grpc": -1, "grpc_tls": -1}
         config = {
-            "node_name": self.name, "data_dir": self.data, "bind_addr": "127.0.0.1",
+            "node_name": self.name,
+            "data_dir": self.data,
+            "bind_addr": "127.0.0.1",
             "retry_join": [other.endpoint for other in self.cluster if other is not self],
-            "retry_interval": "1s", "disable_update_check": True, "log_level": "warn",
-            "performance": {"raft_multiplier": 1}, "limits": {"http_max_conns_per_client": 15000},
-            **self.role, **self.cluster.config, "ports": ports | self.cluster.config.get("ports", {}),
+            "retry_interval": "1s",
+            "disable_update_check": True,
+            "log_level": "warn",
+            "performance": {"raft_multiplier": 1},
+            "limits": {"http_max_conns_per_client": 15000},
+            **self.role,
+            **self.cluster.config,
+            "ports": ports | self.cluster.config.get("ports", {}),
         }
         with open(f"{self.directory}/config.json", "w") as file:
             json.dump(config, file)

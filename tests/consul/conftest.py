@@ -59,7 +59,8 @@ def network():
         try:
             commands = [
                 "link add eth1 type veth peer name docker0",
-                "address add 10.9.0.1/24 dev eth1", "address add 172.17.0.1/16 dev docker0",
+                "address add 10.9.0.1/24 dev eth1",
+                "address add 172.17.0.1/16 dev docker0",
                 *(f"link set {name} up" for name in ("lo", "eth1", "docker0")),
             ]
             subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)

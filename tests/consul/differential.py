@@ -38,7 +38,12 @@ HEADERS = ["X-Consul-KnownLeader", "Allow"]
 RAW_HEADERS = ["X-Content-Type-Options", "Content-Security-Policy"]
 INDEX_IN_TEXT = re.compile(r"(?:(?<=current modify index )|(?<=\d != ))\d+")
 UNDOCUMENTED = [
-    "Index", "LastContact", "KnownLeader", "ConsistencyLevel", "NotModified", "Backend",
+    "Index",
+    "LastContact",
+    "KnownLeader",
+    "ConsistencyLevel",
+    "NotModified",
+    "Backend",
     "ResultsFilteredByACLs",
 ]
 MALFORMED = re.compile("unknown KV verb|Must provide key")
@@ -77,8 +82,14 @@ class Program:
         if len(self.live) < 2:
             return self.create_session()
         kinds = {
-            self.put: 10, self.get: 3, self.list: 5, self.delete: 2, self.transaction: 6,
-            self.create_session: 0.5, self.use_session: 3, self.bad: 1.5,
+            self.put: 10,
+            self.get: 3,
+            self.list: 5,
+            self.delete: 2,
+            self.transaction: 6,
+            self.create_session: 0.5,
+            self.use_session: 3,
+            self.bad: 1.5,
         }
         return self.rng.choices(list(kinds), list(kinds.values()))[0]()
 
@@ -97,20 +108,42 @@ class Program:
         return "GET", f"/v1/kv/{quote(self.key())}?{query}", None
 
     def list(self):
-        query = self.rng.choice([
-            "recurse", "recurse", "recurse=true", "recurse&raw", "keys", "keys&recurse",
-            "keys&separator=/", "keys&separator=%2F", "keys&seperator=/", "keys&separator=b",
-            "keys&separator=-b-", "keys&separator=", "recurse&separator=/",
-        ])
+        query = self.rng.choice(
+            [
+                "recurse",
+                "recurse",
+                "recurse=true",
+                "recurse&raw",
+                "keys",
+                "keys&recurse",
+                "keys&separator=/",
+                "keys&separator=%2F",
+                "keys&seperator=/",
+                "keys&separator=b",
+                "keys&separator=-b-",
+                "keys&separator=",
+                "recurse&separator=/",
+            ]
+        )
         prefix = self.prefix() if self.rng.random() < 0.9 else ""
         return "GET", f"/v1/kv/{quote(prefix)}?{query}", None
 
     def delete(self):
         key = self.key()
-        return "DELETE", "/v1/kv/" + self.rng.choice([
-            quote(key), quote(key), f"{quote(key)}?cas={self.index(key)}",
-            f"{quote(key)}?cas={self.index(key)}", f"{quote(self.prefix())}?recurse",
-        ]), None
+        return (
+            "DELETE",
+            "/v1/kv/"
+            + self.rng.choice(
+                [
+                    quote(key),
+                    quote(key),
+                    f"{quote(key)}?cas={self.index(key)}",
+                    f"{quote(key)}?cas={self.index(key)}",
+                    f"{quote(self.prefix())}?recurse",
+                ]
+            ),
+            None,
+        )
 
     def transaction(self):
         verbs = self.rng.choice([READS, WRITES, WRITES + READS, ["set", "get-tree", "delete"]])
@@ -138,13 +171,17 @@ class Program:
     def create_session(self):
         # No delay or TTL is so short that it could end during a program.
         choices = {
-            "Name": ["", "worker", "ü <x>"], "Behavior": ["release", "delete", "delete", ""],
+            "Name": ["", "worker", "ü <x>"],
+            "Behavior": ["release", "delete", "delete", ""],
             "LockDelay": ["0s", "0s", "0s", 0, "30s", 20, 25_000_000_000, "2m"],
-            "TTL": ["", "30s", "90s", "1h", "24h", "0s"], "Node": [self.server.name],
-            "NodeChecks": [[], ["serfHealth"]], "Checks": [[], ["serfHealth"]],
+            "TTL": ["", "30s", "90s", "1h", "24h", "0s"],
+            "Node": [self.server.name],
+            "NodeChecks": [[], ["serfHealth"]],
+            "Checks": [[], ["serfHealth"]],
         }
         fields = {
-            name: self.rng.choice(values) for name, values in choices.items()
+            name: self.rng.choice(values)
+            for name, values in choices.items()
             if self.rng.random() < (0.15 if "Checks" in name else 0.7)
         }
         body = self.any_case(fields) if self.rng.random() < 0.9 else None
@@ -152,44 +189,72 @@ class Program:
 
     def use_session(self):
         session = self.session()
-        method, path = self.rng.choice([
-            ("GET", f"info/{session}"), ("GET", "list"), ("GET", f"node/{self.server.name}"),
-            ("GET", "node/unknown"), ("PUT", f"renew/{session}"),
-            ("PUT", f"destroy/{session}"), ("PUT", f"destroy/{session}"),
-        ])
+        method, path = self.rng.choice(
+            [
+                ("GET", f"info/{session}"),
+                ("GET", "list"),
+                ("GET", f"node/{self.server.name}"),
+                ("GET", "node/unknown"),
+                ("PUT", f"renew/{session}"),
+                ("PUT", f"destroy/{session}"),
+                ("PUT", f"destroy/{session}"),
+            ]
+        )
         return method, f"/v1/session/{path}", None
 
     def bad(self):
         key, session = self.key(), self.session()
         path, create = f"/v1/kv/{quote(key)}", "/v1/session/create"
         write = {"KV": {"Verb": "set", "Key": key, "Value": "eA=="}}
-        return self.rng.choice([
-            ("GET", "/v1/kv/", None), ("PUT", "/v1/kv/", b"x"), ("DELETE", "/v1/kv/", None),
-            ("POST", path, b"x"), ("GET", create, None), ("PUT", "/v1/session/list", None),
-            ("GET", "/v1/txn", None), ("GET", "/v1/unknown", None),
-            ("GET", f"{path}?stale&consistent", None), ("GET", f"{path}?index=x", None),
-            ("GET", f"{path}?index=1&wait=x", None), ("GET", f"{path}?dc=other", None),
-            ("PUT", f"{path}?flags=x", b"x"), ("PUT", f"{path}?flags=-1", b"x"),
-            ("PUT", f"{path}?flags={2**64}", b"x"), ("PUT", f"{path}?cas=x", b"x"),
-            ("PUT", f"{path}?cas=0&acquire={session}", b"x"),
-            ("PUT", f"{path}?acquire={session}&release={session}", b"x"),
-            ("PUT", f"{path}?acquire=", b"x"), ("PUT", f"{path}?release=", b"x"),
-            ("PUT", path, bytes(512 * 1024 + 1)),
-            ("DELETE", f"{path}?recurse&cas=1", None), ("DELETE", f"{path}?cas=x", None),
-            ("PUT", create, b"{"), ("PUT", create, {"Name": 1}), ("PUT", create, {"Other": 1}),
-            ("PUT", create, {"TTL": "1s"}), ("PUT", create, {"TTL": "25h"}),
-            ("PUT", create, {"TTL": "x"}), ("PUT", create, {"LockDelay": "x"}),
-            ("PUT", create, {"Behavior": "x"}), ("PUT", create, {"Node": "unknown"}),
-            ("PUT", create, {"NodeChecks": ["unknown"]}),
-            ("PUT", "/v1/session/renew/", None), ("PUT", "/v1/session/destroy/", None),
-            ("GET", "/v1/session/info/", None), ("GET", "/v1/session/node/", None),
-            ("PUT", "/v1/txn", b"["), ("PUT", "/v1/txn", {}), ("PUT", "/v1/txn", []),
-            ("PUT", "/v1/txn", [write] * 129),
-            ("PUT", "/v1/txn", [write, {"KV": {"Verb": "set", "Key": key, "Value": "!"}}]),
-            ("PUT", "/v1/txn", [write, {"KV": {"Verb": "unknown", "Key": key}}]),
-            ("PUT", "/v1/txn", [write, {"KV": {"Verb": "set", "Key": ""}}]),
-            ("PUT", "/v1/txn", [write, {"KV": {"Verb": "lock", "Key": key}}]),
-        ])
+        return self.rng.choice(
+            [
+                ("GET", "/v1/kv/", None),
+                ("PUT", "/v1/kv/", b"x"),
+                ("DELETE", "/v1/kv/", None),
+                ("POST", path, b"x"),
+                ("GET", create, None),
+                ("PUT", "/v1/session/list", None),
+                ("GET", "/v1/txn", None),
+                ("GET", "/v1/unknown", None),
+                ("GET", f"{path}?stale&consistent", None),
+                ("GET", f"{path}?index=x", None),
+                ("GET", f"{path}?index=1&wait=x", None),
+                ("GET", f"{path}?dc=other", None),
+                ("PUT", f"{path}?flags=x", b"x"),
+                ("PUT", f"{path}?flags=-1", b"x"),
+                ("PUT", f"{path}?flags={2**64}", b"x"),
+                ("PUT", f"{path}?cas=x", b"x"),
+                ("PUT", f"{path}?cas=0&acquire={session}", b"x"),
+                ("PUT", f"{path}?acquire={session}&release={session}", b"x"),
+                ("PUT", f"{path}?acquire=", b"x"),
+                ("PUT", f"{path}?release=", b"x"),
+                ("PUT", path, bytes(512 * 1024 + 1)),
+                ("DELETE", f"{path}?recurse&cas=1", None),
+                ("DELETE", f"{path}?cas=x", None),
+                ("PUT", create, b"{"),
+                ("PUT", create, {"Name": 1}),
+                ("PUT", create, {"Other": 1}),
+                ("PUT", create, {"TTL": "1s"}),
+                ("PUT", create, {"TTL": "25h"}),
+                ("PUT", create, {"TTL": "x"}),
+                ("PUT", create, {"LockDelay": "x"}),
+                ("PUT", create, {"Behavior": "x"}),
+                ("PUT", create, {"Node": "unknown"}),
+                ("PUT", create, {"NodeChecks": ["unknown"]}),
+                ("PUT", "/v1/session/renew/", None),
+                ("PUT", "/v1/session/destroy/", None),
+                ("GET", "/v1/session/info/", None),
+                ("GET", "/v1/session/node/", None),
+                ("PUT", "/v1/txn", b"["),
+                ("PUT", "/v1/txn", {}),
+                ("PUT", "/v1/txn", []),
+                ("PUT", "/v1/txn", [write] * 129),
+                ("PUT", "/v1/txn", [write, {"KV": {"Verb": "set", "Key": key, "Value": "!"}}]),
+                ("PUT", "/v1/txn", [write, {"KV": {"Verb": "unknown", "Key": key}}]),
+                ("PUT", "/v1/txn", [write, {"KV": {"Verb": "set", "Key": ""}}]),
+                ("PUT", "/v1/txn", [write, {"KV": {"Verb": "lock", "Key": key}}]),
+            ]
+        )
 
     def run(self, method, path, body):
         """Sends the request. Returns the response, and its comparable form with the indexes
@@ -305,9 +370,7 @@ def play(reference, tested, seed, monotonic):
 
 
 def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=200)
     parser.add_argument("--first", type=int, default=1)
     parser.add_argument("--history", action="store_true", help="show the steps of a failed seed")
@@ -320,10 +383,12 @@ def main():
         assert not problem, "\n".join([*history[:-1] * args.history, problem])
 
     with Consul() as reference, Consul() if args.self_test else Cluster() as tested:
-        run_all([
-            (f"seed {seed}", f"--first {seed} --seeds 1", functools.partial(compare, seed))
-            for seed in range(args.first, args.first + args.seeds)
-        ])
+        run_all(
+            [
+                (f"seed {seed}", f"--first {seed} --seeds 1", functools.partial(compare, seed))
+                for seed in range(args.first, args.first + args.seeds)
+            ]
+        )
 
 
 if __name__ == "__main__":

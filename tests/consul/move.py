@@ -20,39 +20,58 @@ def fill(server):
     """Writes keys, a held lock, external nodes and a service of the server's own agent."""
     rng = random.Random(1)
     for key, value, flags in [
-        ("plain", b"text", 0), ("empty", b"", 0), ("directory/", b"", 0), ("flags", b"1", 2**64 - 1),
-        ("binary", bytes(range(256)), 42), ("a b#c", b"1", 0), ("a%2Fb", b"2", 0), ("ü", b"3", 0),
+        ("plain", b"text", 0),
+        ("empty", b"", 0),
+        ("directory/", b"", 0),
+        ("flags", b"1", 2**64 - 1),
+        ("binary", bytes(range(256)), 42),
+        ("a b#c", b"1", 0),
+        ("a%2Fb", b"2", 0),
+        ("ü", b"3", 0),
         *((f"large/{n}", rng.randbytes(512 * 1024), n) for n in range(5)),
     ]:
         assert server.put(f"/v1/kv/{quote(key)}?flags={flags}", value).json
     # Consul accepts the keys `a//b` and `/a` only in a transaction.
     keys = [f"many/{n}" for n in range(1000)] + ["a//b", "/a"]
     for at in range(0, len(keys), 50):
-        assert server.put("/v1/txn", [
-            {"KV": {"Verb": "set", "Key": key, "Value": base64.b64encode(key.encode()).decode()}}
-            for key in keys[at:at + 50]
-        ]).json
+        assert server.put(
+            "/v1/txn",
+            [
+                {"KV": {"Verb": "set", "Key": key, "Value": base64.b64encode(key.encode()).decode()}}
+                for key in keys[at : at + 50]
+            ],
+        ).json
     session = server.put("/v1/session/create").json["ID"]
     assert server.put(f"/v1/kv/lock?acquire={session}&flags=7", b"held").json
     for at, node in enumerate(EXTERNAL):
         base = {
-            "Node": node, "Address": f"10.0.0.{at + 1}", "NodeMeta": {"external-node": "true"},
+            "Node": node,
+            "Address": f"10.0.0.{at + 1}",
+            "NodeMeta": {"external-node": "true"},
             "ID": f"00000000-0000-0000-0000-00000000000{at + 1}",
             "TaggedAddresses": {"wan": f"192.0.2.{at + 1}"},
         }
         assert server.put("/v1/catalog/register", base).json
         for name, status in [] if node == "empty" else [("db", "passing"), ("cache", "critical")]:
             service = {
-                "ID": f"{name}-{at}", "Service": name, "Port": 5432 + at, "Tags": ["b", "a"],
-                "Address": "10.1.0.1" * at, "Meta": {"version": "16"},
+                "ID": f"{name}-{at}",
+                "Service": name,
+                "Port": 5432 + at,
+                "Tags": ["b", "a"],
+                "Address": "10.1.0.1" * at,
+                "Meta": {"version": "16"},
                 "Weights": {"Passing": 10, "Warning": 2},
             }
             definition = {"HTTP": "http://10.0.0.9/", "Interval": "30s", "Timeout": "2s"}
             checks = [
                 {"CheckID": "ping", "Name": "Ping", "Status": "warning", "Output": "slow"},
                 {
-                    "CheckID": name, "Name": name, "ServiceID": service["ID"], "Status": status,
-                    "Notes": "a note", "Definition": definition,
+                    "CheckID": name,
+                    "Name": name,
+                    "ServiceID": service["ID"],
+                    "Status": status,
+                    "Notes": "a note",
+                    "Definition": definition,
                 },
             ]
             body = {**base, "Service": service, "Checks": checks}
@@ -85,8 +104,7 @@ def assert_same(read, source, copy):
     wanted, got = read(source), read(copy)
     different = [name for name in wanted | got if wanted.get(name) != got.get(name)]
     assert not different, "\n".join(
-        f"{name}\n  source: {wanted.get(name)!r:.2000}\n  copy:   {got.get(name)!r:.2000}"
-        for name in different[:3]
+        f"{name}\n  source: {wanted.get(name)!r:.2000}\n  copy:   {got.get(name)!r:.2000}" for name in different[:3]
     )
 
 
@@ -192,11 +210,13 @@ def main():
     ]
     with Consul() as source:
         fill(source.members[0])
-        run_all([
-            (test.__name__, f"--only {test.__name__}", functools.partial(run, test, source[0]))
-            for test in tests
-            if only in (None, test.__name__)
-        ])
+        run_all(
+            [
+                (test.__name__, f"--only {test.__name__}", functools.partial(run, test, source[0]))
+                for test in tests
+                if only in (None, test.__name__)
+            ]
+        )
 
 
 if __name__ == "__main__":

@@ -14,8 +14,12 @@ def command(server):
 
     def run(*args, status=0, input=""):
         done = subprocess.run(
-            [os.environ["CONSUL"], *args], input=input, capture_output=True, text=True,
-            env=environment(server), timeout=120,
+            [os.environ["CONSUL"], *args],
+            input=input,
+            capture_output=True,
+            text=True,
+            env=environment(server),
+            timeout=120,
         )
         assert done.returncode == status, f"consul {args}: {done.stdout}{done.stderr}"
         return (done.stderr if status else done.stdout).strip()

@@ -53,16 +53,19 @@ def dig(lone):
 
 
 @pytest.mark.parametrize("transport", ["+notcp", "+tcp"])
-@pytest.mark.parametrize("question, responses", [
-    ("web.service.consul A", ["10.0.0.1", "10.0.1.2"]),
-    ("WEB.Service.DC1.Consul A", ["10.0.0.1", "10.0.1.2"]),
-    ("blue.web.service.consul A", ["10.0.0.1"]),
-    ("modern.service.consul AAAA", ["fd00::6"]),
-    ("two.node.consul A", ["10.0.0.2"]),
-    ("0a000102.addr.dc1.consul A", ["10.0.1.2"]),
-    ("_web._blue.service.consul SRV", ["1 1 80 one.node.dc1.consul."]),
-    ("_web._tcp.service.consul SRV", ["1 1 80 0a000102.addr.dc1.consul.", "1 1 80 one.node.dc1.consul."]),
-])
+@pytest.mark.parametrize(
+    "question, responses",
+    [
+        ("web.service.consul A", ["10.0.0.1", "10.0.1.2"]),
+        ("WEB.Service.DC1.Consul A", ["10.0.0.1", "10.0.1.2"]),
+        ("blue.web.service.consul A", ["10.0.0.1"]),
+        ("modern.service.consul AAAA", ["fd00::6"]),
+        ("two.node.consul A", ["10.0.0.2"]),
+        ("0a000102.addr.dc1.consul A", ["10.0.1.2"]),
+        ("_web._blue.service.consul SRV", ["1 1 80 one.node.dc1.consul."]),
+        ("_web._tcp.service.consul SRV", ["1 1 80 0a000102.addr.dc1.consul.", "1 1 80 one.node.dc1.consul."]),
+    ],
+)
 def test_dig_finds_instances_that_are_not_critical(dig, transport, question, responses):
     assert sorted(dig("+short", transport, *question.split()).splitlines()) == responses
 
@@ -73,14 +76,17 @@ def test_dig_gets_addresses_with_srv_records(dig):
     assert addresses == {"one.node.dc1.consul.": "10.0.0.1", "0a000102.addr.dc1.consul.": "10.0.1.2"}
 
 
-@pytest.mark.parametrize("question, status", [
-    ("missing.service.consul A", "NXDOMAIN"),
-    ("broken.service.consul A", "NXDOMAIN"),
-    ("green.web.service.consul A", "NXDOMAIN"),
-    ("missing.node.consul A", "NXDOMAIN"),
-    ("web.service.consul AAAA", "NOERROR"),
-    ("example.com A", "REFUSED"),
-])
+@pytest.mark.parametrize(
+    "question, status",
+    [
+        ("missing.service.consul A", "NXDOMAIN"),
+        ("broken.service.consul A", "NXDOMAIN"),
+        ("green.web.service.consul A", "NXDOMAIN"),
+        ("missing.node.consul A", "NXDOMAIN"),
+        ("web.service.consul AAAA", "NOERROR"),
+        ("example.com A", "REFUSED"),
+    ],
+)
 def test_dig_gets_no_records_for_what_does_not_exist(dig, question, status):
     response = dig(*question.split())
     assert f"status: {status}," in response and "ANSWER: 0," in response

@@ -24,7 +24,10 @@ def test_a_wiped_server_rejoins_even_if_it_may_bootstrap(node, wiped, request):
         request.getfixturevalue("network")
     host = "10.9.0.1" if wiped == "s0" else "127.0.0.1"
     first = node("s0", bootstrap=True, bind_addr=host, encrypt=KEY).start()
-    servers = [first, *(node(name, retry_join=[first.lan], bind_addr=host, encrypt=KEY).start() for name in ("s1", "s2"))]
+    servers = [
+        first,
+        *(node(name, retry_join=[first.lan], bind_addr=host, encrypt=KEY).start() for name in ("s1", "s2")),
+    ]
     await_voters(servers)
     assert acquires(first)
     (server,) = [it for it in servers if it.name == wiped]

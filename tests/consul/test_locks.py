@@ -27,8 +27,7 @@ class Contenders:
         self.limit, self.holders, self.lines = limit, [], queue.Queue()
         read, write = os.pipe()
         self.processes = {
-            name: spawn(program, address, name, str(limit), stdin=subprocess.PIPE, stdout=write)
-            for name in "abcde"
+            name: spawn(program, address, name, str(limit), stdin=subprocess.PIPE, stdout=write) for name in "abcde"
         }
         os.close(write)
         threading.Thread(target=self.read, args=[read], daemon=True).start()

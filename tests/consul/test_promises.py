@@ -267,7 +267,7 @@ class Reply:
 
     def record(self):
         name, (kind, _, ttl, length) = self.read_name(), self.take(">HHIH")
-        end, data = self.at + length, self.message[self.at:self.at + length]
+        end, data = self.at + length, self.message[self.at : self.at + length]
         if kind in (A, AAAA):
             data = socket.inet_ntop(socket.AF_INET if kind == A else socket.AF_INET6, data)
         elif kind == SRV:
@@ -491,7 +491,8 @@ def test_a_member_that_stays_away_loses_only_its_sessions_without_ttl(start):
 def test_a_wait_lasts_although_other_services_changed_before_it(member):
     external(member, "web-1", "web", status="passing")
     paths = [
-        f"/v1/{kind}/{name}" for name in ("web", "unknown")
+        f"/v1/{kind}/{name}"
+        for name in ("web", "unknown")
         for kind in ("health/service", "catalog/service", "health/checks")
     ]
     before = {path: member.get(path).index for path in paths}
@@ -549,9 +550,17 @@ def test_one_address_may_wait_for_500_services_and_too_many_get_429(start):
 
 def test_the_index_is_never_0_and_never_goes_back(member):
     paths = [
-        "/v1/kv/a/b", "/v1/kv/a/?recurse", "/v1/kv/?keys", "/v1/session/list", "/v1/catalog/nodes",
-        "/v1/catalog/services", "/v1/catalog/service/web", "/v1/catalog/node/web-1",
-        "/v1/health/service/web?passing", "/v1/health/node/web-1", "/v1/health/state/critical",
+        "/v1/kv/a/b",
+        "/v1/kv/a/?recurse",
+        "/v1/kv/?keys",
+        "/v1/session/list",
+        "/v1/catalog/nodes",
+        "/v1/catalog/services",
+        "/v1/catalog/service/web",
+        "/v1/catalog/node/web-1",
+        "/v1/health/service/web?passing",
+        "/v1/health/node/web-1",
+        "/v1/health/state/critical",
     ]
     steps = [
         lambda: None,
@@ -815,10 +824,15 @@ def test_passing_needs_every_check_and_dns_drops_only_critical_instances(member)
     for check in "one", "two", "node":
         for verb, wanted in ("warn", (0, 1)), ("fail", (0, 0)), ("pass", (1, 1)):
             put(member, f"/v1/agent/check/{verb}/{check}")
-            until(lambda: wanted == (
-                len(instances(member, "web", "passing")),
-                len(dig(member, "web.service.consul").data),
-            ))
+            until(
+                lambda: (
+                    wanted
+                    == (
+                        len(instances(member, "web", "passing")),
+                        len(dig(member, "web.service.consul").data),
+                    )
+                )
+            )
 
 
 def test_maintenance_takes_a_service_or_a_node_out_and_brings_it_back(member):
@@ -837,12 +851,19 @@ def test_filter_expressions_select_instances(member):
     external(member, "b", "web", status="critical", Tags=["blue"], Meta={"zone": "west"}, Port=81)
     external(member, "c", "web")
     wanted = {
-        'Service.Meta.zone == "east"': "a", 'Service.Meta["zone"] == west': "b",
-        "Service.Port != 81": "ac", "blue in Service.Tags": "ab", '"v1" not in Service.Tags': "bc",
-        "Service.Tags contains `v1`": "a", "Service.Tags is empty": "c",
-        "Service.Meta is not empty": "ab", "zone in Service.Meta": "ab",
-        'Node.Node matches "^[ac]$"': "ac", 'Node.Node not matches "a"': "bc",
-        "Checks.Status == critical": "b", "not (Node.Node == a or Node.Node == b)": "c",
+        'Service.Meta.zone == "east"': "a",
+        'Service.Meta["zone"] == west': "b",
+        "Service.Port != 81": "ac",
+        "blue in Service.Tags": "ab",
+        '"v1" not in Service.Tags': "bc",
+        "Service.Tags contains `v1`": "a",
+        "Service.Tags is empty": "c",
+        "Service.Meta is not empty": "ab",
+        "zone in Service.Meta": "ab",
+        'Node.Node matches "^[ac]$"': "ac",
+        'Node.Node not matches "a"': "bc",
+        "Checks.Status == critical": "b",
+        "not (Node.Node == a or Node.Node == b)": "c",
         "Node.Node == c or Node.Node == a and Service.Port == 81": "c",
     }
     assert {it: "".join(instances(member, "web", f"filter={quote(it)}")) for it in wanted} == wanted
@@ -892,10 +913,14 @@ def test_dns_knows_every_form_of_name(member):
     both = ["10.0.0.1", "10.0.0.3"]
     first, second = (80, "a.node.dc1.consul."), (81, "0a000003.addr.dc1.consul.")
     wanted = {
-        ("web.service.consul", A): both, ("WeB.SerVice.DC1.Consul", A): both,
-        ("blue.web.service.consul", A): ["10.0.0.1"], ("b.node.consul", A): ["10.0.0.2"],
-        ("0a000003.addr.dc1.consul", A): ["10.0.0.3"], ("six.service.consul", AAAA): ["fd00::1"],
-        ("web.service.consul", SRV): [first, second], ("_web._blue.service.consul", SRV): [first],
+        ("web.service.consul", A): both,
+        ("WeB.SerVice.DC1.Consul", A): both,
+        ("blue.web.service.consul", A): ["10.0.0.1"],
+        ("b.node.consul", A): ["10.0.0.2"],
+        ("0a000003.addr.dc1.consul", A): ["10.0.0.3"],
+        ("six.service.consul", AAAA): ["fd00::1"],
+        ("web.service.consul", SRV): [first, second],
+        ("_web._blue.service.consul", SRV): [first],
         ("_web._tcp.service.consul", SRV): [first, second],
     }
     for tcp in False, True:
@@ -915,8 +940,11 @@ def test_aaaa_for_a_service_with_ipv4_only_is_no_error(member):
 def test_no_negative_response_may_be_cached(member):
     external(member, "a", "db")
     for name, kind, code in [
-        ("web.service", A, NXDOMAIN), ("red.db.service", SRV, NXDOMAIN), ("x.node", A, NXDOMAIN),
-        ("nonsense", A, NXDOMAIN), ("db.service", AAAA, 0),
+        ("web.service", A, NXDOMAIN),
+        ("red.db.service", SRV, NXDOMAIN),
+        ("x.node", A, NXDOMAIN),
+        ("nonsense", A, NXDOMAIN),
+        ("db.service", AAAA, 0),
     ]:
         reply = dig(member, f"{name}.consul", kind)
         assert (reply.code, reply.authority) == (code, [Record("consul.", SOA, 0, 0)]), name
@@ -1012,10 +1040,16 @@ def test_a_transaction_is_one_commit(member):
 
 
 def test_a_refused_transaction_names_every_failed_operation_and_changes_nothing(member):
-    response = member.put("/v1/txn", [
-        operation("set", "a"), operation("get", "missing"), operation("set", "b"),
-        operation("cas", "c", Index=99), operation("lock", "d", Session=NO_SESSION),
-    ])
+    response = member.put(
+        "/v1/txn",
+        [
+            operation("set", "a"),
+            operation("get", "missing"),
+            operation("set", "b"),
+            operation("cas", "c", Index=99),
+            operation("lock", "d", Session=NO_SESSION),
+        ],
+    )
     assert response.status == 409
     assert [it["OpIndex"] for it in json.loads(response.body)["Errors"]] == [1, 3, 4]
     assert member.get("/v1/kv/?keys").json == []
@@ -1216,22 +1250,31 @@ def test_bad_input_gets_consuls_status_and_a_sentence_and_changes_nothing(member
     service, check = "/v1/agent/service/register", "/v1/agent/check/register"
     script = {"Name": "x", "Args": ["true"], "Interval": "1s"}
     cases = [
-        (400, "PUT", "/v1/session/create", b"{"), (400, "PUT", "/v1/txn", b"[" * 100_000),
-        (400, "PUT", "/v1/catalog/register", b"\xff"), (400, "PUT", "/v1/kv/", b"x"),
-        (400, "PUT", "/v1/kv/a?cas=x", b"x"), (400, "PUT", "/v1/kv/a?ttl=x", b"x"),
+        (400, "PUT", "/v1/session/create", b"{"),
+        (400, "PUT", "/v1/txn", b"[" * 100_000),
+        (400, "PUT", "/v1/catalog/register", b"\xff"),
+        (400, "PUT", "/v1/kv/", b"x"),
+        (400, "PUT", "/v1/kv/a?cas=x", b"x"),
+        (400, "PUT", "/v1/kv/a?ttl=x", b"x"),
         (400, "PUT", f"/v1/kv/a?cas=0&acquire={NO_SESSION}", b"x"),
-        (400, "GET", "/v1/kv/a?stale&consistent", None), (400, "GET", "/v1/kv/a?index=x", None),
-        (400, "GET", "/v1/kv/a?index=1&wait=x", None), (400, "GET", "/v1/health/service/", None),
-        (400, "PUT", service, {"Port": 80}), (400, "PUT", service, {"Name": "x", "Other": 1}),
+        (400, "GET", "/v1/kv/a?stale&consistent", None),
+        (400, "GET", "/v1/kv/a?index=x", None),
+        (400, "GET", "/v1/kv/a?index=1&wait=x", None),
+        (400, "GET", "/v1/health/service/", None),
+        (400, "PUT", service, {"Port": 80}),
+        (400, "PUT", service, {"Name": "x", "Other": 1}),
         (400, "PUT", service, {"Name": "x", "Port": "eighty"}),
         (400, "PUT", service, {"Name": "x", "Check": {"HTTP": "http://localhost/"}}),
-        (400, "PUT", service, {"Name": "x", "Check": script}), (400, "PUT", check, script),
+        (400, "PUT", service, {"Name": "x", "Check": script}),
+        (400, "PUT", check, script),
         (400, "PUT", check, {**script, "DockerContainerID": "abc", "Shell": "/bin/sh"}),
         (400, "PUT", check, {"Name": "x", "TTL": "1m", "Status": "fine"}),
         (400, "PUT", "/v1/agent/maintenance", None),
-        (404, "GET", "/v1/unknown", None), (404, "PUT", "/v1/agent/check/pass/unknown", None),
+        (404, "GET", "/v1/unknown", None),
+        (404, "PUT", "/v1/agent/check/pass/unknown", None),
         (404, "PUT", "/v1/agent/service/deregister/unknown", None),
-        (405, "POST", "/v1/kv/a", b"x"), (405, "GET", "/v1/session/create", None),
+        (405, "POST", "/v1/kv/a", b"x"),
+        (405, "GET", "/v1/session/create", None),
         (413, "PUT", "/v1/txn", [operation("set", "a")] * 129),
         (500, "PUT", f"/v1/kv/a?acquire={NO_SESSION}", b"x"),
         (500, "PUT", "/v1/session/create", {"TTL": "1s"}),
@@ -1298,9 +1341,12 @@ def test_tokens_are_those_of_tenures_users(start):
     put(member, "/v1/kv/secret", b"hidden")
     external(member, "vault-1", "vault")
     for words in [
-        "role add app", "role grant app read,write keys --prefix app/",
-        "role grant app read,write services --name web", "user add root --password-file -",
-        "user add ann --role app --password-file -", "access enable",
+        "role add app",
+        "role grant app read,write keys --prefix app/",
+        "role grant app read,write services --name web",
+        "user add root --password-file -",
+        "user add ann --role app --password-file -",
+        "access enable",
     ]:
         cluster.tenure(*words.split(), input="long-password")
     login, as_json = {"user": "ann", "password": "long-password"}, "application/json"
@@ -1311,7 +1357,8 @@ def test_tokens_are_those_of_tenures_users(start):
             assert server.get("/v1/kv/secret", headers=headers).status == 403
             assert server.put("/v1/kv/app/a", headers=headers).status == 403
         for ann in [
-            {"X-Consul-Token": token}, {"X-Consul-Token": "ann:long-password"},
+            {"X-Consul-Token": token},
+            {"X-Consul-Token": "ann:long-password"},
             {"Authorization": f"Bearer {token}"},
         ]:
             assert put(server, "/v1/kv/app/a", b"1", headers=ann)
@@ -1320,8 +1367,11 @@ def test_tokens_are_those_of_tenures_users(start):
     put(member, "/v1/agent/service/register", {"Name": "web"}, headers=ann)
     assert len(member.get("/v1/health/service/web", headers=ann).json) == 1
     for method, path, body in [
-        ("GET", "kv/secret", None), ("PUT", "kv/secret", b"x"), ("DELETE", "kv/?recurse", None),
-        ("PUT", "agent/service/register", {"Name": "vault"}), ("GET", "snapshot", None),
+        ("GET", "kv/secret", None),
+        ("PUT", "kv/secret", b"x"),
+        ("DELETE", "kv/?recurse", None),
+        ("PUT", "agent/service/register", {"Name": "vault"}),
+        ("GET", "snapshot", None),
         ("PUT", "catalog/deregister", {"Node": "vault-1"}),
     ]:
         assert request(member.http, method, f"/v1/{path}", body, ann).status == 403, path
@@ -1424,7 +1474,9 @@ def test_files_in_hcl_and_json_define_the_node_its_services_and_checks(install, 
     # The web server must be in the node's network.
     port = request.getfixturevalue("web").server_port
     node.write("db.json", {"service": {"name": "db", "check": {"tcp": f"127.0.0.1:{port}", "interval": "1s"}}})
-    node.write("site.hcl", """
+    node.write(
+        "site.hcl",
+        """
         # This rack
         node_meta { rack = "a" }
         service {
@@ -1441,7 +1493,9 @@ def test_files_in_hcl_and_json_define_the_node_its_services_and_checks(install, 
           }
         }
         checks = [{ name = "cache", service_id = "web", ttl = "1h", status = "passing" }]
-    """ % port).start()
+    """
+        % port,
+    ).start()
     until(lambda: instances(node, "db", "passing") == instances(node, "web", "passing") == [role])
     (web,) = node.member.get("/v1/health/service/web").json
     assert web["Node"]["Meta"]["rack"] == "a"
@@ -1607,9 +1661,14 @@ def test_leave_reload_and_the_endpoints_for_agents_need_permissions(install, rol
     node = install(role, "TENURE_BCRYPT_COST=4").write("db.hcl", 'service { name = "db" }').start()
     until(lambda: services(node))
     for words in [
-        "role add app", "role grant app read,write services --name web", "user add ann --role app --password-file -",
-        "role add node", "role grant node read,write services --name client",
-        "user add machine --role node --password-file -", "user add root --password-file -", "access enable",
+        "role add app",
+        "role grant app read,write services --name web",
+        "user add ann --role app --password-file -",
+        "role add node",
+        "role grant node read,write services --name client",
+        "user add machine --role node --password-file -",
+        "user add root --password-file -",
+        "access enable",
     ]:
         command = [TENURE, *words.split(), "--endpoints", node.member.endpoint]
         subprocess.run(command, input=b"long-password", env=launch.environment(), check=True)
@@ -1689,7 +1748,10 @@ def test_a_member_has_the_fields_that_typed_clients_need(member):
 def test_a_check_follows_redirects_only_on_its_host(cluster, member, web):
     agent, port = cluster.agent("web-1"), web.server_port
     web.redirects = {
-        "/near": "/near/", "/off": "/", "/loop": "/loop", "/far": f"http://localhost:{port}/",
+        "/near": "/near/",
+        "/off": "/",
+        "/loop": "/loop",
+        "/far": f"http://localhost:{port}/",
         "/member": f"http://{member.endpoint}/health",
     }
     for path in web.redirects:
@@ -1759,13 +1821,15 @@ def test_a_migration_undoes_a_clients_write_only_with_overwrite(start, cluster, 
         put(source, f"/v1/kv/{key}", b"1")
     external(source, "db-1", "db")
     cluster.tenure(*migrate)
-    for at, (name, write) in enumerate([
-        ("key a", lambda: put(member, "/v1/kv/a", b"2")),
-        ("key a", lambda: member.delete("/v1/kv/a")),
-        ("key a", lambda: acquire(member, "a", session(member), b"1")),
-        ("key a", lambda: put(member, "/v1/kv/a", b"2") and source.delete("/v1/kv/a")),
-        ("service db", lambda: external(member, "db-1", "db", Port=81)),
-    ]):
+    for at, (name, write) in enumerate(
+        [
+            ("key a", lambda: put(member, "/v1/kv/a", b"2")),
+            ("key a", lambda: member.delete("/v1/kv/a")),
+            ("key a", lambda: acquire(member, "a", session(member), b"1")),
+            ("key a", lambda: put(member, "/v1/kv/a", b"2") and source.delete("/v1/kv/a")),
+            ("service db", lambda: external(member, "db-1", "db", Port=81)),
+        ]
+    ):
         write()
         put(source, f"/v1/kv/new-{at}")
         before, done = data(member), cluster.tenure(*migrate, check=False)

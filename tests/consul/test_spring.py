@@ -20,8 +20,14 @@ def test_instances_register_are_found_and_leave(three, spawn, tmp_path):
         discovery = ["ip-address=127.0.0.1", "prefer-ip-address=true", "query-passing=true", *settings]
         consul = [f"host={host}", f"port={http}", *(f"discovery.{it}" for it in discovery)]
         return spawn(
-            "java", *LIGHT, "-cp", classes, "shop.Shop", "--spring.application.name=shop",
-            "--server.address=127.0.0.1", f"--server.port={port}",
+            "java",
+            *LIGHT,
+            "-cp",
+            classes,
+            "shop.Shop",
+            "--spring.application.name=shop",
+            "--server.address=127.0.0.1",
+            f"--server.port={port}",
             *(f"--spring.cloud.consul.{it}" for it in consul),
         )
 

@@ -23,8 +23,13 @@ class Etcd(Member):
     def command(self):
         ports = {"client": self.port_of("--listen"), "peer": self.peer.split(":")[1]}
         return [
-            TENURE, "etcd", "--name=e1", f"--data-dir={self.data}", f"--listen-client-urls=http://{self.endpoint}",
-            f"--listen-peer-urls=http://{self.peer}", *(flag.format(**ports) for flag in self.flags),
+            TENURE,
+            "etcd",
+            "--name=e1",
+            f"--data-dir={self.data}",
+            f"--listen-client-urls=http://{self.endpoint}",
+            f"--listen-peer-urls=http://{self.peer}",
+            *(flag.format(**ports) for flag in self.flags),
         ]
 
     def advertised(self):
@@ -36,7 +41,8 @@ class Etcd(Member):
 
 def test_a_real_address_is_advertised_instead_of_every_address():
     flags = [
-        "--advertise-client-urls=http://0.0.0.0:{client}", "--initial-advertise-peer-urls=http://0.0.0.0:{peer}",
+        "--advertise-client-urls=http://0.0.0.0:{client}",
+        "--initial-advertise-peer-urls=http://0.0.0.0:{peer}",
         "--initial-cluster=e1=http://0.0.0.0:{peer}",
     ]
     with Etcd(*flags) as etcd:
@@ -44,7 +50,9 @@ def test_a_real_address_is_advertised_instead_of_every_address():
         etcd.until(lambda: "others cannot connect to http://0.0.0.0" in etcd.log(), "the warning")
 
 
-@pytest.mark.parametrize("flags, host", [([], "127.0.0.1"), (["--initial-cluster=e1=http://localhost:{peer}"], "localhost")])
+@pytest.mark.parametrize(
+    "flags, host", [([], "127.0.0.1"), (["--initial-cluster=e1=http://localhost:{peer}"], "localhost")]
+)
 def test_the_advertised_addresses_may_be_missing(flags, host):
     with Etcd(*flags) as etcd:
         expected = [f"http://{etcd.endpoint}", f"http://{etcd.peer.replace('127.0.0.1', host)}"]
@@ -63,8 +71,11 @@ def test_the_log_explains_why_a_call_with_an_invalid_authority_is_reset():
 
     with Etcd() as etcd, socket.create_connection(("127.0.0.1", etcd.port_of("--listen")), WAIT) as connection:
         headers = {
-            ":method": "POST", ":scheme": "http", ":path": "/etcdserverpb.Maintenance/Status",
-            ":authority": f"http://{etcd.endpoint}", "content-type": "application/grpc",
+            ":method": "POST",
+            ":scheme": "http",
+            ":path": "/etcdserverpb.Maintenance/Status",
+            ":authority": f"http://{etcd.endpoint}",
+            "content-type": "application/grpc",
         }
         block = b"".join(b"\0" + b"".join(bytes([len(it)]) + it.encode() for it in pair) for pair in headers.items())
         settings, request = frame(4, 0, 0), frame(1, 4, 1, block)

@@ -43,7 +43,9 @@ def upload(request):
     files = {name: file.size for name, file in request.FILES.items()}
     length = request.META.get("CONTENT_LENGTH")
     number = next(orders)
-    return JsonResponse({"number": number, "length": length, "read": len(request.body) if not files else 0, "files": files})
+    return JsonResponse(
+        {"number": number, "length": length, "read": len(request.body) if not files else 0, "files": files}
+    )
 
 
 urlpatterns = [path("order", order), path("upload", upload)]

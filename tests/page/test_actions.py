@@ -282,9 +282,7 @@ def hold_is_cancelled(shop, name):
 
 
 def instance(shop, name):
-    shop.call(
-        "services:register", service=name, instance="one", address="10.0.0.1", port=80, check={"ttl_ms": HOUR}
-    )
+    shop.call("services:register", service=name, instance="one", address="10.0.0.1", port=80, check={"ttl_ms": HOUR})
     return details_url("services", "service", name)
 
 

@@ -79,7 +79,11 @@ VIEWS = {
     details_url("data", "counter", "visits"): ["The value is"],
     details_url("data", "sequence", "invoices"): ["101"],
     details_url("data", "pool", "concert"): ["1 of 6 available", "bob", "dora"],
-    details_url("services", "service", "web"): ["2 of 4 instances healthy", "no response of the database", "10.0.0.3:8080"],
+    details_url("services", "service", "web"): [
+        "2 of 4 instances healthy",
+        "no response of the database",
+        "10.0.0.3:8080",
+    ],
 }
 
 
@@ -113,7 +117,9 @@ def test_view(fragment, cluster, person, shot, shell):
 
 
 @pytest.mark.parametrize(
-    "fragment", ["now", details_url("locks", "lock", "jobs/nightly"), details_url("data", "config", "app/limits")], ids=file_name
+    "fragment",
+    ["now", details_url("locks", "lock", "jobs/nightly"), details_url("data", "config", "app/limits")],
+    ids=file_name,
 )
 def test_dark(fragment, cluster, person, shot):
     page = person.at(cluster.url, fragment)

@@ -75,7 +75,7 @@ class Read:
         if size < 0:
             return None
         self.at += size
-        return bytes(self.data[self.at - size:self.at])
+        return bytes(self.data[self.at - size : self.at])
 
 
 class Names:
@@ -171,8 +171,31 @@ class Session:
 
 
 # What the response to each request contains: bytes, a list of names, an ACL, a stat, a number.
-SHAPES = {1: "b", 2: "", 3: "s", 4: "bs", 5: "s", 6: "as", 7: "s", 8: "l", 9: "b", 12: "ls", 13: "", 14: "multi",
-          15: "bs", 19: "bs", 21: "bs", 101: "", 103: "l", 11: "", 17: "", 18: "", 22: "multi", 104: "i", 106: "i"}
+SHAPES = {
+    1: "b",
+    2: "",
+    3: "s",
+    4: "bs",
+    5: "s",
+    6: "as",
+    7: "s",
+    8: "l",
+    9: "b",
+    12: "ls",
+    13: "",
+    14: "multi",
+    15: "bs",
+    19: "bs",
+    21: "bs",
+    101: "",
+    103: "l",
+    11: "",
+    17: "",
+    18: "",
+    22: "multi",
+    104: "i",
+    106: "i",
+}
 
 
 def path(random):
@@ -312,12 +335,19 @@ class ZooKeeper(Member):
     def command(self):
         settings = {"extendedTypesEnabled": "true", "admin.enableServer": "false", "4lw.commands.whitelist": "*"}
         return [
-            "java", *self.options, *(f"-Dzookeeper.{name}={value}" for name, value in settings.items()),
+            "java",
+            *self.options,
+            *(f"-Dzookeeper.{name}={value}" for name, value in settings.items()),
             # Containers are deleted after a time, which would differ between the servers.
             "-Dznode.container.checkIntervalMs=86400000",
-            "-cp", f"{os.environ['ZOOKEEPER']}/*", "org.apache.zookeeper.server.ZooKeeperServerMain",
+            "-cp",
+            f"{os.environ['ZOOKEEPER']}/*",
+            "org.apache.zookeeper.server.ZooKeeperServerMain",
             # The last two arguments are the tick length, and no connection limit.
-            str(self.port), self.data, "2000", "0",
+            str(self.port),
+            self.data,
+            "2000",
+            "0",
         ]
 
 
@@ -331,10 +361,12 @@ def main():
     with contextlib.ExitStack() as running:
         tenure = args.tenure or running.enter_context(Member()).address
         reference = args.zookeeper or running.enter_context(ZooKeeper(*LIGHT, NO_FSYNC)).address
-        run_all([
-            (f"seed {seed}", f"--first {seed} --seeds 1", functools.partial(compare, reference, tenure, seed))
-            for seed in range(args.first, args.first + args.seeds)
-        ])
+        run_all(
+            [
+                (f"seed {seed}", f"--first {seed} --seeds 1", functools.partial(compare, reference, tenure, seed))
+                for seed in range(args.first, args.first + args.seeds)
+            ]
+        )
 
 
 def compare(reference, tenure, seed):

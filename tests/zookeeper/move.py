@@ -101,7 +101,7 @@ class Client:
         """The code and the body of each response."""
         responses = []
         for at in range(0, len(requests), 300):
-            some = requests[at:at + 300]
+            some = requests[at : at + 300]
             self.socket.sendall(b"".join(framed(struct.pack(">ii", 1, number) + body) for number, body in some))
             for _ in some:
                 frame = read_frame(self.stream)
@@ -184,14 +184,16 @@ class Writers:
     def change(self, rng):
         path, data = self.path(rng), rng.choice([None, b"", rng.randbytes(8)])
         acl = rng.choice([ANYONE, ONLY_ANN, [(1, "ip", "10.0.0.0/8"), *ONLY_ANN]])
-        return rng.choice([
-            *[creation(path, data, acl)] * 3,
-            creation(path, data, acl, EPHEMERAL),
-            creation(f"{self.root}/item-", data, acl, rng.choice([SEQUENTIAL, SEQUENTIAL | EPHEMERAL])),
-            *[(DELETE, Wire().text(path).int(-1))] * 4,
-            (SET_DATA, Wire().text(path).buffer(data).int(-1)),
-            (SET_ACL, Wire().text(path).acl(acl).int(-1)),
-        ])
+        return rng.choice(
+            [
+                *[creation(path, data, acl)] * 3,
+                creation(path, data, acl, EPHEMERAL),
+                creation(f"{self.root}/item-", data, acl, rng.choice([SEQUENTIAL, SEQUENTIAL | EPHEMERAL])),
+                *[(DELETE, Wire().text(path).int(-1))] * 4,
+                (SET_DATA, Wire().text(path).buffer(data).int(-1)),
+                (SET_ACL, Wire().text(path).acl(acl).int(-1)),
+            ]
+        )
 
     def await_more(self, rounds=30):
         wanted = self.count + rounds
@@ -530,11 +532,13 @@ def main():
     # Without this provider, ZooKeeper refuses SASL ACLs.
     provider = "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
     with ZooKeeper(f"-Dzookeeper.authProvider.1={provider}", *([] if nodes else [*LIGHT, NO_FSYNC])) as real:
-        run_all([
-            (test.__name__, f"--only {test.__name__}", functools.partial(test, real.address, *args))
-            for test, *args in tests
-            if options.only in (None, test.__name__)
-        ])
+        run_all(
+            [
+                (test.__name__, f"--only {test.__name__}", functools.partial(test, real.address, *args))
+                for test, *args in tests
+                if options.only in (None, test.__name__)
+            ]
+        )
 
 
 if __name__ == "__main__":

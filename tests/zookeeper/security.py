@@ -38,8 +38,16 @@ class ZooCfgMember(Member):
         file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         properties = " ".join(f"-D{name}={value}" for name, value in self.properties.items())
         return [
-            "env", f"SERVER_JVMFLAGS={properties}",
-            TENURE, "zookeeper", file, "--name", self.name, "--peer-listen", self.peer, *self.flags,
+            "env",
+            f"SERVER_JVMFLAGS={properties}",
+            TENURE,
+            "zookeeper",
+            file,
+            "--name",
+            self.name,
+            "--peer-listen",
+            self.peer,
+            *self.flags,
         ]
 
 

@@ -41,14 +41,14 @@ def beside(client, request, limit):
 def plant(client, count):
     paths = [f"/cluster/segments/segment-{n:05}" for n in range(count)]
     client.must(create("/cluster"), create("/cluster/segments"))
-    client.must(*[multi(create(path, bytes(30)) for path in paths[at:at + 1_000]) for at in range(0, count, 1_000)])
+    client.must(*[multi(create(path, bytes(30)) for path in paths[at : at + 1_000]) for at in range(0, count, 1_000)])
     return paths
 
 
 def read_and_watch(clients, paths):
     """Reads and watches the paths from all clients at once. Each response has 122 bytes."""
     for at in range(0, len(paths), 1_000):
-        requests = b"".join(frame(4, Wire().text(path).flag(True)) for path in paths[at:at + 1_000])
+        requests = b"".join(frame(4, Wire().text(path).flag(True)) for path in paths[at : at + 1_000])
         for client in clients:
             client.socket.sendall(requests)
         for client in clients:

@@ -78,7 +78,9 @@ def test_the_list_shows_holders_and_waiters_in_order(member, connect, recipes, h
         holders, waiters = listed(member, "/report", len(locks))
         holding, locks = locks[:count], locks[count:]
         until(lambda: all(it.is_acquired for it in holding), "the holders")
-        assert [(it["value"].encode(), int(it["token"])) for it in holders] == [(it.data, lock_token(it)) for it in holding]
+        assert [(it["value"].encode(), int(it["token"])) for it in holders] == [
+            (it.data, lock_token(it)) for it in holding
+        ]
         assert [it["owner_id"] for it in waiters] == [f"/report/{it.node}" for it in locks]
         assert not any(it.is_acquired for it in locks)
         for lock in holding:

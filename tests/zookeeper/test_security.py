@@ -12,8 +12,18 @@ import pytest
 from differential import ANYONE, Wire
 from protocol import CLOSED, Client, create, exists, get, put
 from security import (
-    AUTH_FAILED, INVALID_ACL, LOGIN_REQUIRED, NO_AUTH, Certificates, ZooCfgMember,
-    acl_of, logged_in, sasl, sasl_properties, sasl_response, set_acl,
+    AUTH_FAILED,
+    INVALID_ACL,
+    LOGIN_REQUIRED,
+    NO_AUTH,
+    Certificates,
+    ZooCfgMember,
+    acl_of,
+    logged_in,
+    sasl,
+    sasl_properties,
+    sasl_response,
+    set_acl,
 )
 
 CREATOR = [(31, "auth", "")]

@@ -86,7 +86,9 @@ if __name__ == "__main__":
     with Setup() as setup:
         program = pathlib.Path(__file__).resolve().with_name("Contenders.java")
         process = setup.start("contenders", java(program, setup.addresses), stdin=subprocess.PIPE, text=True)
-        run_all([
-            (test.__name__, "1", functools.partial(test, Lock(setup, process, f"/{test.__name__}")))
-            for test in (mutex, leader_latch, read_write_lock, downgraded_write_lock)
-        ])
+        run_all(
+            [
+                (test.__name__, "1", functools.partial(test, Lock(setup, process, f"/{test.__name__}")))
+                for test in (mutex, leader_latch, read_write_lock, downgraded_write_lock)
+            ]
+        )

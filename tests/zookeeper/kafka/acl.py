@@ -22,14 +22,17 @@ class WithCertificates(Setup):
         return ZooCfgCluster(size, certificates=self.certificates)
 
     def run_kafka(self, settings):
-        kafka.main(self, {
-            **settings,
-            "zookeeper.clientCnxnSocket": "org.apache.zookeeper.ClientCnxnSocketNetty",
-            "zookeeper.ssl.client.enable": "true",
-            "zookeeper.ssl.keystore.location": self.certificates.key_store("kafka"),
-            "zookeeper.ssl.truststore.location": self.certificates.ca,
-            "zookeeper.ssl.truststore.type": "PEM",
-        })
+        kafka.main(
+            self,
+            {
+                **settings,
+                "zookeeper.clientCnxnSocket": "org.apache.zookeeper.ClientCnxnSocketNetty",
+                "zookeeper.ssl.client.enable": "true",
+                "zookeeper.ssl.keystore.location": self.certificates.key_store("kafka"),
+                "zookeeper.ssl.truststore.location": self.certificates.ca,
+                "zookeeper.ssl.truststore.type": "PEM",
+            },
+        )
 
     def client(self, name):
         return Client(self.servers.leader(), tls=self.certificates.tls(name))

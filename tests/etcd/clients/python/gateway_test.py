@@ -24,8 +24,13 @@ if around.AUTHORITY:
 
 def connect(user=around.USER, password=around.PASSWORD):
     client = etcd3.Client(
-        host=around.HOST, port=around.PORT, protocol=around.ENDPOINTS[0].scheme, timeout=around.TIMEOUT,
-        cert=(around.CERTIFICATE, around.KEY) if around.CERTIFICATE else (), verify=around.AUTHORITY)
+        host=around.HOST,
+        port=around.PORT,
+        protocol=around.ENDPOINTS[0].scheme,
+        timeout=around.TIMEOUT,
+        cert=(around.CERTIFICATE, around.KEY) if around.CERTIFICATE else (),
+        verify=around.AUTHORITY,
+    )
     if user:
         client.auth(user, password)
     return client
@@ -53,7 +58,14 @@ def test_put_range_delete(etcd, prefix):
     etcd.put(prefix + "b", "2")
     assert [kv.value for kv in etcd.range(prefix, prefix=True).kvs] == [b"\x00\xff", b"2"]
     assert etcd.range(prefix + "a", revision=first).kvs[0].value == b"1"
-    descending = etcd.range(prefix, prefix=True, sort_order=RangeRequestSortOrder.DESCEND, sort_target=RangeRequestSortTarget.MOD, limit=1, keys_only=True)
+    descending = etcd.range(
+        prefix,
+        prefix=True,
+        sort_order=RangeRequestSortOrder.DESCEND,
+        sort_target=RangeRequestSortTarget.MOD,
+        limit=1,
+        keys_only=True,
+    )
     assert [kv.key for kv in descending.kvs] == [(prefix + "b").encode()] and descending.more and descending.count == 2
     assert etcd.range(prefix, prefix=True, count_only=True).count == 2
     assert etcd.range(prefix, prefix=True, min_create_revision=first + 1, serializable=True).kvs[0].value == b"2"
@@ -71,7 +83,9 @@ def test_transaction(etcd, prefix):
     second = txn.commit()
     assert not second.succeeded and second.responses[0].response_range.kvs[0].value == b"new"
     last = etcd.Txn()
-    last.If(last.key(prefix + "k").value == "new").If(last.key(prefix + "k").version < 2).If(last.key(prefix, prefix=True).mod > 0)
+    last.If(last.key(prefix + "k").value == "new").If(last.key(prefix + "k").version < 2).If(
+        last.key(prefix, prefix=True).mod > 0
+    )
     last.Then(last.delete(prefix + "k"))
     assert last.commit().responses[0].response_delete_range.deleted == 1
 
@@ -87,7 +101,10 @@ def test_watch(etcd, prefix):
     watcher.stop()
     assert [event.value for event in seen] == [b"1", b"2"] and seen[1].prev_kv.value == b"1"
     with around.repeating(lambda: (etcd.put(prefix + "k", "3"), etcd.delete_range(prefix + "k"))):
-        assert etcd.Watcher(key=prefix + "k", no_put=True).watch_once(timeout=around.TIMEOUT).type == etcd3.EventType.DELETE
+        assert (
+            etcd.Watcher(key=prefix + "k", no_put=True).watch_once(timeout=around.TIMEOUT).type
+            == etcd3.EventType.DELETE
+        )
 
 
 def test_lease(etcd, prefix):
@@ -112,7 +129,9 @@ def test_lock(etcd, prefix):
 
 def test_the_lock_service(etcd, prefix):
     lease = etcd.lease_grant(600).ID
-    held = etcd.call_rpc("/lock/lock", {"name": base64.b64encode(prefix.encode()).decode(), "lease": lease}, encode=False, raw=True).json()
+    held = etcd.call_rpc(
+        "/lock/lock", {"name": base64.b64encode(prefix.encode()).decode(), "lease": lease}, encode=False, raw=True
+    ).json()
     assert base64.b64decode(held["key"]).startswith(prefix.encode())
     etcd.call_rpc("/lock/unlock", {"key": held["key"]}, encode=False, raw=True)
     etcd.lease_revoke(lease)
@@ -155,6 +174,7 @@ def test_maintenance(etcd):
 def pieces(response):
     """Returns the objects of a streamed response, which has one in each line."""
     import json
+
     return [json.loads(line) for line in response.iter_lines() if line]
 
 

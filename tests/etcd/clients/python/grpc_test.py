@@ -16,8 +16,16 @@ import surroundings as around
 
 def connect(user=around.USER, password=around.PASSWORD, **settings):
     return etcd3.client(
-        host=around.HOST, port=around.PORT, ca_cert=around.AUTHORITY, cert_cert=around.CERTIFICATE, cert_key=around.KEY,
-        user=user, password=password, timeout=around.TIMEOUT, **settings)
+        host=around.HOST,
+        port=around.PORT,
+        ca_cert=around.AUTHORITY,
+        cert_cert=around.CERTIFICATE,
+        cert_key=around.KEY,
+        user=user,
+        password=password,
+        timeout=around.TIMEOUT,
+        **settings,
+    )
 
 
 @pytest.fixture(scope="module")
@@ -79,24 +87,43 @@ def test_transaction(etcd, prefix):
     on, key, other = etcd.transactions, prefix + "k", prefix + "other"
     first = etcd.put(key, "1").header.revision
     done, responses = etcd.transaction(
-        compare=[on.value(key) == "1", on.version(key) == 1, on.create(key) == first, on.mod(key) < first + 1, on.version(other) == 0],
+        compare=[
+            on.value(key) == "1",
+            on.version(key) == 1,
+            on.create(key) == first,
+            on.mod(key) < first + 1,
+            on.version(other) == 0,
+        ],
         success=[
-            on.put(key, "2", prev_kv=True), on.get(key),
+            on.put(key, "2", prev_kv=True),
+            on.get(key),
             # The compares of an inner transaction are evaluated before anything is written.
             on.txn(compare=[on.value(key) == "1"], success=[on.put(other, "inner")], failure=[on.delete(other)]),
         ],
-        failure=[on.get(key)])
+        failure=[on.get(key)],
+    )
     assert done and len(responses) == 3
-    assert responses[0].response_put.prev_kv.value == b"1" and responses[1][0][0] == b"2" and responses[2].response_txn.succeeded
+    assert (
+        responses[0].response_put.prev_kv.value == b"1"
+        and responses[1][0][0] == b"2"
+        and responses[2].response_txn.succeeded
+    )
     done, responses = etcd.transaction(
-        compare=[on.value(key) > "2"], success=[],
-        failure=[on.get(key), on.delete(prefix, range_end=etcd3.utils.increment_last_byte(prefix.encode()), prev_kv=True)])
+        compare=[on.value(key) > "2"],
+        success=[],
+        failure=[
+            on.get(key),
+            on.delete(prefix, range_end=etcd3.utils.increment_last_byte(prefix.encode()), prev_kv=True),
+        ],
+    )
     assert not done and responses[0][0][0] == b"2" and responses[1].response_delete_range.deleted == 2
 
 
 def test_a_key_twice_in_a_transaction_is_refused(etcd, prefix):
     with pytest.raises(grpc.RpcError) as refused:
-        etcd.transaction(compare=[], success=[etcd.transactions.put(prefix, "1"), etcd.transactions.put(prefix, "2")], failure=[])
+        etcd.transaction(
+            compare=[], success=[etcd.transactions.put(prefix, "1"), etcd.transactions.put(prefix, "2")], failure=[]
+        )
     assert refused.value.code() == grpc.StatusCode.INVALID_ARGUMENT
     assert refused.value.details() == "etcdserver: duplicate key given in txn request"
 
@@ -117,7 +144,11 @@ def test_watch(etcd, prefix):
 
 def test_watch_responses(etcd, prefix):
     responses, cancel = etcd.watch_prefix_response(prefix)
-    etcd.transaction(compare=[], success=[etcd.transactions.put(prefix + "a", "1"), etcd.transactions.put(prefix + "b", "1")], failure=[])
+    etcd.transaction(
+        compare=[],
+        success=[etcd.transactions.put(prefix + "a", "1"), etcd.transactions.put(prefix + "b", "1")],
+        failure=[],
+    )
     together = next(responses)
     cancel()
     assert len(together.events) == 2 and len({event.mod_revision for event in together.events}) == 1
@@ -159,7 +190,11 @@ def test_compaction(etcd, prefix):
 def test_lease(etcd, prefix):
     lease = etcd.lease(60)
     etcd.put(prefix + "k", "v", lease=lease)
-    assert lease.ttl == lease.granted_ttl == 60 and 0 < lease.remaining_ttl <= 60 and list(lease.keys) == [(prefix + "k").encode()]
+    assert (
+        lease.ttl == lease.granted_ttl == 60
+        and 0 < lease.remaining_ttl <= 60
+        and list(lease.keys) == [(prefix + "k").encode()]
+    )
     assert lease.refresh()[0].TTL == 60
     assert etcd.get(prefix + "k")[1].lease_id == lease.id
     lease.revoke()
@@ -197,7 +232,9 @@ def test_members(etcd):
     assert new.id in {member.id for member in etcd.members}
     new.update(["http://127.0.0.1:2"])
     # Ignore the URL's scheme: the server may change it, because it may only use TLS with its peers.
-    assert [url for member in etcd.members if member.id == new.id for url in member.peer_urls][0].endswith("://127.0.0.1:2")
+    assert [url for member in etcd.members if member.id == new.id for url in member.peer_urls][0].endswith(
+        "://127.0.0.1:2"
+    )
     new.remove()
     assert {member.id for member in etcd.members} == {member.id for member in members}
 
@@ -237,7 +274,14 @@ def test_only_users_get_in(etcd, prefix):
 @pytest.mark.skipif(not around.AUTHORITY, reason="the server speaks plain text")
 def test_only_certificates_get_in(etcd):
     with pytest.raises((grpc.RpcError, etcd3.exceptions.Etcd3Exception)):
-        etcd3.client(host=around.HOST, port=around.PORT, ca_cert=around.AUTHORITY, user=around.USER, password=around.PASSWORD, timeout=3)
+        etcd3.client(
+            host=around.HOST,
+            port=around.PORT,
+            ca_cert=around.AUTHORITY,
+            user=around.USER,
+            password=around.PASSWORD,
+            timeout=3,
+        )
 
 
 def test_a_value_of_a_megabyte(etcd, prefix):
