@@ -339,6 +339,7 @@ export function bulkButton(text, rows, { call, message, byIds, past, skipped, pr
           // Count the rows that really changed: a delete also succeeds if the object did not exist.
           changed += Number(response.count ?? response.deleted ?? 1);
         }
+        return false;
       });
       left = [...open, ...left.slice(size)];
       if (open.length === part.length) throw isRefused ? responses : responses[0];

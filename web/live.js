@@ -184,7 +184,7 @@ if (typeof SharedWorkerGlobalScope !== "undefined") {
     newest = { ...newest, ...update };
     for (const page of pages) page.postMessage(update);
   };
-  onconnect = ({ ports: [page] }) => {
+  self.onconnect = ({ ports: [page] }) => {
     const calls = {
       /** Sent by a new or restored tab, which may have a stored login. */
       hello(login) {

@@ -223,7 +223,7 @@ function navigate() {
   const detailView = Object.hasOwn(DETAIL_VIEWS, kind) ? DETAIL_VIEWS[kind] : null;
   const before = panes[1].contentKey && panes[1].route;
   panes[1].show(
-    detailView && { ...detailView, head: () => head(kind, name, detailView) },
+    detailView && { ...detailView, head: () => head(name, detailView) },
     route,
     detailView && `${kind} ${name}`,
   );
@@ -248,7 +248,7 @@ function follow(before, after, wasCovered) {
   back?.focus({ preventScroll: !wasCovered });
 }
 
-function head(kind, name, detailView) {
+function head(name, detailView) {
   return h(
     "header",
     { key: "head", class: "details-head" },

@@ -17,7 +17,6 @@ import {
   state,
   table,
   valueSize,
-  verb,
 } from "./dom.js";
 import { numberColumn, filter, namedList, sortableTable, tabs, top } from "./lists.js";
 import { REASON, bulkButton, button, callCommand, command, drawResponse, exportButton, shell } from "./dialog.js";

@@ -2,6 +2,7 @@
 //
 // This is a plain script, because a browser sends `Origin` for a module, and a member behind a
 // proxy may refuse that.
+// biome-ignore lint/suspicious/noRedundantUseStrict: this is a classic script, not a module
 "use strict";
 
 /** The time between two steps, in ms. Most stories happen too fast to follow. */
