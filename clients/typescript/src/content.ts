@@ -85,7 +85,9 @@ export function keyIn(header: string): { key: string } | { reason: string } {
   }
   if (!/^[ -~]{1,255}$/.test(key)) return { reason: "a key must have 1 to 255 printable ASCII characters" };
   if (!isPlaceholder(key)) return { key };
-  return { reason: "the key looks like a missing value, so other clients may send the same: use a random one, such as a UUID" };
+  return {
+    reason: "the key looks like a missing value, so other clients may send the same: use a random one, such as a UUID",
+  };
 }
 
 /** The text or number at a JSON pointer, such as `/data/id`. */
@@ -96,7 +98,9 @@ export function fieldIn(body: Buffer, pointer: string): string | undefined {
     // Validate first, because the pattern below takes quadratic time on unclosed strings.
     JSON.parse(json);
     // Quote the numbers: rounding would give two events with 64-bit ids the same key.
-    value = JSON.parse(json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (it) => (it[0] === '"' ? it : `"${it}"`)));
+    value = JSON.parse(
+      json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (it) => (it[0] === '"' ? it : `"${it}"`)),
+    );
   } catch {
     return undefined;
   }
@@ -118,11 +122,7 @@ export function isGuestKey(key: string): boolean {
  * these are different for each process of a service.
  */
 export function serviceOfHost(host: string): string | undefined {
-  const name = host
-    .trim()
-    .replace(/:\d*$/, "")
-    .replace(/\.+$/, "")
-    .toLowerCase();
+  const name = host.trim().replace(/:\d*$/, "").replace(/\.+$/, "").toLowerCase();
   const isAddress = name === "" || name === "localhost" || isIP(name.replace(/^\[|\]$/g, "")) !== 0;
   return isAddress ? undefined : name;
 }

@@ -219,7 +219,7 @@ export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T 
 async function cancel(calls: Calls, acquire: Acquire, id: object, session: Session): Promise<void> {
   const { name, owner_id } = acquire;
   // The acquire may arrive after the first cancel, so only the second "not found" is final.
-  for (let missed = 0; missed < 2 && !session.isLost;) {
+  for (let missed = 0; missed < 2 && !session.isLost; ) {
     try {
       const body = { name, session: session.id, owner_id, acquire: id };
       const { granted } = await calls.change<{ granted?: Grant }>("/v1/locks:cancel-wait", body);

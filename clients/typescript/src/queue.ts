@@ -298,7 +298,12 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
   type EnqueueResponse = { jobs: { id: string }[] };
   const span = messagingSpan("send", queue);
   return span.endAfter(async () => {
-    const jobs = [Object.assign(job, span.run(() => traceFields(headers)))];
+    const jobs = [
+      Object.assign(
+        job,
+        span.run(() => traceFields(headers)),
+      ),
+    ];
     const added = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs }, { signal });
     const id = added.jobs[0]?.id ?? "";
     span.set("messaging.message.id", id);

@@ -104,7 +104,12 @@ export function respond(reply: any, response: ServerResponse, { status, headers,
     end(...args) {
       writeHead();
       interceptor.overrides = {};
-      return isOurs ? original.end(body, args.find((it) => typeof it === "function")) : original.end(...args);
+      return isOurs
+        ? original.end(
+            body,
+            args.find((it) => typeof it === "function"),
+          )
+        : original.end(...args);
     },
   };
 

@@ -18,7 +18,9 @@ export type StoredResult = { headers: { name: string; value: string }[]; body?: 
  * Encodes a result for the API. If the value cannot be stored, also returns the reason. Never
  * throws.
  */
-export function encode(value: unknown): { result: StoredResult; reason?: undefined } | { result: Body; reason: string } {
+export function encode(
+  value: unknown,
+): { result: StoredResult; reason?: undefined } | { result: Body; reason: string } {
   let body: Buffer, type: string | undefined;
   try {
     [body, type] = serialize(value);

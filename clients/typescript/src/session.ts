@@ -244,5 +244,7 @@ function undo(calls: Calls, id: string, error: unknown, waits = false): void {
   const end = () => calls.release("/v1/sessions:end", { id });
   // The call may reach the server after the first end. If it is later still, the TTL applies.
   const endAgain = () => idle(END_AGAIN_MS).then(end);
-  void end().catch(endAgain).catch(() => {});
+  void end()
+    .catch(endAgain)
+    .catch(() => {});
 }

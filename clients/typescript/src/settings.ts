@@ -166,7 +166,9 @@ export class Settings<T> implements Disposable {
     if (parsed === undefined) return false;
     const { file } = this.#options;
     if (file !== undefined) {
-      await write(file, this.name, version).catch((error: Error) => warn(`${file} cannot be written: ${error.message}`));
+      await write(file, this.name, version).catch((error: Error) =>
+        warn(`${file} cannot be written: ${error.message}`),
+      );
     }
     this.#isStale = false;
     return this.#use(version, parsed);

@@ -108,7 +108,11 @@ export function traceFields(headers: object | undefined): TraceFields {
   if (!context || !api?.isSpanContextValid(context)) return {};
   const flags = (context.traceFlags & 0xff).toString(16).padStart(2, "0");
   const traceparent = `00-${context.traceId}-${context.spanId}-${flags}`.toLowerCase();
-  const used = Buffer.byteLength(Object.entries(headers ?? {}).flat().join("") + traceparent);
+  const used = Buffer.byteLength(
+    Object.entries(headers ?? {})
+      .flat()
+      .join("") + traceparent,
+  );
   if (used > HEADER_BYTES_MAX) return {};
   const tracestate = context.traceState?.serialize() ?? "";
   const isAccepted = /^[ -~]+$/.test(tracestate) && used + tracestate.length <= HEADER_BYTES_MAX;

@@ -14,38 +14,34 @@ import { traceFields } from "./tracing.js";
  * `{ key: { key: "a", mod_revision: entry.revision } }` requires that it has not changed.
  */
 export type Condition = {
-  [
-    fact in
-      | "key"
-      | "session_alive"
-      | "lock_held"
-      | "not_done"
-      | "receipt_valid"
-      | "attempt_valid"
-      | "counter"
-      | "config"
-      | "registered"
-      | "schedule"
-  ]?: Body;
+  [fact in
+    | "key"
+    | "session_alive"
+    | "lock_held"
+    | "not_done"
+    | "receipt_valid"
+    | "attempt_valid"
+    | "counter"
+    | "config"
+    | "registered"
+    | "schedule"]?: Body;
 } & { not?: boolean };
 
 /** One change, with the name of its call and its body: `{ put: { key: "a", value: "1" } }`. */
 export type Change = {
-  [
-    call in
-      | `${"put" | "delete" | "range" | "once" | "txn"}`
-      | `counter_${"add" | "set" | "delete"}`
-      | `job_${"enqueue" | "ack" | "nack" | "release" | "cancel"}`
-      | `idempotency_${"begin" | "complete" | "fail" | "checkpoint" | "delete"}`
-      | `reservation_${"confirm" | "cancel" | "extend"}`
-      | `pool_${"create" | "resize" | "restock" | "return" | "delete"}`
-      | `config_${"publish" | "rollback" | "promote" | "abort" | "delete"}`
-      | `schedule_${"put" | "delete" | "pause" | "resume" | "run"}`
-      | `lock_${"publish" | "release"}`
-      | "session_end"
-      | "reserve"
-      | "sequence_next"
-  ]?: Body;
+  [call in
+    | `${"put" | "delete" | "range" | "once" | "txn"}`
+    | `counter_${"add" | "set" | "delete"}`
+    | `job_${"enqueue" | "ack" | "nack" | "release" | "cancel"}`
+    | `idempotency_${"begin" | "complete" | "fail" | "checkpoint" | "delete"}`
+    | `reservation_${"confirm" | "cancel" | "extend"}`
+    | `pool_${"create" | "resize" | "restock" | "return" | "delete"}`
+    | `config_${"publish" | "rollback" | "promote" | "abort" | "delete"}`
+    | `schedule_${"put" | "delete" | "pause" | "resume" | "run"}`
+    | `lock_${"publish" | "release"}`
+    | "session_end"
+    | "reserve"
+    | "sequence_next"]?: Body;
 };
 
 export interface Transaction {

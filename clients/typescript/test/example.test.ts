@@ -25,8 +25,14 @@ test("a retry charges once", async (t) => {
 
 test("after a crash, someone must reconcile", async (t) => {
   const server = await tenureServer(t);
-  await assert.rejects(charge(43, () => server.expireAttempt({ charge: 43 })), FencedError);
-  await assert.rejects(charge(43, () => assert.fail("charged twice")), NeedsReconcileError);
+  await assert.rejects(
+    charge(43, () => server.expireAttempt({ charge: 43 })),
+    FencedError,
+  );
+  await assert.rejects(
+    charge(43, () => assert.fail("charged twice")),
+    NeedsReconcileError,
+  );
 });
 
 test("nothing is published under a lost lock", async (t) => {

@@ -200,7 +200,9 @@ describe("locks", { concurrency: true }, () => {
   });
 
   test("a malformed response renews nothing, and does not end the process", async () => {
-    const odd = http.createServer((_, response) => response.end(JSON.stringify({ header: {}, token: "1", ttl_ms: "1000" })));
+    const odd = http.createServer((_, response) =>
+      response.end(JSON.stringify({ header: {}, token: "1", ttl_ms: "1000" })),
+    );
     await new Promise<void>((ready) => odd.listen(0, "127.0.0.1", ready));
     const session = await new Client({ endpoints: `127.0.0.1:${(odd.address() as AddressInfo).port}` }).session();
     await until("it is lost", () => session.isLost);

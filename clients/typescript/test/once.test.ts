@@ -104,7 +104,11 @@ test("a key made by mistake is refused wherever it is used", async () => {
   }
 });
 
-const timeOut = (key: string) => assert.rejects(client.once(key, () => Promise.reject(new Error("late"))), /late/);
+const timeOut = (key: string) =>
+  assert.rejects(
+    client.once(key, () => Promise.reject(new Error("late"))),
+    /late/,
+  );
 
 test("settle gets the facts, and its result is stored", async () => {
   await timeOut("found");

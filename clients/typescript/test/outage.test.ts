@@ -15,7 +15,10 @@ import { Program, serve, soon, TestProxy, until } from "./server.js";
 const { client, address } = await serve();
 const never = () => assert.fail("the work ran");
 const stateOf = (key: string) =>
-  client.read<any>("idempotency:get", { key }).then(({ record }) => record.state, ({ code }) => code);
+  client.read<any>("idempotency:get", { key }).then(
+    ({ record }) => record.state,
+    ({ code }) => code,
+  );
 
 type Response = { status: number; text: string };
 type Handler = (path: string, body: any) => Promise<Response>;

@@ -295,7 +295,10 @@ describe("the time limit", { concurrency: true }, () => {
         throw new JobError("once more", "10ms");
       });
       assert.deepEqual(await soon("the third attempt", working), { done: 1, failed: 2, lost: 0, released: 0 });
-      assert.deepEqual(jobs.map((job) => job.lastError), [undefined, "the attempt timed out after 10ms", "once more"]);
+      assert.deepEqual(
+        jobs.map((job) => job.lastError),
+        [undefined, "the attempt timed out after 10ms", "once more"],
+      );
       assert.throws(() => jobs[0]?.check(), /abandoned/);
       assert.match(logOf(queue)[0] ?? "", new RegExp(`attempt 1 of job ${id} .* still running`));
     });
@@ -325,7 +328,10 @@ describe("the time limit", { concurrency: true }, () => {
 
   test("bad values are refused", async () => {
     for (const jobTimeout of [0, "0s", 30, NaN, "soon", { ms: -1 }]) {
-      await assert.rejects(client.worker("q", { jobTimeout }, () => {}), /^InvalidError: jobTimeout: /);
+      await assert.rejects(
+        client.worker("q", { jobTimeout }, () => {}),
+        /^InvalidError: jobTimeout: /,
+      );
     }
   });
 });
@@ -391,7 +397,10 @@ describe("once", { concurrency: true }, () => {
     const { record } = await client.read<any>("idempotency:get", { key: "to=a%3Db%2Cc,share=5%25" });
     assert.deepEqual([record.state, record.result.body], ["completed", "sent"]);
     for (const user of ["", undefined as any]) {
-      await assert.rejects(client.once({ user }, () => assert.fail("it ran")), /`user` is empty/);
+      await assert.rejects(
+        client.once({ user }, () => assert.fail("it ran")),
+        /`user` is empty/,
+      );
     }
   });
 
@@ -408,14 +417,20 @@ describe("once", { concurrency: true }, () => {
       throw new Error("the payment has failed", { cause: new UnknownError("put", "no response") });
     };
     await assert.rejects(client.once("pay=1", pay), /the payment has failed/);
-    await assert.rejects(client.once("pay=1", { wait: "1m" }, () => assert.fail("twice")), NeedsReconcileError);
+    await assert.rejects(
+      client.once("pay=1", { wait: "1m" }, () => assert.fail("twice")),
+      NeedsReconcileError,
+    );
     const stop = new AbortController();
     const isCutOff = () => {
       stop.abort();
       stop.signal.throwIfAborted();
     };
     await assert.rejects(client.once("pay=2", { signal: stop.signal }, isCutOff), { name: "AbortError" });
-    await assert.rejects(client.once("pay=2", { wait: "1m" }, () => assert.fail("twice")), NeedsReconcileError);
+    await assert.rejects(
+      client.once("pay=2", { wait: "1m" }, () => assert.fail("twice")),
+      NeedsReconcileError,
+    );
   });
 
   test("after a death, the next caller is refused, skips the work or repeats it", async () => {

@@ -97,7 +97,9 @@ test("a missing program is explained", async () => {
 test("a killed test run leaves nothing", async (t) => {
   const TMPDIR = mkdtempSync(join(tmpdir(), "tenure-testing-"));
   t.after(() => rmSync(TMPDIR, { recursive: true }));
-  const program = new Program(["--input-type=module", "-e", `${start} process.stdin.resume();`], "impatient", { TMPDIR });
+  const program = new Program(["--input-type=module", "-e", `${start} process.stdin.resume();`], "impatient", {
+    TMPDIR,
+  });
   await program.says("ready");
   assert.equal(readdirSync(TMPDIR).length, 1);
   program.kill("SIGKILL");

@@ -59,7 +59,10 @@ test("a trace follows a request into its job", async () => {
   assert.equal(sent.instrumentationScope.name, "tenure");
   assert.equal(sent.parentSpanContext?.spanId, spanId);
   assert.equal(processed.parentSpanContext?.spanId, sent.spanContext().spanId);
-  assert.deepEqual(processed.links.map((link) => link.context.spanId), [sent.spanContext().spanId]);
+  assert.deepEqual(
+    processed.links.map((link) => link.context.spanId),
+    [sent.spanContext().spanId],
+  );
   assert.equal(processed.spanContext().traceId, traceId);
   assert.equal(processed.spanContext().traceState?.serialize(), "shop=1");
   assert.equal(processed.spanContext().spanId, current);
@@ -95,7 +98,10 @@ test("jobs in a transaction carry the current context, unless they have their ow
   await inRequest(() => client.transaction({ then }));
   assert.deepEqual(then, before);
   const { jobs } = await client.change<any>("queues:receive", { queues: ["orders"], max: 4 });
-  assert.deepEqual(jobs.map((job: any) => job.traceparent), [traceparent, traceparent, traceparent, own]);
+  assert.deepEqual(
+    jobs.map((job: any) => job.traceparent),
+    [traceparent, traceparent, traceparent, own],
+  );
 });
 
 test("a retried enqueue adds one job, with one span", async () => {

@@ -487,7 +487,13 @@ for (const [name, express] of Object.entries(EXPRESS)) {
         await soon("a response", once(response, "finish"));
         return [response.statusCode, response.getHeader("idempotent-replayed")];
       };
-      for (const [at, [body, readable]] of ([["text", true], ["text", false], ["", true]] as const).entries()) {
+      for (const [at, [body, readable]] of (
+        [
+          ["text", true],
+          ["text", false],
+          ["", true],
+        ] as const
+      ).entries()) {
         for (const replayed of [undefined, "true"]) {
           assert.deepEqual(await invoke(`/${at}`, body, readable), [201, replayed], `${at}`);
         }
@@ -635,7 +641,11 @@ for (const [name, fastify] of Object.entries(FASTIFY)) {
         const response = await soon("a response", shop.inject({ method: "POST", url, headers, payload }));
         return [response.statusCode, response.headers["idempotent-replayed"]];
       };
-      const injected = [[200, undefined], [200, "true"], [422, undefined]];
+      const injected = [
+        [200, undefined],
+        [200, "true"],
+        [422, undefined],
+      ];
       for (const [at, body] of bodies.entries()) {
         assert.deepEqual(await inject("/injected", body), injected[at]);
         const stream = Readable.from([Buffer.from(body)], { objectMode: false });
@@ -717,7 +727,10 @@ describe("node:http", { concurrency: true }, () => {
 
   test("storeAfter waits for a commit that follows the response", async () => {
     const url = await protect((request, response) => {
-      storeAfter(request, once(response, "finish").then(() => commit(request.url === "/succeeds")));
+      storeAfter(
+        request,
+        once(response, "finish").then(() => commit(request.url === "/succeeds")),
+      );
       response.writeHead(201).end();
     });
     assert.deepEqual(await summaries(`${url}/succeeds`), ["201", "201 replayed"]);

@@ -75,7 +75,11 @@ test("services and their health", async () => {
   const passing = async () => (await health.service({ service: "web", passing: true })).length;
   await agent.service.register({ name: "web", port: 80, tags: ["a"], meta: { b: "c" }, check: { ttl: "1h" } });
   assert.deepEqual((await agent.service.list()).web.Meta, { b: "c" });
-  for (const [call, status] of [["warn", "warning"], ["fail", "critical"], ["pass", "passing"]]) {
+  for (const [call, status] of [
+    ["warn", "warning"],
+    ["fail", "critical"],
+    ["pass", "passing"],
+  ]) {
     await agent.check[call]("service:web");
     await until(async () => pluck(await health.checks("web"), "Status"), [status]);
   }

@@ -176,7 +176,10 @@ check("300 clients read 40 nodes each, and the first request of each has xid 0",
     const reader = await connect();
     assert.equal(reader.connectionManager.xid, 0);
     const responses = await Promise.all(paths.map((path) => call(reader, "getData", path)));
-    assert.deepEqual(responses.map(([data]) => data.toString()), paths);
+    assert.deepEqual(
+      responses.map(([data]) => data.toString()),
+      paths,
+    );
   };
   await Promise.all(Array.from({ length: 300 }, read));
 });

@@ -50,11 +50,22 @@ inNamespace("put, get and delete in every form", async (space, prefix) => {
   assert.equal(await space.get("k").json(), 17);
   assert.deepEqual(await space.get("k").buffer(), Buffer.from("17"));
   assert.equal(await etcd.get(`${prefix}k`).string(), "17");
-  assert.equal((await space.put("k").value(Buffer.from([0, 255])).getPrevious()).value.toString(), "17");
+  assert.equal(
+    (
+      await space
+        .put("k")
+        .value(Buffer.from([0, 255]))
+        .getPrevious()
+    ).value.toString(),
+    "17",
+  );
   // A serializable read does not wait until the member has the write.
   let read;
   while ((read = await space.get("k").serializable(true).exec()).kvs[0]?.version !== "2") await sleep(10);
-  const { kvs: [kv], header } = read;
+  const {
+    kvs: [kv],
+    header,
+  } = read;
   assert.deepEqual([kv.version, kv.value], ["2", Buffer.from([0, 255])]);
   assert.equal(await space.get("k").revision(kv.create_revision), "17");
   assert.equal(await space.get("k").minModRevision(`${Number(header.revision) + 1}`), null);
@@ -64,7 +75,7 @@ inNamespace("put, get and delete in every form", async (space, prefix) => {
   assert.equal((await space.delete().key("k")).deleted, "0");
 });
 
-inNamespace("ranges", async space => {
+inNamespace("ranges", async (space) => {
   for (const name of ["c", "a", "b"]) await space.put(name).value(`${name.charCodeAt(0)}`);
   assert.deepEqual(await space.getAll().numbers(), { a: 97, b: 98, c: 99 });
   assert.deepEqual(await space.getAll().sort("Create", "Descend").keys(), ["b", "a", "c"]);
@@ -76,21 +87,30 @@ inNamespace("ranges", async space => {
   assert.equal((await space.delete().all()).deleted, "1");
 });
 
-inNamespace("transactions", async space => {
-  const commit = () => space.if("k", "Create", "==", 0).and("other", "Version", "<", 1)
-    .then(space.put("k").value("new")).else(space.get("k"), space.delete().key("k")).commit();
+inNamespace("transactions", async (space) => {
+  const commit = () =>
+    space
+      .if("k", "Create", "==", 0)
+      .and("other", "Version", "<", 1)
+      .then(space.put("k").value("new"))
+      .else(space.get("k"), space.delete().key("k"))
+      .commit();
   assert.equal((await commit()).succeeded, true);
   const second = await commit();
   assert.equal(second.succeeded, false);
   assert.equal(second.responses[0].response_range.kvs[0].value.toString(), "new");
   assert.equal(second.responses[1].response_delete_range.deleted, "1");
   assert.equal((await space.if("k", "Value", "!=", "x").then(space.put("k").value("y")).commit()).succeeded, false);
-  await assert.rejects(space.if("k", "Version", "==", 0).then(space.put("k").value(1), space.put("k").value(2)).commit(), /duplicate key given in txn request/);
+  await assert.rejects(
+    space.if("k", "Version", "==", 0).then(space.put("k").value(1), space.put("k").value(2)).commit(),
+    /duplicate key given in txn request/,
+  );
 });
 
-inNamespace("software transactions lose no update", async space => {
+inNamespace("software transactions lose no update", async (space) => {
   await space.put("sum").value(0);
-  const add = () => space.stm({ retries: 100 }).transact(async tx => tx.put("sum").value((await tx.get("sum").number()) + 1));
+  const add = () =>
+    space.stm({ retries: 100 }).transact(async (tx) => tx.put("sum").value((await tx.get("sum").number()) + 1));
   await Promise.all(Array.from({ length: 10 }, add));
   assert.equal(await space.get("sum").number(), 10);
 });
@@ -103,20 +123,23 @@ inNamespace("watches", async (space, prefix) => {
   const deleted = once(all, "delete");
   const onlyDeletes = await space.watch().key("k").only("delete").create();
   const unwanted = [];
-  onlyDeletes.on("put", kv => unwanted.push(kv));
+  onlyDeletes.on("put", (kv) => unwanted.push(kv));
   const filtered = once(onlyDeletes, "delete");
   await space.put("k").value("1");
   await space.delete().key("k");
   const [[kv, before]] = await Promise.all([deleted, filtered]);
   assert.equal(kv.key.toString(), "k");
   assert.equal(before.value.toString(), "1");
-  assert.deepEqual(seen, [["put", "0", undefined], ["put", "1", "0"]]);
+  assert.deepEqual(seen, [
+    ["put", "0", undefined],
+    ["put", "1", "0"],
+  ]);
   assert.deepEqual(unwanted, []);
   await Promise.all([all.cancel(), onlyDeletes.cancel()]);
   assert.equal(await etcd.get(`${prefix}k`), null);
 });
 
-inNamespace("leases", async space => {
+inNamespace("leases", async (space) => {
   const lease = space.lease(60);
   await lease.put("k").value("v");
   const id = await lease.grant();
@@ -140,7 +163,7 @@ inNamespace("leases", async space => {
   await Promise.all([kept.revoke(), gone.cancel()]);
 });
 
-inNamespace("a lease that ends elsewhere is lost", async space => {
+inNamespace("a lease that ends elsewhere is lost", async (space) => {
   const lease = space.lease(9);
   const lost = once(lease, "lost");
   await etcd.leaseClient.leaseRevoke({ ID: await lease.grant() });
@@ -148,23 +171,26 @@ inNamespace("a lease that ends elsewhere is lost", async space => {
   assert.ok(lease.revoked());
 });
 
-inNamespace("locks", async space => {
-  await space.lock("l").ttl(60).do(async () => {
-    await assert.rejects(space.lock("l").acquire(), etcd3.EtcdLockFailedError);
-  });
+inNamespace("locks", async (space) => {
+  await space
+    .lock("l")
+    .ttl(60)
+    .do(async () => {
+      await assert.rejects(space.lock("l").acquire(), etcd3.EtcdLockFailedError);
+    });
   const lock = await space.lock("l").acquire();
   assert.ok(await lock.leaseId());
   await lock.release();
 });
 
-inNamespace("elections", async space => {
+inNamespace("elections", async (space) => {
   const election = space.election("office", 60);
   const first = election.campaign("a");
   await first.wait();
   const observer = await election.observe();
   assert.equal(observer.leader(), "a");
   const changes = [];
-  observer.on("change", value => changes.push(value));
+  observer.on("change", (value) => changes.push(value));
   await first.proclaim("a2");
   const second = election.campaign("b");
   const elected = once(second, "elected");
@@ -181,16 +207,19 @@ inNamespace("elections", async space => {
 
 inNamespace("members", async () => {
   const { members } = await etcd.cluster.memberList({});
-  assert.deepEqual(members.flatMap(member => member.clientURLs).sort(), [...hosts].sort());
+  assert.deepEqual(members.flatMap((member) => member.clientURLs).sort(), [...hosts].sort());
   if (members.length < 3) return;
   const { member } = await etcd.cluster.memberAdd({ peerURLs: ["http://127.0.0.1:3"], isLearner: true });
   await etcd.cluster.memberUpdate({ ID: member.ID, peerURLs: ["http://127.0.0.1:4"] });
-  await assert.rejects(etcd.cluster.memberPromote({ ID: member.ID }), /can only promote a learner member which is in sync with leader/);
+  await assert.rejects(
+    etcd.cluster.memberPromote({ ID: member.ID }),
+    /can only promote a learner member which is in sync with leader/,
+  );
   await etcd.cluster.memberRemove({ ID: member.ID });
   assert.equal((await etcd.cluster.memberList({ linearizable: true })).members.length, members.length);
 });
 
-inNamespace("maintenance", async space => {
+inNamespace("maintenance", async (space) => {
   const status = await etcd.maintenance.status();
   assert.match(status.version, /^3\./);
   assert.ok(Number(status.dbSize) > 0);
@@ -199,30 +228,43 @@ inNamespace("maintenance", async space => {
   await space.put("k").value("v");
   assert.ok((await etcd.maintenance.hash()).hash);
   await assert.rejects(etcd.maintenance.downgrade({ action: "Validate", version: "3.0" }), /downgrade/);
-  await assert.rejects(etcd.maintenance.moveLeader({ targetID: "1" }), /etcdserver: (not leader|bad leader transferee)/);
+  await assert.rejects(
+    etcd.maintenance.moveLeader({ targetID: "1" }),
+    /etcdserver: (not leader|bad leader transferee)/,
+  );
   const { header } = await space.put("k").value("w");
   await etcd.kv.compact({ revision: header.revision, physical: true });
   await assert.rejects(etcd.kv.compact({ revision: header.revision }), /required revision has been compacted/);
 });
 
-inNamespace("a snapshot", async () => {
-  const stream = await etcd.maintenance.snapshot();
-  let bytes = 0;
-  for await (const { blob } of stream) bytes += blob.length;
-  assert.equal(bytes % 512, 32, "whole sectors, and then a SHA-256");
-}, { skip: !noUsers && "the client sends no token" });
+inNamespace(
+  "a snapshot",
+  async () => {
+    const stream = await etcd.maintenance.snapshot();
+    let bytes = 0;
+    for await (const { blob } of stream) bytes += blob.length;
+    assert.equal(bytes % 512, 32, "whole sectors, and then a SHA-256");
+  },
+  { skip: !noUsers && "the client sends no token" },
+);
 
 inNamespace("users and roles", async (space, prefix) => {
   const role = etcd.role("node-reader");
   await role.create();
   await assert.rejects(etcd.role("node-reader").create(), etcd3.EtcdRoleExistsError);
-  await role.grant([{ permission: "Readwrite", range: Range.prefix(`${prefix}mine/`) }, { permission: "Read", key: `${prefix}other` }]);
+  await role.grant([
+    { permission: "Readwrite", range: Range.prefix(`${prefix}mine/`) },
+    { permission: "Read", key: `${prefix}other` },
+  ]);
   assert.deepEqual((await role.permissions()).map(({ permission }) => permission).sort(), ["Read", "Readwrite"]);
   const user = etcd.user("node-user");
   await user.create("secret");
   await assert.rejects(etcd.user("node-user").create("secret"), etcd3.EtcdUserExistsError);
   await user.addRole(role);
-  assert.deepEqual((await user.roles()).map(({ name }) => name), ["node-reader"]);
+  assert.deepEqual(
+    (await user.roles()).map(({ name }) => name),
+    ["node-reader"],
+  );
   assert.ok((await etcd.getRoles()).some(({ name }) => name === "node-reader"));
   assert.ok((await etcd.getUsers()).some(({ name }) => name === "node-user"));
 
@@ -251,8 +293,12 @@ inNamespace("users and roles", async (space, prefix) => {
   await assert.rejects(role.delete(), etcd3.EtcdRoleNotFoundError);
 });
 
-inNamespace("a client without a login gets nothing", async () => {
-  const stranger = new Etcd3({ hosts, credentials });
-  await assert.rejects(stranger.get("k"), /user name is empty|permission denied/);
-  stranger.close();
-}, { skip: noUsers });
+inNamespace(
+  "a client without a login gets nothing",
+  async () => {
+    const stranger = new Etcd3({ hosts, credentials });
+    await assert.rejects(stranger.get("k"), /user name is empty|permission denied/);
+    stranger.close();
+  },
+  { skip: noUsers },
+);
