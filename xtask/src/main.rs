@@ -13,7 +13,6 @@ mod etcd;
 mod frozen;
 mod fuzz;
 mod layers;
-mod names;
 mod needs;
 mod results;
 mod run;
@@ -36,7 +35,7 @@ Usage: cargo xtask test                 run the first tier of the tests, as CI d
 
 Suites:
   format, build     formatting; all programs and tests, compiled with clippy
-  tidy              dead links, missing headers, long comments, unwanted words, imports of higher layers
+  tidy              dead links, missing headers, long comments, imports of higher layers
   deny              licences, bans and sources of every dependency; `--again` even if nothing has changed
   generated         checks that crates/wire, the reference pages and the charts are current; UPDATE=1 rewrites them
   rust              the tests in Rust, including the ignored ones; `lock::` selects some

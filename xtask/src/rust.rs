@@ -156,7 +156,7 @@ fn deny(t: &Runner, args: &[&str]) -> Result {
         t.print("Neither Cargo.lock nor deny.toml has changed since the last check.");
         return Ok(());
     }
-    t.print("Advisories are not checked, because their database is a repository that CI cannot reach.");
+    t.print("Advisories change without a commit, so `cargo xtask advisories` checks them separately.");
     t.run(&tools::cargo_deny(t)?, "check bans licenses sources", &[])?;
     std::fs::write(accepted, hashes).map_err(|error| format!("{ACCEPTED}: {error}"))
 }

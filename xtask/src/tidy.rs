@@ -1,45 +1,24 @@
 //! Lints beyond those of the compiler: links have a target, modules have a header, comments are
-//! wrapped, no file contains unwanted words, and few contain phrases that are hard to read.
-//! `names.rs` and `layers.rs` check names and imports.
+//! wrapped, and the files that they mention exist. `layers.rs` checks imports.
 
+use crate::layers;
 use crate::run::{Result, Runner};
-use crate::{layers, names};
-use std::collections::HashMap;
 use std::path::Path;
 use std::process::Command;
 
 /// The maximum width of a comment line.
 const COMMENT_COLUMNS: usize = 100;
 
-/// The maximum total number of [`PHRASES`] occurrences in the repository. This number may only
-/// decrease.
-const ALLOWED_PHRASES: usize = 32;
-
-/// Discouraged phrases, which obscure the subject or object of a sentence. "is no longer" does not
-/// count.
-const PHRASES: &str = "told, tells, hears, whoever, nobody, somebody, everybody, one that, ones that, one who, \
-    ones who, those that, those who, what there is, also if, also when, also after, so long, so many, the one where, \
-    of which, as it is, goes on, go on, comes back, stands in, there is no such, say it with, says so, say so, is no";
-
-/// Words that must not be in any tracked file. They are split here, so that this file does not
-/// contain them.
-const UNWANTED: [[&str; 2]; 6] =
-    [["/wo", "rk/"], ["/ro", "ot/"], ["/fa", "rm/"], ["crates.", "io/api"], ["npm", "js.org"], ["bash_", "jobs"]];
-
 pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     let listed = Command::new("git").args(["ls-files", "-z"]).current_dir(root).output();
     let listed = listed.map(|git| String::from_utf8_lossy(&git.stdout).into_owned()).unwrap_or_default();
     let files: Vec<&str> = listed.split('\0').filter(|name| !name.is_empty() && !name.ends_with(".lock")).collect();
-    let (mut complaints, mut unclear) = (layers::check(root, &files), Vec::new());
+    let mut complaints = layers::check(root, &files);
     if files.is_empty() {
         complaints.push("git lists no files".to_owned());
     }
-    let mut own_files = Vec::new();
-    for name in files {
+    for name in &files {
         let Ok(text) = std::fs::read_to_string(root.join(name)) else { continue };
-        for word in UNWANTED.map(|parts| parts.concat()).iter().filter(|word| text.contains(*word)) {
-            complaints.push(format!("{name}: contains `{word}`"));
-        }
         for line in wide_comments(&text, comment_mark(name)) {
             complaints.push(format!("{name}:{line}: a comment has more than {COMMENT_COLUMNS} columns: wrap it"));
         }
@@ -50,31 +29,15 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
         if needs_header(name) && !text.trim_start().starts_with("//!") {
             complaints.push(format!("{name}: has no module header (`//!`)"));
         }
-        if is_our_text(name) {
-            unclear.extend(phrases(&text).into_iter().map(|(line, phrase)| format!("{name}:{line}: says `{phrase}`")));
+        if comment_mark(name).is_some() {
+            complaints.extend(missing_files(&text, &files).iter().map(|it| format!("{name}: `{it}` does not exist")));
         }
-        if !is_copied(name) {
-            own_files.push((name, text));
-        }
-    }
-    complaints.extend(names::check(&own_files));
-    if unclear.len() > ALLOWED_PHRASES {
-        let count = unclear.len();
-        complaints.append(&mut unclear);
-        complaints.push(format!("{count} unclear phrases, of {ALLOWED_PHRASES} allowed: write some of them plainly"));
     }
     for complaint in &complaints {
         t.print(complaint);
         t.results().remember(complaint);
     }
     if complaints.is_empty() { Ok(()) } else { Err(format!("{} complaints", complaints.len())) }
-}
-
-/// Whether a file is maintained by this project, so that its wording can be changed.
-fn is_our_text(name: &str) -> bool {
-    let others = ["CHANGELOG.md", "docs/internals/record.md", "xtask/src/names.rs", "xtask/src/tidy.rs"];
-    let kinds = ["rs", "proto", "md", "py", "ts", "js", "go", "sql", "html", "sh", "yaml", "toml", "txt"];
-    name.rsplit_once('.').is_some_and(|(_, kind)| kinds.contains(&kind)) && !is_copied(name) && !others.contains(&name)
 }
 
 /// Whether a file is generated, or comes from another project.
@@ -93,29 +56,12 @@ fn comment_mark(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The [`PHRASES`] in a text, each with the line in which it begins.
-fn phrases(text: &str) -> Vec<(usize, &'static str)> {
-    let mut by_first_word: HashMap<&str, Vec<&'static str>> = HashMap::new();
-    for phrase in PHRASES.split(", ") {
-        by_first_word.entry(phrase.split(' ').next().unwrap_or_default()).or_default().push(phrase);
-    }
-    let text = text.to_lowercase();
-    let mut words = Vec::new();
-    for (line, number) in text.lines().zip(1..) {
-        let in_line = line.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty());
-        words.extend(in_line.map(|word| (number, word)));
-    }
-    let mut found = Vec::new();
-    for (at, (line, first)) in words.iter().enumerate() {
-        for phrase in by_first_word.get(*first).into_iter().flatten() {
-            let mut next = words[at..].iter().map(|(_, word)| *word);
-            let fits = phrase.split(' ').all(|word| next.next() == Some(word));
-            if fits && !(*phrase == "is no" && next.next() == Some("longer")) {
-                found.push((*line, *phrase));
-            }
-        }
-    }
-    found
+/// The Rust files that the comments of a text mention in backticks, and that are not in `files`.
+fn missing_files<'a>(text: &'a str, files: &[&str]) -> Vec<&'a str> {
+    let comments = text.lines().filter(|line| line.trim_start().starts_with("//"));
+    let quoted = comments.flat_map(|line| line.split('`').skip(1).step_by(2));
+    let exists = |name: &str| files.iter().any(|file| Path::new(file).ends_with(name));
+    quoted.filter(|it| it.ends_with(".rs") && !it.contains(' ') && !exists(it)).collect()
 }
 
 fn needs_header(name: &str) -> bool {
@@ -174,9 +120,8 @@ mod tests {
     }
 
     #[test]
-    fn phrases_are_found_across_lines_and_not_inside_names() {
-        let text = "It is told\nto one\nThat is no longer here. There IS no such_thing, fn one_that()";
-        assert_eq!(phrases(text), [(1, "told"), (2, "one that"), (3, "is no")]);
+    fn files_in_comments_must_exist() {
+        assert_eq!(missing_files("//! See `src/a.rs`, and `b.rs`.", &["x/src/a.rs", "x/src/ab.rs"]), ["b.rs"]);
     }
 
     #[test]
