@@ -130,20 +130,22 @@ func (p *paymentsRun) staleWrites() int {
 func writeReport(p, control *paymentsRun) error {
 	total, faults := commas(len(p.payments)), commas(len(p.memberFaults)+len(p.appFaults))
 	twice, lostCount := p.count(everyRoute, chargedTwice), p.count(everyRoute, lost)
-	controlTwice := commas(control.count(everyRoute, chargedTwice)) + " of " + commas(len(control.payments))
 	sorted := p.latencies(0, p.took)
 	build := "a debug build"
 	if p.o.old != "" {
 		build = "two builds"
 	}
 	var text strings.Builder
-	fmt.Fprintf(&text, "**%s payments under %s faults: %d charged twice, %d lost.** Without keys and tokens, %s were charged twice,\n"+
-		"and %s lost. The payments took %.0f s, with seed %d and %s on %d cores.\n\n%s\n",
-		total, faults, twice, lostCount, controlTwice, commas(control.count(everyRoute, lost)),
-		p.took.Seconds(), p.o.seed, build, runtime.NumCPU(), p.table())
+	fmt.Fprintf(&text, "**%s payments under %s faults: %d charged twice, %d lost.** On every route, the provider accepts idempotency keys\n"+
+		"or lookups, and [some settings are not the defaults](#settings-that-are-not-the-defaults).\n"+
+		"The payments took %.0f s, with seed %d and %s on %d cores.\n\n%s\n",
+		total, faults, twice, lostCount, p.took.Seconds(), p.o.seed, build, runtime.NumCPU(), p.table())
 	fmt.Fprintf(&text, "The customers sent %s payment requests, including the repeats after the restore. Writes of stale\n"+
 		"workers that PostgreSQL refused: %s. Committed log entries that the restore lost: at least %d.\n\n"+
-		"### The control run\n\nThe same routes, without keys, hooks and tokens:\n\n%s\n",
+		"### The control run\n\n"+
+		"The same routes, without keys, hooks and tokens. **The provider gets no idempotency keys either.**\n"+
+		"So the control shows that the test can find double charges, not how many Tenure prevents in a shop\n"+
+		"that already uses its provider's keys.\n\n%s\n",
 		commas(int(p.requests.Load())), commas(p.staleWrites()), p.lostEntries, control.table())
 	fmt.Fprintf(&text, "### Timeline\n\n![The time to a receipt during the run, and the periods of the faults](../images/payments.svg)\n\n"+
 		"The median time to a receipt was %.2f s, the 99th percentile %.1f s, and the longest %.1f s.\n\n"+
@@ -159,11 +161,11 @@ func writeReport(p, control *paymentsRun) error {
 		fmt.Fprintf(&text, "| %s | %.0f s | %d | %s | %.2f s | %.1f s |\n", name, groups[name][0].from.Seconds(),
 			len(groups[name]), commas(len(during)), percentile(during, 50), percentile(during, 100))
 	}
-	line := fmt.Sprintf("[%s payments under %s faults](docs/internals/payments.md): %d charged twice and %d lost. Without keys and tokens, %s were charged twice.",
-		total, faults, twice, lostCount, controlTwice)
+	line := fmt.Sprintf("[%s payments under %s faults](docs/internals/payments.md): %d charged twice and %d lost, with a payment provider that accepts idempotency keys or lookups.",
+		total, faults, twice, lostCount)
 	return cmp.Or(
 		replaceIn(filepath.Join(p.o.report, "docs/internals/payments.md"), `(?s)<!-- report -->.*<!-- end -->`, "<!-- report -->\n\n"+text.String()+"\n<!-- end -->"),
-		replaceIn(filepath.Join(p.o.report, "README.md"), `\[.*\]\(docs/payments\.md\).*`, line),
+		replaceIn(filepath.Join(p.o.report, "README.md"), `\[.*\]\(docs/internals/payments\.md\).*`, line),
 		os.WriteFile(filepath.Join(p.o.report, "docs/images/payments.svg"), []byte(p.chart()), 0o644))
 }
 
