@@ -53,7 +53,7 @@ resources:
 pod: {}
 
 backup:
-  # Run `tenure backup run`, which stores every write within seconds. See docs/operating/backup.md.
+  # Run `tenure backup run`, which is usually a second behind. See docs/operating/backup.md.
   enabled: true
   # s3://BUCKET/PREFIX. By default, the backup is in a volume.
   url: ""
