@@ -378,7 +378,7 @@ func TestReleaseWorksAfterItsContextEnded(t *testing.T) {
 
 // After SIGTERM, every context of a program has ended or is about to end. The next holder must not
 // have to wait for the TTL.
-func TestTheNextWaiterGetsTheLockWithinASecond(t *testing.T) {
+func TestAReleaseWithAnEndedContextHandsTheLockOver(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	ended, cancel := context.WithCancel(t.Context())

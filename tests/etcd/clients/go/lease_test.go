@@ -101,7 +101,7 @@ func TestLeaseSurvivesReconnect(t *testing.T) {
 	}
 }
 
-// If the network of a holder is dead, but its connection is still open, it loses its lease in time.
+// If the network of a holder is dead, but its connection is still open, it loses its lease.
 func TestLeaseOfHalfOpenConnectionExpires(t *testing.T) {
 	client, prefix, ctx := start(t)
 	p := startProxy(t)

@@ -205,9 +205,9 @@ func drained(watch clientv3.WatchChan) <-chan struct{} {
 	return done
 }
 
-// If a client stops reading its watch, this must not delay writers or other watchers, and it must
+// If a client stops reading its watch, this must not block writers or other watchers, and it must
 // not lose events.
-func TestSlowWatcherDoesNotDelayOthers(t *testing.T) {
+func TestSlowWatcherDoesNotBlockOthers(t *testing.T) {
 	client, prefix, ctx := start(t)
 	conn := connect(t, serverAddr, grpc.WithInitialWindowSize(65535), grpc.WithInitialConnWindowSize(65535)).ActiveConnection()
 	slow := must[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(ctx, grpc.MaxCallRecvMsgSize(1<<30)))
