@@ -16,4 +16,4 @@ express()
   .post("/charges", express.json(), once, async (request, response) => {
     response.status(201).json({ receipt: await charge(`card ${request.body.card}`, effectKey(request)) });
   })
-  .listen(process.env["PORT"] ?? 8000);
+  .listen(process.env.PORT ?? 8000);

@@ -3,7 +3,7 @@ import { Client, JobError, stopSignal } from "tenure-client";
 const options = { visibility: "5s", jobTimeout: "1m", signal: stopSignal() };
 
 await new Client().worker("charges", options, async (job) => {
-  const response = await fetch(`${process.env["PROVIDER_URL"]}/charges`, {
+  const response = await fetch(`${process.env.PROVIDER_URL}/charges`, {
     method: "POST",
     headers: { "Content-Type": "application/json", "Idempotency-Key": job.effectKey },
     body: job.text,

@@ -9,4 +9,4 @@ const limits = await new Client().settings("app/limits", {
 
 createServer((_, response) => {
   response.end(`rate ${limits.value.rate}\n`);
-}).listen(process.env["PORT"] ?? 8000);
+}).listen(process.env.PORT ?? 8000);

@@ -131,7 +131,7 @@ async function undoBegin(calls: Calls, name: RecordName, body: Body): Promise<vo
     const begun = await calls.tryInBackground<{ granted?: Granted }>("/v1/idempotency:begin", body);
     if (begun?.granted) return ["/v1/idempotency:fail", { ...name, attempt: begun.granted.attempt, nothing_ran: true }];
     // After a long outage, the server has forgotten the id, but still knows the waiter's name.
-    return ["/v1/idempotency:cancel-wait", { ...name, waiter: body["waiter"] }];
+    return ["/v1/idempotency:cancel-wait", { ...name, waiter: body.waiter }];
   };
   let undo: [string, Body] | undefined;
   await undoLater(calls, name, async () => calls.tryInBackground(...(undo ??= await findUndo())));
@@ -226,13 +226,13 @@ export class Attempt {
     } catch (error) {
       if (!isTemporary(error)) {
         this.leave();
-        if (!(error instanceof FencedError) || error.facts["state"] !== "absent") throw error;
+        if (!(error instanceof FencedError) || error.facts.state !== "absent") throw error;
         // No other attempt exists, and an error would make the caller repeat the work.
-        return warn(`the outcome of \`${body["key"]}\` was not stored: a restore or a deletion removed its record`);
+        return warn(`the outcome of \`${body.key}\` was not stored: a restore or a deletion removed its record`);
       }
       // Heartbeats continue while the lease lasts, so that no other caller repeats the work.
       this.#hasLeft = true;
-      const key = `${body["key"]}`;
+      const key = `${body.key}`;
       void calls.backlog.add(key, () => calls.tryInBackground(path, body)).then(() => this.leave());
       // An `UnavailableError` would claim that nothing has changed, although the work has run.
       throw new UnknownError(`the report of \`${key}\``, (error as Error).message, { cause: error });

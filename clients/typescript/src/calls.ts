@@ -174,7 +174,7 @@ export class Calls {
 
   constructor(options: ClientOptions) {
     const env = process.env;
-    let given = options.endpoints ?? (env["TENURE_ENDPOINTS"] || "127.0.0.1:2379");
+    let given = options.endpoints ?? (env.TENURE_ENDPOINTS || "127.0.0.1:2379");
     const allowed = testAddresses();
     if (allowed.length > 0 && !addressesOf(given).every((it) => allowed.includes(it))) {
       // The test may have loaded a module that creates a client for the real server.
@@ -187,7 +187,7 @@ export class Calls {
     const login = authorization(options, env);
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
-    this.#namespace = options.namespace ?? env["TENURE_NAMESPACE"];
+    this.#namespace = options.namespace ?? env.TENURE_NAMESPACE;
     testing.redirection?.created.add(this);
   }
 
@@ -630,7 +630,7 @@ function urlOf(endpoint: string, hasTls: boolean): URL {
 }
 
 function tlsOf(env: NodeJS.ProcessEnv): TlsOptions | undefined {
-  const files = { ca: env["TENURE_CACERT"], cert: env["TENURE_CERT"], key: env["TENURE_CERT_KEY"] };
+  const files = { ca: env.TENURE_CACERT, cert: env.TENURE_CERT, key: env.TENURE_CERT_KEY };
   const given = Object.entries(files).filter(([, file]) => file);
   return given.length > 0 ? Object.fromEntries(given) : undefined;
 }
@@ -639,9 +639,9 @@ function authorization(options: ClientOptions, env: NodeJS.ProcessEnv): string |
   if (/[^ -~]/.test(options.token ?? "")) throw new InvalidError("token: it has a line break or an invalid character");
   // `TENURE_TOKEN` is not read here, because it is a fencing token and not a login token.
   if (options.token !== undefined) return `Bearer ${options.token}`;
-  const user = options.user ?? env["TENURE_USER"];
+  const user = options.user ?? env.TENURE_USER;
   if (!user) return undefined;
-  const file = env["TENURE_PASSWORD_FILE"];
+  const file = env.TENURE_PASSWORD_FILE;
   const read = () => {
     if (!file) return undefined;
     try {
@@ -650,7 +650,7 @@ function authorization(options: ClientOptions, env: NodeJS.ProcessEnv): string |
       throw new InvalidError(`TENURE_PASSWORD_FILE cannot be read: ${(error as Error).message}`);
     }
   };
-  const password = options.password ?? (env["TENURE_PASSWORD"] || read());
+  const password = options.password ?? (env.TENURE_PASSWORD || read());
   if (password === undefined) throw new InvalidError(`password: user "${user}" needs one, or TENURE_PASSWORD_FILE`);
   return `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`;
 }

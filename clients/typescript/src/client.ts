@@ -174,6 +174,7 @@ export class Client {
    * Middleware that lets each request through once per `Idempotency-Key`, and repeats its response
    * for every retry. For Express, Connect and `node:http`, and as `preHandler` for Fastify.
    */
+  // biome-ignore lint/suspicious/noExplicitAny: each framework has its own request type
   idempotent<Request = any>(options: IdempotentOptions<Request>): Middleware<Request> {
     return idempotent(this.#calls, options);
   }
@@ -198,6 +199,7 @@ export class Client {
   /**
    * Follows published settings. `SettingsOptions` describes what happens while no server responds.
    */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   settings<T = any>(name: string, options: SettingsOptions<T> = {}): Promise<Settings<T>> {
     return Settings.open(this.#calls, name, options);
   }

@@ -92,6 +92,7 @@ export function keyIn(header: string): { key: string } | { reason: string } {
 
 /** The text or number at a JSON pointer, such as `/data/id`. */
 export function fieldIn(body: Buffer, pointer: string): string | undefined {
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   let value: any;
   try {
     const json = body.toString();

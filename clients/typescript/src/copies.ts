@@ -18,13 +18,13 @@ export function shared<T extends object>(name: string, initial: T): T {
  * Makes `instanceof` accept the objects of every copy, and restores each class's name from its key,
  * which minifiers leave alone.
  */
-export function brand(classes: Record<string, Function>): void {
+export function brand(classes: Record<string, { prototype: object }>): void {
   for (const [name, branded] of Object.entries(classes)) {
     const mark = Symbol.for(`tenure-client.class.${name}`);
     Object.defineProperty(branded.prototype, mark, { value: true });
     Object.defineProperty(branded, "name", { value: name });
     Object.defineProperty(branded, Symbol.hasInstance, {
-      value(this: Function, value: any): boolean {
+      value(this: unknown, value: Record<symbol, unknown> | null | undefined): boolean {
         // A user's subclass inherits this method, but must not match every object with the brand.
         return this === branded ? value?.[mark] === true : Function.prototype[Symbol.hasInstance].call(this, value);
       },

@@ -126,12 +126,12 @@ export class RefusedError extends TenureError {
 export class HeldError extends RefusedError {
   /** The holder: the name that it gave itself, or its session. */
   get owner(): string | undefined {
-    return this.facts["holder"];
+    return this.facts.holder;
   }
 
   /** The fencing token of the holder. */
   get token(): number | undefined {
-    return Number(this.facts["token"]) || undefined;
+    return Number(this.facts.token) || undefined;
   }
 }
 

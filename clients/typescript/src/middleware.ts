@@ -364,8 +364,7 @@ async function nameOf<R>(
   if (!isWebhook && isGuest(`${caller}`) && !isGuestKey(key)) {
     return malformed("without a login, a key needs at least 16 random characters: use a UUID");
   }
-  const service =
-    options.service || process.env["TENURE_SERVICE"] || serviceOfHost(message.headers.host ?? "") || PROGRAM;
+  const service = options.service || process.env.TENURE_SERVICE || serviceOfHost(message.headers.host ?? "") || PROGRAM;
   const note = `${method} ${path}`.slice(0, 80).replace(/[^ -~]/g, "?");
   // A provider sends an event to each registered URL, and these may differ only in the query.
   const query = isWebhook ? targetOf(request, message).slice(path.length + 1) : "";

@@ -61,8 +61,8 @@ export function withCheckedKeys(part: unknown, name = ""): unknown {
   if (Array.isArray(part)) return part.map((item) => withCheckedKeys(item));
   if (!isPlainObject(part) || name === "headers" || name === "metadata") return part;
   const checked = Object.fromEntries(Object.entries(part).map(([field, it]) => [field, withCheckedKeys(it, field)]));
-  if (KEYED.includes(name)) checked["key"] = keyText(part["key"]);
-  if (part["dedup_key"] !== undefined) checked["dedup_key"] = idText(part["dedup_key"]);
+  if (KEYED.includes(name)) checked.key = keyText(part.key);
+  if (part.dedup_key !== undefined) checked.dedup_key = idText(part.dedup_key);
   return checked;
 }
 

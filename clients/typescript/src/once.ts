@@ -18,6 +18,7 @@ import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js
 import { alive } from "./signals.js";
 import { Span } from "./tracing.js";
 
+// biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
 export interface OnceOptions<T = any> {
   /** How soon others notice that the process has died. Default: 15 s. */
   ttl?: Duration | undefined;
@@ -139,7 +140,7 @@ function encodeOrWarn(key: string, result: unknown): ReturnType<typeof encode> {
  * caller reads `result`.
  */
 function withoutResult<T>(key: string, error: NotRetainedError): Once<T> {
-  if (error.facts["failed"] === "true") throw new FailedError(key, Number(error.facts["status"]), undefined);
+  if (error.facts.failed === "true") throw new FailedError(key, Number(error.facts.status), undefined);
   const get = () => {
     throw error;
   };

@@ -24,7 +24,7 @@ import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
 import { isError } from "./outcome.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
-import { clearTimeout, setTimeout } from "./timers.js";
+import { clearTimeout, setTimeout, type Timer } from "./timers.js";
 import { messagingSpan, type TraceFields, traceFields } from "./tracing.js";
 
 export interface EnqueueOptions extends CallOptions {
@@ -188,6 +188,7 @@ export class Job {
   }
 
   /** The payload, read as JSON. */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   json<T = any>(): T {
     return JSON.parse(this.text) as T;
   }
@@ -443,7 +444,7 @@ class Worker {
       // Repeat the cancellation: it uses another connection, so it can arrive before the wait has
       // started.
       while (isOpen) {
-        await this.#calls.change("/v1/queues:cancel-wait", { receiver: receive["receiver"] }, limit);
+        await this.#calls.change("/v1/queues:cancel-wait", { receiver: receive.receiver }, limit);
         await idle(LEAVE_AGAIN_MS);
       }
     };
@@ -555,7 +556,7 @@ class Worker {
   /** Calls the handler. If it has to be abandoned, this throws, and discards its later result. */
   async #callWithinLimit(job: Job, timedOut: () => Error): Promise<unknown> {
     if (this.#timeoutMs > TIMER_MAX_MS) return this.#handler(job);
-    let timer;
+    let timer: Timer | undefined;
     const abandoned = new Promise((_, reject) => {
       const abandon = () => {
         job.abandon();
@@ -608,7 +609,7 @@ class Worker {
     } catch (error) {
       // The state "gone" means that an earlier try succeeded, and that the queue does not keep
       // finished jobs.
-      const isGone = error instanceof FencedError && error.facts["state"] === "gone" && !job.isLost;
+      const isGone = error instanceof FencedError && error.facts.state === "gone" && !job.isLost;
       if (isGone) return this.#done(job);
       job.settled();
       this.count.lost += 1;

@@ -120,7 +120,7 @@ async function revokeLock(client: Client, name: string): Promise<void> {
 }
 
 async function launch(): Promise<{ endpoint: string; kill: () => Promise<void> }> {
-  const binary = process.env["TENURE_BINARY"] || installedBinary();
+  const binary = process.env.TENURE_BINARY || installedBinary();
   const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TENURE_")));
   // If this process ends or is killed, the pipe closes, and the server removes its directory.
   const child = spawn(binary, ["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"], { env });
@@ -161,7 +161,7 @@ function replaceEnvironment(endpoint: string): () => void {
     return Object.fromEntries(found);
   };
   const before = removeAll();
-  process.env["TENURE_ENDPOINTS"] = process.env[TEST_ENDPOINTS] = endpoint;
+  process.env.TENURE_ENDPOINTS = process.env[TEST_ENDPOINTS] = endpoint;
   return () => {
     removeAll();
     Object.assign(process.env, before);

@@ -49,7 +49,7 @@ class SocketTimer implements Timer {
 }
 
 /** The fakes of Sinon, Jest and Vitest have a `clock`. Those of `node:test` are bound. */
-const isFake = (timer: Function) => "clock" in timer || timer.name.startsWith("bound ");
+const isFake = (timer: { name: string }) => "clock" in timer || timer.name.startsWith("bound ");
 
 const { setTimeout: start, clearTimeout: clear, setImmediate: immediate } = timers;
 

@@ -70,15 +70,16 @@ export function wire(transaction: Transaction): Body {
 }
 
 /** Adds the current trace context to each new job that has none, even in nested changes. */
+// biome-ignore lint/suspicious/noExplicitAny: only the server checks the shape of changes
 function addTraceFields(body: any): void {
   for (const change of [body?.then, body?.otherwise, body?.ops].flat()) {
     if (!isPlainObject(change)) continue;
-    const { txn, once, job_enqueue } = change as any;
+    const { txn, once, job_enqueue } = change as { txn?: unknown; once?: unknown; job_enqueue?: { jobs?: unknown } };
     if (txn ?? once) addTraceFields(txn ?? once);
     for (const job of [job_enqueue?.jobs].flat()) {
       // Only plain objects were copied. Any other object still belongs to the caller.
-      if (!isPlainObject(job) || job["traceparent"] || job["tracestate"]) continue;
-      Object.assign(job, traceFields(job["headers"] as object | undefined));
+      if (!isPlainObject(job) || job.traceparent || job.tracestate) continue;
+      Object.assign(job, traceFields(job.headers as object | undefined));
     }
   }
 }

@@ -80,6 +80,7 @@ export interface Exchange {
 export interface ApiResponse {
   status: number;
   /** `undefined` if the body is not JSON. */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   json: any;
 }
 
@@ -336,7 +337,7 @@ export class Server {
       this.#acceptsBatches = false;
       for (const call of calls) this.#start("calls", [call]);
     } else if (calls.length > 1 && whole.status < 400) {
-      const responses = whole.json?.["replies"];
+      const responses = whole.json?.replies;
       calls.forEach((call, at) => {
         const own = responses?.length === calls.length ? responses[at] : undefined;
         call.respond({ status: own?.status ?? whole.status, json: own?.body });

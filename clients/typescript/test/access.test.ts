@@ -14,7 +14,7 @@ const run = promisify(execFile);
 
 test("users, passwords, namespaces and TLS", async () => {
   const { address, directory: data, client } = await serve("--auto-tls");
-  const { stdout: ca } = await run(process.env["TENURE"] as string, ["certs", "ca", "--data-dir", data]);
+  const { stdout: ca } = await run(process.env.TENURE as string, ["certs", "ca", "--data-dir", data]);
   const secure = new Client({ endpoints: address, tls: { ca } });
   await secure.put("colour", "blue");
   assert.equal((await client.get("colour"))?.value, "blue");

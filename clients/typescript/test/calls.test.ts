@@ -99,7 +99,7 @@ describe("calls", { concurrency: true }, () => {
     assert.equal(await counter.add(), 1);
     await assert.rejects(counter.add(-2, { min: 0 }), (error) => {
       assert(error instanceof ConflictError && error instanceof RefusedError);
-      assert.equal(error.facts["value"], "1");
+      assert.equal(error.facts.value, "1");
       assert.match(error.message, /past its min of 0/);
       return true;
     });
@@ -149,9 +149,9 @@ describe("calls", { concurrency: true }, () => {
       new Client({ endpoints });
     }
     // An empty variable must be accepted. It may come from a template without a value.
-    process.env["TENURE_ENDPOINTS"] = "";
+    process.env.TENURE_ENDPOINTS = "";
     new Client();
-    delete process.env["TENURE_ENDPOINTS"];
+    delete process.env.TENURE_ENDPOINTS;
     assert.throws(() => new Client({ user: "ann" }), /password: user "ann" needs one/);
     assert.throws(() => new Client({ endpoints: "a:1", tls: { ca: "/no/such/file" } }), /tls: .*cannot be read/);
   });

@@ -25,7 +25,7 @@ test("keys, scopes and fingerprints are the same as in all clients", () => {
     for (const { method = "POST", target = "/orders", type = "application/json", body = "", bytes } of requests) {
       const content = bytes ? Buffer.from(bytes, "latin1") : Buffer.from(body);
       const print = fingerprint(method, target, { "content-type": type }, content);
-      assert.equal(Buffer.from(print["digest"] as string, "base64").toString("hex"), digest, `${description}: ${body}`);
+      assert.equal(Buffer.from(print.digest as string, "base64").toString("hex"), digest, `${description}: ${body}`);
     }
   }
   for (const { header, key, guest } of shared.keys) {

@@ -38,12 +38,16 @@ test("the errors of another copy decide the outcome", async () => {
     ["declined", decline, 3],
   ] as const) {
     let runs = 0;
-    for (let tries = 0; tries < 3; tries++) await assert.rejects(client.once(key, () => (runs++, work())));
+    const counted = () => {
+      runs++;
+      return work();
+    };
+    for (let tries = 0; tries < 3; tries++) await assert.rejects(client.once(key, counted));
     assert.equal(runs, expected, key);
   }
   const error = await client.once("unknown", () => {}).catch((error) => error);
   assert(error instanceof second.NeedsReconcileError);
-  assert.match(`${error.name} ${error.facts["reason"]}`, /^NeedsReconcileError UnknownError: /);
+  assert.match(`${error.name} ${error.facts.reason}`, /^NeedsReconcileError UnknownError: /);
 });
 
 test("every public class keeps its name, and instanceof works across copies", () => {
@@ -54,7 +58,7 @@ test("every public class keeps its name, and instanceof works across copies", ()
     const object = Object.create(ours[name].prototype);
     assert.equal(ours[name].name, name);
     for (const base of classes) {
-      assert.equal(object instanceof theirs[base], ours[base].prototype.isPrototypeOf(object));
+      assert.equal(object instanceof theirs[base], Object.prototype.isPrototypeOf.call(ours[base].prototype, object));
     }
   }
   class Declined extends second.RetryableError {}

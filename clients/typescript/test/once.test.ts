@@ -55,7 +55,7 @@ test("a failed command is an error", async () => {
   ] as const) {
     const env = { ...process.env, TENURE_ENDPOINTS: address };
     const words = ["once", script, "sh", "-c", `${script}; exit 3`];
-    assert.equal(spawnSync(process.env["TENURE"] as string, words, { env }).status, 3);
+    assert.equal(spawnSync(process.env.TENURE as string, words, { env }).status, 3);
     const error = await client.once(script, twice).catch((error: unknown) => error);
     assert(error instanceof FailedError);
     assert.deepEqual([error.status, error.output], [3, output]);

@@ -138,7 +138,10 @@ test("a retry does not use another dead connection", async () => {
   const moved = new Client({ endpoints: proxy.address });
   await Promise.all([1, 2, 3].map(() => moved.list("stock/")));
   let used = 0;
-  proxy.strand((socket) => (used++, socket.destroy()));
+  proxy.strand((socket) => {
+    used++;
+    socket.destroy();
+  });
   await moved.put("moved", "1");
   assert.equal(used, 1);
 });

@@ -97,7 +97,11 @@ test("an error leaves the outcome unknown, unless it shows that nothing was done
     }
   }
   const stop = new AbortController();
-  assert(await isUnknown(() => (stop.abort(connect), Promise.reject(connect)), stop.signal));
+  const abortAndFail = () => {
+    stop.abort(connect);
+    return Promise.reject(connect);
+  };
+  assert(await isUnknown(abortAndFail, stop.signal));
 });
 
 test("the error of a nested once says nothing about the outer work", async () => {
@@ -109,7 +113,11 @@ test("the error of a nested once says nothing about the outer work", async () =>
 });
 
 test("work that did nothing is released even after its lease was lost", async () => {
-  assert(!(await isUnknown(() => (skip(LONG_MS), Promise.reject(new RetryableError("declined"))))));
+  const declineLate = () => {
+    skip(LONG_MS);
+    return Promise.reject(new RetryableError("declined"));
+  };
+  assert(!(await isUnknown(declineLate)));
 });
 
 test("the record keeps the reason, whatever was thrown", async () => {

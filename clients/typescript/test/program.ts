@@ -12,7 +12,7 @@ import timers from "node:timers/promises";
 
 import { internal, LONG_MS, skip } from "./patience.js";
 
-const role = process.env["TEST_ROLE"] ?? "survives";
+const role = process.env.TEST_ROLE ?? "survives";
 
 if (role !== "dies") {
   const duration = internal("duration");

@@ -96,7 +96,7 @@ async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   database.on("error", () => {});
   const one = async (sql: string) => (await database.query({ text: sql, rowMode: "array" })).rows?.[0]?.[0];
   await until("PostgreSQL responds", () => one("select 1").catch(() => false));
-  await database.query((await run(process.env["TENURE"] as string, ["guard", "sql", "postgres"])).stdout);
+  await database.query((await run(process.env.TENURE as string, ["guard", "sql", "postgres"])).stdout);
   return one;
 }
 
@@ -221,10 +221,10 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("enqueue on commit: only the committed transaction makes a job", async (t) => {
-    const program = process.env["TENURE_RELAY"] ?? join(dirname(process.env["TENURE"] as string), "tenure-relay");
+    const program = process.env.TENURE_RELAY ?? join(dirname(process.env.TENURE as string), "tenure-relay");
     assert(existsSync(program), "this test needs tenure-relay: build it, or set TENURE_RELAY");
     await ask("create table account (email text)");
-    const database = `postgres://postgres@localhost/postgres?host=${process.env["PGHOST"]}`;
+    const database = `postgres://postgres@localhost/postgres?host=${process.env.PGHOST}`;
     const relay = own(spawn(program, ["--database", database, "--endpoints", address], { stdio: "ignore" }));
     t.after(() => relay.kill("SIGKILL"));
     const killed = start("enqueue-on-commit", "dies", "bob@example.org");

@@ -13,7 +13,7 @@ import { Client } from "tenure-client";
 
 import { LONG_MS, skip, SOON_MS } from "./patience.js";
 
-const binary = process.env["TENURE"];
+const binary = process.env.TENURE;
 assert(binary, "TENURE is not set: set it to the path of `tenure`");
 
 export interface Server {

@@ -302,7 +302,7 @@ for (const [name, express] of Object.entries(EXPRESS)) {
       };
       // Each upload has a different multipart boundary.
       assert.deepEqual([await upload("first"), await upload("first"), await upload("other")], [200, 200, 422]);
-      assert.equal(ran["upload"], 1);
+      assert.equal(ran.upload, 1);
     });
 
     test("a body that is too large is refused, and the connection can be used again", async () => {
@@ -382,14 +382,14 @@ for (const [name, express] of Object.entries(EXPRESS)) {
       const again = await send(`${shop}/huge`, { key: "huge" });
       const { type } = JSON.parse(again.body);
       assert.deepEqual([again.status, type], [409, "urn:tenure:idempotency:result-not-retained"]);
-      assert.equal(ran["huge"], 1);
+      assert.equal(ran.huge, 1);
     });
 
     test("a failed request does not run again, but a refused one can", async () => {
       assert.equal((await send(`${shop}/fails`, { key: "fails" })).status, 500);
       const again = await send(`${shop}/fails`, { key: "fails" });
       assert.deepEqual([again.status, JSON.parse(again.body).type], [409, "urn:tenure:idempotency:needs-reconcile"]);
-      assert.equal(ran["fails"], 1);
+      assert.equal(ran.fails, 1);
       assert.equal((await send(`${shop}/refuses`, { key: "refuses" })).body, "try 1");
       assert.equal((await send(`${shop}/refuses`, { key: "refuses" })).body, "try 2");
     });
@@ -561,7 +561,7 @@ for (const [name, fastify] of Object.entries(FASTIFY)) {
       assert(again.isReplayed && again.body === bytes);
       assert.equal((await send(`${url}/fails`, { key: "f3" })).status, 500);
       assert.equal((await send(`${url}/fails`, { key: "f3" })).status, 409);
-      assert.equal(ran["fails"], 1);
+      assert.equal(ran.fails, 1);
     });
 
     test("if a hook fails to commit, no retry gets the response of the route", async () => {
@@ -699,8 +699,8 @@ describe("node:http", { concurrency: true }, () => {
 
   test("each status does to the key what it does at the gate", async () => {
     const url = await protect(({ headers }, response) => {
-      const outcome = headers["outcome"] ? ["Idempotency-Outcome", `${headers["outcome"]}`] : [];
-      response.writeHead(Number(headers["status"]), outcome).end("text");
+      const outcome = headers.outcome ? ["Idempotency-Outcome", `${headers.outcome}`] : [];
+      response.writeHead(Number(headers.status), outcome).end("text");
     });
     const { statuses } = JSON.parse(readFileSync("../../tests/conformance/idempotency.json", "utf8"));
     for (const [at, { status, outcome = "", is }] of statuses.entries()) {
@@ -777,7 +777,8 @@ describe("node:http", { concurrency: true }, () => {
       }
       response.end();
     });
-    const events = (await soon("the headers", fetch(url, { method: "POST", headers }))).body!.getReader();
+    const events = (await soon("the headers", fetch(url, { method: "POST", headers }))).body?.getReader();
+    assert(events);
     for (const event of ["one", "two"]) {
       proceed();
       assert.equal(`${Buffer.from((await soon("an event", events.read())).value)}`, event);
@@ -797,7 +798,8 @@ describe("node:http", { concurrency: true }, () => {
     await assert.rejects(send(url, { key: "left", signal: leave.signal }));
     const retry = async () => (await send(url, { key: "left" })).body;
     await until("the outcome is unknown", async () => (await retry()).includes("needs-reconcile"));
-    await soon("the response closes", once(late!.end("late"), "close"));
+    assert(late);
+    await soon("the response closes", once(late.end("late"), "close"));
     assert.equal(await retry(), "late");
   });
 
@@ -940,7 +942,13 @@ test("another service's status on a route's error does not free the key", async 
     [() => marker, 500, "free"],
   ];
   const reasons: string[] = [];
-  const keys = () => idempotent({ settle: ({ reason }) => (reasons.push(reason), { outcome: "undecided" }) });
+  const keys = () =>
+    idempotent({
+      settle: ({ reason }) => {
+        reasons.push(reason);
+        return { outcome: "undecided" };
+      },
+    });
   const route = async (request: any) => Promise.reject(await cases[request.params.at]?.[0]());
   const passOn: RequestHandler = (request, _, next) => void route(request).catch(next);
   const onError = (error: any, _: Request, response: Response, _next: NextFunction) =>
