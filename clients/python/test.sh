@@ -1,11 +1,9 @@
 #!/bin/sh
-# Types, style and tests. `TENURE` names the binary of the server. Arguments go to pytest. If they
-# name tests, such as `tests/test_locks.py::test_permits_and_readers`, only these run.
+# Types and tests. `TENURE` names the binary of the server. Arguments go to pytest. If they name
+# tests, such as `tests/test_locks.py::test_permits_and_readers`, only these run.
 set -e
 cd "$(dirname "$0")"
 case "$*" in *tests/*) exec pytest -q "$@" ;; esac
 mypy src recipes tests conformance.py bench.py
-ruff check
-ruff format --check
 # Some tests wait for a ttl, so more of them run in parallel than there are processors.
 exec pytest -q -n 4 --dist worksteal "$@"

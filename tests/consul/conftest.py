@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from cluster import Cluster, Consul
+from cluster import Cluster, Consul, DropIn
 from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
 CLONE_NEWNET = 0x40000000
@@ -42,6 +42,20 @@ def three(servers):
     """A new cluster of three members."""
     with servers(3) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def node():
+    """Prepares a `consul agent` that neither bootstraps nor joins, unless its settings ask for that."""
+    with contextlib.ExitStack() as running:
+
+        def prepare(name, role="server", **settings):
+            settings = {"node_name": name, "bootstrap": None, "retry_join": None, **settings}
+            # A busy machine must not cause an election.
+            variables = ["TENURE_ELECTION_TIMEOUT=5s"]
+            return running.enter_context(contextlib.closing(DropIn(role, settings, variables)))
+
+        yield prepare
 
 
 @pytest.fixture

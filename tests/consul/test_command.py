@@ -159,7 +159,7 @@ def test_an_event_reaches_a_watch(consul, watch):
     last = watch("-type=event", "-name=deploy")
     for _ in range(2):
         id = consul("event", "-name=deploy", "v2").split()[-1]
-        until(lambda: [(it["ID"], it["Payload"]) for it in last()] == [(id, "djI=")])
+        until(lambda id=id: [(it["ID"], it["Payload"]) for it in last()] == [(id, "djI=")])
 
 
 def test_a_snapshot_restores_keys(servers, tmp_path):

@@ -7,22 +7,7 @@ import threading
 
 import pytest
 
-from cluster import DropIn
 from launch import until
-
-
-@pytest.fixture
-def node():
-    """Prepares a `consul agent` that neither bootstraps nor joins, unless its settings ask for that."""
-    with contextlib.ExitStack() as running:
-
-        def prepare(name, role="server", **settings):
-            settings = {"node_name": name, "bootstrap": None, "retry_join": None, **settings}
-            # A busy machine must not cause an election.
-            variables = ["TENURE_ELECTION_TIMEOUT=5s"]
-            return running.enter_context(contextlib.closing(DropIn(role, settings, variables)))
-
-        yield prepare
 
 
 def acquires(node):
@@ -33,10 +18,10 @@ def acquires(node):
 
 def await_voters(servers):
     for server in servers:
-        server.until(lambda: server.read("readyz"), "its vote")
+        server.until(lambda server=server: server.read("readyz"), "its vote")
     peers = sorted(it.peer for it in servers)
     for server in servers:
-        server.until(lambda: sorted(server.get("/v1/status/peers").json) == peers, "all voters")
+        server.until(lambda server=server: sorted(server.get("/v1/status/peers").json) == peers, "all voters")
 
 
 @pytest.mark.parametrize("seeds", [3, 1])
@@ -47,7 +32,7 @@ def test_three_servers_that_expect_each_other_form_one_cluster(node, seeds):
     for server in servers[:2]:
         server.start(wait=False)
     for server in servers[:2]:
-        server.until(lambda: "2 of the 3 servers" in server.log(), "the other server")
+        server.until(lambda server=server: "2 of the 3 servers" in server.log(), "the other server")
         assert server.get("/v1/status/leader").json == ""
     servers[2].start()
     await_voters(servers)
@@ -58,8 +43,8 @@ def test_nodes_that_may_not_bootstrap_grant_no_lock_until_they_have_joined(node)
     first, server, client = node("first", bootstrap=True).start(), node("server"), node("client", role="client")
     assert acquires(first)
     for it in server, client:
-        it.start(wait=False).until(lambda: "consul join" in it.log(), "the advice to join")
-        assert until(lambda: it.put("/v1/session/create")).status == 500
+        it.start(wait=False).until(lambda it=it: "consul join" in it.log(), "the advice to join")
+        assert until(lambda it=it: it.put("/v1/session/create")).status == 500
         assert it.consul("join", first.lan).returncode == 0
         assert not acquires(it.start())
     await_voters([first, server])

@@ -11,7 +11,7 @@ import pytest
 
 from cluster import Response, request
 from launch import WAIT, reserve_port, until
-from test_forming import acquires, await_voters, fake_server, node  # noqa: F401
+from test_forming import acquires, await_voters, fake_server
 
 KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 NOT_ADMITTED = 501
@@ -44,7 +44,7 @@ def test_the_key_admits_an_agent_to_a_server_with_local_http(node):
     assert request(server.lan, "GET", "/v1/kv/leader").status == NOT_ADMITTED
     for role in "client", "server":
         other = node(f"other-{role}", role=role, retry_join=[server.lan], encrypt=KEY.lower()).start(wait=False)
-        other.until(lambda: "`encrypt` key" in other.log(), "the refusal")
+        other.until(lambda other=other: "`encrypt` key" in other.log(), "the refusal")
     assert {it["Node"] for it in server.get("/v1/catalog/nodes").json} == {"s0", "web"}
 
 
@@ -89,7 +89,9 @@ def test_only_a_seed_gets_the_password_of_a_joining_server(node, tmp_path):
         hello = {"X-Tenure-Lan": hashlib.sha256(b"tenure lan dc1 ").hexdigest()}
         until(lambda: request(server.lan, "PUT", "/v1/tenure/hello", {"Address": other}, headers=hello))
         for requests, token in (at_seed, "root:secret"), (at_other, None):
-            headers = until(lambda: next((it for path, it in requests if path.endswith("/join")), None))
+            headers = until(
+                lambda requests=requests: next((it for path, it in requests if path.endswith("/join")), None)
+            )
             assert headers["X-Consul-Token"] == token
 
 

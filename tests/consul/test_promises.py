@@ -31,8 +31,8 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster import Agent, Response, Cluster, Consul, DropIn, Member, request, send
 import launch
+from cluster import Agent, Cluster, Consul, DropIn, Member, Response, request, send
 from launch import TENURE, WAIT, reserve_port, until
 
 SLOW = os.environ.get("SLOW") == "1"
@@ -420,7 +420,7 @@ def test_of_clients_that_race_at_all_members_one_gets_the_lock(start):
     clients = [(it, session(it)) for it in members * 3]
     with ThreadPoolExecutor(len(clients)) as pool:
         for key in range(10):
-            assert sum(pool.map(lambda it: acquire(it[0], key, it[1]), clients)) == 1
+            assert sum(pool.map(lambda it, key=key: acquire(it[0], key, it[1]), clients)) == 1
 
 
 @pytest.mark.parametrize("behavior", ["release", "delete"])
@@ -740,7 +740,7 @@ def test_an_agent_without_state_responds_with_an_error(start):
     member.kill()
     agent = cluster.agent("new", wait=False)
     for path in "health/service/web?stale", "kv/?recurse", "agent/services":
-        assert until(lambda: agent.get(f"/v1/{path}")).status == 500
+        assert until(lambda path=path: agent.get(f"/v1/{path}")).status == 500
     assert until(lambda: dig(agent, "web.service.consul")).code not in (0, NXDOMAIN)
     member.start(wait=False)
     until(lambda: agent.get("/v1/health/service/web?stale").status != 500)
@@ -781,7 +781,7 @@ def test_an_agent_serves_the_same_api_and_dns_for_its_own_node(cluster, member):
 def test_an_http_check_follows_the_response_status(member, web):
     register(member, "web", Check={**web.check, "Header": {"X-Probe": ["yes"]}})
     for web.status, wanted in (200, "passing"), (429, "warning"), (503, "critical"):
-        until(lambda: web.probes and status(member, "service:web") == wanted)
+        until(lambda wanted=wanted: web.probes and status(member, "service:web") == wanted)
     assert web.probes[0]["X-Probe"] == "yes"
 
 
@@ -789,7 +789,7 @@ def test_a_tcp_check_follows_the_port_and_a_new_leader_takes_it_over(start):
     cluster = start(3)
     follower = cluster.followers()[0]
     with socket.create_server(("127.0.0.1", reserve_port()), backlog=1000) as port:
-        check = {"TCP": "%s:%d" % port.getsockname(), "Interval": "1s"}
+        check = {"TCP": f"127.0.0.1:{port.getsockname()[1]}", "Interval": "1s"}
         register(follower, "db", Check=check)
         until(lambda: status(follower, "service:db") == "passing")
         cluster.leader().kill()
@@ -825,7 +825,7 @@ def test_passing_needs_every_check_and_dns_drops_only_critical_instances(member)
         for verb, wanted in ("warn", (0, 1)), ("fail", (0, 0)), ("pass", (1, 1)):
             put(member, f"/v1/agent/check/{verb}/{check}")
             until(
-                lambda: (
+                lambda wanted=wanted: (
                     wanted
                     == (
                         len(instances(member, "web", "passing")),
@@ -1000,7 +1000,7 @@ def test_dns_refuses_other_domains_and_survives_garbage(member):
         silent.sendall(b"\xff\xff")
         broken.sendall(b"\0\x10" + rng.randbytes(100))
         for tcp in True, False:
-            assert until(lambda: dig(member, "web.service.consul", tcp=tcp).data) == ["10.0.0.1"]
+            assert until(lambda tcp=tcp: dig(member, "web.service.consul", tcp=tcp).data) == ["10.0.0.1"]
 
 
 # ---- Keys and transactions
@@ -1487,14 +1487,13 @@ def test_files_in_hcl_and_json_define_the_node_its_services_and_checks(install, 
           enable_tag_override = true
           check {
             id = "page"
-            http = "http://127.0.0.1:%d/"
+            http = "http://127.0.0.1:PORT/"
             header { X-Key = ["a"] }
             interval = "1s"
           }
         }
         checks = [{ name = "cache", service_id = "web", ttl = "1h", status = "passing" }]
-    """
-        % port,
+        """.replace("PORT", str(port)),
     ).start()
     until(lambda: instances(node, "db", "passing") == instances(node, "web", "passing") == [role])
     (web,) = node.member.get("/v1/health/service/web").json

@@ -101,7 +101,7 @@ def test_http_and_tcp_checks(client, web):
     }
     for name, check in checks.items():
         assert client.agent.check.register(name, check)
-        until(lambda: name in [it["CheckID"] for it in client.health.state("passing")[1]])
+        until(lambda name=name: name in [it["CheckID"] for it in client.health.state("passing")[1]])
         assert client.agent.check.deregister(name)
 
 

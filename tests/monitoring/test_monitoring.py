@@ -13,10 +13,10 @@ import urllib.request
 
 import pytest
 
-ROOT = pathlib.Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
+sys.path.insert(0, str(pathlib.Path(__file__).parents[1]))
 import launch
 
+ROOT = pathlib.Path(__file__).parents[2]
 RULES = ROOT / "packaging/monitoring/alerts.yaml"
 ALERTS = dict(re.findall(r"- alert: (\w+).*?runbook_url: (\S+)", RULES.read_text(), re.DOTALL))
 # Each series has one sample per minute. Alerts are read after the last one.

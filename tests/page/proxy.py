@@ -20,7 +20,8 @@ http {{
 
 
 class Proxy:
-    """`servers` are server blocks of nginx. `{port}` becomes a free port, and `{directory}` a directory with `cert` and `key` if `tls` is set."""
+    """`servers` are server blocks of nginx. `{port}` becomes a free port, and `{directory}` a
+    directory with `cert` and `key` if `tls` is set."""
 
     def __init__(self, servers, tls=False):
         self.port = reserve_port()
@@ -71,4 +72,5 @@ class Proxy:
 
 def below(member, prefix="/ops/tenure/", more="", listen=""):
     """A server block that serves a member under a prefix, with the defaults of nginx."""
-    return f"server {{ listen 127.0.0.1:{{port}}{listen}; {more} location {prefix} {{ proxy_pass http://{member.endpoint}/; }} }}"
+    location = f"location {prefix} {{ proxy_pass http://{member.endpoint}/; }}"
+    return f"server {{ listen 127.0.0.1:{{port}}{listen}; {more} {location} }}"

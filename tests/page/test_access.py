@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from launch import TENURE, environment, until
-from members import HOUR, Member, ApiError
+from members import HOUR, ApiError, Member
 from test_actions import details_url
 from test_views import found_by_axe
 

@@ -329,5 +329,5 @@ def test_another_member_leads(cluster, person, shell):
         else:
             shell(page.locator("dialog .shell").inner_text())
             page.get_by_role("button", name="Close").click()
-        until(lambda: cluster.leader() is not leader, "another member to lead")
+        until(lambda leader=leader: cluster.leader() is not leader, "another member to lead")
         person.leave(follower.url)

@@ -10,7 +10,7 @@ import traffic
 from conftest import Browser
 from launch import until
 from members import Member
-from test_actions import enqueue, details_url
+from test_actions import details_url, enqueue
 from test_meaning import closed, submit
 from test_views import found_by_axe
 

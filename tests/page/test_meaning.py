@@ -8,7 +8,7 @@ import traffic
 from launch import until
 from members import HOUR
 from proxy import below
-from test_actions import dead_jobs, enqueue, state_of, details_url
+from test_actions import dead_jobs, details_url, enqueue, state_of
 
 STRANGE = ["a//b", "a/../b", "a%2Fb", "a#b?c", "../up &name=b+c ", "-rf ключ/✈\n"]
 

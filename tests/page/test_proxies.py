@@ -120,7 +120,8 @@ def test_a_browser_of_some_years_ago(cluster, browser):
 
 
 def test_below_a_prefix_with_tls(cluster, start_proxy, browser):
-    """nginx with its defaults sends the member's address as `Host`, so no flag is necessary. Without TLS: test_meaning.py."""
+    """nginx with its defaults sends the member's address as `Host`, so no flag is necessary.
+    Without TLS: test_meaning.py."""
     name = "below/a/prefix"
     cluster.hold(name)
     certificate = "ssl_certificate {directory}/cert; ssl_certificate_key {directory}/key;"
@@ -176,7 +177,8 @@ WEB = pathlib.Path(__file__).parents[2] / "web"
 BUILD = """server {{ listen 127.0.0.1:{port}; types {{ text/javascript js; text/css css; text/html html; }}
   location /ui/{build}/ {{ alias {web}/; add_header Cache-Control "max-age=31536000, immutable"; }}
   location /ui/ {{ return 404; }}
-  location = / {{ root {web}; try_files /index.html =404; sub_filter BUILD {build}; sub_filter_once off; add_header Cache-Control no-cache; }}
+  location = / {{ root {web}; try_files /index.html =404;
+    sub_filter BUILD {build}; sub_filter_once off; add_header Cache-Control no-cache; }}
   location /v1/ {{ proxy_pass http://{member}; }} }}"""
 
 # The timers of the first page wait for `release()`, so that it does not reload before the test has
@@ -201,7 +203,8 @@ def test_an_upgrade_behind_a_balancer(cluster, start_proxy, browser):
     )
     both = "".join(f"server 127.0.0.1:{port};" for port in ports)
     port = start_proxy(
-        f"upstream both {{ {both} }} server {{ listen 127.0.0.1:{{port}}; location / {{ proxy_pass http://both; }} }} {builds}"
+        f"upstream both {{ {both} }} "
+        f"server {{ listen 127.0.0.1:{{port}}; location / {{ proxy_pass http://both; }} }} {builds}"
     ).port
     context = browser.context()
     context.unroute_all()

@@ -1,6 +1,7 @@
 """With large amounts of data the page stays fast, and costs its member little.
 
-The numbers here are small enough for every run. `PAGE_FULL=1` takes 10,000 locks, 100,000 jobs and 1,000 dead jobs of 256 KiB.
+The numbers here are small enough for every run. `PAGE_FULL=1` takes 10,000 locks, 100,000 jobs
+and 1,000 dead jobs of 256 KiB.
 Times are only asserted with that or with `TENURE_TIME_LIMITS=1`.
 """
 
@@ -30,8 +31,12 @@ TIMED = FULL or TIME_LIMITS
 # click.
 WATCH = """
 window.seen = { draws: 0, task: 0, click: 0 };
-new PerformanceObserver(list => { for (const one of list.getEntries()) seen.task = Math.max(seen.task, one.duration); }).observe({ type: "longtask" });
-new PerformanceObserver(list => { for (const one of list.getEntries()) if (one.name === "click") seen.click = Math.max(seen.click, one.duration); }).observe({ type: "event", durationThreshold: 16 });
+new PerformanceObserver(list => {
+  for (const one of list.getEntries()) seen.task = Math.max(seen.task, one.duration);
+}).observe({ type: "longtask" });
+new PerformanceObserver(list => {
+  for (const one of list.getEntries()) if (one.name === "click") seen.click = Math.max(seen.click, one.duration);
+}).observe({ type: "event", durationThreshold: 16 });
 let isCounted = false;
 new MutationObserver(() => {
   if (isCounted) return;
@@ -153,7 +158,8 @@ def test_the_page_stays_quick(fragment, busy, browser):
 
     click, grown = least(clicked, 500), tools.memory() - before
     print(
-        f"{fragment}: {seen['draws'] / passed:.1f} draws/s, {100 * share:.0f} % of the time busy, longest task {seen['task']} ms, click {click} ms, grown by {grown >> 10} KiB"
+        f"{fragment}: {seen['draws'] / passed:.1f} draws/s, {100 * share:.0f} % of the time busy, "
+        f"longest task {seen['task']} ms, click {click} ms, grown by {grown >> 10} KiB"
     )
     assert seen["draws"] / passed <= 4
     assert (share < 0.4 and click < 500) or not TIMED

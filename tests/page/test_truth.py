@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 import traffic
 from launch import until
 from members import HOUR, Cluster, Member
-from test_actions import dead_jobs, enqueue, details_url
+from test_actions import dead_jobs, details_url, enqueue
 from test_lists import run_all
 
 # The lists of each section, and the text that the page shows if they are empty.
@@ -392,7 +392,8 @@ def test_a_few_problems_are_found_among_many_records(member, browser):
 
 
 def test_search_reports_names_that_it_did_not_scan(member, browser):
-    """The search finds a text in the middle only in the first thousand names. The page says that others may contain it."""
+    """The search finds a text in the middle only in the first thousand names. The page says that
+    others may contain it."""
     session = member.call("sessions:create", ttl_ms=600_000, name="web-1")["id"]
     run_all(member, [{"lock_acquire": {"name": f"shop/order-{at:04}", "session": session}} for at in range(1_001)])
     page = browser.open(member.url, "services")

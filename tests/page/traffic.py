@@ -120,7 +120,9 @@ def queues(shop):
     def receive(queue, **more):
         return shop.call("queues:receive", queues=[queue], worker="worker-1/412", **more)["jobs"][0]
 
-    add = lambda queue, *jobs: shop.call("queues:enqueue", queue=queue, jobs=list(jobs))["jobs"]
+    def add(queue, *jobs):
+        return shop.call("queues:enqueue", queue=queue, jobs=list(jobs))["jobs"]
+
     shop.call(
         "queues:configure",
         queue="mails",

@@ -129,7 +129,7 @@ def measure(address, pid, seconds):
         return name, f"{cpu / done * 1e6:.1f} us, {done / took:,.0f}/s"
 
     for request in (change, read_request):
-        timed("", 64, lambda load: load.run(seconds, request))
+        timed("", 64, lambda load, request=request: load.run(seconds, request))
     yield timed("set, 256 bytes, 64 clients", 64, lambda load: load.run(seconds, change))
     yield timed("set, 256 bytes, 256 clients", 256, lambda load: load.run(seconds, change))
     yield timed("getData, 64 clients", 64, lambda load: load.run(seconds, read_request))

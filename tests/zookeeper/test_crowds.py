@@ -6,10 +6,10 @@ import threading
 import time
 from contextlib import contextmanager
 
-from load import frame, memory
 from launch import until
+from load import frame, memory
 from protocol import Client, create, exists, multi, put
-from test_promises import PING, Wire, mntr_value, start  # noqa: F401
+from test_promises import PING, Wire, mntr_value
 
 resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
 

@@ -73,11 +73,11 @@ def test_the_list_shows_holders_and_waiters_in_order(member, connect, recipes, h
     locks = [getattr(connect(), recipe)("/report", f"worker-{at}") for at, recipe in enumerate(recipes)]
     for lock in locks:
         threading.Thread(target=lock.acquire, daemon=True).start()
-        until(lambda: lock.node, "the lock's znode")
+        until(lambda lock=lock: lock.node, "the lock's znode")
     for count in holder_counts:
         holders, waiters = listed(member, "/report", len(locks))
         holding, locks = locks[:count], locks[count:]
-        until(lambda: all(it.is_acquired for it in holding), "the holders")
+        until(lambda holding=holding: all(it.is_acquired for it in holding), "the holders")
         assert [(it["value"].encode(), int(it["token"])) for it in holders] == [
             (it.data, lock_token(it)) for it in holding
         ]

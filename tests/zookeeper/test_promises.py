@@ -18,7 +18,7 @@ import time
 
 import pytest
 
-from cluster import Cluster, Member, ask
+from cluster import Member, ask
 from differential import Wire
 from launch import TENURE, TIME_LIMITS, WAIT, environment, until
 from load import memory
@@ -26,27 +26,6 @@ from protocol import CLOSED, Client, children, create, delete, exists, get, mult
 
 CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
 PING, EPHEMERAL = (11, b""), 1
-
-
-class PatientMember(Member):
-    """A member whose sessions outlast a slow test, although `Client` sends no pings."""
-
-    DEFAULTS = {"--zookeeper-max-session-timeout": "10m"}
-
-
-class PatientCluster(Cluster):
-    MEMBER = PatientMember
-
-
-@pytest.fixture
-def start():
-    with contextlib.ExitStack() as running:
-
-        def start(*args, wait=True, **options):
-            cluster = running.push(PatientCluster(*args, **options))
-            return cluster.start() if wait else [member.start(wait=False) for member in cluster]
-
-        yield start
 
 
 def mntr_value(member, name):
@@ -218,7 +197,7 @@ def test_a_clock_that_jumps_ends_no_session_early_or_late(start, tmp_path, monke
     for offset in ("+1h", "-1h"):
         (tmp_path / "next").write_text(offset)
         (tmp_path / "next").replace(clock)
-        until(lambda: is_ahead() == (offset == "+1h"))
+        until(lambda offset=offset: is_ahead() == (offset == "+1h"))
         watcher.must(PING, put("/"))
     # If the clock jump delayed the session's expiry, this wait would last for an hour.
     until(lambda: watcher.call(PING) == 0 and watcher.events)
@@ -334,10 +313,14 @@ def test_a_member_that_returns_gets_clients_again(start):
     # Members check each other once a second. They must see this member before it stops, and notice
     # its absence before its clients arrive.
     for member, uptime in [(it, mntr_value(it, "uptime")) for it in others]:
-        until(lambda: mntr_value(member, "uptime") > uptime + 2_000)
+        until(lambda member=member, uptime=uptime: mntr_value(member, "uptime") > uptime + 2_000)
     away.kill()
     for member in others:
-        until(lambda: not next(it["connected"] for it in member.status()["members"] if it["name"] == away.name))
+        until(
+            lambda member=member: (
+                not next(it["connected"] for it in member.status()["members"] if it["name"] == away.name)
+            )
+        )
     for n, (client, member) in enumerate(clients):
         if member is away:
             clients[n] = Client(others[n % 2], client), others[n % 2]

@@ -12,8 +12,8 @@ import re
 import shutil
 
 from application import Setup, java, kill, until
-from launch import reserve_port
 from kafka import COUNT, broker, configure, create, expect, produce, zookeeper_mode
+from launch import reserve_port
 
 CONTROLLER = 3000
 

@@ -12,8 +12,9 @@ import threading
 
 import etcd3
 import pytest
-import surroundings as around
 from etcd3.models import RangeRequestSortOrder, RangeRequestSortTarget, authpbPermissionType, etcdserverpbAlarmType
+
+import surroundings as around
 
 REFUSED = TypeError
 

@@ -11,6 +11,7 @@ import threading
 import etcd3
 import grpc
 import pytest
+
 import surroundings as around
 
 
@@ -60,7 +61,10 @@ def test_put_get_delete(etcd, prefix):
 def test_ranges(etcd, prefix):
     for name in "cab":
         etcd.put(prefix + name, name.upper())
-    keys = lambda found: [meta.key.decode().removeprefix(prefix) for _, meta in found]
+
+    def keys(found):
+        return [meta.key.decode().removeprefix(prefix) for _, meta in found]
+
     assert [value for value, _ in etcd.get_prefix(prefix)] == [b"A", b"B", b"C"]
     assert keys(etcd.get_prefix(prefix, sort_order="descend", sort_target="key")) == ["c", "b", "a"]
     assert keys(etcd.get_prefix(prefix, sort_order="ascend", sort_target="create")) == ["c", "a", "b"]
