@@ -19,6 +19,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import traffic
+from dialogs import closed
 from launch import TENURE, WAIT, environment
 from members import Cluster, Member
 from proxy import Proxy
@@ -140,8 +141,6 @@ class Browser:
         if url not in self.pages:
             self.pages[url] = self.open(url, fragment)
         page = self.pages[url]
-        if page.locator("dialog").count():
-            page.reload()  # An earlier test failed while a dialog was open.
         page.goto(f"{url}#{fragment}")
         page.evaluate("document.activeElement.blur()")
         return page
@@ -177,10 +176,14 @@ def visitor(chromium, cluster):
 
 @pytest.fixture
 def person(visitor):
-    """A browser that many tests share: use `at`, and close all dialogs."""
+    """A browser that many tests share: use `at`."""
     visitor.errors.clear()
     yield visitor
     for page in visitor.pages.values():
+        # A failed test may leave a dialog open. One script finds and closes it, so it cannot vanish
+        # in between.
+        page.evaluate("document.querySelectorAll('dialog').forEach(dialog => dialog.close())")
+        closed(page)
         # Close the details: the object may be deleted before the next test, which would log an
         # error.
         page.evaluate("location.hash = 'services'")

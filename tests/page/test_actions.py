@@ -6,18 +6,19 @@ import pytest
 from playwright.sync_api import expect
 
 import traffic
+from dialogs import close_dialog, closed
 from launch import until
 from members import HOUR
 
 ACTIONS = []
 
 
-def action(button, **fields):
+def action(button, reports=None, **fields):
     """Registers the test of one button: a generator that creates an object, yields its URL
-    fragment, and checks the effect."""
+    fragment, and checks the effect. The dialog closes after the change, unless it `reports` a text."""
 
     def add(story):
-        ACTIONS.append(pytest.param(story, button, fields, id=story.__name__))
+        ACTIONS.append(pytest.param(story, button, reports, fields, id=story.__name__))
         return story
 
     return add
@@ -27,8 +28,8 @@ def details_url(section, kind, name):
     return f"{section}?{urllib.parse.urlencode({'kind': kind, 'name': name})}"
 
 
-@pytest.mark.parametrize("story, button, fields", ACTIONS)
-def test_action(story, button, fields, cluster, person, shell):
+@pytest.mark.parametrize("story, button, reports, fields", ACTIONS)
+def test_action(story, button, reports, fields, cluster, person, shell):
     person.expects("404")  # Some commands delete what the page shows.
     for way in ("button", "command"):
         steps = story(cluster, f"{story.__name__}-{way}")
@@ -40,13 +41,16 @@ def test_action(story, button, fields, cluster, person, shell):
             control.check() if value is True else control.fill(value.format(name=f"{story.__name__}-{way}"))
         if way == "button":
             dialog.locator("button[type=submit]").click()
-            dialog.locator("button[type=submit]").wait_for(state="hidden")
+            if reports:
+                expect(dialog.get_by_role("status")).to_contain_text(reports)
+                close_dialog(page)
+            else:
+                closed(page)
         else:
             line = dialog.locator(".shell").inner_text()
             assert " --endpoints " in line, line
             shell(line)
-        if dialog.count():
-            dialog.locator('button:text-is("Close")').click()
+            close_dialog(page)
         next(steps, None)
 
 
@@ -178,7 +182,7 @@ def schedule_is_resumed(shop, name):
     assert not shop.call("schedules:get", name=name)["schedule"]["paused"]
 
 
-@action("Run now")
+@action("Run now", reports="was enqueued")
 def schedule_runs_now(shop, name):
     yield schedule(shop, name)
     assert shop.call("queues:get", name=name)["queue"]["ready"] == "1"
@@ -328,6 +332,6 @@ def test_another_member_leads(cluster, person, shell):
             page.locator("dialog button[type=submit]").click()
         else:
             shell(page.locator("dialog .shell").inner_text())
-            page.get_by_role("button", name="Close").click()
+            close_dialog(page)
         until(lambda leader=leader: cluster.leader() is not leader, "another member to lead")
         person.leave(follower.url)

@@ -6,6 +6,7 @@ import urllib.parse
 import pytest
 from playwright.sync_api import expect
 
+from dialogs import close_dialog, closed
 from launch import TIME_LIMITS
 from members import Cluster
 from test_actions import details_url
@@ -131,7 +132,7 @@ def test_keyboard_alone_takes_a_lock_away(person, cluster):
     assert page.evaluate("document.activeElement.id") == "field-reason"
     page.keyboard.type("it hangs")
     page.keyboard.press("Enter")
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    closed(page)
     assert not cluster.call("locks:get", name="by/keyboard")["lock"]["holders"]
     assert page.evaluate("document.activeElement.tagName") != "BODY", "the focus is lost"
 
@@ -262,7 +263,7 @@ def test_a_refusal_says_why_and_what_now(person, cluster):
     alert = page.get_by_role("dialog").get_by_role("alert")
     expect(alert).to_contain_text(f"token {grant['token']} of lock `refused` is stale")
     expect(alert).to_contain_text("Nothing was changed.")
-    page.get_by_role("button", name="Close", exact=True).click()
+    close_dialog(page)
     assert cluster.call("locks:get", name="refused")["lock"]["holders"][0]["token"] == other["token"]
 
 
@@ -279,7 +280,7 @@ def test_markup_stays_text_and_the_policy_holds(person, cluster):
     page.get_by_role("button", name="Force release").click()
     page.locator("#field-reason").fill(NASTY)
     page.locator("dialog button[type=submit]").click()
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    closed(page)
     expect(page.locator("#lock-events")).to_contain_text(NASTY)
     assert page.locator("img").count() == 0
     policy = page.request.get(cluster.url).headers["content-security-policy"]

@@ -8,10 +8,10 @@ from playwright.sync_api import expect
 
 import traffic
 from conftest import Browser
+from dialogs import close_dialog, closed, submit
 from launch import until
 from members import Member
 from test_actions import details_url, enqueue
-from test_meaning import closed, submit
 from test_views import found_by_axe
 
 PHONE = {"width": 390, "height": 844}
@@ -179,7 +179,7 @@ def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     forget.click()
     dialog = page.get_by_role("dialog")
     expect(dialog).to_contain_text("No filter is set.")
-    dialog.get_by_role("button", name="Close").click()
+    close_dialog(page)
     held = []
     page.route(re.compile(r"/v1/idempotency\?"), lambda route: held.append(route))
     page.get_by_label("Keys that begin with").fill("test-")

@@ -5,26 +5,13 @@ import re
 from playwright.sync_api import expect
 
 import traffic
+from dialogs import close_dialog, closed, submit
 from launch import until
 from members import HOUR
 from proxy import below
 from test_actions import dead_jobs, details_url, enqueue, state_of
 
 STRANGE = ["a//b", "a/../b", "a%2Fb", "a#b?c", "../up &name=b+c ", "-rf ключ/✈\n"]
-
-
-def submit(page):
-    page.get_by_role("dialog").locator("button[type=submit]").click()
-
-
-def closed(page):
-    """Waits until the dialog closes. A failure quotes it, to show whether the call was sent or refused."""
-    dialog = page.get_by_role("dialog")
-    try:
-        expect(dialog).to_have_count(0)
-    except AssertionError as error:
-        output = dialog.locator("div:has(+ .buttons)").all_inner_texts()
-        raise AssertionError(f"the dialog did not close, and its output is {output}") from error
 
 
 # ---- Jobs ----
@@ -122,7 +109,7 @@ def test_a_held_key_does_not_confirm_the_dialog(cluster, person):
     expect(page.get_by_role("dialog")).to_contain_text("Delete held/down?")
     assert cluster.call("kv:get", key="held/down")["record"]["value"] == "value"
     page.keyboard.press("Enter")
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    closed(page)
     assert not cluster.get("kv", key="held/down", prefix="true")["records"]
 
 
@@ -237,8 +224,7 @@ def test_a_dialog_that_is_closed_too_early(cluster, person):
     closed(page)
     held[0].continue_()
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("Nothing was changed.")
-    page.get_by_role("dialog").get_by_role("button", name="Close").click()
-    closed(page)
+    close_dialog(page)
 
 
 def test_back_while_a_dialog_is_open(cluster, person):
@@ -480,7 +466,7 @@ def test_a_copied_command_acts_on_this_lock_only(cluster, person, shell, tmp_pat
         page.locator("#field-reason").fill(f"it's '; touch {tmp_path}/p")
         page.locator("dialog .shell button").click()
         shell(page.evaluate("navigator.clipboard.readText()"))
-        page.get_by_role("dialog").get_by_role("button", name="Close").click()
+        close_dialog(page)
         lock = cluster.call("locks:get", name=name)["lock"]
         assert not lock["holders"] and lock["events"][-1]["detail"] == f"it's '; touch {tmp_path}/p"
     assert not list(tmp_path.iterdir())

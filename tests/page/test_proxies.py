@@ -9,11 +9,11 @@ from playwright.sync_api import expect
 
 import traffic
 from conftest import CHROMIUM, SOON, serve_files
+from dialogs import close_dialog, closed, submit
 from launch import reserve_port, until
 from members import HOUR, Cluster
 from proxy import below
 from test_actions import details_url
-from test_meaning import closed, submit
 
 # The disk of this machine may be nearly full.
 WORKS = re.compile("(healthy|warning|degraded)$")
@@ -245,7 +245,7 @@ def test_two_clusters_side_by_side(cluster, person):
         page.goto(f"{cluster.url}#{fragment}")
         page.get_by_role("button", name=name, exact=True).click()
         expect(page.get_by_role("dialog")).to_contain_text("production")
-        page.get_by_role("dialog").get_by_role("button", name="Close").click()
+        close_dialog(page)
 
 
 def test_a_member_that_restarts_behind_a_proxy(far, start_proxy, browser):

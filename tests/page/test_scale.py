@@ -15,10 +15,10 @@ import time
 import pytest
 from playwright.sync_api import expect
 
+from dialogs import closed, submit
 from launch import TIME_LIMITS, WAIT, until
 from members import HOUR, Member
 from test_actions import details_url
-from test_meaning import closed, submit
 from test_proxies import FRAGMENTS
 from vanish import connection_stats
 

@@ -6,6 +6,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 
 import traffic
+from dialogs import close_dialog
 from members import Member
 from test_actions import details_url
 from traffic import NASTY
@@ -200,7 +201,7 @@ def test_the_longest_names_stay_inside(width, member, browser):
             page.get_by_role("button", name=button, exact=True).first.click()
         assert page.evaluate(sides) == [0, 0, 0], fragment
         if button:
-            page.get_by_role("dialog").get_by_role("button", name="Close").click()
+            close_dialog(page)
 
 
 def test_one_long_name_hides_no_column(member, browser):
