@@ -22,4 +22,9 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+        with:
+          key: ${{ matrix.task }}
       - run: sudo --preserve-env env "PATH=$PATH" cargo xtask ${{ matrix.task }}
+      - name: Take back root's files, so that they can be cached
+        run: sudo chown --recursive "$USER" target ~/.cargo

@@ -1,5 +1,5 @@
 # Builds and tests the packages of a tag, and attaches them to a draft release. Nothing becomes
-# public here: see publish.yaml.
+# public here: see publish.yaml. Neither uses a cache, because another workflow could poison it.
 name: Release
 
 on:

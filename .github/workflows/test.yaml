@@ -22,9 +22,14 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo xtask workflows
       # As root, xtask installs the system packages that the suites need.
       - run: sudo --preserve-env env "PATH=$PATH" cargo xtask test
+      - name: Take back root's files, so that they can be cached
+        run: sudo chown --recursive "$USER" target ~/.cargo
 
   smoke:
     strategy:
@@ -38,4 +43,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo xtask smoke
