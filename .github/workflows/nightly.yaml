@@ -28,3 +28,32 @@ jobs:
       - run: sudo --preserve-env env "PATH=$PATH" cargo xtask ${{ matrix.task }}
       - name: Take back root's files, so that they can be cached
         run: sudo chown --recursive "$USER" target ~/.cargo
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      # A cache entry cannot change, so each run restores the newest corpus and saves its own.
+      - id: corpus
+        uses: actions/cache/restore@55cc8345863c7cc4c66a329aec7e433d2d1c52a9 # v6.1.0
+        with:
+          path: target/fuzz/*/
+          key: fuzz-corpus-${{ github.run_id }}-${{ github.run_attempt }}
+          restore-keys: fuzz-corpus-
+      - run: cargo xtask proof fuzz
+      - name: Keep the failing inputs, for `cargo xtask proof fuzz FILE`
+        if: failure()
+        uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        with:
+          name: fuzz-failures
+          path: target/fuzz/*-*
+      - if: ${{ !cancelled() }}
+        uses: actions/cache/save@55cc8345863c7cc4c66a329aec7e433d2d1c52a9 # v6.1.0
+        with:
+          path: target/fuzz/*/
+          key: ${{ steps.corpus.outputs.cache-primary-key }}
