@@ -210,9 +210,6 @@ func (st *stage) talk(s *step) error {
 	if s.LatencyMS != 0 {
 		limit = min(limit, launch.Limit(time.Duration(s.LatencyMS)*time.Millisecond))
 	}
-	if s.WithinMS != 0 {
-		limit = time.Duration(s.WithinMS) * time.Millisecond
-	}
 	deadline, name := time.Now().Add(limit), s.As
 	for {
 		waiting := st.open[s.Await]

@@ -30,10 +30,13 @@ type scenario struct {
 	topic string // the name of its file
 }
 
-// waits returns the total time of all waiting steps.
+// waits estimates the total time of all steps that wait or poll.
 func (s *scenario) waits() (ms int) {
 	for _, step := range s.Steps {
 		ms += step.WaitMS
+		if step.Until {
+			ms += step.LatencyMS
+		}
 	}
 	return ms
 }
@@ -64,8 +67,7 @@ type step struct {
 	Gives any  `json:"gives"`
 	Fails any  `json:"fails"`
 	Until bool `json:"until"` // repeat until the result is as expected
-	// Time limits for the step. latency_ms is enforced only with TENURE_TIME_LIMITS=1.
-	WithinMS  int `json:"within_ms"`
+	// The time limit of the step, enforced only with TENURE_TIME_LIMITS=1.
 	LatencyMS int `json:"latency_ms"`
 }
 
