@@ -550,7 +550,7 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
 fn format_in_zone(unix_ms: u64, zone: &str) -> String {
     let zone = jiff::tz::db().get(zone).unwrap_or(TimeZone::UTC);
     let at = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    at.unwrap_or_default().to_zoned(zone).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+    at.unwrap_or_default().to_zoned_datetime(zone).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
 
 fn row(it: &v1::Schedule) -> Vec<String> {
