@@ -50,11 +50,7 @@ fn schedules_from_a_shell() {
 
     let bad = tenure(at, &["schedule", "put", "nightly", "0 0 0 * *", "reports"]);
     assert_eq!((bad.code, bad.out.as_str()), (64, ""), "{}", bad.err);
-    assert!(
-        bad.err.contains("field 3, the day of the month (1 to 31), is `0`: 0 is not between 1 and 31"),
-        "{}",
-        bad.err
-    );
+    assert!(bad.err.contains("field 3, the day of the month (1 to 31), is `0`: Number out of bounds"), "{}", bad.err);
     let bad = tenure(at, &["schedule", "put", "nightly", "@daily", "reports", "--zone", "Berlin"]);
     assert!(bad.code == 64 && bad.err.contains("`Berlin` is not the name of a time zone"), "{}", bad.err);
     assert_eq!(tenure(at, &["schedule", "put", "n", "@daily", "q", "--no-overlap", "--key", "k"]).code, 64);

@@ -169,7 +169,7 @@ async fn bad_schedules_are_refused_with_the_field() {
     };
     let s = &mut schedules;
     let message = refused(s, put("s", "0 25 * * *"), "calendar").await;
-    assert_eq!(message, "field 2, the hour (0 to 23), is `25`: 25 is not between 0 and 23");
+    assert_eq!(message, "field 2, the hour (0 to 23), is `25`: Number out of bounds");
     refused(s, put("s", ""), "calendar").await;
     refused(s, put("s", &"0".repeat(256)), "calendar").await;
     refused(s, put("s", "0 0 30 2 *"), "calendar").await;

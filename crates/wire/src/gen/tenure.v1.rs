@@ -5145,9 +5145,10 @@ pub struct SchedulePutRequest {
     ///
     /// These extensions work too, in lists and in any case: `?` for `*`, steps without an end
     /// (`5/10`), and ranges that wrap around (`22-2`, `FRI-MON`). Day of the month: `L` (the last),
-    /// `L-3` (three days earlier), `15W` (the nearest day from Monday to Friday in the same month) and
-    /// `LW`. Day of the week: `MON#2` (the second Monday), `FRIL` or `5L` (the last Friday), and
-    /// `+FRI` (both day fields must match). Monday is 1, unlike in Quartz.
+    /// `L-3` (three days earlier; up to 27, and with no other day in either field), `15W` (the nearest
+    /// day from Monday to Friday in the same month) and `LW`. Day of the week: `MON#2` (the second
+    /// Monday), `FRIL` or `5L` (the last Friday), and `+FRI` (both day fields must match). Monday is
+    /// 1, unlike in Quartz.
     ///
     /// Or `@hourly`, `@daily` (`@midnight`), `@weekly`, `@monthly` or `@yearly` (`@annually`). Or
     /// `@every 90s`, with whole numbers of `s`, `m`, `h` and `d`, from one second to 366 days, counted
