@@ -1,7 +1,7 @@
 //! Counts requests by their outcome, for Prometheus.
 
-use std::fmt::Write as _;
-use std::sync::atomic::{AtomicU64, Ordering};
+use prometheus::core::Collector as _;
+use prometheus::{IntCounterVec, IntGauge, Opts, TextEncoder};
 
 macro_rules! outcomes {
     ($($(#[$doc:meta])* $outcome:ident = $name:literal,)*) => {
@@ -54,28 +54,33 @@ impl Outcome {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Metrics {
-    outcomes: [AtomicU64; NAMES.len()],
-    pub(crate) connections: AtomicU64,
+    requests: IntCounterVec,
+    pub(crate) connections: IntGauge,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let requests = Opts::new("tenure_gate_requests_total", "Requests by outcome.");
+        let requests = IntCounterVec::new(requests, &["outcome"]).expect("the names are valid");
+        // An alert on an increase misses the first request of a series that does not start at zero.
+        for outcome in NAMES {
+            requests.with_label_values(&[outcome]);
+        }
+        let connections = IntGauge::new("tenure_gate_connections", "Open client connections.");
+        Self { requests, connections: connections.expect("the name is valid") }
+    }
 }
 
 impl Metrics {
     pub(crate) fn count(&self, outcome: Outcome) {
-        self.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        self.requests.with_label_values(&[NAMES[outcome as usize]]).inc();
     }
 
     /// The metrics in the text format of Prometheus.
     pub(crate) fn text(&self) -> String {
-        let name = "tenure_gate_requests_total";
-        let mut text = format!("# HELP {name} Requests by outcome.\n# TYPE {name} counter\n");
-        for (outcome, count) in NAMES.iter().zip(&self.outcomes) {
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "{name}{{outcome=\"{outcome}\"}} {}", count.load(Ordering::Relaxed));
-        }
-        let name = "tenure_gate_connections";
-        let open = self.connections.load(Ordering::Relaxed);
-        let _ = writeln!(text, "# HELP {name} Open client connections.\n# TYPE {name} gauge\n{name} {open}");
-        text
+        let families = [self.requests.collect(), self.connections.collect()].concat();
+        TextEncoder.encode_to_string(&families).expect("every family has a name and a sample")
     }
 }

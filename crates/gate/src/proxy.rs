@@ -12,7 +12,6 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -148,7 +147,7 @@ impl GateState {
     pub(crate) async fn connection(self: Arc<Self>, stream: TcpStream, peer: IpAddr, mut stop: watch::Receiver<bool>) {
         let _running = self.busy.clone();
         let _ = stream.set_nodelay(true);
-        self.metrics.connections.fetch_add(1, Ordering::Relaxed);
+        self.metrics.connections.inc();
         let mut settings = auto::Builder::new(TokioExecutor::new());
         settings.http1().timer(TokioTimer::new()).header_read_timeout(self.routes.head_timeout(peer));
         settings.http1().max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX).auto_date_header(false);
@@ -171,7 +170,7 @@ impl GateState {
         if let Err(error) = ended {
             tracing::debug!(%error, %peer, "a client connection ended");
         }
-        self.metrics.connections.fetch_sub(1, Ordering::Relaxed);
+        self.metrics.connections.dec();
     }
 
     async fn serve(self: Arc<Self>, mut request: Request<Incoming>, peer: IpAddr) -> Response<ResponseBody> {

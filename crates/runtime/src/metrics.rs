@@ -1,12 +1,15 @@
-//! Writes metrics in the text format of Prometheus.
+//! Collects the metrics of a member, for the `prometheus` library to encode.
 //!
 //! Each component keeps its own atomic counters, and the metrics page reads them one after another,
 //! so its values are not from the same instant. Metrics that also exist in etcd use etcd's names,
 //! so that existing dashboards work.
 
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use prometheus::TextEncoder;
+use prometheus::proto::{self, Metric, MetricFamily, MetricType};
 
 /// Metrics for the schedule ticks (due runs) that this member has proposed as leader.
 #[derive(Debug, Default)]
@@ -19,10 +22,7 @@ pub struct ScheduleMetrics {
 /// A page of metrics that is being written.
 #[derive(Default)]
 pub struct Exposition {
-    text: String,
-    /// The metric whose `HELP` and `TYPE` lines were written last. All samples of a metric must
-    /// follow one such header.
-    last: &'static str,
+    families: BTreeMap<&'static str, MetricFamily>,
 }
 
 impl Exposition {
@@ -31,58 +31,55 @@ impl Exposition {
     }
 
     pub fn counter(&mut self, name: &'static str, help: &str, labels: &[(&str, &str)], value: f64) {
-        self.head(name, help, "counter");
-        self.sample(name, "", labels, None, value);
+        let mut counter = proto::Counter::default();
+        counter.set_value(value);
+        self.add(name, help, MetricType::COUNTER, labels).set_counter(counter);
     }
 
     pub fn gauge(&mut self, name: &'static str, help: &str, labels: &[(&str, &str)], value: f64) {
-        self.head(name, help, "gauge");
-        self.sample(name, "", labels, None, value);
+        let mut gauge = proto::Gauge::default();
+        gauge.set_value(value);
+        self.add(name, help, MetricType::GAUGE, labels).set_gauge(gauge);
     }
 
-    /// Writes a histogram. The counts in `snapshot` are not cumulative: there is one for each bound
+    /// Adds a histogram. The counts in `snapshot` are not cumulative: there is one for each bound
     /// and one for everything above.
     pub fn histogram(&mut self, name: &'static str, help: &str, labels: &[(&str, &str)], snapshot: &HistogramSnapshot) {
-        self.head(name, help, "histogram");
-        let mut total = 0_u64;
-        for (bound, count) in snapshot.bounds.iter().zip(&snapshot.counts) {
+        let (mut histogram, mut total) = (proto::Histogram::default(), 0);
+        let buckets = snapshot.bounds.iter().zip(&snapshot.counts).map(|(bound, count)| {
             total += count;
-            self.sample(name, "_bucket", labels, Some(&bound.to_string()), total as f64);
-        }
-        total += snapshot.counts.get(snapshot.bounds.len()).copied().unwrap_or(0);
-        self.sample(name, "_bucket", labels, Some("+Inf"), total as f64);
-        self.sample(name, "_sum", labels, None, snapshot.sum);
-        self.sample(name, "_count", labels, None, total as f64);
+            let mut bucket = proto::Bucket::default();
+            bucket.set_upper_bound(*bound);
+            bucket.set_cumulative_count(total);
+            bucket
+        });
+        histogram.set_bucket(buckets.collect());
+        histogram.set_sample_count(snapshot.counts.iter().sum());
+        histogram.set_sample_sum(snapshot.sum);
+        self.add(name, help, MetricType::HISTOGRAM, labels).set_histogram(histogram);
     }
 
+    /// The page in the text format of Prometheus, sorted by name.
     pub fn into_text(self) -> String {
-        self.text
+        let families: Vec<_> = self.families.into_values().collect();
+        TextEncoder.encode_to_string(&families).expect("every family has a name and a sample")
     }
 
-    fn head(&mut self, name: &'static str, help: &str, kind: &str) {
-        if self.last == name {
-            return;
-        }
-        self.last = name;
-        let help = help.replace('\\', "\\\\").replace('\n', "\\n");
-        // Writing to a `String` cannot fail.
-        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-    }
-
-    fn sample(&mut self, name: &str, suffix: &str, labels: &[(&str, &str)], le: Option<&str>, value: f64) {
-        self.text.push_str(name);
-        self.text.push_str(suffix);
-        let mut separator = '{';
-        for (label, value) in labels.iter().copied().chain(le.map(|bound| ("le", bound))) {
-            let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = write!(self.text, "{separator}{label}=\"{value}\"");
-            separator = ',';
-        }
-        if separator == ',' {
-            self.text.push('}');
-        }
-        // `{}` never prints an exponent, so the result is valid in the Prometheus format.
-        let _ = writeln!(self.text, " {value}");
+    fn add(&mut self, name: &'static str, help: &str, kind: MetricType, labels: &[(&str, &str)]) -> &mut Metric {
+        let family = self.families.entry(name).or_insert_with(|| {
+            let mut family = MetricFamily::default();
+            family.set_name(name.to_owned());
+            family.set_help(help.to_owned());
+            family.set_field_type(kind);
+            family
+        });
+        let labels = labels.iter().map(|&(name, value)| {
+            let mut label = proto::LabelPair::default();
+            label.set_name(name.to_owned());
+            label.set_value(value.to_owned());
+            label
+        });
+        family.mut_metric().push_mut(Metric::from_label(labels.collect()))
     }
 }
 
@@ -200,8 +197,8 @@ mod tests {
     fn one_head_per_name_and_escaped_labels() {
         let mut out = Exposition::new();
         out.counter("a_total", "first", &[("who", "x\"y\\z")], 1.0);
-        out.counter("a_total", "first", &[("who", "b")], 2.5);
         out.gauge("g", "second", &[], 3.0);
+        out.counter("a_total", "first", &[("who", "b")], 2.5);
         let expected = "# HELP a_total first\n# TYPE a_total counter\na_total{who=\"x\\\"y\\\\z\"} 1\na_total{who=\"b\"} 2.5\n\
                         # HELP g second\n# TYPE g gauge\ng 3\n";
         assert_eq!(out.into_text(), expected);
