@@ -12,11 +12,15 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use http::header::{CONNECTION, CONTENT_LENGTH, LOCATION};
+use http::uri::PathAndQuery;
+use http_body_util::Full;
+use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tenure_machine::Health;
 use tenure_wire::tenure::v1::{self, service_check::Kind};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
@@ -26,13 +30,15 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use tonic_health::pb;
+use url::{Position, Url};
 
 use crate::call::{FRAME_HEAD, frame_message};
 use crate::limits::probe_targets::PROBE_HEADER;
 use crate::lock;
 
-/// The maximum number of bytes read from an HTTP response to find its status or its redirect.
-const HEAD_BYTES_MAX: usize = 16 << 10;
+/// The maximum number of bytes read from an HTTP response, including informational responses.
+const HEAD_BYTES_MAX: u64 = 64 << 10;
+const HEADERS_MAX: usize = 500;
 /// The size limit for a gRPC response's headers or trailers.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
@@ -213,10 +219,10 @@ impl Probe {
         let stream = if self.uses_tls { self.start_tls(stream).await? } else { Box::new(stream) };
         match &self.protocol {
             ProbeProtocol::Http(request) => {
-                let head = http(stream, request, self.follows_redirects).await?;
-                match self.redirected(request, &String::from_utf8_lossy(&head)) {
+                let head = http(stream, request).await?;
+                match self.redirected(request, &head) {
                     Some(next) => Ok(ProbeStep::Redirect(Box::new(next))),
-                    None => status_health(&head).ok_or("HTTP: the response has no status line")?.map(ProbeStep::Done),
+                    None => status_health(head.status()).map(ProbeStep::Done),
                 }
             }
             ProbeProtocol::Tcp => Ok(ProbeStep::Done(Health::Passing)),
@@ -239,40 +245,31 @@ impl Probe {
     }
 
     /// The probe that follows a redirect, if the head of a response has one to the same host.
-    fn redirected(&self, request: &HttpRequest, head: &str) -> Option<Self> {
-        let keeps_method = match head.split_whitespace().nth(1).filter(|_| self.follows_redirects)? {
-            "301" | "302" | "303" => false,
-            "307" | "308" => true,
+    fn redirected(&self, request: &HttpRequest, head: &http::Response<()>) -> Option<Self> {
+        let keeps_method = match head.status().as_u16() {
+            _ if !self.follows_redirects => return None,
+            301..=303 => false,
+            307 | 308 => true,
             _ => return None,
         };
         let (mut request, mut next) = (request.clone(), self.clone());
         let (_, host) = request.headers.iter().find(|(name, _)| name == "host")?;
-        let (scheme, path) = (self.scheme(), request.target.split('?').next()?);
-        let mut headers = head.split_once("\r\n\r\n")?.0.lines().skip(1).filter_map(|line| line.split_once(':'));
-        let (_, location) = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"))?;
-        let location = escape_url(location.trim());
-        let to = match location.as_bytes() {
-            [b'/', b'/', ..] => format!("{scheme}:{location}"),
-            [b'/', ..] => format!("{scheme}://{host}{location}"),
-            [b'?', ..] => format!("{scheme}://{host}{path}{location}"),
-            _ if location.split(['/', '?']).next()?.contains(':') => location,
-            _ => format!("{scheme}://{host}{}/{}", path.rsplit_once('/')?.0, location.trim_start_matches("./")),
-        };
-        let (from, to) = (host.parse::<http::uri::Authority>().ok()?, to.parse::<http::Uri>().ok()?);
-        let (new_scheme, host) = (to.scheme_str().filter(|it| ["http", "https"].contains(it))?, to.authority()?);
+        let from = Url::parse(&format!("{}://{host}{}", self.scheme(), request.target)).ok()?;
+        let location = String::from_utf8_lossy(head.headers().get(LOCATION)?.as_bytes());
+        let to = from.join(&location).ok().filter(|to| ["http", "https"].contains(&to.scheme()))?;
         // With a `Host` header of its own, the check knows the same server under two names.
-        if (new_scheme, host) != (scheme, &from) {
+        if to.origin() != from.origin() {
             let is_same =
-                host.host().eq_ignore_ascii_case(from.host()) || host.host().trim_matches(['[', ']']) == self.host;
-            next.uses_tls = new_scheme == "https";
-            next.port = is_same.then_some(host.port_u16().unwrap_or(if next.uses_tls { 443 } else { 80 }))?;
+                to.host() == from.host() || to.host_str()?.trim_matches(['[', ']']).eq_ignore_ascii_case(&self.host);
+            next.uses_tls = to.scheme() == "https";
+            next.port = to.port_or_known_default().filter(|_| is_same)?;
         }
         if !keeps_method && request.method != "HEAD" {
             (request.method, request.body) = ("GET".to_owned(), String::new());
         }
-        request.target = to.path_and_query()?.to_string();
+        request.target = to[Position::BeforePath..Position::AfterQuery].to_owned();
         request.headers.retain(|(name, _)| name != "host");
-        request.headers.insert(0, ("host".to_owned(), host.to_string()));
+        request.headers.insert(0, ("host".to_owned(), to[Position::BeforeHost..Position::AfterPort].to_owned()));
         Some(Self { protocol: ProbeProtocol::Http(request), ..next })
     }
 
@@ -326,14 +323,13 @@ impl HttpRequest {
         Some(Self { method: text("method")?, target: text("target")?, headers, body: text("body")? })
     }
 
-    fn encode(&self) -> String {
+    fn build(&self) -> http::Result<http::Request<Full<Bytes>>> {
         let Self { method, target, headers, body } = self;
-        let headers: String = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
+        let target = PathAndQuery::try_from(escape_url(target))?;
         // The mark is the first header, so that no other part of the request can hide it.
-        format!(
-            "{method} {target} HTTP/1.1\r\n{PROBE_HEADER}: 1\r\n{headers}content-length: {}\r\nconnection: close\r\n\r\n{body}",
-            body.len()
-        )
+        let request = http::Request::builder().method(method.as_str()).uri(target).header(PROBE_HEADER, 1);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        request.header(CONTENT_LENGTH, body.len()).header(CONNECTION, "close").body(body.clone().into())
     }
 }
 
@@ -358,37 +354,48 @@ fn describe_error(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// Returns the start of the response: its status line, and the headers of a redirect to follow.
-async fn http(
-    mut stream: Box<dyn ProbeStream>,
-    request: &HttpRequest,
-    follows_redirects: bool,
-) -> Result<BytesMut, String> {
-    let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
-    stream.write_all(request.encode().as_bytes()).await.map_err(failed)?;
-    stream.flush().await.map_err(failed)?;
-    let mut head = BytesMut::with_capacity(512);
-    let is_complete = |head: &[u8]| match head.get("HTTP/1.1 ".len()) {
-        Some(b'3') if follows_redirects => head.windows(4).any(|it| it == b"\r\n\r\n"),
-        _ => head.contains(&b'\n'),
+/// Returns the status and the headers of the final response, without waiting for its body.
+async fn http(stream: Box<dyn ProbeStream>, request: &HttpRequest) -> Result<http::Response<()>, &'static str> {
+    let failed = |error: hyper::Error| {
+        if error.is_parse() {
+            "HTTP: the response is not valid"
+        } else {
+            "HTTP: the response is incomplete or too long"
+        }
     };
-    while !is_complete(&head) && head.len() < HEAD_BYTES_MAX && stream.read_buf(&mut head).await.map_err(failed)? > 0 {}
-    if head.contains(&b'\n') { Ok(head) } else { Err("HTTP: the response has no status line".to_owned()) }
+    let request = request.build().map_err(|_| "HTTP: the path or a header of the check is not valid")?;
+    // A service as simple as `nc -l` responds before it has read the request, which hyper would
+    // refuse. The pipe holds the response back until hyper has written, and limits its size.
+    let (near, far) = tokio::io::duplex(4 << 10);
+    let (mut client, connection) = hyper::client::conn::http1::Builder::new()
+        .max_headers(HEADERS_MAX)
+        .ignore_invalid_headers_in_responses(true)
+        .handshake(TokioIo::new(near))
+        .await
+        .map_err(failed)?;
+    let relay = async {
+        let (reader, writer) = tokio::io::split(stream);
+        let mut far = BufReader::new(far);
+        far.fill_buf().await?;
+        tokio::io::copy_bidirectional(&mut tokio::io::join(reader.take(HEAD_BYTES_MAX), writer), &mut far).await
+    };
+    let drive = async {
+        // If either fails, so does the request.
+        let _ = tokio::join!(connection, relay);
+        std::future::pending().await
+    };
+    tokio::select! {
+        response = client.send_request(request) => Ok(response.map_err(failed)?.map(drop)),
+        never = drive => never,
+    }
 }
 
-/// The health for a status line. `None` if it is not a status line.
-fn status_health(head: &[u8]) -> Option<ProbeOutcome> {
-    let line = std::str::from_utf8(head.split(|byte| *byte == b'\n').next()?).ok()?;
-    let (version, rest) = line.trim_end().split_once(' ')?;
-    let status: u16 = rest.get(..3)?.parse().ok()?;
-    if !version.starts_with("HTTP/1.") {
-        return None;
-    }
-    Some(match status {
+fn status_health(status: http::StatusCode) -> ProbeOutcome {
+    match status.as_u16() {
         200..=299 => Ok(Health::Passing),
         429 => Ok(Health::Warning),
-        _ => Err(format!("HTTP status {status}")),
-    })
+        status => Err(format!("HTTP status {status}")),
+    }
 }
 
 /// Returns a fixed message, because the text of an HTTP/2 error may contain data from the probed
@@ -509,6 +516,7 @@ impl ServerCertVerifier for NoServerVerification {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::AsyncWriteExt as _;
 
     /// Without the limit, each probe could use megabytes for headers.
     #[tokio::test]
@@ -546,10 +554,15 @@ mod tests {
             (307, "http://app/x y", Some("POST http://10.0.0.1:81/x%20y hi")),
             (302, "https://10.0.0.1", Some("GET https://10.0.0.1:443/ ")),
             (302, "//10.0.0.2:81/", None),
+            (302, "../ok", Some("GET http://10.0.0.1:81/ok ")),
+            (308, "?x", Some("POST http://10.0.0.1:81/a/b?x hi")),
+            (302, "http://APP:82/./c/../d", Some("GET http://10.0.0.1:82/d ")),
+            (302, "http://app@10.0.0.2/", None),
+            (302, "/\\10.0.0.2/", None),
             (302, "ftp://app/", None),
             (200, "/", None),
         ] {
-            let head = format!("HTTP/1.1 {status} x\r\nLocation: {location}\r\n\r\n");
+            let head = http::Response::builder().status(status).header(LOCATION, location).body(()).unwrap();
             let request = json!({"method": "POST", "target": "/a/b", "headers": [["host", "app"]], "body": "hi"});
             let next = probe.redirected(&HttpRequest::of_json(&request).unwrap(), &head).map(|next| {
                 let ProbeProtocol::Http(HttpRequest { method, target, body, .. }) = &next.protocol else { panic!() };
@@ -559,17 +572,34 @@ mod tests {
         }
     }
 
-    #[test]
-    fn status_lines() {
-        let check =
-            |line: &str, expected: Option<ProbeOutcome>| assert_eq!(status_health(line.as_bytes()), expected, "{line}");
-        check("HTTP/1.1 200 OK\r\n", Some(Ok(Health::Passing)));
-        check("HTTP/1.0 204\r\n", Some(Ok(Health::Passing)));
-        check("HTTP/1.1 429 Too Many Requests\r\n", Some(Ok(Health::Warning)));
-        check("HTTP/1.1 302 Found\r\n", Some(Err("HTTP status 302".to_owned())));
-        check("HTTP/1.1 500 a-secret token=42\r\n", Some(Err("HTTP status 500".to_owned())));
-        check("HTTP/2 200\r\n", None);
-        check("SSH-2.0-OpenSSH\r\n", None);
-        check("HTTP/1.1 abc\r\n", None);
+    /// Each response is there before the request is sent.
+    #[tokio::test]
+    async fn the_final_status_decides_and_no_text_of_the_response_is_reported() {
+        let hints = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\n";
+        let (invalid, incomplete) =
+            (Err("HTTP: the response is not valid"), Err("HTTP: the response is incomplete or too long"));
+        for (response, expected) in [
+            ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n", Ok(Health::Passing)),
+            ("HTTP/1.0 204\nnot a header\n\n", Ok(Health::Passing)),
+            (&format!("{hints}{hints}HTTP/1.1 200 OK\r\n\r\n"), Ok(Health::Passing)),
+            (&format!("HTTP/1.1 200 OK\r\n{}\r\n", "set-cookie: a=b\r\n".repeat(400)), Ok(Health::Passing)),
+            ("HTTP/1.1 429 Too Many Requests\r\n\r\n", Ok(Health::Warning)),
+            ("HTTP/1.1 302 Found\r\n\r\n", Err("HTTP status 302")),
+            (&format!("{hints}HTTP/1.1 500 token=42\r\n\r\n"), Err("HTTP status 500")),
+            ("SSH-2.0-OpenSSH\r\n", invalid),
+            ("HTTP/1.1 abc\r\n\r\n", invalid),
+            ("", incomplete),
+            (&format!("{}HTTP/1.1 200 OK\r\n\r\n", hints.repeat(2_000)), incomplete),
+        ] {
+            let (stream, mut service) = tokio::io::duplex(1 << 20);
+            service.write_all(response.as_bytes()).await.unwrap();
+            service.shutdown().await.unwrap();
+            let head = http(Box::new(stream), &HttpRequest::get("app", 80, "/a?b=\"c\"")).await;
+            let outcome = head.map_err(str::to_owned).and_then(|head| status_health(head.status()));
+            assert_eq!(outcome, expected.map_err(str::to_owned), "{response:.80}");
+            let mut request = String::new();
+            service.read_to_string(&mut request).await.unwrap();
+            assert!(request.starts_with(&format!("GET /a?b=%22c%22 HTTP/1.1\r\n{PROBE_HEADER}: 1\r\n")), "{request}");
+        }
     }
 }
