@@ -46,6 +46,7 @@ pub struct Config {
     pub cluster_version: u16,
     pub release: String,
     #[doc(hidden)]
+    #[cfg(debug_assertions)]
     pub sabotage: Option<Sabotage>,
     pub tick_ms: u64,
     /// A follower may start an election after this many ticks without a message from the leader.
@@ -108,6 +109,7 @@ impl Join {
 
 /// Bugs that a simulated member has on purpose, to test that the simulator's checks detect them.
 #[doc(hidden)]
+#[cfg(debug_assertions)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sabotage {
     SkipReadIndex,
@@ -122,6 +124,18 @@ pub enum Sabotage {
     ReplaceConnected,
     IgnoreFork,
 }
+
+/// Whether the simulator has planted this `Sabotage`. In a release build, it is a constant `false`.
+macro_rules! has_bug {
+    ($config:expr, $bug:ident) => {
+        match &$config {
+            #[cfg(debug_assertions)]
+            $crate::Config { sabotage: Some($crate::Sabotage::$bug), .. } => true,
+            _ => false,
+        }
+    };
+}
+pub(crate) use has_bug;
 
 /// How much key history to keep: versions younger than `keep_ms` or among the newest
 /// `keep_revisions`, as long as history stays within its share of memory.
@@ -162,6 +176,7 @@ impl Config {
             ports: Vec::new(),
             cluster_version: tenure_machine::supported_version(),
             release: tenure_machine::release().to_owned(),
+            #[cfg(debug_assertions)]
             sabotage: None,
             tick_ms: 100,
             election_ticks: 10,

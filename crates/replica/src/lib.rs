@@ -54,7 +54,9 @@ pub use backup::{
     Backup, BackupError, RecordSource, RestoreOptions, backup_part, count_lost_results, create_from_import, read_blocks,
 };
 pub use clock::Millis;
-pub use config::{AutoCompact, Config, Join, Sabotage};
+#[cfg(debug_assertions)]
+pub use config::Sabotage;
+pub use config::{AutoCompact, Config, Join};
 pub use disk::Disk;
 pub use effects::{AdmissionError, Alarm, Completion, Effects, PeerStatus, PollToken, Renewal, Role, Status};
 pub use fault::{Fault, OpenError};

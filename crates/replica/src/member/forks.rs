@@ -12,7 +12,7 @@
 //! `history.rs` detects a fork, and `docs/design/0010-rejoining.md` has the reasons.
 
 use super::cluster_view::ClusterView;
-use crate::config::Sabotage;
+use crate::config::has_bug;
 use crate::disk::{Disk, remove_if_exists};
 use crate::effects::Alarm;
 use crate::history::{Epoch, History};
@@ -56,7 +56,7 @@ impl Forks {
     /// Whether a peer that has applied these epochs, up to the entry `applied`, has forked.
     pub(super) fn has_forked(&self, view: ClusterView<'_>, epochs: &[Epoch], applied: u64) -> bool {
         self.history.differs_at(applied.min(view.machine().position().index.0), epochs)
-            && view.config().sabotage != Some(Sabotage::IgnoreFork)
+            && !has_bug!(view.config(), IgnoreFork)
     }
 
     pub(super) fn record_peer(&mut self, name: &str, now: u64) {

@@ -25,7 +25,7 @@
 use super::registration::is_conflicting_start;
 use super::torn_log::TornLog;
 use super::{Member, join_digest, removed};
-use crate::config::Sabotage;
+use crate::config::has_bug;
 use crate::disk::Disk;
 use crate::peer::{ANY_MEMBER, Hello, Lane, PeerMessage, PeerRefusal, PeerStats, RefusalKind};
 use tenure_machine::{ForkState, Index, MemberId, MemberRecord, Op};
@@ -342,7 +342,7 @@ impl<D: Disk> Member<D> {
 
     fn check_directory(&self, hello: &Hello, registered: RegisteredDirectory) -> Result<(), PeerRefusal> {
         let name = &hello.name;
-        if self.config.sabotage == Some(Sabotage::ForgetStorage) {
+        if has_bug!(self.config, ForgetStorage) {
             return Ok(());
         }
         if registered.storage.is_some_and(|storage| storage != hello.storage) {

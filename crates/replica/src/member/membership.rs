@@ -27,7 +27,7 @@ use super::successor::{self, TransferReason};
 use super::timers::Timer;
 use super::{Member, removed};
 use crate::address::is_loopback;
-use crate::config::Sabotage;
+use crate::config::has_bug;
 use crate::disk::Disk;
 use crate::effects::AdmissionError;
 use crate::fault::Fault;
@@ -285,7 +285,7 @@ impl<D: Disk> Member<D> {
     /// registered data directory, unless too few directories are registered to form a majority.
     pub(super) fn counts_toward_quorum(&self, from: MemberId) -> bool {
         let (Some(link), Some(lead)) = (self.links.get(from), &self.lead) else { return false };
-        if self.config.sabotage == Some(Sabotage::ForgetStorage) {
+        if has_bug!(self.config, ForgetStorage) {
             return true;
         }
         let registered = |id: MemberId| lead.registered(&self.machine, id);

@@ -59,7 +59,7 @@
 //! have the rules for a member without data.
 
 use crate::clock::{Clock, Millis};
-use crate::config::{Config, Sabotage};
+use crate::config::{Config, has_bug};
 use crate::disk::{Disk, rename_synced};
 use crate::effects::{AdmissionError, Alarm, Completion, Effects, PollToken};
 use crate::fault::{Fault, IoContext, OpenError};
@@ -270,7 +270,7 @@ impl<D: Disk> Member<D> {
         let alarms = Vec::from_iter(recovered.torn.clone().map(torn_tail));
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
-        if config.sabotage == Some(Sabotage::ForgetVote) {
+        if has_bug!(config, ForgetVote) {
             (store.hard_state.term, store.hard_state.vote) = (0, raft::INVALID_ID);
         }
         // Trim the cache now, because recovered entries keep alive the large buffers that the log
@@ -907,7 +907,7 @@ impl<D: Disk> Member<D> {
         for (from, mut message) in self.inbox.take() {
             let is_admitted = self.admit_at_first_start(&message)
                 && forks::admit(view!(self), &message)
-                && self.torn_log.as_ref().is_none_or(|torn| torn.admit(&mut message, self.config.sabotage));
+                && self.torn_log.as_ref().is_none_or(|torn| torn.admit(&mut message, &self.config));
             if !is_admitted {
                 continue;
             }
@@ -1048,12 +1048,12 @@ impl<D: Disk> Member<D> {
         // All earlier entries are synced, so a leader may send its messages in parallel with its
         // own sync. But a new term or vote must be on disk first.
         let mut messages = ready.take_messages();
-        let sabotaged = self.config.sabotage == Some(Sabotage::SendBeforeSync);
+        let sabotaged = has_bug!(self.config, SendBeforeSync);
         // So must a change of the members: see `apply_conf_change`.
         let changes_members = ready.committed_entries().iter().any(|e| e.entry_type != EntryType::EntryNormal);
         if !(is_vote || changes_members) || sabotaged {
             self.outbox.enqueue_raft(std::mem::take(&mut messages))?;
-            if self.config.sabotage == Some(Sabotage::AckBeforeSync) || sabotaged {
+            if has_bug!(self.config, AckBeforeSync) || sabotaged {
                 self.outbox.enqueue_raft(ready.take_persisted_messages())?;
             }
             self.outbox.send(send);
@@ -1113,7 +1113,7 @@ impl<D: Disk> Member<D> {
         );
         assert!(new.commit >= old.commit, "the commit went back from {} to {}", old.commit, new.commit);
         let is_vote = (old.term, old.vote) != (new.term, new.vote);
-        if is_vote && self.config.sabotage != Some(Sabotage::ForgetVote) {
+        if is_vote && !has_bug!(self.config, ForgetVote) {
             self.log.hard_state(new);
         } else {
             self.log.commit(new.commit);
@@ -1282,6 +1282,7 @@ impl<D: Disk> Member<D> {
             return Err(Fault::Machine(tenure_machine::Fault::UnknownVersion { index, cluster_version, known }));
         }
         let (origin, count) = (batch.origin, batch.txns.len() as u64);
+        #[cfg(debug_assertions)]
         let batch = self.sabotaged(batch);
         let members = self.machine.members_version();
         self.machine.apply(at, batch, &mut applied)?;
@@ -1324,10 +1325,11 @@ impl<D: Disk> Member<D> {
     }
 
     /// Corrupts a batch on purpose, if the simulator has injected such a bug into this member.
+    #[cfg(debug_assertions)]
     fn sabotaged(&self, mut batch: Batch) -> Batch {
         match self.config.sabotage {
-            Some(Sabotage::LocalFlagInApply) => drop(batch.txns.pop()),
-            Some(Sabotage::ApplyTwice) => batch.txns.extend(batch.txns.first().cloned()),
+            Some(crate::Sabotage::LocalFlagInApply) => drop(batch.txns.pop()),
+            Some(crate::Sabotage::ApplyTwice) => batch.txns.extend(batch.txns.first().cloned()),
             _ => {}
         }
         batch
@@ -1362,7 +1364,7 @@ impl<D: Disk> Member<D> {
             }
             Some(lead) if lead.is_serving() => {
                 let number = self.reads.start_round();
-                if self.config.sabotage == Some(Sabotage::SkipReadIndex) {
+                if has_bug!(self.config, SkipReadIndex) {
                     self.reads.confirm(self.raft.committed(), number);
                 } else {
                     self.raft.read_index(number);

@@ -31,7 +31,7 @@
 
 use super::cluster_view::ClusterView;
 use super::outbox::Outbox;
-use crate::config::Sabotage;
+use crate::config::has_bug;
 use crate::effects::{AdmissionError, Alarm, Completion};
 use crate::free_space::SpaceLevel;
 use crate::job::Job;
@@ -694,7 +694,7 @@ impl RecordStore {
         (self.space, self.is_installing) = (space, fetched.is_some());
         self.fetch_files(view, outbox);
         if !self.leave_to_others(view) && may_write {
-            self.write(view.config().sabotage != Some(Sabotage::SkipRecordSync));
+            self.write(!has_bug!(view.config(), SkipRecordSync));
         }
         // A fetched snapshot is committed, and its files may need the space of the dead ones.
         let newer = fetched.filter(|state| state.revision() > view.machine().revision());

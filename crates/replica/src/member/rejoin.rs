@@ -9,7 +9,7 @@
 //! The caller must have checked that the process knows the cluster secret.
 
 use super::{Member, READ_NUMBERS, removed};
-use crate::config::{Join, Sabotage};
+use crate::config::{Join, has_bug};
 use crate::disk::Disk;
 use crate::effects::Alarm;
 use crate::fault::Fault;
@@ -63,7 +63,7 @@ impl<D: Disk> Member<D> {
         // If an earlier replacement has not become a voter yet, this one takes over its task.
         let predecessor = old.replaces.filter(|id| !view!(self).is_removed(*id));
         let is_connected = [old.id].into_iter().chain(predecessor).any(|id| self.is_connected_to_any(id));
-        if is_connected && self.config.sabotage != Some(Sabotage::ReplaceConnected) {
+        if is_connected && !has_bug!(self.config, ReplaceConnected) {
             return Err(RejoinResponse::Connected);
         }
         if let Some(reason) = self.obstacle(request, &old) {

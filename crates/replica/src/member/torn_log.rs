@@ -14,7 +14,7 @@
 
 use super::cluster_view::ClusterView;
 use super::outbox::Outbox;
-use crate::config::Sabotage;
+use crate::config::{Config, has_bug};
 use crate::disk::{Disk, read_if_exists, remove_if_exists};
 use crate::effects::Alarm;
 use crate::fault::{DiskError, IoContext};
@@ -84,7 +84,7 @@ impl TornLog {
     }
 
     /// Whether a message may reach the Raft library, which assumes that no entry is ever lost.
-    pub(super) fn admit(&self, message: &mut Message, sabotage: Option<Sabotage>) -> bool {
+    pub(super) fn admit(&self, message: &mut Message, config: &Config) -> bool {
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => {
                 // The leader relies on earlier acknowledgements. The log may now end before this
@@ -92,7 +92,7 @@ impl TornLog {
                 message.commit = 0;
                 true
             }
-            _ if sabotage == Some(Sabotage::VoteWithTornLog) => true,
+            _ if has_bug!(config, VoteWithTornLog) => true,
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
                 (message.log_term, message.index) >= self.safe_end
             }

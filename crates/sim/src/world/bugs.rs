@@ -2,7 +2,6 @@
 
 use crate::disk::DiskBug;
 use tenure_machine::{Machine, Txn};
-use tenure_replica::Sabotage;
 
 /// A deliberate bug in a run, to test that a check finds it. Bugs that only change a request or a
 /// reply are in the tests: see `Options`.
@@ -10,8 +9,9 @@ use tenure_replica::Sabotage;
 pub enum Bug {
     /// The disks break their guarantees.
     Disk(DiskBug),
-    /// A bug inside the member.
-    Inside(Sabotage),
+    /// A bug inside the member. Release builds have none.
+    #[cfg(debug_assertions)]
+    Inside(tenure_replica::Sabotage),
     /// The API layer serves linearizable reads from its member's local state.
     SkipReadIndex,
     /// A member that believes it is the leader accepts renewals without confirming its leadership.

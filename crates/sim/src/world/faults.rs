@@ -7,7 +7,7 @@ use super::network::NetworkQuality;
 use super::process::NodeCondition;
 use super::{Bug, EventKind, ExitKind, Options, RunParams, SECOND, Subject, World};
 use crate::disk::FaultRates;
-use tenure_replica::{DataLoss, Effects, OpenError, Sabotage};
+use tenure_replica::{DataLoss, Effects, OpenError};
 
 /// A kind of fault: its weight in a multi-member run, its weight in a single-member run, and the
 /// function that injects it at a member.
@@ -187,7 +187,11 @@ impl World {
             if flips && let Some(flip) = unrepaired.or_else(|| self.nodes[node].disk.draw_flip(&mut self.random)) {
                 self.flip(node, flip)?;
             }
-            let often = self.options.bug == Some(Bug::Inside(Sabotage::ForgetStorage));
+            let often = match self.options.bug {
+                #[cfg(debug_assertions)]
+                Some(Bug::Inside(bug)) => bug == tenure_replica::Sabotage::ForgetStorage,
+                _ => false,
+            };
             if often || self.params.has_fault(21) && self.random.chance(1, 3) {
                 self.replace_directory(node)?;
             }

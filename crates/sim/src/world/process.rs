@@ -10,9 +10,7 @@ use crate::disk::SimDisk;
 use crate::random::Random;
 use std::collections::{BTreeMap, VecDeque};
 use tenure_machine::*;
-use tenure_replica::{
-    Config, Effects, Fault, Job, JobResult, Join, Lane, Member, Millis, OpenError, Sabotage, run_job,
-};
+use tenure_replica::{Config, Effects, Fault, Job, JobResult, Join, Lane, Member, Millis, OpenError, run_job};
 
 /// The condition of a simulated member, independent of whether its process is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -181,9 +179,10 @@ impl World {
         let founders = self.nodes[..self.params.members].iter().map(address).collect();
         let n = &mut self.nodes[node];
         n.boot = boot;
+        #[cfg(debug_assertions)]
         let sabotage = match self.options.bug {
             // Inject this bug into one member only: if all had it, their states would not diverge.
-            Some(Bug::Inside(Sabotage::LocalFlagInApply)) if node != 0 => None,
+            Some(Bug::Inside(tenure_replica::Sabotage::LocalFlagInApply)) if node != 0 => None,
             Some(Bug::Inside(sabotage)) => Some(sabotage),
             _ => None,
         };
@@ -203,6 +202,7 @@ impl World {
             max_batch_bytes: n.batch_bytes,
             autocompact: None,
             cluster_version: n.cluster_version,
+            #[cfg(debug_assertions)]
             sabotage,
             ..Config::alone(n.id, &n.name, boot, random)
         }

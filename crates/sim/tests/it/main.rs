@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
+#[cfg(debug_assertions)]
 mod bugs;
 mod equal;
 
