@@ -170,7 +170,7 @@ const TABLES = {
         numberColumn("Confirmed", "confirmed"),
         numberColumn("Waiting", "waiter_count"),
       ],
-      empty: [h("p", {}, "No pools yet. Try:"), shell(command("reserve create", [], ["concert", "100"]))],
+      empty: [h("p", {}, "No pools yet. Try:"), shell(command("pool create", [], ["concert", "100"]))],
     }),
   nodes: (found, route) => [
     route.path ? h("p", { class: "tabs" }, children(route.path.replace(/\/?[^/]*$/, ""), "Up")) : null,

@@ -602,7 +602,7 @@ mod tests {
             "tenure counter add c 0",
             "tenure queue configure q --jobs-max 0 --retention 0",
             "tenure service run s --grpc -- true",
-            "tenure reserve create p 0",
+            "tenure pool create p 0",
             "tenure once k --wait 0 true",
             "tenure --namespace= get a",
             "tenure lock l sh -c ''",

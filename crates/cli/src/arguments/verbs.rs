@@ -49,7 +49,7 @@ const USELESS_ALONE: &str = "clear free info kill reset rm view watch";
 
 /// Hints for wrong guesses. Each entry has the command (empty for `tenure` itself), the guessed
 /// words, and the hint.
-const HINTS: [(&str, &str, &str); 29] = [
+const HINTS: [(&str, &str, &str); 30] = [
     ("", "dump", "`tenure backup save FILE` saves a backup"),
     ("", "recover", "`tenure restore` creates a data directory from a backup"),
     ("", "unlock release", "a lock is released when its command ends; `tenure lock release NAME` takes it away"),
@@ -70,11 +70,16 @@ const HINTS: [(&str, &str, &str); 29] = [
     ("", "auth acl whoami", "`tenure access status` shows who you are, and whether access control is on"),
     ("", "cron", "`tenure schedule --help` shows how to add jobs at certain times"),
     ("", "instance instances", "`tenure service get SERVICE --all` lists the instances of a service"),
-    ("", "reservation reservations hold holds", "`tenure reserve get POOL` lists the holds of a pool"),
+    ("", "reservation reservations hold holds", "`tenure pool get POOL` lists the holds of a pool"),
     ("counter", "create new make", "`tenure counter add NAME` creates a counter when it first adds to it"),
     ("job", "release unlock free steal", "a job returns when its visibility ends; `tenure job retry` is for dead jobs"),
     ("queue", "cancel retry job", "`tenure job --help` lists the commands for a single job"),
     ("queue", "dead failed", "`tenure queue jobs QUEUE --state dead` lists the jobs that failed for good"),
+    (
+        "reserve",
+        "create list ls get show resize restock return delete del rm remove",
+        "`tenure pool --help` lists the commands that create, show and change pools",
+    ),
     ("sequence", "delete del rm remove reset set", "a sequence only moves forward, so it never repeats a number"),
     ("backup", "restore", "`tenure restore` creates a data directory from a backup"),
     ("backup", "delete del rm", "backups are ordinary files and objects; `tenure backup run` deletes what has expired"),
@@ -211,7 +216,10 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
     }
     let is_verb = |word: &str| {
         let is_synonym = SYNONYMS.iter().any(|(words, _)| contains(words, word));
-        is_synonym || contains(OTHER_VERBS, word) || command.find_subcommand(word).is_some()
+        is_synonym
+            || contains(OTHER_VERBS, word)
+            || explanation(name, word).is_some()
+            || command.find_subcommand(word).is_some()
     };
     if is_verb(first) {
         let hint = format!("{}\nhint: {}", line.hint([name, first], command, first), verb_as_name_hint(name, first));
@@ -260,6 +268,10 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
         }
         (ErrorKind::UnknownArgument, _) if !wrong.starts_with('-') => {
             return Some(format!("put quotes around a text with spaces: \"... {wrong}\""));
+        }
+        // In `tenure reserve create seats 9`, clap takes `seats` for the quantity.
+        (ErrorKind::ValueValidation, ["reserve"]) if wrong.contains("QUANTITY") => {
+            return line.0.iter().find_map(|word| explanation("reserve", word)).map(str::to_owned);
         }
         (ErrorKind::InvalidSubcommand, _) => {}
         _ => return None,

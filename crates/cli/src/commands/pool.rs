@@ -1,5 +1,4 @@
-//! `tenure pool`: creates, shows and changes pools of reservable units. `tenure reserve` has the
-//! same subcommands, and also reserves units.
+//! `tenure pool`: creates, shows and changes pools of reservable units. `tenure reserve` holds them.
 
 use clap::Subcommand;
 use tenure_client::{Client, Code};
@@ -30,7 +29,6 @@ pub(crate) enum PoolCommand {
         units: u64,
     },
     /// List pools
-    #[command(alias = "pools")]
     List(ListArgs),
     /// Show a pool with its holds and waiters
     Get { pool: String },

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::lock::RELEASE_TIMEOUT;
-use crate::commands::pool::{self, PoolCommand};
+use crate::commands::pool;
 use crate::common::{BuilderExt as _, default_holder_name, duration, duration_ms, locked, quoted};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit};
@@ -36,10 +36,10 @@ const EXTEND_EVERY: Duration = Duration::from_secs(10);
     args_conflicts_with_subcommands = true,
     override_usage = "tenure reserve [OPTIONS] POOL QUANTITY [COMMAND [ARGS]...]\n       tenure reserve VERB ...",
     after_help = format!("Examples:
-  tenure reserve create concert 100              creates a pool of 100 seats
+  tenure pool create concert 100                 creates a pool of 100 seats
   tenure reserve concert 2 --wait 10s ./pay.sh   sells two if it succeeds
   tenure reserve concert 2 --ttl 10m             holds two for ten minutes
-  tenure reserve get concert                     shows the holds
+  tenure pool get concert                        shows the holds
 
 To use a verb as the name of a pool, put the flags first, then `--`.
 
@@ -94,14 +94,12 @@ enum ReserveCommand {
         #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration_ms)]
         ttl: u64,
     },
-    #[command(flatten)]
-    Pool(PoolCommand),
 }
 
 #[derive(Debug, Args)]
 struct HoldId {
     pool: String,
-    /// Number of the hold, as `tenure reserve get POOL` shows it
+    /// Number of the hold, as `tenure pool get POOL` shows it
     #[arg(value_name = "HOLD")]
     id: u64,
     /// Token of the hold
@@ -113,7 +111,6 @@ pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult
     let client = common.client()?;
     let hold = match args.command {
         None => return take_hold(common, &client, &args).await,
-        Some(ReserveCommand::Pool(command)) => return pool::run(common, command).await,
         Some(ReserveCommand::Confirm(HoldId { pool, id, token })) => {
             client.change(v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }).await?
         }
@@ -189,7 +186,7 @@ fn reserve_failure(pool: &str, error: Error) -> Failure {
         Some(Code::Held) => format!("--wait 30s waits for it; {holds}"),
         Some(Code::TimeoutWaiting) => format!("--wait sets how long to wait; {holds}"),
         Some(Code::NotFound) => {
-            format!("`{} reserve create {} 100` creates one with 100 units", command_prefix(), quoted(pool))
+            format!("`{} pool create {} 100` creates one with 100 units", command_prefix(), quoted(pool))
         }
         _ => return error.into(),
     };

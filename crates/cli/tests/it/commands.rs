@@ -250,7 +250,7 @@ fn hints_refer_to_the_refused_object() {
     let at = &server.address;
     let guarded = tenure(at, &["put", "k", "3", "--require-lock", "no-such:7"]);
     assert!(guarded.err.contains("take it again"), "{}", guarded.err);
-    assert_eq!(tenure(at, &["reserve", "create", "p", "1"]).code, 0);
+    assert_eq!(tenure(at, &["pool", "create", "p", "1"]).code, 0);
     let stale = tenure(at, &["call", "reservations:confirm", r#"{"pool":"p","id":1,"token":1}"#]);
     assert!(stale.code == 12 && stale.err.contains("hint: ") && !stale.err.contains("lock"), "{}", stale.err);
     assert_eq!(tenure(at, &["reserve", "p", "1"]).code, 0);

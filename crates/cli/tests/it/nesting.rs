@@ -55,7 +55,7 @@ fn variables(file: &Path) -> BTreeMap<String, String> {
 fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
     let servers = [Server::start(&["--unsafe-no-fsync"]), Server::start(&["--unsafe-no-fsync"])];
     for server in &servers {
-        ok(&server.address, &["reserve", "create", "seats", "1000"]);
+        ok(&server.address, &["pool", "create", "seats", "1000"]);
         ok(&server.address, &["config", "put", "settings", "1"]);
     }
     let inner_issuer = json(&servers[1].address, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();

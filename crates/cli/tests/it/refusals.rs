@@ -161,7 +161,7 @@ fn commands_in_hints_run_as_printed() {
     assert_eq!(server.post("/v1/locks:acquire", r#"{"name":"l/1","ttl_ms":600000}"#).status, 200);
     let instance = r#"{"service":"web","instance":"a","address":"h","check":{"ttl_ms":600000}}"#;
     assert_eq!(server.post("/v1/services:register", instance).status, 200);
-    ok(at, &["reserve", "create", "full", "1"]);
+    ok(at, &["pool", "create", "full", "1"]);
     ok(at, &["reserve", "full", "1", "--ttl", "10m"]);
     ok(at, &["config", "put", "app", "one"]);
     let mut tried = 0;

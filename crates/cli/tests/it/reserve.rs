@@ -21,8 +21,8 @@ fn the_last_seat_goes_to_one_of_many() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     let early = tenure(at, &["reserve", "seats", "1"]);
-    assert!(early.code == 19 && early.err.contains("hint: `tenure reserve create"), "{} {}", early.code, early.err);
-    ok(at, &["reserve", "create", "seats", "1"]);
+    assert!(early.code == 19 && early.err.contains("hint: `tenure pool create"), "{} {}", early.code, early.err);
+    ok(at, &["pool", "create", "seats", "1"]);
     let buyers: Vec<_> = (0..12)
         .map(|n| {
             let (at, owner) = (at.to_owned(), format!("buyer {n}"));
@@ -40,7 +40,7 @@ fn the_last_seat_goes_to_one_of_many() {
     assert_eq!(stale.code, 12, "{}", stale.err);
     let confirmed = about(at, "reservations:confirm", "seats", &won);
     assert!(confirmed.out.contains("CONFIRMED"), "{confirmed:?}");
-    let seats = &json(at, &["reserve", "list"])["pools"][0];
+    let seats = &json(at, &["pool", "list"])["pools"][0];
     assert_eq!((&seats["available"], &seats["confirmed"]), (&"0".into(), &"1".into()));
 }
 
@@ -49,7 +49,7 @@ fn the_last_seat_goes_to_one_of_many() {
 fn a_printed_confirmation_runs_unchanged() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
-    ok(at, &["reserve", "create", "two seats", "2"]);
+    ok(at, &["pool", "create", "two seats", "2"]);
     let printed = ok(at, &["reserve", "two seats", "2", "--ttl", "1h"]);
     let line = printed.lines().find_map(|line| line.strip_prefix("confirm with: tenure ")).unwrap();
     let mut shell = std::process::Command::new("sh");
@@ -62,8 +62,8 @@ fn a_printed_confirmation_runs_unchanged() {
 fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
-    ok(at, &["reserve", "create", "slots", "2"]);
-    ok(at, &["reserve", "create", "canary", "1"]);
+    ok(at, &["pool", "create", "slots", "2"]);
+    ok(at, &["pool", "create", "canary", "1"]);
     let shell = |ttl, script: &str| tenure(at, &["reserve", "slots", "2", "--ttl", ttl, "--", "sh", "-c", script]);
     // The command waits until a later reservation with the same TTL has expired, so it succeeds
     // only if its own reservation is extended.
@@ -85,7 +85,7 @@ fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
 fn an_interrupted_wait_has_left_the_list_when_the_command_ends() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
-    ok(at, &["reserve", "create", "p", "1"]);
+    ok(at, &["pool", "create", "p", "1"]);
     ok(at, &["reserve", "p", "1", "--ttl", "1h"]);
     let waiters = || pool(at, "p")["waiters"].as_array().unwrap().len();
     for command in [&["true"][..], &[]] {
@@ -100,7 +100,7 @@ fn an_interrupted_wait_has_left_the_list_when_the_command_ends() {
 fn the_end_of_a_hold_serves_the_next_waiter() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
-    ok(at, &["reserve", "create", "p", "1"]);
+    ok(at, &["pool", "create", "p", "1"]);
     let first = json(at, &["reserve", "p", "1", "--ttl", "1s"]);
     let second = json(at, &["reserve", "p", "1", "--ttl", "1h", "--wait", "1h"]);
     let token = |hold: &Value| hold["token"].as_str().unwrap().parse::<u64>().unwrap();
@@ -161,7 +161,7 @@ fn bad_input_over_http_changes_nothing() {
 #[test]
 fn a_command_does_not_outlive_a_hold_that_cannot_be_extended() {
     let mut server = Server::start(&[]);
-    ok(&server.address, &["reserve", "create", "p", "1"]);
+    ok(&server.address, &["pool", "create", "p", "1"]);
     let started = server.directory.path().join("started");
     // The command ignores the warning signal.
     let script = "trap '' TERM; : > started; exec sleep 600";

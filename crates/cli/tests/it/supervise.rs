@@ -102,7 +102,12 @@ pub(crate) fn is_alive(pid: &str) -> bool {
 #[ignore = "needs ps"]
 fn commands_are_supervised_without_a_subreaper() {
     let mut tests = Command::new(std::env::current_exe().unwrap());
-    tests.args(["supervise::v1_", "supervise::v3_", "supervise::work_in_the_background_that_is_interrupted"]);
+    tests.args([
+        "supervise::nothing_outlives_",
+        "supervise::the_keeper_alone",
+        "supervise::a_signal_arrives_once",
+        "supervise::work_in_the_background_that_is_interrupted",
+    ]);
     let output = tests.arg("--test-threads=1").env("PRETEND_MACOS", "1").output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(report.contains("ok. 5 passed"), "{report}");
@@ -203,13 +208,13 @@ fn wait_for_end_of(family: &[String], reason: &str) {
 
 fn with_pool() -> Server {
     let server = Server::start(&[]);
-    ok(&server.address, &["reserve", "create", "seats", "1000"]);
+    ok(&server.address, &["pool", "create", "seats", "1000"]);
     server
 }
 
 /// A stopped supervisor cannot end commands whose lease has expired.
 #[test]
-fn v2_ctrl_z_stops_what_ignores_it() {
+fn ctrl_z_stops_what_ignores_it() {
     // The script waits with a built-in command, because a shell that is inside `vfork` never
     // appears as stopped.
     const SCRIPT: &str = "
@@ -231,7 +236,7 @@ fn v2_ctrl_z_stops_what_ignores_it() {
 }
 
 #[test]
-fn v1_nothing_outlives_its_supervisor() {
+fn nothing_outlives_its_supervisor() {
     for signal in [Signal::KILL, Signal::HUP, Signal::TERM] {
         let server = with_pool();
         ok(&server.address, &["queue", "put", "q", "x"]);
@@ -253,7 +258,7 @@ fn v1_nothing_outlives_its_supervisor() {
 
 /// `kill -9 -- -GROUP` and `timeout -s KILL` kill the supervisor's whole process group.
 #[test]
-fn v1_nothing_outlives_a_group_that_is_killed_as_a_whole() {
+fn nothing_outlives_a_group_that_is_killed_as_a_whole() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     let mut supervisor = run.start(COMMANDS[0], FAMILY);
@@ -264,7 +269,7 @@ fn v1_nothing_outlives_a_group_that_is_killed_as_a_whole() {
 }
 
 #[test]
-fn v1_the_keeper_alone_may_be_killed_too() {
+fn the_keeper_alone_may_be_killed_too() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     let mut supervisor = run.start(COMMANDS[0], FAMILY);
@@ -282,7 +287,7 @@ fn v1_the_keeper_alone_may_be_killed_too() {
 
 /// Ctrl-C at a terminal sends the signal to the supervisor's whole group.
 #[test]
-fn v3_a_signal_arrives_once() {
+fn a_signal_arrives_once() {
     let server = with_pool();
     for words in COMMANDS {
         let run = Run::new(&server);
@@ -314,7 +319,7 @@ fn type_into(run: &Run, line: &str, typed: &str) -> (Process, std::process::Chil
 /// must get the terminal back.
 #[test]
 #[ignore = "needs script"]
-fn v6_a_command_can_ask_a_question() {
+fn a_command_can_ask_a_question() {
     const ASK: &str = "stty -echo; read one; read two < /dev/tty; stty echo; echo $one $two > received";
     let server = with_pool();
     ok(&server.address, &["config", "put", "c", "1"]);
@@ -335,7 +340,7 @@ fn v6_a_command_can_ask_a_question() {
 /// Ctrl-C and Ctrl-Z reach the command in the foreground.
 #[test]
 #[ignore = "needs script"]
-fn v6_ctrl_c_ends_a_command_that_has_asked() {
+fn ctrl_c_ends_a_command_that_has_asked() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     // After it writes `up`, the script runs only shell built-ins, because dash misses a SIGINT that
@@ -436,7 +441,7 @@ fn sigterm_ends_the_first_process_of_a_container() {
 
 /// A mistyped program name must not use up a key or a reservation.
 #[test]
-fn v4_a_command_that_cannot_start_releases_its_grant() {
+fn a_command_that_cannot_start_releases_its_grant() {
     let server = with_pool();
     let at = &server.address;
     let start = |words: &[&str], command: &[&str]| Process::start(tenure_at(at).args(words).arg("--").args(command));
@@ -452,7 +457,7 @@ fn v4_a_command_that_cannot_start_releases_its_grant() {
         // The only allowed output is the "waiting for" message of a slow grant.
         assert!(process.stderr().lines().all(|line| line.starts_with("waiting for ")), "{words:?}");
     }
-    assert_eq!(json(at, &["reserve", "list"])["pools"][0]["available"], "999");
+    assert_eq!(json(at, &["pool", "list"])["pools"][0]["available"], "999");
 }
 
 /// A guarded resource compares only tokens of the same issuer.
@@ -507,7 +512,7 @@ const RECORDING: [&[&str]; 3] = [COMMANDS[2], COMMANDS[3], WORKER];
 fn is_recorded(at: &str, words: &[&str]) -> bool {
     match words[0] {
         "once" => json(at, &["once", "get", words[1]])["record"]["state"] == "completed",
-        "reserve" => json(at, &["reserve", "list"])["pools"][0]["confirmed"] == "1",
+        "reserve" => json(at, &["pool", "list"])["pools"][0]["confirmed"] == "1",
         _ => json(at, &["queue", "list", "q"])["queues"][0]["done"] == "1",
     }
 }
@@ -599,7 +604,7 @@ fn what_a_command_leaves_behind_keeps_nothing_open() {
 
 /// The server accepts connections, but does not respond.
 #[test]
-fn v2_a_frozen_server_ends_the_command_with_its_lease() {
+fn a_frozen_server_ends_the_command_with_its_lease() {
     let server = with_pool();
     let commands: [&[&str]; 4] = [
         &["lock", "l", "--ttl", SHORT_TTL],
@@ -651,7 +656,7 @@ fn a_service_gets_the_signal_to_stop_without_a_server() {
 
 /// The command must be stopped long before the next renewal, which is due after a third of the TTL.
 #[test]
-fn a_lock_that_is_taken_away_stops_its_command_within_a_second() {
+fn a_lock_that_is_taken_away_stops_its_command() {
     for how in ["force", "session"] {
         let server = Server::start(&[]);
         let (at, run) = (&server.address, Run::new(&server));
@@ -695,7 +700,7 @@ fn a_result_waits_for_the_server() {
         assert_eq!(supervisor.wait(), Some(0));
     }
     assert_eq!(json(&at, &["once", "get", "type=b"])["record"]["state"], "completed");
-    assert_eq!(json(&at, &["reserve", "list"])["pools"][0]["confirmed"], "7");
+    assert_eq!(json(&at, &["pool", "list"])["pools"][0]["confirmed"], "7");
 }
 
 /// With `--on-unknown skip` the work is never repeated, so an outage must not stop it.

@@ -31,7 +31,7 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
     assert!(kinds.len() >= 16, "{kinds:?}");
     // Consul's own command line manages its keys.
     kinds.retain(|kind| kind != "consulkey");
-    kinds.extend(["kv", "elect", "reserve", "gate", "context"].map(String::from));
+    kinds.extend(["kv", "elect", "gate", "context"].map(String::from));
     let cli = tenure::command_line();
     for kind in kinds {
         let command = cli.find_subcommand(&kind).unwrap_or_else(|| panic!("`tenure {kind}` is missing"));
@@ -94,6 +94,8 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
         ("reserve cancel x", "<HOLD>"),
         ("reserve cancel x 2", "--token"),
         ("reserve release 2", "`tenure reserve cancel 2`"),
+        ("reserve create seats 9", "`tenure pool --help`"),
+        ("reserve list", "`tenure pool --help`"),
         ("gate status", "`tenure gate get`"),
         // These command lines would otherwise delete a range of keys.
         ("delete queue reports", "`tenure queue delete reports`"),
