@@ -1,9 +1,23 @@
 //! Test suites for this repository's clients and its web page.
 
 use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, OPENSSL, POSTGRESQL, PYTHON, PYTHON_3_12};
-use crate::run::{Result, Runner, once, search_path};
+use crate::run::{Result, Runner, is_update, once, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
+
+/// Checks the format and the lints of all Python, TypeScript and JavaScript. `UPDATE=1` fixes what
+/// the tools can.
+pub(crate) const LINT: [Suite; 2] = [
+    suite("lint/python", &[PYTHON], "", |t, args| {
+        let ruff = tools::ruff(t)?;
+        let [check, format] = if is_update() { ["check --fix", "format"] } else { ["check", "format --check"] };
+        t.run(&ruff, check, args).and(t.run(&ruff, format, args))
+    }),
+    suite("lint/javascript", &[NODE], "", |t, args| {
+        let biome = tools::node_modules(t, "clients/typescript")? + "/.bin/biome";
+        t.run(&biome, if is_update() { "check --write --error-on-warnings" } else { "ci --error-on-warnings" }, args)
+    }),
+];
 
 /// The web page's tests. Two pytest processes split the test files, because the tests mostly wait
 /// for browsers and servers.

@@ -35,6 +35,7 @@ Usage: cargo xtask test                 run the first tier of the tests, as CI d
 
 Suites:
   format, build     formatting; all programs and tests, compiled with clippy
+  lint              the format and the lints of Python, TypeScript and JavaScript; UPDATE=1 fixes what it can
   tidy              dead links, missing headers, long comments, imports of higher layers
   deny              licences, bans and sources of every dependency; `--again` even if nothing has changed
   generated         checks that crates/wire, the reference pages and the charts are current; UPDATE=1 rewrites them

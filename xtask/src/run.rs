@@ -15,6 +15,11 @@ const OUTPUT_LIMIT: Duration = Duration::from_secs(60);
 /// A result whose error is a one-line description of the failure.
 pub(crate) type Result<T = ()> = std::result::Result<T, String>;
 
+/// Whether checks should rewrite the files that they would otherwise complain about.
+pub(crate) fn is_update() -> bool {
+    std::env::var("UPDATE").is_ok_and(|value| value == "1")
+}
+
 /// The directory of the workspace.
 pub(crate) fn root() -> PathBuf {
     let here = PathBuf::from(env!("CARGO_MANIFEST_DIR"));

@@ -2,7 +2,7 @@
 
 use crate::clients::with_member;
 use crate::needs::{self, GIT, GO, OF_RUST_TESTS, PYTHON};
-use crate::run::{Result, Runner, path, root, search_path};
+use crate::run::{Result, Runner, is_update, path, root, search_path};
 use crate::suite::{Suite, suite};
 use crate::tidy;
 use crate::tools::{self, Install, ours};
@@ -21,8 +21,7 @@ pub(crate) const BUILD: Suite = suite("build", &[], "", |t, _| {
 pub(crate) const CODEGEN: Suite =
     suite("codegen", &[], "", |t, args| t.cargo("run --quiet --package tenure-codegen --", args));
 pub(crate) const GENERATED_CODE: Suite = suite("generated/code", &[], "", |t, _| {
-    let is_update = std::env::var("UPDATE").is_ok_and(|value| value == "1");
-    t.cargo("run --quiet --package tenure-codegen --", if is_update { &[] } else { &["--check"] })?;
+    t.cargo("run --quiet --package tenure-codegen --", if is_update() { &[] } else { &["--check"] })?;
     t.deny_warnings("build --package tenure-codegen")
 });
 pub(crate) const GENERATED_PAGES: Suite =

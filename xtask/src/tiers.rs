@@ -14,10 +14,11 @@ use crate::{clients, consul, dist, etcd, rust, zookeeper};
 use std::process::ExitCode;
 
 /// The checks that need no build. They run first, so that a small mistake is reported at once.
-pub(crate) const CHECKS: [Suite; 4] = [rust::FORMAT, rust::TIDY, rust::DENY, rust::GENERATED_CODE];
+pub(crate) const CHECKS: [Suite; 6] =
+    [rust::FORMAT, rust::TIDY, clients::LINT[0], clients::LINT[1], rust::DENY, rust::GENERATED_CODE];
 
 /// How many groups of suites run in parallel. Most tests spend their time waiting, so several
-/// groups fit even on two cores.
+/// groups can share a core.
 const GROUPS_AT_ONCE: usize = 3;
 
 /// Filters for the Rust tests of the second tier.
@@ -35,10 +36,10 @@ const SLOW_RUST_TESTS: &[&str] = &[
     "the_key_outlives_its_response",
     // These walk the whole API.
     "formats::every_response_is_printed",
-    "h2_a_public_validator",
+    "a_public_validator",
     "no_call_takes_more_steps",
     "no_call_sees_whether_a_record_is_archived",
-    "no_request_takes_long",
+    "the_steps_and_the_reply_of_every_request_are_bounded",
     "every_example_in_the_help_runs",
 ];
 
@@ -102,6 +103,7 @@ const FIRST_DOWNLOADS: &[Download] = &[
     (&GO, "etcd's client", |t| build_go(t, "tests", "./cluster", "cluster")),
     (&GO, "a reverse proxy", tools::gate_proxy),
     (&PYTHON, "OpenAPI tools", tools::openapi_validator),
+    (&PYTHON, "Ruff", tools::ruff),
     (&PYTHON, "Django", tools::gunicorn),
     (&PYTHON, "Playwright", tools::page_tests),
     (&PYTHON, "MkDocs", tools::mkdocs),
@@ -109,7 +111,7 @@ const FIRST_DOWNLOADS: &[Download] = &[
     (&PYTHON, "python-consul", tools::python_consul),
     (&PYTHON, "what our client's tests need", tools::own_python),
     (&PYTHON, "the test suite of JSON Schema", tools::json_schema_suite),
-    (&NODE, "TypeScript", |t| node_modules(t, "clients/typescript")),
+    (&NODE, "TypeScript, Biome", |t| node_modules(t, "clients/typescript")),
 ];
 
 const SECOND_DOWNLOADS: &[Download] = &[

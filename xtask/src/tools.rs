@@ -58,6 +58,10 @@ pub(crate) fn openapi_validator(t: &Runner) -> Result<String> {
     Ok(python(t, "openapi", packages)? + "/bin/openapi-spec-validator")
 }
 
+pub(crate) fn ruff(t: &Runner) -> Result<String> {
+    Ok(python(t, "ruff", "ruff==0.17.8")? + "/bin/ruff")
+}
+
 /// A server for Django, which the tests run behind the `tenure gate` proxy.
 pub(crate) fn gunicorn(t: &Runner) -> Result<String> {
     Ok(python(t, "gate", "Django==5.2.20 gunicorn==27.0.1")? + "/bin/gunicorn")
