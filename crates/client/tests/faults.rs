@@ -486,7 +486,7 @@ async fn a_replayed_create_does_not_lengthen_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_session_that_cannot_be_renewed_is_lost_at_its_own_deadline() {
+async fn a_session_that_cannot_be_renewed_is_lost_by_its_own_clock() {
     let address = serve(|call| match call {
         Call::SessionCreate(_) => Action::Respond(created(4_000)),
         _ => Action::Silence,

@@ -2,7 +2,7 @@
 //! release of every library.
 //!
 //! It must never change: a different constant would invalidate every seed in
-//! docs/internals/record.md. It is not suitable for cryptography.
+//! the tests. It is not suitable for cryptography.
 
 /// PCG (XSH-RR 64/32): 64 bits of state, 32 bits per draw.
 #[derive(Clone, Debug, Default)]

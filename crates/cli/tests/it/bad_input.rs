@@ -321,7 +321,7 @@ fn closed_after(address: &str, label: &str, sent: &[u8]) -> Duration {
 /// This test waits for the server's fixed timeouts: ten seconds for a request head, and thirty for
 /// a body.
 #[test]
-fn stalled_connections_are_closed_and_delay_no_one() {
+fn stalled_connections_are_closed_and_others_are_served() {
     let server = Server::start(&[]);
     let files = server.open_files();
     let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(&server.address).unwrap()).collect();

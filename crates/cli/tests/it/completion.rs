@@ -53,7 +53,7 @@ fn completion_offers_commands_flags_and_names() {
 }
 
 #[test]
-fn completion_without_a_server_is_quick_and_silent() {
+fn completion_without_a_server_has_its_own_timeout_and_is_silent() {
     // This server accepts connections, but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for endpoint in ["127.0.0.1:1".to_owned(), silent.local_addr().unwrap().to_string()] {

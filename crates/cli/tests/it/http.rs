@@ -1,14 +1,14 @@
 //! The native HTTP API as a whole: its OpenAPI description, its documentation, its conditional
 //! requests, and bad input for every call.
 //!
-//! - `h1`: every call refuses unknown fields and parameters, wrong types and unknown namespaces. It
+//! - Every call refuses unknown fields and parameters, wrong types and unknown namespaces. It
 //!   never responds with an internal error, and bad input changes nothing. The calls come from the
 //!   description, so new ones are tested automatically. `transports.rs` tests the other APIs.
-//! - `h2`: `/openapi.json` is a valid document.
-//! - `h3`: the commands in docs/guides/http.md and docs/guides/http/ have the responses that the
+//! - `/openapi.json` is a valid document.
+//! - The commands in docs/guides/http.md and docs/guides/http/ have the responses that the
 //!   pages show.
-//! - `h4`: `ETag`, `If-Match` and `If-None-Match`.
-//! - `h5`: the statements in the proto files and the documentation are true (`claims.txt`).
+//! - `ETag`, `If-Match` and `If-None-Match`.
+//! - The statements in the proto files and the documentation are true (`claims.txt`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -84,7 +84,7 @@ fn code(response: &HttpResponse) -> String {
 }
 
 #[test]
-fn h1_bad_input_is_refused_by_every_call_and_changes_nothing() {
+fn bad_input_is_refused_by_every_call_and_changes_nothing() {
     let server = Server::start(&[]);
     let document = document(&server);
     let before = revision(&server);
@@ -129,7 +129,7 @@ fn h1_bad_input_is_refused_by_every_call_and_changes_nothing() {
 }
 
 #[test]
-fn h1_misplaced_parameters_are_refused() {
+fn misplaced_parameters_are_refused() {
     let server = Server::start(&[]);
     let whole = |verb: &str, path: &str, headers: &str, body: &str| exchange(&server, verb, path, headers, body).0;
     assert_eq!(whole("PUT", "/v1/kv/d", "", r#"{"key":"d","value":"1"}"#), 200);
@@ -153,7 +153,7 @@ fn h1_misplaced_parameters_are_refused() {
 }
 
 #[test]
-fn h1_an_empty_request_is_never_an_internal_error() {
+fn an_empty_request_is_never_an_internal_error() {
     let server = Server::start(&[]);
     let document = document(&server);
     for call in calls(&document).iter().filter(|call| !call.is_stream()) {
@@ -173,7 +173,7 @@ fn h1_an_empty_request_is_never_an_internal_error() {
 }
 
 #[test]
-fn h2_the_description_is_valid() {
+fn the_description_is_valid() {
     let server = Server::start(&[]);
     assert_eq!(server.get("/openapi.json").status, 200);
     let document = document(&server);
@@ -188,7 +188,7 @@ fn h2_the_description_is_valid() {
 
 #[test]
 #[ignore = "needs Python"]
-fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
+fn a_public_validator_and_a_client_generator_accept_the_description() {
     let validator = std::env::var_os("OPENAPI_VALIDATOR");
     let validator = validator.expect("OPENAPI_VALIDATOR is not set: run this test with `cargo xtask test`");
     let server = Server::start(&[]);
@@ -213,7 +213,7 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
 
 #[test]
 #[ignore = "needs curl, jq"]
-fn h3_the_page_shows_the_responses_of_its_commands() {
+fn the_page_shows_the_responses_of_its_commands() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides");
     check_page(&docs.join("http.md"));
     for entry in fs::read_dir(docs.join("http")).unwrap() {
@@ -436,7 +436,7 @@ fn masked(response: &str) -> String {
 /// Checks the claims in `claims.txt`, which explains their format. They must cover every call of
 /// the API.
 #[test]
-fn h5_the_documented_claims_hold() {
+fn the_documented_claims_hold() {
     let server = Server::start(&[NO_FSYNC]);
     let mut claims =
         Claims { server: &server, known: BTreeMap::new(), called: BTreeSet::new(), waiting: VecDeque::new() };
@@ -611,7 +611,7 @@ fn exchange(server: &Server, verb: &str, path: &str, headers: &str, body: &str) 
 }
 
 #[test]
-fn h4_conditions_of_http() {
+fn conditions_of_http() {
     let server = Server::start(&[]);
     let put = |headers: &str, value: &str| {
         exchange(&server, "PUT", "/v1/kv/a/b", headers, &json!({ "value": value }).to_string())
@@ -660,7 +660,7 @@ fn h4_conditions_of_http() {
 
 /// A configuration's ETag is its version, and writes use `If-Match` as the expected version.
 #[test]
-fn h4_conditions_of_configuration() {
+fn conditions_of_configuration() {
     let server = Server::start(&[]);
     let change = |headers: &str, verb: &str, body: Value| {
         exchange(&server, "POST", &format!("/v1/configs:{verb}"), headers, &body.to_string())

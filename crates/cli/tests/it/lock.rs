@@ -189,7 +189,7 @@ fn exit_codes_are_the_commands_own_or_of_the_table() {
 }
 
 #[test]
-fn a_held_lock_is_refused_at_once_or_after_the_wait_with_its_holder() {
+fn a_held_lock_is_refused_with_or_without_a_wait_and_names_its_holder() {
     let server = Server::start();
     let mut holder = server.spawn(&["l", "--ttl", "1h"], "echo $TENURE_SESSION > session; exec sleep 600");
     server.await_file("session");
@@ -252,7 +252,7 @@ fn signals_reach_the_whole_group() {
 }
 
 #[test]
-fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends() {
+fn without_a_server_the_command_is_warned_and_then_killed() {
     let mut server = Server::start();
     // Both processes ignore the warning signal, and one is in the background, so the whole process
     // group must be killed.
@@ -280,7 +280,7 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
 }
 
 #[test]
-fn without_a_server_it_ends_within_a_second_of_a_signal() {
+fn without_a_server_a_signal_ends_it_before_its_lease_does() {
     let mut server = Server::start();
     // The second command handles the signal, and succeeds.
     let scripts = ["echo up > a; exec sleep 600", "trap 'exit 0' TERM; echo up > b; while :; do sleep 0.05; done"];

@@ -195,7 +195,7 @@ fn a_dev_server_is_empty_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_dev_server_stops_without_waiting_for_open_calls() {
+fn a_dev_server_with_open_calls_stops_cleanly() {
     let temp = tempfile::tempdir().unwrap();
     let server = DevServer::start(temp.path(), &[]);
     ok(&server.address, &["queue", "configure", "q"]);

@@ -1,11 +1,11 @@
 //! Bad input for every call, over gRPC, as JSON and on the pipeline. The response must be the same
 //! each time.
 //!
-//! - `f1`: an unknown namespace is NOT_FOUND for every call that has one, whatever else is missing.
-//! - `f2`: an empty request gets the same code everywhere.
-//! - `f3`: wrong tokens and states get the code in the table with the same facts, and change
+//! - An unknown namespace is NOT_FOUND for every call that has one, whatever else is missing.
+//! - An empty request gets the same code everywhere.
+//! - Wrong tokens and states get the code in the table with the same facts, and change
 //!   nothing.
-//! - `f4`: unknown protobuf fields are refused in writes, and ignored in reads.
+//! - Unknown protobuf fields are refused in writes, and ignored in reads.
 //!
 //! The calls come from the descriptors, so new ones are tested automatically.
 
@@ -228,7 +228,7 @@ fn is_on_the_pipeline(method: &MethodDescriptor) -> bool {
 }
 
 #[tokio::test]
-async fn f1_another_namespace_is_not_found_by_every_call() {
+async fn another_namespace_is_not_found_by_every_call() {
     let mut transports = Transports::start().await;
     let before = transports.revision();
     let mut wrong = Vec::new();
@@ -262,7 +262,7 @@ async fn f1_another_namespace_is_not_found_by_every_call() {
 }
 
 #[tokio::test]
-async fn f2_an_empty_request_has_the_same_code_everywhere() {
+async fn an_empty_request_has_the_same_code_everywhere() {
     let mut transports = Transports::start().await;
     let mut wrong = Vec::new();
     for method in transports.methods() {
@@ -281,7 +281,7 @@ async fn f2_an_empty_request_has_the_same_code_everywhere() {
 }
 
 #[tokio::test]
-async fn f4_only_reads_ignore_unknown_protobuf_fields() {
+async fn only_reads_ignore_unknown_protobuf_fields() {
     let mut transports = Transports::start().await;
     for method in transports.methods() {
         if method.is_client_streaming() || method.is_server_streaming() {
@@ -466,7 +466,7 @@ const EXPECTATIONS: [&str; 9] = [
 ];
 
 #[tokio::test]
-async fn f3_wrong_tokens_and_states_are_refused_alike_and_change_nothing() {
+async fn wrong_tokens_and_states_are_refused_alike_and_change_nothing() {
     let mut transports = Transports::start().await;
     let tabled: BTreeSet<_> = REFUSED.iter().map(|(method, ..)| (*method).to_owned()).collect();
     for method in transports.methods() {

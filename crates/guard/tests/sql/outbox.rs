@@ -16,7 +16,7 @@ tests! {
     a_deleted_row_does_not_hide_the_next: postgres mysql sqlite;
     a_row_that_commits_late_is_sent: postgres mysql;
     a_sweep_ends_while_programs_write: postgres mysql;
-    an_open_transaction_of_others_delays_nothing: postgres mysql;
+    rows_are_relayed_while_another_transaction_is_open: postgres mysql;
     one_message_that_cannot_be_sent_stops_no_other: postgres mysql sqlite;
     bytes_instead_of_text_stop_no_other: sqlite;
     a_full_queue_holds_up_no_other: postgres mysql sqlite;
@@ -115,7 +115,7 @@ async fn await_mail(tenure: &Tenure, count: usize) {
     wait_for(&format!("{count} messages"), async || mail(tenure).await.len() >= count).await;
 }
 
-async fn an_open_transaction_of_others_delays_nothing<DB: TestDialect>() {
+async fn rows_are_relayed_while_another_transaction_is_open<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let mut other = home.connect().await;
     other.run("create table other (id int)").await;

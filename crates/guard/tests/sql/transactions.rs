@@ -21,7 +21,7 @@ tests! {
     clients_share_one_connection_of_pgbouncer: pgbouncer;
     keys_do_not_depend_on_the_system: postgres;
     what_was_committed_survives_a_power_cut: sqlite;
-    the_cost_of_a_fence: postgres mysql sqlite;
+    one_token_passes_its_fence_in_many_transactions: postgres mysql sqlite;
 }
 
 /// A test database with a `stock` table that holds a single number.
@@ -313,7 +313,7 @@ async fn what_was_committed_survives_a_power_cut<DB: TestDialect>() {
 }
 
 /// Prints how much time the fence adds to a transaction. Only a benchmark run checks it.
-async fn the_cost_of_a_fence<DB: TestDialect>() {
+async fn one_token_passes_its_fence_in_many_transactions<DB: TestDialect>() {
     let home = stock::<DB>().await;
     let pool = pool::<DB>(&home.url).await;
     let transaction = async |fenced: bool| {

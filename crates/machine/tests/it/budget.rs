@@ -281,20 +281,27 @@ fn grown(op: Op, widths: &[usize]) -> Txn {
     txn(ops)
 }
 
-/// With 50,000 keys in the state, every request is quick to check for admission and, if admitted,
-/// quick to run.
+/// With 50,000 keys in the state, no request visits them more than a few times, however often it
+/// repeats an expensive operation.
 #[test]
-fn no_request_takes_long() {
+fn the_steps_and_the_reply_of_every_request_are_bounded() {
     const LONG: Duration = Duration::from_millis(if cfg!(debug_assertions) { 3_000 } else { 300 });
     let mut log = Log::filled(50_000, 100);
     for op in expensive_ops() {
         let shapes: [&[usize]; 6] = [&[128], &[64, 64], &[45, 45, 38], &[16; 8], &[2; 20], &[100_000]];
         for widths in shapes {
             let txn = grown(op.clone(), widths);
+            #[cfg(debug_assertions)]
+            let steps_before = steps_taken();
             let begun = Instant::now();
             let is_admitted = log.machine.cost(&txn).is_ok();
             let reply = log.apply(&txn);
             let took = begun.elapsed();
+            #[cfg(debug_assertions)]
+            {
+                let steps = steps_taken() - steps_before;
+                assert!(steps <= 5 * 50_000, "{op:?}, {widths:?}: {steps} steps");
+            }
             assert!(is_admitted || reply.result.is_err());
             let (_, bytes) = reply.result.map_or((0, 0), |reply| size(&reply.results));
             assert!(bytes <= Limit::TxnReplyBytes.default_value(), "{bytes} bytes");

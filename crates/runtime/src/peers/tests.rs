@@ -472,7 +472,7 @@ async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_does_not_delay_messages() {
+async fn messages_overtake_a_full_bulk_queue() {
     let (a, b) = pair().await;
     // If the driver does not process bulk frames, messages still arrive.
     b.driver.holds_bulk.store(true, Ordering::Relaxed);
@@ -528,7 +528,7 @@ impl Process {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_exit_is_reported_at_once_and_its_restart_is_noticed() {
+async fn a_process_exit_is_reported_and_its_restart_is_noticed() {
     let a = TestMember::start(1).await;
     let (listen, _reserved) = reserve();
     let mut delays = Vec::new();

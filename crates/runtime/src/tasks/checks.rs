@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn k2_only_transitions_are_proposed() {
+    fn only_transitions_are_proposed() {
         let (mut up, passing) = (evaluator(), (Health::Passing, ""));
         let failed = || Err("refused".to_owned());
         assert_eq!(up(Ok(Health::Passing), &passing), None);

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn t2_only_the_last_tick_runs_and_only_within_its_grace() {
+    fn only_the_last_tick_runs_and_only_within_its_grace() {
         let check = |due: &DueSchedule, now: u64, expected: (u64, bool, u64)| {
             let tick = tick_of(due, now).unwrap();
             assert_eq!((tick.at, tick.run, tick.next), expected, "{due:?} at {now}");

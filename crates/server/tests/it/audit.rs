@@ -289,7 +289,7 @@ async fn a_required_log_refuses_changes_only() {
 
 /// The log is a pipe that is never read, so writes to it block.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_hangs_delays_no_call() {
+async fn calls_finish_while_the_target_hangs() {
     let directory = tempfile::tempdir().unwrap();
     let pipe = directory.path().join("pipe");
     // A child process would briefly inherit the locks on the data directories of other tests.

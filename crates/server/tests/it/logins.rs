@@ -87,7 +87,7 @@ async fn renewals(all: &mut Caller, token: &str, renew: &v1::SessionRenewRequest
 
 /// At its usual cost factor, bcrypt keeps a core busy for tens of milliseconds per login.
 #[tokio::test(flavor = "multi_thread")]
-async fn five_hundred_logins_delay_no_renewal() {
+async fn a_flood_of_logins_is_refused_and_renewals_succeed() {
     let fixture = Fixture::start().await;
     let mut all = Caller::new(fixture.channel().await);
     let roles = vec![text("root")];

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_history_with_many_unknowns_is_checked_quickly() {
+    fn a_long_history_with_many_unknowns_is_decided() {
         let mut history = Vec::new();
         for i in 0..400u64 {
             history.push(write(i, i * 10, Some(i * 10 + 15)));

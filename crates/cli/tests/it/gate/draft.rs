@@ -17,7 +17,7 @@ fn has_documentation(refused: &Message) -> bool {
 
 /// 2.1: "Idempotency-Key is an Item Structured Header Field. Its value MUST be a String."
 #[test]
-fn d2_1_the_key_is_a_string_of_rfc_9651() {
+fn the_key_is_a_string_of_rfc_9651() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let result =
@@ -64,7 +64,7 @@ fn d2_1_the_key_is_a_string_of_rfc_9651() {
 /// different request payload." "Two keys are considered the same only if their values match
 /// exactly."
 #[test]
-fn d2_2_keys_are_compared_exactly() {
+fn keys_are_compared_exactly() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let keys = ["\"key\"", "\"Key\"", "\"key \"", "\" key\"", "\"k%65y\"", "\"key;a=1\"", "\"key/\""];
@@ -79,7 +79,7 @@ fn d2_2_keys_are_compared_exactly() {
 /// 2.3: "The resource SHOULD define such expiration policy and publish it." Each response states
 /// when its key expires.
 #[test]
-fn d2_3_a_response_states_when_its_key_expires() {
+fn a_response_states_when_its_key_expires() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     for _ in 0..2 {
@@ -94,7 +94,7 @@ fn d2_3_a_response_states_when_its_key_expires() {
 /// result of the original request." "Requests that carry different idempotency keys are distinct
 /// requests and are each processed, even if their fingerprints match."
 #[test]
-fn d2_4_content_and_key_both_count() {
+fn content_and_key_both_count() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     assert_eq!(gate.post("/a", "\"one\"", "{\"a\":1}"), "201 charge 1");
@@ -106,7 +106,7 @@ fn d2_4_content_and_key_both_count() {
 /// 2.6: a first request is processed normally; a retry after it "SHOULD" get "a response consistent
 /// with the request being completed"; a concurrent one "a resource conflict error".
 #[test]
-fn d2_6_a_request_is_processed_once() {
+fn a_request_is_processed_once() {
     let (app, latch) = App::held();
     let gate = Gate::with(&app, "profile = 'ietf'\n");
     std::thread::scope(|scope| {
@@ -126,7 +126,7 @@ fn d2_6_a_request_is_processed_once() {
 /// performing a retry operation, or the resource MUST fail the request and return one of the above
 /// errors."
 #[test]
-fn d2_7_refusals_have_their_status_and_a_link() {
+fn refusals_have_their_status_and_a_link() {
     let app = App::charging();
     let gate = Gate::with(&app, "required = true\ndocumentation = 'https://shop.test/retries'\n");
     assert_eq!(gate.post("/a", "\"k\"", "{}"), "201 charge 1");
@@ -146,7 +146,7 @@ fn d2_7_refusals_have_their_status_and_a_link() {
 /// 5: "Always validate the key before processing any request." "Implement a unique composite key".
 /// So a client that guesses a key gains nothing.
 #[test]
-fn d5_a_guessed_key_is_worth_nothing() {
+fn a_guessed_key_is_worth_nothing() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let by = |token: &str, body: &str| gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body);
