@@ -592,8 +592,8 @@ export class Calls {
 }
 
 /** Makes the server end a short call of a wait, so that the connection can be reused. */
-function timeoutHeader(ms: number): string {
-  return `grpc-timeout: ${Math.min(WAIT_CALL_MS, Math.ceil(ms))}m\r\n`;
+function timeoutHeader(ms: number): Record<string, string> {
+  return { "grpc-timeout": `${Math.min(WAIT_CALL_MS, Math.ceil(ms))}m` };
 }
 
 function waitMs({ wait_ms, forever }: Body): number {

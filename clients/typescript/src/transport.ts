@@ -7,16 +7,24 @@
 // server responds to each call separately. A caller that gives up does not affect the others, and
 // its call is not sent later.
 //
+// `node:http` writes requests and parses responses, but this module opens the connections. A
+// request is created only when its connection is ready, so a call that fails earlier was not sent.
+//
 // Connections never keep the process alive. The timer of a call does, except in the background.
 
 import { readFileSync } from "node:fs";
+import http from "node:http";
+import https from "node:https";
 import net from "node:net";
 import tls from "node:tls";
 
 import { InvalidError } from "./errors.js";
-import { ResponseReader } from "./http.js";
 import { onAbort } from "./signals.js";
-import { clearTimeout, setImmediate, setTimeout, type Timer } from "./timers.js";
+import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./timers.js";
+
+// Tracers wrap `http.request`, and would record every renewal. Mocks also replace this class, so it
+// is copied when this module is loaded.
+const { ClientRequest } = http;
 
 /** Which connections a call uses. */
 export type Lane = "calls" | "waits" | "renewals";
@@ -27,13 +35,14 @@ const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, waits: 1000, renewals
 const IDLE_MS = 60_000;
 /** How long a server may take to accept a connection. */
 const CONNECT_MS = 1000;
+const HEADER_BYTES_MAX = 64 << 10;
 const RESPONSE_BYTES_MAX = 64 << 20;
 /** The limits of servers are 128 calls and 1 MiB. A character has up to three bytes. */
 const BATCH_CALLS_MAX = 128;
 const BATCH_CHARACTERS_MAX = 256 << 10;
 /**
- * While fewer than two requests are open, a batch is sent as soon as it has this many calls. So the
- * server works on them while this process makes the next ones.
+ * While fewer than two requests are open, a batch is sent in the next tick once it has this many
+ * calls. So the server works on one batch while this process handles another.
  */
 const EARLY_CALLS = 16;
 /** A call with a longer body is sent alone. */
@@ -71,8 +80,8 @@ export interface Exchange {
   mayBatch?: boolean;
   /** Whether the process may exit during the call. */
   isBackground?: boolean | undefined;
-  /** Extra header lines for the request. */
-  headers?: string;
+  /** Extra headers for the request. */
+  headers?: Record<string, string>;
   /** Gets the body of a response with status 200 as it arrives. Then the response has no `json`. */
   onStream?: (part: Uint8Array) => void;
 }
@@ -151,7 +160,7 @@ export class Server {
   readonly #host: string;
   readonly #port: number;
   readonly #tls: TlsOptions | undefined;
-  readonly #headers: string;
+  readonly #headers: Record<string, string>;
   readonly #pools: Record<Lane, Pool>;
   /** The next batch, and the length of its bodies. */
   #batch: Call[] = [];
@@ -165,8 +174,7 @@ export class Server {
     // An IPv6 address is in brackets.
     this.#host = url.hostname.replace(/^\[|\]$/g, "");
     this.#port = Number(url.port || (this.#tls ? 443 : 80));
-    const login = authorization === undefined ? "" : `authorization: ${authorization}\r\n`;
-    this.#headers = `host: ${url.host}\r\ncontent-type: application/json\r\n${login}`;
+    this.#headers = { host: url.host, "content-type": "application/json", ...(authorization && { authorization }) };
     const pool = (lane: Lane): Pool => ({ max: CONNECTIONS_MAX[lane], sockets: new Set(), idle: [], waiting: [] });
     this.#pools = { calls: pool("calls"), waits: pool("waits"), renewals: pool("renewals") };
   }
@@ -248,38 +256,42 @@ export class Server {
     const servername = net.isIP(to.host) ? undefined : to.host;
     // The files are read for each new connection, so new certificates do not need a restart.
     const socket = this.#tls ? tls.connect({ ...to, servername, ...certificates(this.#tls) }) : net.connect(to);
-    socket.setNoDelay().setKeepAlive(true, 1000).setTimeout(IDLE_MS).unref();
+    socket.setNoDelay().setKeepAlive(true, 1000).unref();
     pool.sockets.add(socket);
     first.socket = socket;
     let request: Request | undefined = first;
-    let reader: ResponseReader | undefined;
-    let parts: Buffer[] = [];
+    // This agent has only one socket. It decides whether the socket can take another request.
+    const agent = new (this.#tls ? https : http).Agent({ keepAlive: true, timeout: IDLE_MS });
+    agent.createConnection = () => socket;
 
     const send = (next: Request) => {
       request = next;
       next.socket = socket;
       next.calls = next.calls.filter(({ isOver }) => !isOver);
-      const onStream = next.calls[0]?.exchange.onStream;
-      let size = 0;
-      reader = new ResponseReader((part) => {
-        if (onStream && reader?.status === 200) return onStream(part);
-        parts.push(part);
-        size += part.length;
-        if (size > RESPONSE_BYTES_MAX) throw new Error("the response is too long");
-      });
-      for (const call of next.calls) call.isSent = true;
-      socket.write(this.#encode(next.calls));
+      try {
+        const outgoing = this.#write(agent, next.calls);
+        for (const call of next.calls) call.isSent = true;
+        outgoing.on("error", onError).on("response", (incoming) => {
+          incoming.on("error", onError);
+          // The agent takes the socket back one tick after the end of the response.
+          readBody(incoming, next.calls[0]?.exchange.onStream, (response) => nextTick(() => finish(next, response)));
+        });
+        // The agent calls `ref` on a socket that it reuses.
+        socket.unref();
+      } catch (error) {
+        onError(error as Error);
+      }
     };
-    const finish = ({ status, isReusable }: ResponseReader) => {
-      const [done, body] = [request as Request, parts.length === 1 ? (parts[0] as Buffer) : Buffer.concat(parts)];
-      request = reader = done.socket = undefined;
-      parts = [];
-      // A server may refuse a long request while the rest is still being sent.
-      if (isReusable && socket.writableLength === 0) pool.idle.push({ send, drop });
+    const finish = (done: Request, response: ApiResponse) => {
+      request = done.socket = undefined;
+      // The socket is not free if the server refused a long request that is still being sent.
+      const isFree = Object.keys(agent.freeSockets).length > 0;
+      if (isFree && !socket.destroyed) pool.idle.push({ send, drop });
       else socket.destroy();
-      this.#respond(done.calls, { status, json: parse(body) });
+      this.#respond(done.calls, response);
       this.#dispatch(pool);
     };
+    const onError = (error: NodeJS.ErrnoException) => drop(error.message || error.code || "no connection");
     const drop = (reason: string) => {
       if (!pool.sockets.delete(socket)) return;
       clearTimeout(connecting);
@@ -300,33 +312,31 @@ export class Server {
       clearTimeout(connecting);
       if (!socket.destroyed) send(first);
     });
-    socket.on("data", (bytes: Buffer) => {
-      try {
-        if (reader === undefined) drop("it responds without a request");
-        else if (reader.read(bytes)) finish(reader);
-      } catch (error) {
-        drop((error as Error).message);
-      }
-    });
-    socket.on("end", () => {
-      if (reader?.endsWithConnection) finish(reader);
-      drop("it closed the connection");
-    });
+    socket.on("data", () => request ?? drop("it responds without a request"));
+    socket.on("end", () => request ?? drop("it closed the connection"));
     socket.on("timeout", () => request ?? drop("it is idle"));
-    socket.on("error", (error: NodeJS.ErrnoException) => drop(error.message || error.code || "no connection"));
+    socket.on("error", onError);
     socket.on("close", () => drop("the connection was closed"));
   }
 
-  #encode(calls: Call[]): string {
-    let { path, body, headers = "" } = (calls[0] as Call).exchange;
+  /** Starts the HTTP request for these calls. */
+  #write(agent: http.Agent, calls: Call[]): http.ClientRequest {
+    let { path, body, headers } = (calls[0] as Call).exchange;
     if (calls.length > 1) {
       path = "/v1/batch";
       const parts = calls.map(({ exchange }) => `{"path":"${exchange.path}","body":${exchange.body}}`);
       body = `{"calls":[${parts.join(",")}]}`;
     }
-    const head = `${path} HTTP/1.1\r\n${this.#headers}${headers}`;
-    if (body === undefined) return `GET ${head}\r\n`;
-    return `POST ${head}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`;
+    return new ClientRequest({
+      agent,
+      protocol: this.#tls ? "https:" : "http:",
+      host: this.#host,
+      port: this.#port,
+      method: body === undefined ? "GET" : "POST",
+      path,
+      headers: { ...this.#headers, ...headers },
+      maxHeaderSize: HEADER_BYTES_MAX,
+    }).end(body);
   }
 
   /** Gives each call of a request its response. */
@@ -346,6 +356,24 @@ export class Server {
       for (const call of calls) call.respond(whole);
     }
   }
+}
+
+/** Calls `onEnd` only if the body is complete. Otherwise, `incoming` emits an error. */
+function readBody(
+  incoming: http.IncomingMessage,
+  onStream: Exchange["onStream"],
+  onEnd: (response: ApiResponse) => void,
+): void {
+  const status = incoming.statusCode as number;
+  const parts: Buffer[] = [];
+  let size = 0;
+  incoming.on("data", (part: Buffer) => {
+    if (onStream && status === 200) return onStream(part);
+    parts.push(part);
+    size += part.length;
+    if (size > RESPONSE_BYTES_MAX) incoming.destroy(new Error("the response is too long"));
+  });
+  incoming.on("end", () => onEnd({ status, json: parse(Buffer.concat(parts)) }));
 }
 
 function parse(body: Buffer): unknown {

@@ -1,4 +1,4 @@
-// Requests: batches, round trips, and the forms of a response.
+// Requests: batches and round trips.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -9,7 +9,6 @@ import { after, test } from "node:test";
 
 import { Client, ConflictError } from "tenure-client";
 
-import { ResponseReader } from "../src/http.js";
 import { serve } from "./server.js";
 
 const { client: direct, address } = await serve();
@@ -128,28 +127,4 @@ test("a free lock takes one round trip, even with a wait", async () => {
   assert.deepEqual(paths(), ["/v1/locks:acquire"]);
   await held.release();
   assert.equal(held.signal.reason.name, "LostError");
-});
-
-test("a response is read however it is framed and divided", () => {
-  const chunks = "2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nTrailer: 1\r\n\r\n";
-  for (const [raw, end] of [
-    ["HTTP/1.1 200 OK\r\nX-Content-Length: 1\r\nContent-Length: 5\r\n\r\nhello", "reusable"],
-    [`HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n${chunks}`, "reusable"],
-    ["HTTP/1.1 200 OK\r\ncontent-length: 5\r\nConnection: close\r\n\r\nhello", "complete"],
-    ["HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello, and more", "complete"],
-    ["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nhello", "incomplete"],
-    ["HTTP/1.0 200 OK\r\n\r\nhello", "with the connection"],
-  ] as const) {
-    for (let size = 1; size <= raw.length; size++) {
-      let [body, isComplete] = ["", false];
-      const reader = new ResponseReader((part) => (body += part));
-      for (let at = 0; at < raw.length; at += size) {
-        isComplete = reader.read(Buffer.from(raw.slice(at, at + size)));
-      }
-      const open = reader.endsWithConnection ? "with the connection" : "incomplete";
-      const found = !isComplete ? open : reader.isReusable ? "reusable" : "complete";
-      assert.deepEqual([reader.status, body, found], [200, "hello", end], raw);
-    }
-  }
-  assert.throws(() => new ResponseReader(() => {}).read(Buffer.from("SSH-2.0\r\n\r\n")), /not HTTP/);
 });
