@@ -95,7 +95,7 @@ function recipeClient(owner, { protocol }) {
 
 const COMMAND_MAX = 60;
 
-/** A link to a session: its host in bold without the domain, and its command without directories. */
+/** A link to a session: its host in bold without the domain, and its command without the path. */
 export function holder(owner, lock = {}) {
   const title = describeSession(isNative(lock) ? owner : recipeClient(owner, lock));
   const [host, ...rest] = title.split(" · ");
@@ -387,7 +387,7 @@ const lock = {
   },
 };
 
-/** The details view for a lock of another protocol, whose holders are objects of the kind `kind`. */
+/** The details view for a lock of another protocol, whose holders are objects of this `kind`. */
 const recipeLock = (protocol, objectTitle, kind) => ({
   title: `${PROTOCOLS[protocol].title} lock`,
   load: async ({ name }) => ({ lock: await findLock(protocol, name) }),

@@ -324,7 +324,7 @@ async function withIds(call, messages, send) {
 
 export const isRead = (call) => call.endsWith(":get");
 
-/** Sends one call for each message in a single request. Returns a reply or a `ApiError` for each. */
+/** Sends one call for each message in one request. Returns a reply or an `ApiError` for each. */
 export const batch = (call, messages) =>
   withIds(call, messages, async (ids) => {
     const calls = messages.map((message, at) => ({
