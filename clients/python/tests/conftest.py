@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import Any, Callable, Dict, Iterator, List, Optional
 
+import h11
 import pytest
 import tenure
 from patience import LIMITS, SOON, until
@@ -173,6 +174,11 @@ class Programs:
     def run(self, *words: str) -> str:
         """Runs a program to its end, and returns what it printed."""
         return self.start(*words).communicate(timeout=SOON)[0]
+
+    def run_bare(self, *words: str) -> str:
+        """Like `run`, but hides all installed packages except the client's one dependency."""
+        (self.directory / "h11").symlink_to(Path(h11.__file__).parent)
+        return self.run("-S", *words)
 
     def resume(self, program: subprocess.Popen[str]) -> None:
         """Resumes a program that is waiting in a test pause (see `sitecustomize.py`)."""

@@ -63,7 +63,6 @@ def test_the_tests_of_the_endpoint_pass(programs: Programs) -> None:
 
 
 def test_unittest_needs_no_other_package(programs: Programs) -> None:
-    # `-S` hides all installed packages, including pytest.
     main = "import sitecustomize, unittest; unittest.main('test_lock')"
-    output = programs.run("-S", "-c", main)
+    output = programs.run_bare("-c", main)
     assert "Ran 1 test" in output and output.endswith("OK\n"), output

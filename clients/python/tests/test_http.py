@@ -19,12 +19,14 @@ from patience import SOON, until
 from tenure import _batch, _http
 from tenure._batch import CALLS_MAX, may_join
 from tenure._core import Json
-from tenure._http import BadResponse, Parser
+from tenure._http import BadResponse, RoundTrip
 from tenure._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 HELLO = OK + b"Content-Length: 5\r\n\r\nhello"
+EARLY_HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n"
+WITH_TRAILERS = CHUNKED + b"2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nServer-Timing: a\r\nDigest: b\r\n\r\n"
 # One try gets a third of this timeout, and must not time out on a busy machine.
 TIMEOUT = 3 * SOON
 
@@ -35,11 +37,12 @@ def lasting_connections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def parse(data: bytes, step: int) -> Tuple[Optional[ApiResponse], bool]:
-    parser = Parser()
+    trip = RoundTrip()
+    trip.encode(ApiRequest("http://member:2379/", b"{}", SOON), {})
     for piece in [data[at : at + step] for at in range(0, len(data), step)] + [b""]:
-        if response := parser.feed(piece):
+        if response := trip.feed(piece):
             break
-    return response, parser.keeps_alive
+    return response, trip.keeps_alive
 
 
 @pytest.mark.parametrize(
@@ -47,7 +50,9 @@ def parse(data: bytes, step: int) -> Tuple[Optional[ApiResponse], bool]:
     [
         (HELLO, True),
         (b"HTTP/1.1 100 Continue\r\n\r\n" + HELLO, True),
-        (CHUNKED + b"2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nTrailer: 1\r\n\r\n", True),
+        (EARLY_HINTS * 2 + HELLO, True),
+        (WITH_TRAILERS, True),
+        (HELLO.replace(b"\r\n", b"\n"), True),
         (OK + b"Connection: Close\r\nContent-Length: 5\r\n\r\nhello", False),
         (HELLO.replace(b"1.1", b"1.0"), False),
         (OK + b"\r\nhello", False),
@@ -58,7 +63,7 @@ def test_a_response_may_arrive_in_any_pieces(data: bytes, keeps_alive: bool) -> 
         assert parse(data, step) == (ApiResponse(200, b"hello"), keeps_alive)
 
 
-@pytest.mark.parametrize("data", [HELLO, CHUNKED + b"5\r\nhello\r\n0\r\n\r\n"])
+@pytest.mark.parametrize("data", [HELLO, EARLY_HINTS + HELLO, WITH_TRAILERS])
 def test_a_partial_response_is_an_error(data: bytes) -> None:
     for end in range(len(data)):
         with pytest.raises(BadResponse, match="closed"):
@@ -68,13 +73,18 @@ def test_a_partial_response_is_an_error(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"SSH-2.0-OpenSSH\r\n\r\n", "not HTTP"),
-        (OK + b"Content-Length: -1\r\n\r\n", "content-length"),
-        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab", "content-length"),
-        (OK + b"Transfer-Encoding: gzip\r\n\r\n", "transfer-encoding"),
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "status line"),
+        (b"\x15\x03\x03\x00\x02\x02\x32", "not valid HTTP"),  # A TLS alert.
+        (b"HTTP/1.1 099 Odd\r\n\r\n", "status"),
+        (b"HTTP/1.1 101 Switching Protocols\r\n\r\n", "not valid HTTP"),
+        (OK + b"Content-Length : 1\r\n\r\na", "header line"),
+        (OK + b"Content-Length: " + b"9" * 30 + b"\r\n\r\n", "Content-Length"),
+        (OK + b"Content-Length: -1\r\n\r\n", "Content-Length"),
+        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab", "Content-Length"),
+        (OK + b"Transfer-Encoding: gzip\r\n\r\n", "Transfer-Encoding"),
         (CHUNKED + b"-1\r\n", "chunk"),
         (CHUNKED + b"1\r\nabc\r\n", "chunk"),
-        (OK + b"Padding: 1\r\n" * 100, "too large"),
+        (OK + b"Padding: 1\r\n" * 100, "too long"),
         (OK + b"Content-Length: 1001\r\n\r\n", "larger"),
         (CHUNKED + b"1\r\na\r\n" * 1001, "larger"),
         (OK + b"\r\n" + b"a" * 2000, "larger"),
@@ -169,6 +179,15 @@ def test_a_connection_is_used_until_the_server_closes_it(scripted: Scripted, sen
     assert send() == ApiResponse(200, b"hello")
 
 
+@pytest.mark.parametrize("response", [EARLY_HINTS + HELLO, WITH_TRAILERS])
+def test_a_connection_is_reused_after_hints_and_trailers(
+    scripted: Scripted, send: Sender, response: bytes
+) -> None:
+    scripted.respond = lambda path, body: response
+    assert [send(), send()] == [ApiResponse(200, b"hello")] * 2
+    assert len(scripted.connections) == 1
+
+
 def test_surplus_bytes_are_not_the_next_response(scripted: Scripted, send: Sender) -> None:
     scripted.respond = lambda path, body: HELLO + HELLO.replace(b"hello", b"stale")
     assert [send(), send()] == [ApiResponse(200, b"hello")] * 2
@@ -180,7 +199,15 @@ def test_a_response_may_end_with_its_connection(scripted: Scripted, send: Sender
 
 
 @pytest.mark.parametrize(
-    "response", [Scripted.CLOSE, HELLO[:-1] + Scripted.CLOSE, b"what?\r\n\r\n"]
+    "response",
+    [
+        Scripted.CLOSE,
+        HELLO[:-1] + Scripted.CLOSE,
+        EARLY_HINTS + Scripted.CLOSE,
+        WITH_TRAILERS[:-2] + Scripted.CLOSE,
+        CHUNKED + b"1\r\nabc\r\n",
+        b"what?\r\n\r\n",
+    ],
 )
 def test_a_request_without_a_response_may_have_arrived(
     scripted: Scripted, send: Sender, response: bytes
@@ -220,6 +247,31 @@ def test_without_a_connection_nothing_was_sent(send: Sender, reserved: str) -> N
 def test_a_name_cannot_add_headers(scripted: Scripted, send: Sender) -> None:
     send("/v1/queues/a b\r\né?x=%20")
     assert scripted.paths == ["/v1/queues/a%20b%0D%0A%C3%A9?x=%20"]
+
+
+@pytest.mark.parametrize("value", ["secret\r\nx-admin: 1", "secret\0", "it's secret "])
+def test_an_illegal_header_is_neither_sent_nor_quoted(
+    scripted: Scripted, send: Sender, value: str
+) -> None:
+    send.pool._headers = {"authorization": value}
+    reply = send()
+    assert isinstance(reply, NoResponse) and not reply.sent
+    assert "header value" in reply.reason and "secret" not in reply.reason
+    assert not scripted.requests
+
+
+@pytest.mark.parametrize("start", [b"", OK, CHUNKED])
+def test_a_malformed_response_is_not_quoted(scripted: Scripted, send: Sender, start: bytes) -> None:
+    """A server that does not speak HTTP may echo the request."""
+    scripted.respond = lambda path, body: start + b"Bearer secret\r\n\r\n"
+    reply = send()
+    assert isinstance(reply, NoResponse) and "secret" not in reply.reason
+
+
+def test_a_token_may_end_with_a_space(scripted: Scripted) -> None:
+    scripted.respond = member
+    with tenure.Client(scripted.url, token="secret ") as client:
+        assert client.add("a", 7) == 7
 
 
 # Batches.

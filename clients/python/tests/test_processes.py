@@ -285,11 +285,9 @@ print(held.lost, flush=True)
         assert program.stdout.readline() == "True\n"
 
 
-def test_it_needs_only_the_standard_library(programs: Programs, name: str) -> None:
-    """Without dependencies, the client cannot conflict with other packages. `-S` hides the
-    installed ones."""
+def test_it_needs_only_h11(programs: Programs, name: str) -> None:
     text = f"import tenure; print(tenure.add('{name}', timeout={SOON}))"
-    assert programs.run("-S", "-c", text) == "1\n"
+    assert programs.run_bare("-c", text) == "1\n"
 
 
 def test_settings_survive_an_outage(own_server: Server, name: str) -> None:

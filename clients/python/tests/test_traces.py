@@ -230,5 +230,4 @@ trace.set_tracer_provider(provider)
 
 def test_the_client_works_without_opentelemetry(programs: Programs, name: str) -> None:
     setup = "import sitecustomize; assert 'opentelemetry' not in sys.modules"
-    # `-S` hides all installed packages.
-    assert programs.run("-S", "-c", PROGRAM.replace("SETUP", setup), name) == "done\n"
+    assert programs.run_bare("-c", PROGRAM.replace("SETUP", setup), name) == "done\n"

@@ -385,7 +385,8 @@ def _login(user: Optional[str], password: Optional[str], token: Optional[str]) -
     if token:
         if not (token.isascii() and token.isprintable()):
             raise Invalid("the token contains a line break or another invalid character")
-        return {"authorization": f"Bearer {token}"}
+        # A header value cannot end with a space.
+        return {"authorization": f"Bearer {token}".rstrip()}
     if not user:
         return {}
     password = password or env.get("TENURE_PASSWORD") or None

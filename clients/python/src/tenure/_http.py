@@ -1,7 +1,7 @@
-"""HTTP/1.1 over the standard library, for threads and for asyncio.
+"""HTTP/1.1 connections, for threads and for asyncio.
 
-A call needs little of HTTP: one request and one response, on a connection that stays open. General
-libraries spend several times as much processor time on that as all the rest of a call.
+h11 writes the requests and parses the responses. It does no I/O, so this module owns the sockets,
+and knows whether a failure came before or after the first byte of a request was written.
 
 Each request has a connection to itself, so it never waits behind another one. Nothing is retried
 here: a failure becomes a `NoResponse`, which records whether the member may have received the
@@ -27,7 +27,6 @@ from typing import (
     Coroutine,
     DefaultDict,
     Deque,
-    Generator,
     Generic,
     Mapping,
     NamedTuple,
@@ -38,6 +37,8 @@ from typing import (
     cast,
 )
 from urllib.parse import quote, urlsplit
+
+import h11
 
 from ._lease import now
 from ._steps import ApiRequest, ApiResponse, NoResponse, Reply
@@ -53,10 +54,6 @@ IDLE_MAX = 64
 HEAD_BYTES_MAX = 64 << 10
 BODY_BYTES_MAX = 256 << 20
 
-_STATUS = re.compile(rb"http/1\.([01]) ([1-9]\d\d)(?: |\r|$)")
-_FRAMING = re.compile(rb"\r\n(content-length|transfer-encoding|connection):([^\r]*)")
-_CHUNK = re.compile(rb"([0-9a-fA-F]{1,16})[ \t]*(?:;|$)")
-
 
 class Origin(NamedTuple):
     """The address of a member."""
@@ -67,7 +64,7 @@ class Origin(NamedTuple):
 
 
 @functools.lru_cache(maxsize=256)
-def locate(url: str) -> Tuple[Origin, bytes, bytes]:
+def locate(url: str) -> Tuple[Origin, str, bytes]:
     """Returns the member, the `host` header and the escaped path. Raises `ValueError`."""
     parts = urlsplit(url)
     if not parts.hostname or parts.port is None:
@@ -75,108 +72,67 @@ def locate(url: str) -> Tuple[Origin, bytes, bytes]:
     host = parts.hostname.encode("idna").decode()
     authority = f"[{host}]:{parts.port}" if ":" in host else f"{host}:{parts.port}"
     path = quote("/" + "".join(url.split("/", 3)[3:]), safe="!$%&'()*+,/:;=?@[]")
-    return Origin(host, parts.port, parts.scheme == "https"), authority.encode(), path.encode()
+    return Origin(host, parts.port, parts.scheme == "https"), authority, path.encode()
 
 
 class BadResponse(OSError):
     """The bytes from the server are not a complete HTTP response."""
 
 
-Reading = Generator[None, bytes, T]
-
-
-class Parser:
-    """Reads one response from the bytes of a connection. It does no I/O."""
+class RoundTrip:
+    """One request and its response, as bytes. It does no I/O."""
 
     def __init__(self) -> None:
-        self.keeps_alive = False
-        """The response is complete, and the connection can carry another request."""
-        self._buffer = bytearray()
-        self._reading = self._response()
-        next(self._reading)
+        self._protocol = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self._status, self._body = 0, bytearray()
+
+    def encode(self, request: ApiRequest, headers: Mapping[str, str]) -> Union[bytes, NoResponse]:
+        """Returns the bytes to send, unless the request would not be valid HTTP."""
+        _, host, path = locate(request.url)
+        fields = [("host", host), *headers.items()]
+        if request.body:
+            fields.append(("content-length", str(len(request.body))))
+        method, send = "POST" if request.body else "GET", self._protocol.send
+        try:
+            head = send(h11.Request(method=method, target=path, headers=fields))
+        except h11.LocalProtocolError as error:
+            return NoResponse(f"the request is not valid HTTP: {_reason(error)}", sent=False)
+        return head + send(h11.Data(request.body)) + send(h11.EndOfMessage())
 
     def feed(self, data: bytes) -> Optional[ApiResponse]:
-        """Returns the response once it is complete. Empty `data` is the end of the connection."""
+        """Returns the response once it is complete. Empty `data` is the end of the connection.
+        Interim (1xx) responses and trailers are ignored."""
+        self._protocol.receive_data(data)
         try:
-            self._reading.send(data)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
-        return None
-
-    def _response(self) -> Reading[ApiResponse]:
-        status = 100
-        while status < 200:  # Skip interim (1xx) responses.
-            head = (yield from self._until(b"\r\n\r\n")).lower()
-            first = _STATUS.match(head)
-            if first is None:
-                raise BadResponse("the response is not HTTP/1.1")
-            status, closes = int(first[2]), first[1] == b"0"
-        length, is_chunked = None, False
-        for name, value in _FRAMING.findall(head):
-            value = value.strip()
-            if name == b"connection":
-                closes = closes or b"close" in value
-            elif name == b"transfer-encoding":
-                if value != b"chunked":
-                    raise BadResponse("the response has an unknown transfer-encoding")
-                is_chunked = True
-            elif value.isdigit() and len(value) < 20 and length in (None, int(value)):
-                length = int(value)
-            else:
-                raise BadResponse("the response has an invalid content-length")
-        if status in (204, 304):
-            body = b""
-        elif is_chunked:
-            body = yield from self._chunks()
-        elif length is not None:
-            _check_size(length)
-            body = yield from self._exactly(length)
-        else:
-            while data := (yield):
-                self._buffer += data
-                _check_size(len(self._buffer))
-            return ApiResponse(status, bytes(self._buffer))
-        # Surplus bytes would be mistaken for the response to the next request.
-        self.keeps_alive = not closes and not self._buffer
-        return ApiResponse(status, body)
-
-    def _chunks(self) -> Reading[bytes]:
-        body = bytearray()
-        while True:
-            found = _CHUNK.match((yield from self._until(b"\r\n")))
-            if found is None:
-                raise BadResponse("the response has an invalid chunk")
-            size = int(found[1], 16)
-            if size == 0:
-                break
-            _check_size(len(body) + size)
-            body += yield from self._exactly(size)
-            if (yield from self._exactly(2)) != b"\r\n":
-                raise BadResponse("the response has an invalid chunk")
-        while (yield from self._until(b"\r\n")):
-            pass  # Trailers.
-        return bytes(body)
-
-    def _until(self, mark: bytes) -> Reading[bytes]:
-        while (at := self._buffer.find(mark, 0, HEAD_BYTES_MAX)) < 0:
-            if len(self._buffer) >= HEAD_BYTES_MAX:
-                raise BadResponse("the headers of the response are too large")
-            self._add((yield))
-        taken = bytes(self._buffer[:at])
-        del self._buffer[: at + len(mark)]
-        return taken
-
-    def _exactly(self, size: int) -> Reading[bytes]:
-        while len(self._buffer) < size:
-            self._add((yield))
-        taken = bytes(self._buffer[:size])
-        del self._buffer[:size]
-        return taken
-
-    def _add(self, data: bytes) -> None:
+            while (event := self._protocol.next_event()) is not h11.NEED_DATA:
+                if type(event) is h11.Response:
+                    self._status = event.status_code
+                    _check_size(int(dict(event.headers).get(b"content-length", 0)))
+                elif type(event) is h11.Data:
+                    _check_size(len(self._body) + len(event.data))
+                    self._body += event.data
+                elif type(event) is h11.EndOfMessage:
+                    response = ApiResponse(self._status, bytes(self._body))
+                    self._body.clear()  # An idle connection may keep this object.
+                    return response
+        except h11.RemoteProtocolError as error:
+            if data:
+                raise BadResponse(f"the response is not valid HTTP: {_reason(error)}") from None
         if not data:
             raise BadResponse("the server closed the connection without a complete response")
-        self._buffer += data
+        return None
+
+    @property
+    def keeps_alive(self) -> bool:
+        """The response is complete, and the connection can carry another request."""
+        # Surplus bytes would be mistaken for the response to the next request.
+        surplus, is_closed = self._protocol.trailing_data
+        return self._protocol.their_state is h11.DONE and not surplus and not is_closed
+
+
+def _reason(error: h11.ProtocolError) -> str:
+    """Returns h11's message without the bytes that it quotes, which may contain credentials."""
+    return re.split(r""":? (?:bytearray\()?b['"]""", str(error))[0]
 
 
 def _check_size(size: int) -> None:
@@ -192,17 +148,9 @@ class Pool(Generic[C]):
     mutex could be left locked by a fork or a signal."""
 
     def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext) -> None:
-        self._headers = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
-        self._tls = tls
+        self._headers, self._tls = headers, tls
         self._idle: DefaultDict[Origin, Deque[Tuple[C, float]]] = defaultdict(deque)
         self._is_closed = False
-
-    def _request(self, request: ApiRequest) -> bytes:
-        _, host, path = locate(request.url)
-        if not request.body:
-            return b"GET %b HTTP/1.1\r\nhost: %b\r\n%b\r\n" % (path, host, self._headers)
-        form = b"POST %b HTTP/1.1\r\nhost: %b\r\n%bcontent-length: %d\r\n\r\n%b"
-        return form % (path, host, self._headers, len(request.body), request.body)
 
     def _take(self, origin: Origin) -> Optional[C]:
         """Returns an idle connection that the member has not closed. A request on a closed
@@ -265,11 +213,15 @@ class Http(Pool[socket.socket]):
     def send_on(self, connection: socket.socket, request: ApiRequest) -> Reply:
         is_reusable = False
         try:
+            trip = RoundTrip()
+            data = trip.encode(request, self._headers)
+            if isinstance(data, NoResponse):
+                return data
             connection.settimeout(request.timeout)
-            is_written, parser = _write(connection, self._request(request)), Parser()
-            while (response := parser.feed(connection.recv(65536))) is None:
+            is_written = _write(connection, data)
+            while (response := trip.feed(connection.recv(65536))) is None:
                 pass
-            is_reusable = is_written and parser.keeps_alive
+            is_reusable = is_written and trip.keeps_alive
             return response
         except OSError as error:
             self._close_idle(locate(request.url)[0])
@@ -323,11 +275,15 @@ class Connection(asyncio.Protocol):
         self._received = 0
         self.is_reusable = False
 
-    async def exchange(self, request: bytes, timeout: float) -> Reply:
+    async def exchange(self, request: ApiRequest, headers: Mapping[str, str]) -> Reply:
         transport, loop = self._transport, asyncio.get_running_loop()
         self.is_reusable = False
         if transport is None:
             return NoResponse("the server closed the connection", sent=False)
+        trip = RoundTrip()
+        data = trip.encode(request, headers)
+        if isinstance(data, NoResponse):
+            return data
 
         def progress() -> Tuple[int, int]:
             return self._received, transport.get_write_buffer_size()
@@ -336,11 +292,11 @@ class Connection(asyncio.Protocol):
             if self._transport is None or progress() == before:
                 self._end(NoResponse("timed out", sent=True))
             else:
-                self._timer = loop.call_later(timeout, check, progress())
+                self._timer = loop.call_later(request.timeout, check, progress())
 
-        self._parser, self._reply = Parser(), loop.create_future()
-        transport.write(request)
-        self._timer = loop.call_later(timeout, check, progress())
+        self._trip, self._reply = trip, loop.create_future()
+        transport.write(data)
+        self._timer = loop.call_later(request.timeout, check, progress())
         try:
             return await self._reply
         finally:
@@ -359,12 +315,12 @@ class Connection(asyncio.Protocol):
             return self.close()  # The server sent bytes although no request is in flight.
         self._received += len(data)
         try:
-            response = self._parser.feed(data)
+            response = self._trip.feed(data)
         except BadResponse as error:
             return self._end(_no_response(error, sent=True))
         if response is not None:
             is_written = self._transport is not None and not self._transport.get_write_buffer_size()
-            self.is_reusable = is_written and self._parser.keeps_alive
+            self.is_reusable = is_written and self._trip.keeps_alive
             self._end(response)
 
     def eof_received(self) -> None:
@@ -396,7 +352,7 @@ class AsyncHttp(Pool[Connection]):
 
     async def send_on(self, connection: Connection, request: ApiRequest) -> Reply:
         try:
-            reply = await connection.exchange(self._request(request), request.timeout)
+            reply = await connection.exchange(request, self._headers)
             if isinstance(reply, NoResponse):
                 self._close_idle(locate(request.url)[0])
             return reply
