@@ -141,6 +141,10 @@ class Browser:
         if url not in self.pages:
             self.pages[url] = self.open(url, fragment)
         page = self.pages[url]
+        # An earlier test may have left a dialog open. One script finds and closes it, so it cannot
+        # vanish in between.
+        page.evaluate("document.querySelectorAll('dialog').forEach(dialog => dialog.close())")
+        closed(page)
         page.goto(f"{url}#{fragment}")
         page.evaluate("document.activeElement.blur()")
         return page
@@ -180,10 +184,6 @@ def person(visitor):
     visitor.errors.clear()
     yield visitor
     for page in visitor.pages.values():
-        # A failed test may leave a dialog open. One script finds and closes it, so it cannot vanish
-        # in between.
-        page.evaluate("document.querySelectorAll('dialog').forEach(dialog => dialog.close())")
-        closed(page)
         # Close the details: the object may be deleted before the next test, which would log an
         # error.
         page.evaluate("location.hash = 'services'")
