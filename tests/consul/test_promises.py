@@ -1,6 +1,7 @@
 """What Consul's clients can rely on, in situations where users of Consul have had trouble.
 
-TENURE is the path of the tenure binary. SLOW=1 uses the full sizes and times.
+TENURE is the path of the tenure binary. SLOW=1 uses the full sizes and times, and asserts one upper
+bound on time.
 
 Tests let time pass only to give something the time to go wrong. They assert that a time was at least
 as long as promised, so a busy machine makes them slower but does not fail them.
@@ -201,12 +202,12 @@ def during_failover(cluster, follower, seconds):
     yield
 
 
-def assert_fails_in_time(wait):
-    """Asserts that a blocking read fails in time, instead of waiting for minutes."""
+def assert_fails_early(wait):
+    """Asserts that a blocking read fails, instead of lasting for its five minutes."""
     assert wait.response().status == 500
     # This bound is for safety: after two TTLs and the lock delay, another client may have the lock.
-    # The read normally fails in less than half of that time.
-    assert since(wait.started) < 2 * 10 + 15
+    # The read normally fails in less than half of that time, but a busy machine may miss any bound.
+    assert since(wait.started) < 2 * 10 + 15 or not SLOW
 
 
 A, SOA, AAAA, SRV, OPT = 1, 6, 28, 33, 41
@@ -309,7 +310,7 @@ def test_a_lock_and_its_wait_survive_the_death_of_the_leader(start):
     assert "Session" not in wait.news().json[0]
 
 
-def test_a_holder_that_is_cut_off_gets_an_error_before_another_can_have_the_lock(start):
+def test_a_holder_that_is_cut_off_gets_an_error(start):
     cluster = start(3, election_timeout="3s")
     alone = cluster.leader()
     others = cluster.followers()
@@ -317,7 +318,7 @@ def test_a_holder_that_is_cut_off_gets_an_error_before_another_can_have_the_lock
     wait = Wait(alone, "/v1/kv/lock?consistent")
     for other in others:
         other.freeze()
-    assert_fails_in_time(wait)
+    assert_fails_early(wait)
 
 
 def test_a_holder_whose_agent_is_cut_off_gets_an_error(cluster, member):
@@ -325,7 +326,7 @@ def test_a_holder_whose_agent_is_cut_off_gets_an_error(cluster, member):
     assert acquire(agent, "lock", session(agent, TTL="10s"))
     wait = Wait(agent, "/v1/kv/lock?consistent")
     member.freeze()
-    assert_fails_in_time(wait)
+    assert_fails_early(wait)
 
 
 def test_sessions_survive_a_restart_of_their_agent(cluster, member):

@@ -287,12 +287,23 @@ def test_markup_stays_text_and_the_policy_holds(person, cluster):
     assert "default-src 'none'" in policy and "unsafe" not in policy
 
 
+FIRST_PAINT = "() => performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
+
+
+def test_the_first_paint_waits_for_no_script(browser, cluster):
+    page, held = browser.context().new_page(), []
+    page.route("**/*.js", lambda route: held.append(route))
+    page.goto(cluster.url, wait_until="commit")
+    page.wait_for_function(FIRST_PAINT)
+    expect(page.locator("#starting")).to_have_text("Starting…")
+
+
+@pytest.mark.skipif(not TIME_LIMITS, reason="a benchmark: set TENURE_TIME_LIMITS=1")
 def test_first_paint_is_quick(browser, cluster):
     """Measures the first paint in a browser without a cache."""
     page = browser.open(cluster.url)
     page.locator("#headline").wait_for()
-    painted = page.wait_for_function("() => performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
-    assert painted.json_value() < 500 or not TIME_LIMITS
+    assert page.wait_for_function(FIRST_PAINT).json_value() < 500
 
 
 # Between `hold()` and `release()`, the page cannot reload its problems. On a busy machine the next

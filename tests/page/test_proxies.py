@@ -15,7 +15,7 @@ from members import HOUR, Cluster
 from proxy import below
 from test_actions import details_url
 
-# The disk of this machine may be nearly full.
+# A member that works is not always healthy: its disk may be nearly full.
 WORKS = re.compile("(healthy|warning|degraded)$")
 FRAGMENTS = [
     "now",

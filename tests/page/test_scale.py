@@ -1,4 +1,4 @@
-"""With large amounts of data the page stays fast, and costs its member little.
+"""With large amounts of data, the page limits its draws, its memory and its downloads.
 
 The numbers here are small enough for every run. `PAGE_FULL=1` takes 10,000 locks, 100,000 jobs
 and 1,000 dead jobs of 256 KiB.
@@ -132,7 +132,7 @@ class Tools:
 @pytest.mark.parametrize(
     "fragment", ["locks", "events", details_url("work", "queue", "crowd")] if FULL else ["locks", "events"]
 )
-def test_the_page_stays_quick(fragment, busy, browser):
+def test_many_changes_cause_few_draws_and_no_leak(fragment, busy, browser):
     context = browser.context()
     context.add_init_script(WATCH)
     page = browser.open(busy.url, fragment, context)
@@ -185,8 +185,8 @@ def test_a_slow_browser_has_time_left_for_clicks(busy, browser):
     assert page.wait_for_function(SLOW_HEADER).json_value() <= 0.25
 
 
-def test_large_dead_jobs(crowd, browser):
-    """The list does not contain payloads, so it opens fast. Deleting the jobs does not need them either."""
+def test_large_dead_jobs_are_listed_without_their_payloads(crowd, browser):
+    """Deleting the jobs does not need the payloads either."""
     context = browser.context()
     sizes = []
     context.on("response", lambda response: "/v1/jobs?" in response.url and sizes.append(len(response.body())))
