@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,28 +14,33 @@ const resultMax = 256 << 10
 
 // Attempt is one execution of work that must happen only once.
 type Attempt struct {
-	// Key is the same for every attempt at this work, and no other work has it. If you send it to a
-	// provider that supports idempotency keys, the effect happens once even if the work is repeated.
-	Key    string
-	Token  uint64 // fencing token, larger than that of every earlier attempt
-	Number int    // 1 for the first attempt
+	// EffectKey is the same for every attempt at this work, and no other work has it. If you send
+	// it to a provider that supports idempotency keys, the effect happens once even if the work
+	// repeats.
+	EffectKey string
+	Token     uint64 // fencing token, larger than that of every earlier attempt
+	Number    int    // 1 for the first attempt
+
+	lease *workLease
 }
 
-// attempt is an attempt that this process runs. heartbeat must extend its lease until end or
-// complete is called.
+// Check returns ErrLost if the attempt's lease has ended, or may have. It reads the clock.
+func (a Attempt) Check() error {
+	if a.lease == nil { // a test of the work has made this value
+		return nil
+	}
+	return cmp.Or(a.lease.handler.check(), a.lease.check())
+}
+
+// attempt is an attempt that this process runs.
 type attempt struct {
 	Attempt
 	client  *Client
-	ref     Fields        // identifies the attempt in API calls
-	retries bool          // when the lease has expired, another attempt may begin
-	ttl     time.Duration // TTL of the attempt's lease
-	began   time.Duration // start of the lease, as a bootTime value
+	ref     Fields // identifies the attempt in API calls
+	retries bool   // when the lease has expired, another attempt may begin
 
-	extension atomic.Int64 // the time from began to the last successful heartbeat
-}
-
-func (a *attempt) isExpired() bool {
-	return bootTime() > a.began+time.Duration(a.extension.Load())+usable(a.ttl)
+	users        atomic.Int32 // the work, and reports on their way: the lease is renewed for them
+	stopRenewals func()       // nil until the work starts
 }
 
 // replay is the result of work that was done before.
@@ -77,6 +83,9 @@ func (c *Client) begin(
 		body["retention_ms"] = o.retention.Milliseconds()
 	}
 	for end := time.Now().Add(o.wait); ; {
+		if err := handlerOf(ctx).check(); err != nil {
+			return nil, nil, err
+		}
 		began := bootTime()
 		reply, err := c.sendBegin(ctx, key, body)
 		var refused *RefusedError
@@ -94,23 +103,24 @@ func (c *Client) begin(
 			return nil, nil, err
 		}
 		if granted := reply.Granted; granted != nil {
+			lease := &workLease{handler: handlerOf(ctx), ttl: millis(granted.TTL), sent: began}
 			a := &attempt{
-				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number}, client: c,
+				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number, lease}, client: c,
 				ref: key.with(Fields{"attempt": granted.Attempt}), retries: o.onUnknown == Retry,
-				ttl: millis(granted.TTL), began: began,
 			}
 			// After a late grant, another attempt may replace this one, or already has.
-			if now := bootTime(); now-began > a.ttl/2 {
-				a.began = now
+			if now := bootTime(); now-began > lease.ttl/2 {
+				lease.sent = now
 				if err := c.Read(ctx, "idempotency:heartbeat", a.ref, nil); err != nil {
 					cleanUpBriefly(func() { a.end(context.Background(), "fail", Fields{"nothing_ran": true}) })
 					return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", err)
 				}
 			}
 			// Work whose context has already ended would fail, and leave its outcome unknown.
-			if ctx.Err() != nil || waiting.Err() == context.DeadlineExceeded {
+			stopped := cmp.Or(lease.handler.check(), ctx.Err())
+			if stopped != nil || waiting.Err() == context.DeadlineExceeded {
 				a.end(waiting, "fail", Fields{"nothing_ran": true})
-				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", waiting.Err())
+				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", cmp.Or(stopped, waiting.Err()))
 			}
 			return a, nil, nil
 		}
@@ -164,45 +174,45 @@ func (c *Client) sendBegin(ctx context.Context, key, body Fields) (reply beginRe
 	return reply, err
 }
 
-// heartbeat extends the attempt's lease until stop is called. If another attempt may have started,
-// it calls lose. With outlivesRecord, the removal of the record does not count as that.
-func (a *attempt) heartbeat(lose context.CancelCauseFunc, outlivesRecord bool) (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	third := a.ttl / 3
-	// Most work ends before the first heartbeat, and needs no goroutine.
-	first := time.AfterFunc(third, func() {
-		for pause := third; ctx.Err() == nil; {
-			sent := bootTime()
-			err := a.client.once(ctx, third/2, a.client.renewals, "idempotency:heartbeat", a.ref, nil)
-			if outlivesRecord && isRecordGone(err) {
-				err = nil
-			}
-			if err == nil {
-				pause = third
-				a.extension.Store(int64(sent - a.began))
-			} else {
-				pause = third / 10
-			}
-			if errors.Is(err, ErrFenced) || a.retries && a.isExpired() {
-				lose(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
-				return
-			}
-			select {
-			case <-ctx.Done():
-			case <-time.After(pause):
-			}
+// start returns the context of the work, which ends if another attempt may have started. With
+// outlivesRecord, the removal of the record does not count as that. Call returned after the work.
+// The lease is renewed until release has been called and all reports have arrived.
+func (a *attempt) start(ctx context.Context, outlivesRecord bool) (_ context.Context, returned func()) {
+	ctx, endWork := beginWork(ctx)
+	ctx, cancel := context.WithCancelCause(ctx)
+	c, ttl := a.client, a.lease.ttl
+	renew := func(timeout time.Duration) (time.Duration, error) {
+		err := c.once(context.Background(), timeout, c.renewals, "idempotency:heartbeat", a.ref, nil)
+		if outlivesRecord && isRecordGone(err) {
+			return ttl, nil
+		}
+		return ttl, err
+	}
+	a.users.Add(1)
+	a.stopRenewals = a.lease.keep(context.Background(), renew, func(lost error) {
+		if a.retries || errors.Is(lost, ErrFenced) {
+			cancel(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
 		}
 	})
-	return func() {
-		first.Stop()
-		cancel()
+	return ctx, func() {
+		endWork()
+		cancel(nil)
+	}
+}
+
+func (a *attempt) release() {
+	if a.users.Add(-1) == 0 && a.stopRenewals != nil {
+		a.stopRenewals()
 	}
 }
 
 // end completes or fails the attempt. It retries until a server responds, in the background if ctx
 // has ended.
 func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
-	err := a.client.deliver(ctx, "idempotency:"+call, a.ref.with(outcome))
+	call, body := "idempotency:"+call, a.ref.with(outcome)
+	report := func(ctx context.Context) error { return a.client.Change(ctx, call, body, nil) }
+	a.users.Add(1)
+	err := a.client.deliver(ctx, call, a.ref["key"], report, a.release)
 	if isRecordGone(err) { // an error would make the caller repeat the work
 		a.client.log.Warn("tenure: an outcome is not stored, because its record was removed", "key", a.ref["key"])
 		return nil

@@ -1,6 +1,6 @@
 package tenure
 
-// The backlog: reports about attempts that no server has received yet.
+// The backlog: reports about attempts and holds that no server has received yet.
 //
 // Only this process knows how its attempt ended, or that the work never began. Without its report,
 // a person has to decide. So reports are repeated while the process lives, a few at a time.
@@ -43,16 +43,22 @@ func (c *Client) persist(key any, report func(context.Context) error) error {
 
 // deliver sends a report that is safe to repeat, and waits for the response for up to an hour. If
 // ctx ends, it returns soon, because the program may be stopping. The report stays in the backlog.
-func (c *Client) deliver(ctx context.Context, call string, body Fields) error {
-	report := func(ctx context.Context) error { return c.Change(ctx, call, body, nil) }
+// finished is called when the report is no longer being sent, which may be after deliver returns.
+func (c *Client) deliver(
+	ctx context.Context, call string, key any, report func(context.Context) error, finished func(),
+) error {
 	first, cancel := c.releaseContext(ctx)
 	err := report(first)
 	cancel()
 	if !isTemporary(err) {
+		finished()
 		return err
 	}
 	done := make(chan error, 1)
-	go func() { done <- c.persist(body["key"], report) }()
+	go func() {
+		defer finished()
+		done <- c.persist(key, report)
+	}()
 	if ctx.Err() != nil {
 		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
 	}

@@ -67,7 +67,9 @@ type request struct {
 
 // do retries a call, round robin over the endpoints, until it gets a response. A response is final,
 // unless the member has no quorum: another member may have one.
-func (c *Client) do(ctx context.Context, r request, reply any) error {
+func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
+	defer observeFailure(ctx, &err)
+	ctx = unobserved(ctx)
 	c, body, err := c.redirect(r.call, r.body)
 	if err != nil {
 		return err
@@ -512,7 +514,7 @@ func (c *Client) releaseContext(ctx context.Context) (context.Context, context.C
 // releaseContextAfter is like releaseContext, with limit as the time that it outlives ctx.
 func (c *Client) releaseContextAfter(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	detached, cancel := c.detachedContext(ctx)
-	forget := context.AfterFunc(ctx, func() { time.AfterFunc(limit, cancel) })
+	forget := context.AfterFunc(unobserved(ctx), func() { time.AfterFunc(limit, cancel) })
 	return detached, func() {
 		forget()
 		cancel()

@@ -61,15 +61,6 @@ func (m MaxBody) apply(o *options) error {
 	return nil
 }
 
-// KeyRetention is how long a key is remembered, by default 7 days. If its response is no longer
-// stored, a retry gets 409 and does not run.
-type KeyRetention time.Duration
-
-func (k KeyRetention) apply(o *options) error {
-	o.keyRetention = time.Duration(k)
-	return Retention(k).check()
-}
-
 // IgnoreKey selects requests that always run, with or without a key. It replaces the default, which
 // selects logins.
 type IgnoreKey func(*http.Request) bool
@@ -192,7 +183,7 @@ func isUnmarkedLogin(r *http.Request) bool {
 // protect the request. Send it to a provider that supports idempotency keys.
 func EffectKey(ctx context.Context) string {
 	if run, ok := ctx.Value(runContextKey{}).(*keyedRun); ok {
-		return run.attempt.Key
+		return run.attempt.EffectKey
 	}
 	return ""
 }
@@ -454,9 +445,9 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
-	working, stop := context.WithCancelCause(ctx)
-	defer stop(nil)
-	run := &keyedRun{attempt: a, stopHeartbeat: a.heartbeat(stop, true), name: requestName(r), note: note(r),
+	working, returned := a.start(ctx, true)
+	defer returned()
+	run := &keyedRun{attempt: a, name: requestName(r), note: note(r),
 		hasForgeryToken: hasForgeryToken(r, body), isWebhook: m.isWebhook,
 		before: w.Header().Clone(), response: newRecorder(w)}
 	run.response.ignoresClient = true
@@ -573,7 +564,6 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 // keyedRun is a request whose handler runs under an attempt.
 type keyedRun struct {
 	attempt         *attempt
-	stopHeartbeat   func()
 	name, note      string
 	hasForgeryToken bool
 	isWebhook       bool
@@ -689,7 +679,7 @@ func (run *keyedRun) unknown(reason string) func() error {
 func (run *keyedRun) end(call func() error) error {
 	ended := make(chan error, 1)
 	go func() {
-		defer run.stopHeartbeat()
+		defer run.attempt.release()
 		ended <- call()
 	}()
 	select {

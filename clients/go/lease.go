@@ -1,7 +1,10 @@
 package tenure
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"sync"
 	"time"
 )
 
@@ -39,5 +42,81 @@ func (l *lease) check(now time.Duration) error {
 func (l *lease) renewed(sent, ttl, now time.Duration) {
 	if l.check(now) == nil && sent > l.sent {
 		l.sent, l.ttl = sent, ttl
+	}
+}
+
+// workLease is the lease of an attempt, a job or a hold. Unlike a session's lease, it is renewed
+// even after its deadline: a server that was down has not expired it, and the work is still
+// running.
+type workLease struct {
+	handler *handlerRun // renewals end when it is abandoned
+
+	mu    sync.Mutex
+	ttl   time.Duration
+	sent  time.Duration // when the last successful renewal was sent, as a bootTime value
+	ended error         // why the lease is certainly over, or nil
+}
+
+// period returns the start and the length of the lease since its last renewal.
+func (l *workLease) period() (sent, ttl time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.sent, l.ttl
+}
+
+// check returns ErrLost if the lease has ended, or may have.
+func (l *workLease) check() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	current := lease{ttl: l.ttl, sent: l.sent, lost: l.ended}
+	return current.check(bootTime())
+}
+
+func (l *workLease) end(cause error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.ended = cause
+}
+
+// keep renews the lease until ctx ends, stop is called, or renew returns ErrFenced. renew makes one
+// try, and returns the new TTL. warn is called whenever check fails.
+func (l *workLease) keep(
+	ctx context.Context, renew func(timeout time.Duration) (time.Duration, error), warn func(error),
+) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	sent, ttl := l.period()
+	// beforeDeadline shortens a wait, so that the warning is not late.
+	beforeDeadline := func(wait time.Duration) time.Duration {
+		if err := l.check(); err != nil {
+			warn(err)
+			return wait
+		}
+		sent, ttl := l.period()
+		return min(wait, sent+usable(ttl)-bootTime())
+	}
+	// Most work ends before the first renewal, and needs no goroutine.
+	first := time.AfterFunc(sent+ttl/3-bootTime(), func() {
+		for ctx.Err() == nil && !l.handler.abandoned() {
+			sent, pause := bootTime(), ttl/30
+			granted, err := renew(beforeDeadline(ttl / 6))
+			if errors.Is(err, ErrFenced) {
+				l.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
+				warn(l.check())
+				return
+			}
+			if err == nil {
+				l.mu.Lock()
+				l.sent, l.ttl, pause = sent, granted, sent+ttl/3-bootTime()
+				l.mu.Unlock()
+			}
+			select {
+			case <-ctx.Done():
+			case <-time.After(beforeDeadline(pause)):
+			}
+		}
+	})
+	return func() {
+		first.Stop()
+		cancel()
 	}
 }

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 // Lock is a lock that this process holds.
 type Lock struct {
 	session     *Session
+	handler     *handlerRun
 	isOwn       bool // the session was created for this lock alone
 	name, owner string
 	token       uint64
@@ -41,6 +43,9 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 func (c *Client) traceLock(
 	ctx context.Context, name string, acquire func() (*Lock, error),
 ) (*Lock, error) {
+	if err := handlerOf(ctx).check(); err != nil {
+		return nil, err
+	}
 	endSpan := c.tracer.StartLock(ctx, name)
 	lock, err := acquire()
 	if err != nil {
@@ -93,7 +98,7 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 			return nil, fmt.Errorf("tenure: %w: the session was not renewed in time: %w", ErrLost, err)
 		}
 	}
-	s := c.keepSession(ctx, sessionCreated{id, reply.SessionToken, reply.TTL}, sent)
+	s := c.keepSession(ctx, sessionCreated{id, reply.SessionToken, reply.TTL}, sent, handlerOf(ctx))
 	if lost := s.Check(); lost != nil {
 		return nil, lost
 	}
@@ -130,7 +135,12 @@ func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, erro
 	if err != nil {
 		return nil, withCallName("lock", err)
 	}
-	return s.hold(ctx, name, owner, reply, false), nil
+	lock := s.hold(ctx, name, owner, reply, false)
+	if err := lock.handler.check(); err != nil {
+		lock.Release(ctx)
+		return nil, err
+	}
+	return lock, nil
 }
 
 // newOwner returns an id for one lock, so two goroutines that share a session exclude each other.
@@ -139,7 +149,7 @@ func newOwner() string { return hostname() + "/" + pid + "/" + strconv.FormatUin
 // acquire returns the request fields that acquire a lock, without the session and the wait.
 func (o options) acquire(name, owner string) Fields {
 	body := Fields{"name": name, "owner_id": owner}
-	maps.Copy(body, o.lock)
+	maps.Copy(body, o.fields)
 	return body
 }
 
@@ -150,6 +160,7 @@ type lockGranted struct {
 
 func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, isOwn bool) *Lock {
 	l := &Lock{session: s, isOwn: isOwn, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
+	l.handler = handlerOf(ctx)
 	l.life, l.end = context.WithCancelCause(s.ctx)
 	// This context costs a goroutine when it ends, so it is only created if it is used.
 	l.ctx = sync.OnceValue(func() context.Context {
@@ -173,7 +184,9 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 func (c *Client) grant(
 	ctx, life context.Context, call string, body Fields, o options, reply any,
 	withdraw func(context.Context, request) error,
-) error {
+) (err error) {
+	defer observeFailure(ctx, &err)
+	ctx = unobserved(ctx)
 	r, ids := request{call: call, body: o.waiting(body)}, &c.changeIDs
 	if o.wait > 0 {
 		r.maxWait, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs
@@ -185,7 +198,7 @@ func (c *Client) grant(
 	defer cancel(nil)
 	defer context.AfterFunc(life, func() { cancel(context.Cause(life)) })()
 
-	err := c.do(ctx, r, reply)
+	err = c.do(ctx, r, reply)
 	if !errors.Is(err, ErrUnknown) || life.Err() != nil {
 		done()
 		return err
@@ -260,12 +273,9 @@ func (l *Lock) Context() context.Context { return l.ctx() }
 
 // Check returns ErrLost if another process may hold the lock. It reads the clock, so call it before
 // each important step.
-func (l *Lock) Check() error {
-	if err := l.session.Check(); err != nil {
-		return err
-	}
-	return context.Cause(l.life)
-}
+func (l *Lock) Check() error { return cmp.Or(l.check(), l.handler.check()) }
+
+func (l *Lock) check() error { return cmp.Or(l.session.check(), context.Cause(l.life)) }
 
 // Release releases the lock, even after ctx has ended, and the next waiter gets it at once. If the
 // lock was lost, Release returns ErrLost. A second Release does nothing.
@@ -280,7 +290,7 @@ func (l *Lock) Release(ctx context.Context) error {
 	if at < 0 {
 		return nil
 	}
-	lost := l.Check()
+	lost := l.check()
 	l.end(fmt.Errorf("tenure: %w: %q was released", ErrLost, l.name))
 	if lost != nil {
 		if l.isOwn {

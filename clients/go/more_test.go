@@ -106,7 +106,7 @@ func TestAFailedEffectCanBeRetried(t *testing.T) {
 	work := func(end func() error) func(context.Context, Attempt) (string, error) {
 		return func(_ context.Context, attempt Attempt) (string, error) {
 			attempts = append(attempts, attempt)
-			return attempt.Key, end()
+			return attempt.EffectKey, end()
 		}
 	}
 	dies := func(effect Effect, options ...OnceOption) {
@@ -121,21 +121,19 @@ func TestAFailedEffectCanBeRetried(t *testing.T) {
 	_, err = client.Once(ctx, Effect{"type": "fails"}, succeeds)
 	wants(t, err, ErrNeedsReconcile)
 	first, second := attempts[0], attempts[1]
-	if len(attempts) != 2 || first.Key != second.Key || first.Token >= second.Token || second.Number != 2 {
+	if len(attempts) != 2 || first.EffectKey != second.EffectKey || first.Token >= second.Token || second.Number != 2 {
 		t.Fatal(attempts)
 	}
 
 	dies(Effect{"type": "retried"}, Retry)
 	done, err := client.Once(ctx, Effect{"type": "retried"}, succeeds, Retry)
 	check(t, err)
-	if !done.Ran || done.Result != attempts[2].Key || done.Result == first.Key {
+	if !done.Ran || done.Result != attempts[2].EffectKey || done.Result == first.EffectKey {
 		t.Fatal(done, attempts)
 	}
 	dies(Effect{"type": "skipped"}, Skip)
-	done, err = client.Once(ctx, Effect{"type": "skipped"}, succeeds, Skip)
-	if err != nil || done != (Done[string]{Unconfirmed: true}) {
-		t.Fatal(done, err)
-	}
+	_, err = client.Once(ctx, Effect{"type": "skipped"}, succeeds, Skip)
+	wants(t, err, ErrNeedsReconcile) // a panic is reported, unlike a crash
 }
 
 func TestAnEffectIsItsFieldsInAnyOrder(t *testing.T) {
@@ -237,11 +235,8 @@ func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	check(t, hold.Release(ended))
 	hold, err = client.Reserve(ctx, "concert", 2, TTL(time.Hour), Wait(time.Minute)) // the caller that gave up is no longer in the queue
 	check(t, err)
-	hold.client = unreachable(t) // no server gets the confirmation
-	wants(t, hold.Confirm(ctx), ErrUnavailable)
-	hold.client = client
-	check(t, hold.Release(ctx)) // as a deferred Release would, after the failed Confirm
-	check(t, hold.Confirm(ctx))
+	check(t, hold.Confirm(ended))
+	check(t, hold.Release(ctx)) // as a deferred Release would
 	_, err = client.Reserve(ctx, "concert", 1, Wait(100*time.Millisecond))
 	wants(t, err, ErrTimeoutWaiting)
 }

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -17,8 +18,8 @@ import (
 type Done[T any] struct {
 	Result T    // what the work returned, now or the first time
 	Ran    bool // true if this call ran the work
-	// Unconfirmed means that the outcome of the work is unknown, and Skip treats it as done. The
-	// work may never have happened, and Result is empty.
+	// Unconfirmed means that the work's process died or lost contact, and Skip treats it as done.
+	// The work may never have happened, and Result is empty.
 	Unconfirmed bool
 }
 
@@ -46,14 +47,8 @@ func (f *FailedError) Error() string {
 // allows.
 //
 // If work returns an error or panics, or the process dies, the outcome is unknown. OnUnknown or
-// Settle decides what the next caller gets. Only these errors mean that nothing was done, so that
-// the next caller runs the work again:
-//   - ErrRetryable, with which the work reports this;
-//   - a failed dial or DNS lookup, except in a call to Tenure;
-//   - an error with the HTTP status 429.
-//
-// So put one effect into each Once: a refused connection says nothing about an earlier step. To
-// override the list, wrap the error together with ErrUnknown.
+// Settle decides what the next caller gets. Only the work can say that nothing was done, with
+// ErrRetryable or RetryableIfRefused. The next caller then runs it again.
 //
 // The context passed to work ends when ctx ends, or when another process may have restarted the
 // work.
@@ -84,14 +79,63 @@ func OnceJSON[T any](
 	if err != nil {
 		return Done[T]{}, err
 	}
-	ctx, endSpan := c.tracer.StartOnce(ctx, name)
 	ran, failure := false, errPanicked
+	defer observeFailure(ctx, &failure)
+	ctx, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
 	done, failure := runOnce(ctx, c, name, o, func(ctx context.Context, a Attempt) (T, error) {
 		ran = true
 		return work(ctx, a)
 	})
 	return done, failure
+}
+
+// Fingerprint describes the content of the work, such as the amount of a charge. A call with the
+// same key and another fingerprint gets ErrMismatch. A string and a []byte count unchanged, and
+// other values as compact JSON with sorted keys, as in the clients for other languages. A value
+// that JSON cannot hold is refused with ErrInvalid.
+func Fingerprint(content any) OnceOption { return fingerprintOption{content} }
+
+type fingerprintOption struct{ content any }
+
+func (fingerprintOption) forOnce() {}
+
+func (f fingerprintOption) apply(o *options) error {
+	content, err := fingerprintBytes(reflect.ValueOf(f.content))
+	if err != nil {
+		return invalid("cannot use a %T as a fingerprint: %v", f.content, err)
+	}
+	digest := sha256.Sum256(content)
+	o.fields["fingerprint"] = Fields{"algorithm": "sha256-1", "digest": digest[:]}
+	return nil
+}
+
+// unescapeSeparators undoes the two escapes that only Go's JSON encoder makes.
+var unescapeSeparators = strings.NewReplacer(`\\`, `\\`, `\u2028`, "\u2028", `\u2029`, "\u2029").Replace
+
+func fingerprintBytes(value reflect.Value) ([]byte, error) {
+	switch {
+	case !value.IsValid() || hasOnlyUnexportedFields(value):
+		return nil, errors.New("it has no exported content")
+	case value.Kind() == reflect.String:
+		return []byte(value.String()), nil
+	case value.Kind() == reflect.Slice && value.Type().Elem().Kind() == reflect.Uint8:
+		return value.Bytes(), nil
+	}
+	text, err := json.Marshal(value.Interface())
+	if err != nil {
+		return nil, err
+	}
+	// The round trip turns structs into maps, whose keys the encoder sorts.
+	var plain any
+	var sorted strings.Builder
+	decoder, encoder := json.NewDecoder(bytes.NewReader(text)), json.NewEncoder(&sorted)
+	decoder.UseNumber()
+	encoder.SetEscapeHTML(false)
+	if err = decoder.Decode(&plain); err == nil {
+		err = encoder.Encode(plain)
+	}
+	return []byte(unescapeSeparators(strings.TrimSpace(sorted.String()))), err
 }
 
 // errPanicked ends the span of work that never returns.
@@ -102,7 +146,7 @@ func runOnce[T any](
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	o.encodeSettled = encodeSettledResult[T]
-	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, Fields{"note": processName()}, o)
+	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, o.fields.with(Fields{"note": processName()}), o)
 	var refused *RefusedError
 	if errors.As(err, &refused) && refused.Code == ErrResultNotRetained && refused.Facts["failed"] == "true" {
 		status, _ := strconv.Atoi(refused.Facts["status"])
@@ -114,9 +158,9 @@ func runOnce[T any](
 	if replay != nil {
 		return replayedResult[T](name, replay)
 	}
-	working, stop := context.WithCancelCause(ctx)
-	defer stop(nil)
-	defer a.heartbeat(stop, false)()
+	working, returned := a.start(ctx, false)
+	defer returned()
+	defer a.release()
 
 	reason, isDone, didNothing := "the goroutine has exited", false, false
 	defer func() {

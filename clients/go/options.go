@@ -31,6 +31,17 @@ type (
 		option
 		forReserve()
 	}
+	// JobOption is an option of Enqueue and OpEnqueue. Fields is one too, and sets any field of
+	// the HTTP API's job, such as max_attempts.
+	JobOption interface {
+		option
+		forJob()
+	}
+	// KeyOption is an option of both jobs and reservations.
+	KeyOption interface {
+		JobOption
+		ReserveOption
+	}
 
 	option interface{ apply(*options) error }
 )
@@ -39,7 +50,8 @@ type options struct {
 	ttl          time.Duration
 	hasTTL       bool
 	wait         time.Duration
-	lock         Fields // extra fields for the lock acquire request
+	fields       Fields // extra fields of the request
+	isFixed      bool   // the hold is not renewed
 	onUnknown    OnUnknown
 	hasOnUnknown bool
 	retention    time.Duration // 0 selects the server's default
@@ -59,7 +71,7 @@ type options struct {
 const waitMax = 24 * time.Hour
 
 func collect[O option](all []O) (options, error) {
-	o := options{ttl: 15 * time.Second, lock: Fields{}, onUnknown: Ask}
+	o := options{ttl: 15 * time.Second, fields: Fields{}, onUnknown: Ask}
 	for _, option := range all {
 		if err := option.apply(&o); err != nil {
 			return o, err
@@ -71,8 +83,8 @@ func collect[O option](all []O) (options, error) {
 	return o, nil
 }
 
-// TTL is how long others must wait if this process dies, by default 15 s. It is renewed while the
-// process lives. For a reservation, it is how long the hold lasts, by default a minute.
+// TTL is how long others must wait if this process dies: by default 15 s, and a minute for Reserve
+// and Idempotent. It is renewed while the work runs.
 type TTL time.Duration
 
 func (t TTL) apply(o *options) error {
@@ -124,7 +136,7 @@ func (o options) waiting(body Fields) Fields {
 type lockOption Fields
 
 func (l lockOption) apply(o *options) error {
-	maps.Copy(o.lock, l)
+	maps.Copy(o.fields, l)
 	return nil
 }
 
@@ -154,7 +166,8 @@ const (
 	Ask OnUnknown = "ASK"
 	// Retry repeats the work, so it may happen twice.
 	Retry OnUnknown = "RETRY"
-	// Skip counts the work as done, so it may never have happened. Only Once accepts it.
+	// Skip counts the work as done if its process died or lost contact, so it may never have
+	// happened. After an error of the work, it is like Ask. Only Once accepts it.
 	Skip OnUnknown = "SKIP"
 )
 
@@ -189,6 +202,38 @@ func (r Retention) check() error {
 }
 
 func (Retention) forOnce() {}
+
+// IdempotencyKey identifies a job in its queue, or a reservation in its pool, so that a repeat does
+// not add another. It has at most 512 bytes, and stays used for the KeyRetention. A repeat with
+// another payload or quantity gets ErrMismatch.
+func IdempotencyKey(key Key) KeyOption { return keyOption{"key", key} }
+
+type keyOption struct {
+	field string
+	key   Key
+}
+
+func (k keyOption) apply(o *options) (err error) {
+	o.fields[k.field], err = KeyText(k.key)
+	return err
+}
+
+func (keyOption) forJob()     {}
+func (keyOption) forReserve() {}
+
+// KeyRetention is how long a key stays used after its job, reservation or request has ended: from a
+// minute to 100 years, by default 7 days. If Idempotent no longer has the response, a retry gets
+// 409 and does not run.
+type KeyRetention time.Duration
+
+func (k KeyRetention) apply(o *options) error {
+	o.keyRetention = time.Duration(k)
+	o.fields["key_retention_ms"] = o.keyRetention.Milliseconds()
+	return Retention(k).check()
+}
+
+func (KeyRetention) forJob()     {}
+func (KeyRetention) forReserve() {}
 
 // processName is a human-readable name for this process.
 var processName = sync.OnceValue(func() string {

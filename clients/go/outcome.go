@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/textproto"
 	"os"
 	"reflect"
 	"regexp"
@@ -26,9 +27,30 @@ func (r releasedError) Unwrap() error { return r.error }
 var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
 	`connection reset|broken pipe|giving up after`)
 
-// nothingWasDone reports whether an error of the user's work shows that it had no effect. errors.Is
-// cannot do this: it is satisfied with one of several causes, and looks into Tenure's own errors.
-func nothingWasDone(err error) bool {
+// RetryableIfRefused adds ErrRetryable to an error that shows that a call was refused:
+//   - a failed dial or DNS lookup, except in a call to Tenure;
+//   - the HTTP status 429, in a field or method StatusCode or HTTPStatusCode, or in a field Status
+//     or Response;
+//   - a reply from 450 to 455 in net/smtp. A 421 may come after the mail was accepted.
+//
+// If errors are joined, this must hold for all of them. Other errors and nil are returned
+// unchanged.
+//
+// Use it only for the call that has the work's first effect. If a library retries or follows
+// redirects, its last error says nothing about its earlier requests.
+func RetryableIfRefused(err error) error {
+	if showsNoEffect(err, true) {
+		return fmt.Errorf("%w: %w", ErrRetryable, err)
+	}
+	return err
+}
+
+// nothingWasDone reports whether the user's work has marked its error with ErrRetryable.
+func nothingWasDone(err error) bool { return showsNoEffect(err, false) }
+
+// showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
+// errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
+func showsNoEffect(err error, orRefused bool) bool {
 	left := causesMax
 	var shows func(error, bool) bool
 	shows = func(err error, isRateLimited bool) bool {
@@ -39,9 +61,11 @@ func nothingWasDone(err error) bool {
 		case *failure, *RefusedError, *FailedError, releasedError:
 			return false
 		case *net.DNSError:
-			return true
+			return orRefused
 		case *net.OpError:
-			return err.Op == "dial" || err.Op == "proxyconnect"
+			return orRefused && (err.Op == "dial" || err.Op == "proxyconnect")
+		case *textproto.Error:
+			return orRefused && err.Code >= 450 && err.Code <= 455
 		}
 		causes, status := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil), statusOf(err)
 		if slices.Contains(causes, ErrUnknown) || status != 0 && status != http.StatusTooManyRequests {
@@ -53,7 +77,7 @@ func nothingWasDone(err error) bool {
 			return true
 		}
 		// A 429 often wraps the provider's own description of it.
-		isRateLimited = isRateLimited || status == http.StatusTooManyRequests
+		isRateLimited = isRateLimited || orRefused && status == http.StatusTooManyRequests
 		if len(causes) == 0 && (!isRateLimited || os.IsTimeout(err)) {
 			return false
 		}

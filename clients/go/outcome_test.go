@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/textproto"
 	"net/url"
 	"os"
 	"strings"
@@ -53,20 +54,32 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 			statusError{refused, 504}, statusError{timeout, 429}, statusError{fmt.Errorf("%w", ErrUnknown), 429},
 			responseError{&http.Response{StatusCode: 429, Request: &http.Request{Response: &http.Response{StatusCode: 303}}}},
 			errors.Join(timeout, refused), errors.Join(timeout, ErrRetryable),
-			fmt.Errorf("%v, then %w", timeout, refused)},
+			&textproto.Error{Code: 421}, fmt.Errorf("%v, then %w", timeout, refused)},
 		nil: {refused, retryable, ErrRetryable, errors.Join(refused, retryable), &net.DNSError{IsTimeout: true},
-			&url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}},
+			&textproto.Error{Code: 451}, &url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}},
 			&stripeError{429}, statusError{errors.New("slow down"), 429}, responseError{&http.Response{StatusCode: 429}},
 			fmt.Errorf("%w: %v", ErrRetryable, timeout), fmt.Errorf("%w: %w", ErrRetryable, nested)},
 	} {
 		for i, cause := range causes {
 			key := fmt.Sprint("causes-", want == nil, i)
 			client.Once(t.Context(), key, func(context.Context, Attempt) (string, error) {
-				return "", fmt.Errorf("the charge failed: %w", cause)
+				return "", fmt.Errorf("the charge failed: %w", RetryableIfRefused(cause))
 			}, TTL(time.Hour))
 			if _, err := client.Once(t.Context(), key, returning("")); !errors.Is(err, want) {
 				t.Errorf("after %v, the next caller gets %v", cause, err)
 			}
+		}
+	}
+}
+
+func TestARefusalProvesNothingWithoutTheWrapper(t *testing.T) {
+	t.Parallel()
+	check(t, RetryableIfRefused(nil))
+	refused := &net.OpError{Op: "dial", Err: io.EOF}
+	for _, err := range []error{refused, &net.DNSError{}, &stripeError{429}, &textproto.Error{Code: 451},
+		errors.Join(refused, ErrRetryable)} {
+		if nothingWasDone(err) {
+			t.Error(err)
 		}
 	}
 }
@@ -135,9 +148,10 @@ func TestAHandlerOutlivesItsRecord(t *testing.T) {
 	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
 		a := r.Context().Value(runContextKey{}).(*keyedRun).attempt
 		check(t, a.client.Change(t.Context(), "idempotency:delete", a.ref, nil))
-		deleted := bootTime() - a.began
+		deleted := bootTime()
 		eventually(t, "a heartbeat has found no record", func() bool {
-			return a.extension.Load() > int64(deleted) || r.Context().Err() != nil
+			sent, _ := a.lease.period()
+			return sent > deleted || r.Context().Err() != nil
 		})
 		fmt.Fprint(w, "cancelled: ", r.Context().Err() != nil)
 	}, TTL(2*time.Second))

@@ -2,42 +2,49 @@ package tenure
 
 import (
 	"context"
+	"maps"
 	"time"
 )
 
-// JobOption is a setting of a job.
-type JobOption func(Fields)
-
-// Delay delivers the job after this time. A negative delay counts as 0.
-func Delay(delay time.Duration) JobOption {
-	return func(job Fields) { job["delay_ms"] = max(delay.Milliseconds(), 0) }
+func (f Fields) apply(o *options) error {
+	maps.Copy(o.fields, f)
+	return nil
 }
 
-// Unique deduplicates jobs: no job with the same key is added until this one is done. As in Once, a
-// key that looks like a mistake is refused with ErrInvalid.
-func Unique(key string) JobOption { return func(job Fields) { job["dedup_key"] = key } }
+func (Fields) forJob() {}
+
+// Delay delivers the job after this time. A negative delay counts as 0.
+func Delay(delay time.Duration) JobOption { return Fields{"delay_ms": max(delay.Milliseconds(), 0)} }
+
+// MergeKey merges requests for recurring work, such as rebuilding an index: while a job with this
+// key waits for its first delivery, no other is added. With IdempotencyKey, it is ErrInvalid.
+func MergeKey(key Key) JobOption { return keyOption{"merge_key", key} }
 
 // Group runs the jobs of a group one after the other, in order.
-func Group(group string) JobOption { return func(job Fields) { job["group"] = group } }
+func Group(group string) JobOption { return Fields{"group": group} }
 
 // Priority is from -8 to 7. Jobs with a higher priority are delivered first.
-func Priority(priority int) JobOption { return func(job Fields) { job["priority"] = priority } }
+func Priority(priority int) JobOption { return Fields{"priority": priority} }
+
+func newJob(payload []byte, options []JobOption) (Fields, error) {
+	o, err := collect(options)
+	if o.fields["merge_key"] != nil {
+		o.fields["merge_scope"] = "UNTIL_STARTED"
+	}
+	return o.fields.set("payload", payload), err
+}
 
 // Enqueue adds a job to a queue and returns its id. If the queue does not exist, it is created.
-// With Unique, the id may be that of an existing job.
+// With IdempotencyKey or MergeKey, the id may be that of an earlier job.
 func (c *Client) Enqueue(
 	ctx context.Context, queue string, payload []byte, options ...JobOption,
 ) (id string, err error) {
-	job := Fields{}.set("payload", payload)
-	for _, option := range options {
-		option(job)
+	job, err := newJob(payload, options)
+	if err != nil {
+		return "", err
 	}
-	if key, ok := job["dedup_key"]; ok {
-		if _, err := KeyText(key); err != nil {
-			return "", err
-		}
-	}
-	ctx, endSpan := c.tracer.StartSend(ctx, queue)
+	defer observeFailure(ctx, &err)
+	ctx, endSpan := c.tracer.StartSend(unobserved(ctx), queue)
 	defer func() { endSpan(id, err) }()
 	job = c.traceContext(ctx).addToJob(job)
 	var reply struct{ Jobs []struct{ ID string } }

@@ -1,31 +1,62 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"runtime"
 	"sync/atomic"
 	"time"
 )
 
-// Reservation holds units of a pool for a limited time, such as seats while their buyer pays.
+// Reservation holds units of a pool, such as seats while their buyer pays.
 type Reservation struct {
-	client    *Client
-	pool      string
-	id, token uint64
-	deadline  time.Duration // end of the hold, as a bootTime value
-	confirmed atomic.Bool   // Confirm was called, even if it failed
+	client         *Client
+	pool           string
+	quantity       int
+	key, effectKey string
+	id, token      uint64
+	lease          *workLease
+	stopRenewals   func()
+
+	isConfirming atomic.Bool // Confirm was called, even if it failed
+	isConfirmed  atomic.Bool
 }
+
+// Renew says whether a hold is renewed, which is the default. With Renew(false), it ends after its
+// TTL, like a cart that is kept for ten minutes.
+type Renew bool
+
+func (r Renew) apply(o *options) error {
+	o.isFixed = !bool(r)
+	return nil
+}
+
+func (Renew) forReserve() {}
 
 // CreatePool creates a pool of equal units. If the name is taken, it returns ErrConflict.
 func (c *Client) CreatePool(ctx context.Context, name string, capacity int) error {
 	return c.Change(ctx, "pools:create", Fields{"name": name, "capacity": capacity}, nil)
 }
 
-// Reserve takes units of a pool. They return to the pool after the TTL, unless Confirm is called
-// before. If too few are left, Reserve returns ErrHeld at once, or waits as long as Wait allows.
+// Reserve holds units of a pool until Confirm or Release. If too few are left, it returns ErrHeld
+// at once, or waits as long as Wait allows.
+//
+// The hold is renewed until ctx ends. With the context of a Worker, Once or Idempotent, it is
+// renewed until that work returns instead. Renewals also end if the Reservation is garbage
+// collected. The units then return to the pool after the TTL.
+//
+// A repeat with the same IdempotencyKey depends on the first reservation:
+//   - While that is open, the repeat waits for up to Wait + TTL + 5 s, and then gets ErrInFlight.
+//   - After Confirm, it takes no units, and gets a Reservation that is already Confirmed.
+//   - After GiveBack, it gets ErrConflict.
+//   - After Release or an expiry, it reserves again.
 func (c *Client) Reserve(
 	ctx context.Context, pool string, quantity int, options ...ReserveOption,
-) (*Reservation, error) {
+) (_ *Reservation, err error) {
+	defer observeFailure(ctx, &err)
+	ctx = unobserved(ctx)
 	o, err := collect(options)
 	if err != nil {
 		return nil, err
@@ -36,23 +67,61 @@ func (c *Client) Reserve(
 	if o.wait > waitMax {
 		o.wait = waitMax // only waits under a session may exceed waitMax
 	}
-	var reply struct {
-		ID     uint64 `json:"id,string"`
-		Token  uint64 `json:"token,string"`
-		Hold   int64  `json:"hold_ms,string"`
-		Waited int64  `json:"waited_ms,string"`
+	for end := time.Now().Add(o.wait + o.ttl + 5*time.Second); ; {
+		r, err := c.reserve(ctx, pool, quantity, o)
+		var refused *RefusedError
+		if !errors.As(err, &refused) || refused.Code != ErrInFlight || time.Now().After(end) {
+			return r, err
+		}
+		select {
+		case <-ctx.Done():
+			return nil, errors.Join(err, ctx.Err())
+		case <-time.After(min(max(refused.RetryAfter, pauseMin), time.Until(end))):
+		}
 	}
-	body := Fields{"pool": pool, "quantity": quantity, "hold_ms": o.ttl.Milliseconds()}
+}
+
+func (c *Client) reserve(ctx context.Context, pool string, quantity int, o options) (*Reservation, error) {
+	handler := handlerOf(ctx)
+	if err := handler.check(); err != nil {
+		return nil, err
+	}
+	var reply struct {
+		ID        uint64 `json:"id,string"`
+		Token     uint64 `json:"token,string"`
+		Hold      int64  `json:"hold_ms,string"`
+		Waited    int64  `json:"waited_ms,string"`
+		EffectKey string `json:"effect_key"`
+		Confirmed bool
+	}
+	body := o.fields.with(Fields{"pool": pool, "quantity": quantity, "hold_ms": o.ttl.Milliseconds()})
 	sent := bootTime()
 	life := context.WithoutCancel(ctx)
-	err = c.grant(ctx, life, "reservations:reserve", body, o, &reply, func(ctx context.Context, r request) error {
-		return c.cancelWait(ctx, pool, r)
-	})
-	if err != nil {
+	withdraw := func(ctx context.Context, r request) error { return c.cancelWait(ctx, pool, r) }
+	if err := c.grant(ctx, life, "reservations:reserve", body, o, &reply, withdraw); err != nil {
 		return nil, withCallName("reserve", err)
 	}
-	deadline := sent + millis(reply.Waited) + usable(millis(reply.Hold))
-	return &Reservation{client: c, pool: pool, id: reply.ID, token: reply.Token, deadline: deadline}, nil
+	r := &Reservation{
+		client: c, pool: pool, quantity: quantity, effectKey: reply.EffectKey,
+		id: reply.ID, token: reply.Token, stopRenewals: func() {},
+		lease: &workLease{handler: handler, ttl: millis(reply.Hold), sent: sent + millis(reply.Waited)},
+	}
+	r.key, _ = o.fields["key"].(string)
+	r.isConfirmed.Store(reply.Confirmed)
+	if err := handler.check(); err != nil {
+		r.Release(ctx)
+		return nil, err
+	}
+	if !reply.Confirmed && !o.isFixed {
+		// The renewals must not refer to r, or it would never be collected.
+		extension := r.ref().with(Fields{"hold_ms": reply.Hold})
+		renew := func(timeout time.Duration) (time.Duration, error) {
+			return millis(reply.Hold), c.once(life, timeout, c.renewals, "reservations:extend", extension, nil)
+		}
+		r.stopRenewals = r.lease.keep(workLifetime(ctx), renew, func(error) {})
+		runtime.AddCleanup(r, func(stop func()) { stop() }, r.stopRenewals)
+	}
+	return r, nil
 }
 
 // cancelWait leaves the queue of a pool, and cancels the reservation if it was already granted.
@@ -66,11 +135,16 @@ func (c *Client) cancelWait(ctx context.Context, pool string, r request) error {
 	}
 	// The request no longer waits, so a retry with the same id returns its outcome at once. If the
 	// request had not arrived before, the retry waits, and the next call of cancelWait ends that.
-	var hold struct{ ID, Token string }
+	var hold struct {
+		ID, Token string
+		Confirmed bool
+	}
 	r.maxWait, r.tryTime = 0, 0
 	retrying, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if err := c.do(retrying, r, &hold); err != nil {
+	if err := c.do(retrying, r, &hold); hold.Confirmed || errors.Is(err, ErrInFlight) {
+		return nil // the units belong to another call with this key
+	} else if err != nil {
 		return err
 	}
 	return c.Change(ctx, "reservations:cancel", Fields{"pool": pool, "id": hold.ID, "token": hold.Token}, nil)
@@ -79,35 +153,78 @@ func (c *Client) cancelWait(ctx context.Context, pool string, r request) error {
 // Token is the fencing token of the hold.
 func (r *Reservation) Token() uint64 { return r.token }
 
-// Check returns ErrLost once the hold has ended, or may have.
+// EffectKey is the idempotency key for a payment provider. It is the same for every reservation
+// with this pool and IdempotencyKey, and empty without one.
+func (r *Reservation) EffectKey() string { return r.effectKey }
+
+// Confirmed reports whether this reservation, or an earlier one with its key, has been confirmed.
+// Check, Confirm and Release then do nothing.
+func (r *Reservation) Confirmed() bool { return r.isConfirmed.Load() }
+
+// Check returns ErrLost if the hold has ended, or may have. It reads the clock.
 func (r *Reservation) Check() error {
-	if bootTime() >= r.deadline {
-		return fmt.Errorf("tenure: %w: the reservation of %q was not confirmed in time", ErrLost, r.pool)
+	if r.Confirmed() {
+		return nil
 	}
-	return nil
+	return cmp.Or(r.lease.handler.check(), r.lease.check())
 }
 
-// Confirm takes the units out of the pool permanently, even after ctx has ended. If the TTL has
-// passed, it returns ErrFenced: another caller may have reserved the units.
+// Confirm takes the units out of the pool, even after ctx has ended. If the hold has expired, it
+// returns ErrFenced: another caller may have reserved the units.
+//
+// It retries until a server responds. After an hour, or the client's Timeout after the end of ctx,
+// it returns ErrUnknown and continues in the background.
 func (r *Reservation) Confirm(ctx context.Context) error {
-	r.confirmed.Store(true)
-	ctx, cancel := r.client.detachedContext(ctx)
+	if r.Confirmed() {
+		return nil
+	}
+	r.isConfirming.Store(true)
+	c := r.client
+	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
-	return r.settle(ctx, "reservations:confirm")
+	defer context.AfterFunc(unobserved(ctx), func() { time.AfterFunc(c.timeout, cancel) })()
+	// All tries share an id, which the server remembers for longer than a confirmed hold.
+	id, done := c.changeIDs.begin()
+	confirm := func(ctx context.Context) error {
+		err := c.do(ctx, request{call: "reservations:confirm", body: r.ref(), id: &id}, nil)
+		if err == nil {
+			r.isConfirmed.Store(true)
+		}
+		return err
+	}
+	return c.deliver(waiting, "confirm", r.pool, confirm, func() {
+		done()
+		r.stopRenewals()
+	})
 }
 
 // Release returns the units to the pool, even after ctx has ended. After Confirm it does nothing,
 // so it can be deferred. This is true even if Confirm has failed, because the units may have been
 // paid for.
 func (r *Reservation) Release(ctx context.Context) error {
-	if r.confirmed.Load() {
+	if r.isConfirming.Load() || r.Confirmed() {
 		return nil
 	}
+	r.stopRenewals()
+	r.lease.end(fmt.Errorf("tenure: %w: the reservation of %q was released", ErrLost, r.pool))
 	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()
-	return r.settle(ctx, "reservations:cancel")
+	return r.client.Change(ctx, "reservations:cancel", r.ref(), nil)
 }
 
-func (r *Reservation) settle(ctx context.Context, call string) error {
-	return r.client.Change(ctx, call, Fields{"pool": r.pool, "id": r.id, "token": r.token}, nil)
+// GiveBack returns confirmed units to the pool, as after a refund, even after ctx has ended. A
+// repeat changes nothing. Before Confirm, it is Release. It returns ErrInvalid without an
+// IdempotencyKey, and ErrNotFound if the confirmation has not arrived.
+func (r *Reservation) GiveBack(ctx context.Context) error {
+	if r.key == "" {
+		return invalid("GiveBack needs a key: pass tenure.IdempotencyKey to Reserve")
+	}
+	if !r.isConfirming.Load() && !r.Confirmed() {
+		return r.Release(ctx)
+	}
+	ctx, cancel := r.client.detachedContext(ctx)
+	defer cancel()
+	return r.client.Change(ctx, "pools:return", Fields{"name": r.pool, "quantity": r.quantity, "key": r.key}, nil)
 }
+
+func (r *Reservation) ref() Fields { return Fields{"pool": r.pool, "id": r.id, "token": r.token} }

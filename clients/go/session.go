@@ -1,13 +1,13 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -24,6 +24,7 @@ type Session struct {
 	ctx       context.Context // ends only when the session ends
 	lose      context.CancelCauseFunc
 	keeper    *time.Timer // starts the renewal loop, keepAlive
+	handler   *handlerRun // set only for the session of a single lock, which no other work shares
 
 	mu    sync.Mutex
 	lease lease
@@ -38,13 +39,16 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 	if err != nil {
 		return nil, err
 	}
+	if err := handlerOf(ctx).check(); err != nil {
+		return nil, err
+	}
 	body := Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": processMetadata()}
 	var reply sessionCreated
 	sent := bootTime()
 	if err := c.Change(ctx, "sessions:create", body, &reply); err != nil {
 		return nil, withCallName("session", err)
 	}
-	s := c.keepSession(ctx, reply, sent)
+	s := c.keepSession(ctx, reply, sent, nil)
 	return s, s.Check()
 }
 
@@ -61,37 +65,26 @@ type sessionCreated struct {
 // because the session may not exist yet: that call decides. stop returns the time from which the
 // lease counts, which is now or the sending of the last successful renewal.
 func (c *Client) renewPending(ctx context.Context, id uint64, ttl time.Duration) (stop func() time.Duration) {
-	var renewed atomic.Int64
-	renewed.Store(int64(bootTime()))
-	stopped := make(chan struct{})
-	timer := time.AfterFunc(ttl/3, func() {
-		for {
-			sent, pause := bootTime(), min(ttl/30, pauseMax)
-			body := Fields{"sessions": []Fields{{"id": id}}}
-			if c.once(ctx, ttl/6, c.renewals, "sessions:renew", body, nil) == nil {
-				renewed.Store(int64(sent))
-				pause = sent + ttl/3 - bootTime()
-			}
-			select {
-			case <-stopped:
-				return
-			case <-time.After(pause):
-			}
-		}
-	})
+	pending := &workLease{handler: handlerOf(ctx), ttl: ttl, sent: bootTime()}
+	stopRenewals := pending.keep(ctx, func(timeout time.Duration) (time.Duration, error) {
+		body := Fields{"sessions": []Fields{{"id": id}}}
+		return ttl, c.once(ctx, timeout, c.renewals, "sessions:renew", body, nil)
+	}, func(error) {})
 	return func() time.Duration {
-		timer.Stop()
-		close(stopped)
-		return time.Duration(renewed.Load())
+		stopRenewals()
+		sent, _ := pending.period()
+		return sent
 	}
 }
 
 // keepSession starts renewing a new session. sent is the time just before a successful renewal, or
 // before the first try to create it: even if only a retry got a response, the TTL may have been
 // running since the first try.
-func (c *Client) keepSession(ctx context.Context, created sessionCreated, sent time.Duration) *Session {
+func (c *Client) keepSession(
+	ctx context.Context, created sessionCreated, sent time.Duration, handler *handlerRun,
+) *Session {
 	s := &Session{
-		client: c, id: created.ID, token: created.Token,
+		client: c, id: created.ID, token: created.Token, handler: handler,
 		lease: lease{ttl: millis(created.TTL), sent: sent},
 		due:   sent + millis(created.TTL)/3,
 	}
@@ -105,10 +98,20 @@ func (c *Client) keepSession(ctx context.Context, created sessionCreated, sent t
 func (s *Session) ID() uint64 { return s.id }
 
 // Context ends with the session. Its cause is ErrLost with the reason.
-func (s *Session) Context() context.Context { return s.ctx }
+func (s *Session) Context() context.Context {
+	if s.handler != nil {
+		return observedContext{s.ctx, s.handler}
+	}
+	return s.ctx
+}
 
 // Check returns ErrLost once the session has ended, or may have. It reads the clock.
-func (s *Session) Check() error {
+func (s *Session) Check() error { return cmp.Or(s.check(), s.handler.check()) }
+
+func (s *Session) check() error {
+	if s.handler.abandoned() {
+		s.end(errAbandoned)
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	err := s.lease.check(bootTime())
@@ -121,7 +124,7 @@ func (s *Session) Check() error {
 // End ends the session and frees what it holds, even after ctx has ended. If no server can be
 // reached, the session ends with its TTL. If it was lost before, End returns ErrLost.
 func (s *Session) End(ctx context.Context) error {
-	lost := s.Check()
+	lost := s.check()
 	s.keeper.Stop()
 	s.end(errEnded)
 	if lost != nil {
@@ -148,7 +151,7 @@ func (s *Session) end(cause error) {
 
 // keepAlive renews the session until it is lost.
 func (s *Session) keepAlive() {
-	for s.Check() == nil {
+	for s.check() == nil {
 		s.mu.Lock()
 		now := bootTime()
 		wait := min(s.due-now, s.lease.left(now))

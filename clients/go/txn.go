@@ -113,9 +113,18 @@ func OpAdd(counter Counter, delta int64, bounds ...Bound) Op {
 }
 
 // OpEnqueue adds a job to a queue. The job carries the trace of the context passed to Commit.
-func OpEnqueue(queue string, payload []byte) Op {
-	return Op{"job_enqueue": Fields{"queue": queue, "jobs": []Fields{Fields{}.set("payload", payload)}}}
+func OpEnqueue(queue string, payload []byte, options ...JobOption) Op {
+	job, err := newJob(payload, options)
+	if err != nil {
+		job["key"] = invalidField{err}
+	}
+	return Op{"job_enqueue": Fields{"queue": queue, "jobs": []Fields{job}}}
 }
+
+// invalidField makes Commit fail.
+type invalidField struct{ err error }
+
+func (i invalidField) MarshalText() ([]byte, error) { return nil, i.err }
 
 // OpAck marks a job as done. The whole transaction is refused with ErrFenced if another worker has
 // the job. The handler of a Worker that has committed this returns nil as usual.

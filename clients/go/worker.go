@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -33,7 +34,7 @@ const (
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
 // If a worker dies, its job is delivered again, so a handler may run twice for one job. For effects
-// that must not happen twice, use the job's Key, Once or OpOnce.
+// that must not happen twice, use the job's EffectKey, Once or OpOnce.
 type Worker struct {
 	client      *Client
 	queue       string
@@ -72,13 +73,12 @@ func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace 
 // seconds to return, during which no other worker gets the job:
 //   - Reject, RetryIn and ErrNotNow apply as usual.
 //   - After any other error, the attempt fails with ErrJobTimeout.
-//   - It also fails if the handler returns nil, because the handler may have given up.
+//   - For nil, see [Client.Worker].
 //
-// A handler that is still running then is abandoned. The attempt fails with ErrJobTimeout, the
-// job's Check returns ErrLost, and the worker takes the next job. Go cannot stop a goroutine, so
-// the handler may overlap the next attempt. Its result is discarded.
-//
-// A timeout does not prove that nothing was done. Protect effects with the job's Key or Token.
+// A handler that is still running then is abandoned. The attempt fails with ErrJobTimeout, and the
+// worker takes the next job. The handler's leases are no longer renewed, each Check returns
+// ErrLost, and so do Once, Reserve, Lock and Session with its context. Go cannot stop a goroutine,
+// so the handler may overlap the next attempt. If it returns nil after all, that still counts.
 func JobTimeout(limit time.Duration) WorkerOption {
 	return func(w *Worker) { w.jobTimeout = limit }
 }
@@ -125,6 +125,13 @@ func (p *PanicError) Unwrap() error {
 //
 // If handle returns nil, the job is done. If it returns an error, the job is retried after a pause.
 // To decide otherwise, return Reject, RetryIn or ErrNotNow.
+//
+// If it returns nil after its context has ended, it may have given up. The first match decides:
+//   - The job's Check has failed: the job is retried.
+//   - It has used the context's Done or Deadline, as most libraries do: the job becomes a dead
+//     letter that is marked as unconfirmed. Calls of this client and the work of Once do not count.
+//   - The context's Err or a call of this client has reported the end: the job is retried.
+//   - Otherwise, the job is done.
 func (c *Client) Worker(
 	queue string, handle func(context.Context, *Job) error, options ...WorkerOption,
 ) *Worker {
@@ -311,9 +318,8 @@ func (w *Worker) receiveOnce(ctx context.Context, receiver string, finished *Job
 	wait := receiveWait
 	if finished != nil {
 		// End before its next heartbeat, which the server would count as a stale token.
-		finished.mu.Lock()
-		wait = min(wait, max(finished.began+finished.visibility/4-bootTime(), 0))
-		finished.mu.Unlock()
+		sent, visibility := finished.lease.period()
+		wait = min(wait, max(sent+visibility/4-bootTime(), 0))
 	}
 	body := Fields{"queues": []string{w.queue}, "receiver": receiver, "worker": processName(),
 		"wait_ms": wait.Milliseconds()}
@@ -338,7 +344,7 @@ func (w *Worker) receiveOnce(ctx context.Context, receiver string, finished *Job
 		return nil, err
 	}
 	for _, job := range reply.Jobs {
-		job.client, job.began = w.client, sent+millis(reply.Waited)
+		job.client, job.lease.sent = w.client, sent+millis(reply.Waited)
 	}
 	return reply.Jobs, nil
 }
@@ -349,19 +355,15 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
-	beating, settled := context.WithCancel(context.WithoutCancel(graceCtx))
-	job.stopHeartbeat = settled
-	go job.heartbeat(beating, stop)
+	job.handler = &handlerRun{stop: stop}
+	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat, stop)
 
-	err, stopped := w.runHandler(working, job)
+	result, late := w.runHandler(working, job)
+	err, stopped := result.err, result.stopped
 	// Report the handler's explicit decision even if the worker is stopping. The server uses the
 	// token to check whether another worker has the job.
 	isVerdict := errors.As(err, new(verdict)) || errors.Is(err, ErrNotNow)
 	isTimeout := errors.Is(stopped, ErrJobTimeout)
-	if isTimeout && err == nil {
-		// A handler that noticed its timeout may have returned without doing its work.
-		err = stopped
-	}
 	isInterrupted := stopped != nil &&
 		(errors.Is(err, context.Canceled) || errors.Is(err, stopped))
 	switch {
@@ -372,12 +374,12 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 			stopped = fmt.Errorf("%w: %w", stopped, err)
 		}
 		w.report(stopped, job)
-	case isTimeout || !isInterrupted:
+	case isTimeout || !isInterrupted || isUnconfirmed(err):
 		w.report(err, job)
 	}
 	isLost := false
 	if err != nil && stopped != nil && !isVerdict {
-		err, isLost = stopped, !isTimeout && errors.Is(stopped, ErrLost)
+		err, isLost = stopped, !isTimeout && errors.Is(stopped, ErrFenced)
 	}
 	if errors.Is(err, ErrNotNow) {
 		endSpan(nil) // the attempt has not failed
@@ -388,39 +390,73 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
 			"queue", w.queue, "job", job.ID, "error", err)
 		job.stopHeartbeat()
+	} else if late != nil {
+		w.sendOutcome(ctx, job, verdict{err, Fields{"abandoned": true}})
+		go w.sendLateOutcome(ctx, job, late)
 	} else if err != nil {
 		w.sendOutcome(ctx, job, err)
 	}
 	return err == nil
 }
 
-// runHandler runs the handler under the time limit. It returns the handler's error, and the reason
-// why its context has ended, if it has. For an abandoned handler, both are the timeout.
-func (w *Worker) runHandler(ctx context.Context, job *Job) (err, stopped error) {
-	if w.jobTimeout == 0 {
-		err = recovering(func() error { return w.handle(ctx, job) })
-		return err, context.Cause(ctx)
-	}
+type handlerResult struct {
+	err     error // the outcome of the attempt
+	stopped error // why the handler's context had ended when it returned, or nil
+}
+
+// runHandler runs the handler under the time limit. If it abandons the handler, it returns the
+// timeout, and a channel for the handler's own result.
+func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, late <-chan handlerResult) {
+	ctx, endWork := beginWork(context.WithValue(ctx, handlerKey{}, job.handler))
+	defer endWork()
 	deadline, timeout := time.Now().Add(w.jobTimeout), jobTimeoutError(w.jobTimeout)
-	ctx = context.WithValue(ctx, jobDeadlineKey{}, deadline)
-	ctx, cancel := context.WithDeadlineCause(ctx, deadline, timeout)
-	defer cancel()
-	returned := make(chan error, 1)
-	go func() { returned <- recovering(func() error { return w.handle(ctx, job) }) }()
-	select {
-	case err = <-returned:
+	var abandon <-chan time.Time
+	if w.jobTimeout > 0 {
+		var cancel context.CancelFunc
+		ctx = context.WithValue(ctx, jobDeadlineKey{}, deadline)
+		ctx, cancel = context.WithDeadlineCause(ctx, deadline, timeout)
+		defer cancel()
+		abandon = time.After(time.Until(deadline.Add(w.abandonAfter)))
+	}
+	returned := make(chan handlerResult, 1)
+	go func() {
+		err := recovering(func() error { return w.handle(observedContext{ctx, job.handler}, job) })
 		// A socket with the same deadline may time out just before the context does.
-		if !time.Now().Before(deadline) {
+		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
 			<-ctx.Done()
 		}
-		return err, context.Cause(ctx)
-	case <-time.After(time.Until(deadline.Add(w.abandonAfter))):
-		job.isAbandoned.Store(true)
+		stopped := context.Cause(ctx)
+		if err == nil && stopped != nil {
+			err = job.handler.lateOutcome(stopped)
+		}
+		returned <- handlerResult{err, stopped}
+	}()
+	select {
+	case result := <-returned:
+		return result, nil
+	case <-abandon:
+		job.handler.isAbandoned.Store(true)
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
 			"queue", w.queue, "job", job.ID, "attempt", job.Attempt)
-		return timeout, timeout
+		return handlerResult{timeout, timeout}, returned
 	}
+}
+
+// sendLateOutcome waits for an abandoned handler. Its attempt has already failed, so another
+// failure needs no report.
+func (w *Worker) sendLateOutcome(ctx context.Context, job *Job, late <-chan handlerResult) {
+	if err := (<-late).err; err == nil {
+		w.sendOutcome(ctx, job, nil)
+	} else if isUnconfirmed(err) {
+		w.report(err, job)
+		w.sendOutcome(ctx, job, err)
+	}
+}
+
+func isUnconfirmed(err error) bool {
+	v, _ := err.(verdict)
+	return v.how["unconfirmed"] != nil
 }
 
 // report logs an error of the handler, and passes it to the hook.
@@ -485,7 +521,7 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	switch {
 	case err == nil:
 		call, body = "queues:ack", Fields{"receipts": []Fields{body}}
-	case errors.Is(err, errStopping):
+	case errors.Is(err, errStopping) && !isUnconfirmed(err):
 		call, body["stopping"] = "queues:release", true
 	case errors.Is(err, ErrNotNow):
 		call = "queues:release"
@@ -511,11 +547,12 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 
 // Job is a job that was delivered to this process.
 type Job struct {
-	ID string
-	// Key is the effect key. It is the same for all attempts of this job, even after a redrive or a
-	// restore, and no other job has it. If you send it to a provider that supports idempotency
-	// keys, the effect happens once even if the job runs again.
-	Key         string
+	ID  string
+	Key string // the IdempotencyKey that the job was enqueued with, or empty
+	// EffectKey is the same for all attempts of this job, even after a redrive or a restore, and no
+	// other work has it. If you send it to a provider that supports idempotency keys, the effect
+	// happens once even if the job runs again.
+	EffectKey   string
 	Token       uint64 // fencing token, larger than that of every earlier delivery
 	Queue       string
 	Payload     []byte
@@ -526,13 +563,11 @@ type Job struct {
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
 
-	client     *Client
-	mu         sync.Mutex
-	began      time.Duration // when the last successful heartbeat was sent, as a bootTime value
-	visibility time.Duration
-
-	isAbandoned   atomic.Bool
-	stopHeartbeat context.CancelFunc // nil until the attempt starts
+	client *Client
+	lease  workLease
+	// These are nil until the attempt starts.
+	handler       *handlerRun
+	stopHeartbeat func()
 }
 
 func (j *Job) receipt() Fields { return Fields{"id": j.ID, "token": j.Token} }
@@ -541,7 +576,8 @@ func (j *Job) receipt() Fields { return Fields{"id": j.ID, "token": j.Token} }
 func (j *Job) UnmarshalJSON(text []byte) error {
 	var wire struct {
 		ID, Queue    string
-		Key          string `json:"effect_key"`
+		Key          string
+		EffectKey    string `json:"effect_key"`
 		Token        uint64 `json:"token,string"`
 		Payload      string
 		PayloadBytes []byte `json:"payload_bytes"`
@@ -560,59 +596,31 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.Payload = []byte(either(wire.Payload, wire.PayloadBytes))
 	j.Attempt, j.MaxAttempts, j.LastError = wire.Attempt, wire.MaxAttempts, wire.LastError
 	j.Traceparent, j.Tracestate = wire.Traceparent, wire.Tracestate
-	j.Key, j.visibility = wire.Key, millis(wire.Visibility)
+	j.Key, j.EffectKey, j.lease.ttl = wire.Key, wire.EffectKey, millis(wire.Visibility)
 	return nil
 }
 
 // Check returns ErrLost if another worker may have the job. It reads the clock, so call it before
-// each effect on other systems.
+// each effect on other systems. After an error, returning nil no longer completes the job.
 func (j *Job) Check() error {
-	if j.isAbandoned.Load() {
-		return fmt.Errorf("tenure: %w: job %s was abandoned after its timeout", ErrLost, j.ID)
+	err := cmp.Or(j.handler.check(), j.lease.check())
+	if err != nil && j.handler != nil {
+		j.handler.failedCheck.Store(true)
+		j.handler.stop(err)
 	}
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if bootTime() < j.began+usable(j.visibility) {
-		return nil
-	}
-	return fmt.Errorf("tenure: %w: job %s was not extended in time", ErrLost, j.ID)
+	return err
 }
 
-// heartbeat extends the job's visibility, and stops the handler if the job is lost or cancelled.
-func (j *Job) heartbeat(ctx context.Context, stop context.CancelCauseFunc) {
-	j.mu.Lock()
-	third := j.visibility / 3
-	j.mu.Unlock()
-	for pause := third; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(pause):
-		}
-		if err := j.Check(); err != nil {
-			stop(err)
-			return
-		}
-		var reply struct {
-			Remaining       int64 `json:"remaining_ms,string"`
-			CancelRequested bool  `json:"cancel_requested"`
-		}
-		sent := bootTime()
-		err := j.client.once(ctx, third/2, j.client.renewals, "queues:heartbeat", j.receipt(), &reply)
-		if errors.Is(err, ErrFenced) {
-			stop(fmt.Errorf("tenure: %w: %w", ErrLost, err))
-			return
-		}
-		if err != nil {
-			pause = third / 10
-			continue
-		}
-		pause = third
-		j.mu.Lock()
-		j.began, j.visibility = sent, millis(reply.Remaining)
-		j.mu.Unlock()
-		if reply.CancelRequested {
-			stop(errors.New("cancelled"))
-		}
+// heartbeat extends the job's visibility once, and stops the handler if the job was cancelled.
+func (j *Job) heartbeat(timeout time.Duration) (time.Duration, error) {
+	var reply struct {
+		Remaining       int64 `json:"remaining_ms,string"`
+		CancelRequested bool  `json:"cancel_requested"`
 	}
+	c := j.client
+	err := c.once(context.Background(), timeout, c.renewals, "queues:heartbeat", j.receipt(), &reply)
+	if reply.CancelRequested {
+		j.handler.stop(errors.New("cancelled"))
+	}
+	return millis(reply.Remaining), err
 }

@@ -201,9 +201,9 @@ func TestACancelledJobEndsTheContextOfItsHandler(t *testing.T) {
 
 func TestAFrozenWorkerDetectsThatItsJobIsLost(t *testing.T) {
 	t.Parallel()
-	job := &Job{ID: "1-1", visibility: 30 * time.Second, began: bootTime()}
+	job := &Job{ID: "1-1", lease: workLease{ttl: 30 * time.Second, sent: bootTime()}}
 	check(t, job.Check())
-	job.began -= 40 * time.Second // as if the handler had blocked and no heartbeat had run
+	job.lease.sent -= 40 * time.Second // as if the handler had blocked and no heartbeat had run
 	wants(t, job.Check(), ErrLost)
 }
 
@@ -224,7 +224,7 @@ func TestJobsOfAGroupKeepTheirOrder(t *testing.T) {
 		order []string
 	)
 	for _, payload := range []string{"a", "b", "c"} {
-		_, err := client.Enqueue(t.Context(), "groups", []byte(payload), Group("g"), Unique(payload), Priority(1), Delay(-time.Hour))
+		_, err := client.Enqueue(t.Context(), "groups", []byte(payload), Group("g"), IdempotencyKey(payload), Priority(1), Delay(-time.Hour))
 		check(t, err)
 	}
 	started(t, client.Worker("groups", func(_ context.Context, job *Job) error {
@@ -335,8 +335,8 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 	defer expire()
 	running := make(chan bool, 1)
 	started(t, client.Worker("late", func(_ context.Context, job *Job) error {
-		job.mu.Lock() // the heartbeats stop, as in a frozen process
-		defer job.mu.Unlock()
+		job.lease.mu.Lock() // the heartbeats stop, as in a frozen process
+		defer job.lease.mu.Unlock()
 		running <- true
 		<-expired.Done()
 		return nil
@@ -424,7 +424,7 @@ func TestAWorkerContinuesAfterARefusedAck(t *testing.T) {
 func TestAMalformedJobKeyIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, key := range []string{"", "welcome-<nil>", "welcome-0xc000012345"} {
-		if _, err := connect(t).Enqueue(t.Context(), t.Name(), nil, Unique(key)); !errors.Is(err, ErrInvalid) {
+		if _, err := connect(t).Enqueue(t.Context(), t.Name(), nil, IdempotencyKey(key)); !errors.Is(err, ErrInvalid) {
 			t.Errorf("%q: %v", key, err)
 		}
 	}
@@ -459,7 +459,7 @@ func awaitState(t *testing.T, client *Client, id, want string) {
 	})
 }
 
-func TestOnlyAnExplicitDecisionCountsAfterTheTimeout(t *testing.T) {
+func TestAnErrorAfterTheTimeoutIsATimeoutUnlessItIsADecision(t *testing.T) {
 	t.Parallel()
 	const timedOut = "the attempt timed out after 20ms"
 	for name, c := range map[string]struct {
@@ -469,7 +469,6 @@ func TestOnlyAnExplicitDecisionCountsAfterTheTimeout(t *testing.T) {
 		"cancelled": {context.DeadlineExceeded, "backoff", timedOut},
 		"failed":    {errors.New("no route"), "backoff", timedOut + ": no route"},
 		"lost lock": {ErrLost, "backoff", timedOut + ": lost"},
-		"gave up":   {nil, "backoff", timedOut},
 		"rejected":  {Reject(errors.New("too large")), "dead", "too large"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -518,9 +517,8 @@ func TestAHandlerKeepsItsJobWhileItEndsAfterItsTimeout(t *testing.T) {
 	running, since := <-timedOut, bootTime()
 	eventually(t, "the job is extended", func() bool {
 		check(t, running.Check())
-		running.mu.Lock()
-		defer running.mu.Unlock()
-		return running.began > since
+		sent, _ := running.lease.period()
+		return sent > since
 	})
 }
 

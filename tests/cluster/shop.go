@@ -37,7 +37,7 @@ const (
 	settleAge    = chargeExpiry + time.Second
 
 	schema = `create table ledger (payment int, charge int);
-		create table orders (payment int primary key, receipt text)`
+		create table orders (payment int primary key, receipt text, token bigint)`
 )
 
 // route is one way to pay.
@@ -54,7 +54,7 @@ var routes = []route{
 	{"middleware", "retry", true, true},
 	{"gate", "retry", true, true},
 	{"queue", "once with retry", true, true},
-	{"queue", "job key", true, false}, // a job that is enqueued again gets a new effect key
+	{"queue", "job key", true, true},
 }
 
 // provider records charges. For the routes without deduplication, every request that it accepts
@@ -291,17 +291,17 @@ func (s *shop) handler() http.Handler {
 }
 
 func (s *shop) enqueue(r *http.Request) error {
-	_, err := s.client.Enqueue(r.Context(), "payments", []byte(r.URL.RawQuery), func(job tenure.Fields) {
-		if job["max_attempts"] = 1000; !s.isControl {
-			job["dedup_key"], job["dedup_scope"] = tenure.EffectKey(r.Context()), "WINDOW"
-			job["dedup_window_ms"] = time.Hour.Milliseconds()
-		}
-	})
+	options := []tenure.JobOption{tenure.Fields{"max_attempts": 1000}}
+	if !s.isControl {
+		options = append(options, tenure.IdempotencyKey(tenure.EffectKey(r.Context())))
+	}
+	_, err := s.client.Enqueue(r.Context(), "payments", []byte(r.URL.RawQuery), options...)
 	return err
 }
 
 // work charges a job, and writes the outcome into its order. A failed attempt writes an empty
-// receipt, so only the fence keeps a stale worker from erasing the receipt of its successor.
+// receipt, so only the fence keeps a stale worker from erasing the receipt of its successor. It
+// keeps the receipt of a predecessor, whose late ack may make this attempt the last one.
 func (s *shop) work(ctx context.Context, job *tenure.Job, issuer string) error {
 	// An attempt must not begin before its expiry is fixed, or its age would prove nothing.
 	expires := expiry()
@@ -310,14 +310,14 @@ func (s *shop) work(ctx context.Context, job *tenure.Job, issuer string) error {
 	var receipt string
 	var failure error
 	if s.isControl || routes[index].method == "job key" {
-		receipt, failure = s.charge(string(job.Payload), job.Key, expires)
+		receipt, failure = s.charge(string(job.Payload), job.EffectKey, expires)
 	} else {
 		var onUnknown tenure.OnceOption = tenure.Retry
 		if !routes[index].deduplicates {
 			onUnknown = s.settle(order.Get("route"), func(receipt string) any { return receipt })
 		}
 		charge := func(_ context.Context, attempt tenure.Attempt) (string, error) {
-			return s.charge(string(job.Payload), attempt.Key, expires)
+			return s.charge(string(job.Payload), attempt.EffectKey, expires)
 		}
 		key := tenure.Effect{"charge": order.Get("payment")}
 		done, err := s.client.Once(ctx, key, charge, tenure.TTL(5*time.Second), onUnknown)
@@ -326,13 +326,14 @@ func (s *shop) work(ctx context.Context, job *tenure.Job, issuer string) error {
 	if failure != nil {
 		receipt = ""
 	}
-	fence, values := "", []any{order.Get("payment"), receipt}
+	fence, values := "", []any{order.Get("payment"), receipt, job.Token}
 	if !s.isControl {
 		fence = "where tenure_fence('orders/' || $1, $3, issuer => $4) = $3"
-		values = append(values, job.Token, issuer)
+		values = append(values, issuer)
 	}
-	_, err := s.db.Exec("insert into orders select $1::int, $2 "+fence+
-		" on conflict (payment) do update set receipt = excluded.receipt", values...)
+	_, err := s.db.Exec("insert into orders select $1::int, $2, $3::bigint "+fence+
+		" on conflict (payment) do update set receipt = excluded.receipt, token = $3"+
+		" where excluded.receipt <> '' or orders.token > $3", values...)
 	if err = errors.Join(err, failure); err != nil {
 		return tenure.RetryIn(time.Second, err)
 	}

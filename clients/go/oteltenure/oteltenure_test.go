@@ -150,7 +150,7 @@ func TestATraceFollowsARequestIntoItsJob(t *testing.T) {
 func TestAJobWithoutAValidContextStartsANewTrace(t *testing.T) {
 	f := start(t)
 	for _, traceparent := range []string{"", "nonsense"} {
-		f.enqueue(f.ctx, func(job tenure.Fields) { job["traceparent"] = traceparent })
+		f.enqueue(f.ctx, tenure.Fields{"traceparent": traceparent})
 		f.work(succeed)
 		span := f.last("process "+t.Name(), trace.SpanKindConsumer)
 		if span.Parent.IsValid() || len(span.Links) > 0 {
@@ -194,7 +194,7 @@ func TestAContextThatDoesNotFitIsLeftOut(t *testing.T) {
 		t.Error(job.Traceparent, job.Tracestate)
 	}
 	headers := tenure.Fields{"a": strings.Repeat("x", 8191)}
-	f.enqueue(f.ctx, func(job tenure.Fields) { job["headers"] = headers })
+	f.enqueue(f.ctx, tenure.Fields{"headers": headers})
 }
 
 func TestARefusedEnqueueIsAnError(t *testing.T) {

@@ -4,7 +4,6 @@ package recipes
 import (
 	"bufio"
 	"bytes"
-	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -151,16 +150,47 @@ func begun(t *testing.T, directory, file string) {
 	eventually(t, file+" has a line", func() bool { return len(lines(directory, file)) > 0 })
 }
 
+// The next three functions end a lease, so that a test need not wait for the recipe's default TTL.
+
+func endAttempt(t *testing.T, key string) {
+	var reply struct {
+		Records []struct{ Scope, Key, Attempt string }
+	}
+	check(t, client.Read(t.Context(), "idempotency", tenure.Fields{"all_scopes": true, "state": "running"}, &reply))
+	for _, r := range reply.Records {
+		if r.Key == key {
+			failure := tenure.Fields{"scope": r.Scope, "key": key, "attempt": r.Attempt, "unknown": true}
+			check(t, client.Change(t.Context(), "idempotency:fail", failure, nil))
+		}
+	}
+}
+
+func endDelivery(t *testing.T, id string) (effectKey string) {
+	var reply struct{ Job tenure.Job }
+	check(t, client.Read(t.Context(), "jobs:get", tenure.Fields{"id": id}, &reply))
+	failure := tenure.Fields{"id": id, "token": reply.Job.Token, "delay_ms": 0}
+	check(t, client.Change(t.Context(), "queues:nack", failure, nil))
+	return reply.Job.EffectKey
+}
+
+func endLeadership(t *testing.T, name string) {
+	_, token, err := client.GetLeader(t.Context(), name)
+	check(t, err)
+	release := tenure.Fields{"name": name, "expected_token": token, "reason": "the leader is gone"}
+	check(t, client.Change(t.Context(), "locks:force-release", release, nil))
+}
+
 func TestChargeOnce(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	first := startPaused(t, directory, "charge-once", "43")
 	begun(t, directory, "charges.log")
 	first.kill(t)
+	endAttempt(t, "order=43")
 	for range 2 {
 		again := start(t, directory, "charge-once", "43")
 		again.end(t)
-		if again.says() != "receipt for order 43 <nil>\n" || len(lines(directory, "charges.log")) != 1 {
+		if again.says() != "receipt for order 43\n" || len(lines(directory, "charges.log")) != 1 {
 			t.Fatal(again.says(), lines(directory, "charges.log"))
 		}
 	}
@@ -191,6 +221,7 @@ func TestChargeOnceHTTP(t *testing.T) {
 	}()
 	begun(t, directory, "charges.log")
 	first.kill(t)
+	endAttempt(t, "8f14e45f")
 	start(t, directory, "charge-once-http", address)
 	eventually(t, "the customer has the receipt", func() bool { return pay() == "receipt for order 43" })
 	if charges := lines(directory, "charges.log"); len(charges) != 1 {
@@ -204,23 +235,31 @@ func TestCronOnce(t *testing.T) {
 	first := startPaused(t, directory, "cron-once", "monday")
 	begun(t, directory, "reports.log")
 	first.kill(t)
+	endAttempt(t, "report=monday")
 	second, third := start(t, directory, "cron-once", "monday"), start(t, directory, "cron-once", "monday")
 	second.end(t)
 	third.end(t)
-	if reports := lines(directory, "reports.log"); len(reports) != 2 { // the first report was interrupted
+	if reports := lines(directory, "reports.log"); len(reports) != 2 || reports[0] != reports[1] {
 		t.Fatal(reports)
 	}
 }
 
+// This test is not parallel, because TestWelcomeOnce enqueues mails too.
 func TestWorkerPool(t *testing.T) {
-	t.Parallel()
+	queue := tenure.Fields{"queue": "mails", "settings": tenure.Fields{"backoff_first_ms": 50}}
+	check(t, client.Change(t.Context(), "queues:configure", queue, nil))
 	directory := t.TempDir()
 	first := startPaused(t, directory, "worker-pool")
 	id, err := client.Enqueue(t.Context(), "mails", []byte("ada@example.org"))
 	check(t, err)
 	begun(t, directory, "mails.log")
 	first.kill(t)
+	key := endDelivery(t, id)
+	endAttempt(t, key)
 	next := start(t, directory, "worker-pool")
+	eventually(t, "it is reported", func() bool { return strings.Contains(next.says(), "NEEDS_RECONCILE") })
+	decision := tenure.Fields{"key": key, "complete": tenure.Fields{}}
+	check(t, client.Change(t.Context(), "idempotency:reconcile", decision, nil))
 	eventually(t, "the job is done", func() bool { return isDone(t, id) })
 	check(t, next.Process.Signal(syscall.SIGTERM))
 	next.end(t)
@@ -238,6 +277,7 @@ func TestChargeQueue(t *testing.T) {
 	check(t, err)
 	begun(t, directory, "charges.log")
 	first.kill(t)
+	endDelivery(t, id)
 	other, err := client.Enqueue(t.Context(), "charges", []byte("44"))
 	check(t, err)
 	start(t, directory, "charge-queue")
@@ -259,10 +299,11 @@ func TestWelcomeOnce(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	first := startPaused(t, directory, "welcome-once")
-	_, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
+	id, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
 	check(t, err)
 	begun(t, directory, "edits.log")
 	first.kill(t)
+	endDelivery(t, id)
 	start(t, directory, "welcome-once")
 	eventually(t, "the job came twice", func() bool { return len(lines(directory, "edits.log")) == 2 })
 	if credit, err := client.Counter("credit/ada").Get(t.Context()); err != nil || credit != 500 {
@@ -301,6 +342,7 @@ func TestOneLeader(t *testing.T) {
 	eventually(t, "ann leads", leads("ann"))
 	bob := start(t, directory, "one-leader", "bob")
 	ann.kill(t)
+	endLeadership(t, "scheduler")
 	eventually(t, "bob leads", leads("bob"))
 	cleo := start(t, directory, "one-leader", "cleo")
 	check(t, bob.Process.Signal(syscall.SIGTERM))
@@ -321,6 +363,7 @@ func TestLeadSafely(t *testing.T) {
 	eventually(t, "ann leads", address("ann:5432"))
 	start(t, directory, "lead-safely", "bob")
 	check(t, ann.Process.Signal(syscall.SIGSTOP))
+	endLeadership(t, "main")
 	eventually(t, "bob leads", address("bob:5432"))
 	check(t, ann.Process.Signal(syscall.SIGCONT))
 	ann.end(t)
@@ -335,23 +378,22 @@ func TestLastSeat(t *testing.T) {
 	directory := t.TempDir()
 	check(t, client.CreatePool(t.Context(), "concert", 1))
 	first := startPaused(t, directory, "last-seat", "ann")
-	begun(t, directory, "payments.log")
-	first.kill(t) // the reserved seat returns to the pool
-	eventually(t, "the seat is free", func() bool {
-		seat, err := client.Reserve(context.Background(), "concert", 1)
-		return err == nil && seat.Release(context.Background()) == nil
-	})
-	var all []*program
-	for i := range 5 {
-		all = append(all, start(t, directory, "last-seat", fmt.Sprint("customer", i)))
+	begun(t, directory, "charges.log")
+	other := start(t, directory, "last-seat", "bob")
+	other.end(t)
+	repeats := []*program{start(t, directory, "last-seat", "ann"), start(t, directory, "last-seat", "ann")}
+	first.kill(t)
+	var pool struct{ Holds []struct{ ID, Token string } }
+	check(t, client.Read(t.Context(), "pools:get", tenure.Fields{"name": "concert"}, &pool))
+	hold := tenure.Fields{"pool": "concert", "id": pool.Holds[0].ID, "token": pool.Holds[0].Token}
+	check(t, client.Change(t.Context(), "reservations:cancel", hold, nil)) // as its expiry would
+	for _, repeat := range repeats {
+		if repeat.end(t); repeat.says() != "sold\n" {
+			t.Error(repeat.says())
+		}
 	}
-	said := map[string]int{}
-	for _, buyer := range all {
-		buyer.end(t)
-		said[buyer.says()]++
-	}
-	if said["sold: true\n"] != 1 || said["sold out\n"] != 4 {
-		t.Fatal(said)
+	if charges := lines(directory, "charges.log"); len(charges) != 1 || !strings.Contains(other.says(), "HELD") {
+		t.Fatal(charges, other.says())
 	}
 }
 
@@ -397,7 +439,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 				count++
 			}
 		}
-		longer := map[string]int{"charge-once": 22, "charge-once-http": 24, "cron-once-postgres": 20}
+		longer := map[string]int{"charge-once": 27, "charge-once-http": 29, "last-seat": 20, "cron-once-postgres": 20}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)
 		}

@@ -138,7 +138,8 @@ func (r *registry) publish() {
 }
 
 // ExpireAttempt ends the running attempt for a key, as if its process had died. The key is that of
-// Once, or the Idempotency-Key of a request. Call it while the work runs.
+// Once, or the Idempotency-Key of a request. Call it while the work runs. Unlike a real death, it
+// needs a decision even with Skip.
 func (s *Server) ExpireAttempt(key tenure.Key) {
 	s.t.Helper()
 	text, isText := key.(string)

@@ -37,13 +37,19 @@ type line struct {
 		Caller, Default, File, URL, Profile    string
 		Retention                              ms `json:"retention_ms"`
 		Body, Result                           any
-		TTL                                    ms   `json:"ttl_ms"`
-		Wait                                   ms   `json:"wait_ms"`
-		Work                                   ms   `json:"work_ms"`
-		Timeout                                ms   `json:"timeout_ms"`
-		Visibility                             ms   `json:"visibility_ms"`
-		JobTimeout                             *ms  `json:"job_timeout_ms"`
-		IgnoresCancel                          bool `json:"ignores_cancel"`
+		TTL                                    ms     `json:"ttl_ms"`
+		Wait                                   ms     `json:"wait_ms"`
+		Work                                   ms     `json:"work_ms"`
+		Timeout                                ms     `json:"timeout_ms"`
+		Visibility                             ms     `json:"visibility_ms"`
+		JobTimeout                             *ms    `json:"job_timeout_ms"`
+		IgnoresCancel                          bool   `json:"ignores_cancel"`
+		GivesUp                                bool   `json:"gives_up"`
+		IfRefused                              bool   `json:"if_refused"`
+		MergeKey                               string `json:"merge_key"`
+		Once                                   string
+		Renew                                  *bool
+		Fingerprint                            any
 		Slow                                   any
 		Traceparent                            string
 		By                                     int64
@@ -264,6 +270,9 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if a.OnUnknown != "" {
 			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 		}
+		if a.Fingerprint != nil {
+			options = append(options, tenure.Fingerprint(a.Fingerprint))
+		}
 		if a.Retention > 0 {
 			options = append(options, tenure.Retention(a.Retention.duration()))
 		}
@@ -278,12 +287,16 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			if a.Declined {
 				return "", workError{tenure.ErrRetryable}
 			}
-			status, body, err := callProvider("POST", a.URL, a.Timeout, attempt.Key)
+			status, body, err := callProvider("POST", a.URL, a.Timeout, attempt.EffectKey)
+			if err == nil && status >= 300 {
+				err = statusError{status}
+			}
+			if a.IfRefused {
+				err = tenure.RetryableIfRefused(err)
+			}
 			switch {
 			case err != nil:
 				return "", workError{err}
-			case status >= 300:
-				return "", workError{statusError{status}}
 			case a.After == "raise":
 				return "", workError{errors.New("the receipt is unreadable")}
 			}
@@ -301,7 +314,14 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 	case "enqueue":
 		carrier := propagation.MapCarrier{"traceparent": a.Traceparent}
 		ctx = propagation.TraceContext{}.Extract(ctx, carrier)
-		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)))
+		var options []tenure.JobOption
+		if a.Key != "" {
+			options = append(options, tenure.IdempotencyKey(a.Key))
+		}
+		if a.MergeKey != "" {
+			options = append(options, tenure.MergeKey(a.MergeKey))
+		}
+		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)), options...)
 		return response{"id": id}, err
 	case "work":
 		if a.Timeout > 0 {
@@ -311,7 +331,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 				return nil, err
 			}
 		}
-		w := &runningWorker{stopped: make(chan error, 1)}
+		w := &runningWorker{client: c, stopped: make(chan error, 1)}
 		var running context.Context
 		running, w.stop = context.WithCancel(context.Background())
 		options := []tenure.WorkerOption{tenure.Visibility(a.Visibility.duration())}
@@ -360,19 +380,30 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 	case "pool":
 		return nil, c.CreatePool(ctx, a.Name, a.Size)
 	case "reserve":
-		reservation, err := c.Reserve(ctx, a.Pool, a.Amount, tenure.TTL(a.TTL.duration()))
+		options := []tenure.ReserveOption{tenure.TTL(a.TTL.duration())}
+		if a.Key != "" {
+			options = append(options, tenure.IdempotencyKey(a.Key))
+		}
+		if a.Renew != nil {
+			options = append(options, tenure.Renew(*a.Renew))
+		}
+		reservation, err := c.Reserve(ctx, a.Pool, a.Amount, options...)
 		if err != nil {
 			return nil, err
 		}
 		d.keep(l.As, reservation)
-		return response{"token": reservation.Token()}, nil
-	case "reserve.confirm", "reserve.release":
+		return response{"token": reservation.Token(), "confirmed": reservation.Confirmed(),
+			"effect_key": reservation.EffectKey()}, nil
+	case "reserve.confirm", "reserve.release", "reserve.give_back":
 		reservation, err := on[*tenure.Reservation](d, l.On)
 		if err != nil {
 			return nil, err
 		}
-		if l.Call == "reserve.confirm" {
+		switch l.Call {
+		case "reserve.confirm":
 			return nil, reservation.Confirm(ctx)
+		case "reserve.give_back":
+			return nil, reservation.GiveBack(ctx)
 		}
 		return nil, reservation.Release(ctx)
 	}
@@ -475,6 +506,7 @@ func text(body any) string {
 
 // runningWorker is a worker that a scenario has started.
 type runningWorker struct {
+	client  *tenure.Client
 	stop    context.CancelFunc
 	stopped chan error
 	mu      sync.Mutex
@@ -488,10 +520,24 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) err
 	w.mu.Lock()
 	w.traces = append(w.traces, trace.SpanContextFromContext(ctx).TraceID().String())
 	w.mu.Unlock()
+	if a.GivesUp {
+		for ctx.Err() == nil {
+			time.Sleep(20 * time.Millisecond)
+		}
+		return nil
+	}
 	if a.IgnoresCancel {
 		ctx = context.WithoutCancel(ctx)
 	}
-	if a.Slow == nil || text(a.Slow) == string(job.Payload) {
+	if a.Once != "" {
+		work := func(context.Context, tenure.Attempt) (string, error) {
+			time.Sleep(a.Work.duration())
+			return "sent", nil
+		}
+		if _, err := w.client.Once(ctx, a.Once, work, tenure.TTL(a.Visibility.duration())); err != nil {
+			return err
+		}
+	} else if a.Slow == nil || text(a.Slow) == string(job.Payload) {
 		select {
 		case <-time.After(a.Work.duration()):
 		case <-ctx.Done():
@@ -499,7 +545,7 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) err
 		}
 	}
 	if a.URL != "" {
-		status, _, err := callProvider("POST", a.URL, 0, job.Key)
+		status, _, err := callProvider("POST", a.URL, 0, job.EffectKey)
 		if err != nil {
 			return err
 		}

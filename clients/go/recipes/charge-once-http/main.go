@@ -18,10 +18,14 @@ func main() {
 		log.Fatal(err)
 	}
 	user := func(r *http.Request) string { return r.Header.Get("X-User") } // use your authenticated user here
-	once := client.Idempotent(user, tenure.Service("shop"),
-		tenure.Settle(askProvider), tenure.TTL(3*time.Second))
+	once := client.Idempotent(user, tenure.Service("shop"), tenure.Settle(askProvider))
 	pay := func(w http.ResponseWriter, r *http.Request) {
-		io.WriteString(w, world.Charge(tenure.EffectKey(r.Context()), r.PathValue("order")))
+		receipt, err := world.Charge(tenure.EffectKey(r.Context()), r.PathValue("order"))
+		if err != nil {
+			http.Error(w, "the payment is not confirmed", http.StatusBadGateway)
+			return
+		}
+		io.WriteString(w, receipt)
 	}
 	http.Handle("POST /orders/{order}", once(http.HandlerFunc(pay)))
 	log.Fatal(http.ListenAndServe(os.Args[1], tenure.WrapServer(http.DefaultServeMux)))
@@ -29,11 +33,12 @@ func main() {
 
 // askProvider finds out whether an attempt with an unknown outcome has charged the card.
 func askProvider(_ context.Context, attempt tenure.UnknownAttempt) (tenure.Verdict, error) {
-	if receipt, found := world.FindCharge(attempt.EffectKey); found {
+	receipt, err := world.FindCharge(attempt.EffectKey)
+	if receipt != "" {
 		return tenure.WasDone(tenure.Response{Status: 200, Body: receipt}), nil
 	}
-	if attempt.Age < 5*time.Minute { // the charge may still be under way
-		return tenure.Undecided(), nil
+	if err != nil || attempt.Age < 5*time.Minute { // the charge may still be under way
+		return tenure.Undecided(), err
 	}
 	return tenure.NotDone(), nil
 }

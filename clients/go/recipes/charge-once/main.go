@@ -17,20 +17,25 @@ func main() {
 		log.Fatal(err)
 	}
 	charge := func(_ context.Context, attempt tenure.Attempt) (string, error) {
-		return world.Charge(attempt.Key, os.Args[1]), nil
+		receipt, err := world.Charge(attempt.EffectKey, os.Args[1])
+		return receipt, tenure.RetryableIfRefused(err)
 	}
 	done, err := client.Once(context.Background(), tenure.Effect{"order": os.Args[1]}, charge,
-		tenure.Settle(askProvider), tenure.TTL(3*time.Second), tenure.Wait(time.Minute))
-	fmt.Println(done.Result, err)
+		tenure.Settle(askProvider), tenure.Wait(time.Minute))
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(done.Result)
 }
 
 // askProvider finds out whether an attempt with an unknown outcome has charged the card.
 func askProvider(_ context.Context, attempt tenure.UnknownAttempt) (tenure.Verdict, error) {
-	if receipt, found := world.FindCharge(attempt.EffectKey); found {
+	receipt, err := world.FindCharge(attempt.EffectKey)
+	if receipt != "" {
 		return tenure.WasDone(receipt), nil
 	}
-	if attempt.Age < 5*time.Minute { // the charge may still be under way
-		return tenure.Undecided(), nil
+	if err != nil || attempt.Age < 5*time.Minute { // the charge may still be under way
+		return tenure.Undecided(), err
 	}
 	return tenure.NotDone(), nil
 }

@@ -15,9 +15,8 @@ func main() {
 		log.Fatal(err)
 	}
 	charge := func(ctx context.Context, job *tenure.Job) error {
-		return world.ChargeIdempotently(ctx, job.Key, string(job.Payload))
+		return world.ChargeIdempotently(ctx, job.EffectKey, string(job.Payload))
 	}
-	worker := client.Worker("charges", charge,
-		tenure.JobTimeout(time.Minute), tenure.Visibility(3*time.Second))
+	worker := client.Worker("charges", charge, tenure.JobTimeout(time.Minute))
 	log.Fatal(worker.Run(context.Background()))
 }

@@ -15,11 +15,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	report := func(context.Context, tenure.Attempt) (string, error) {
-		return "", world.Report(os.Args[1])
+	report := func(_ context.Context, attempt tenure.Attempt) (string, error) {
+		return "", world.Report(attempt.EffectKey, os.Args[1])
 	}
 	_, err = client.Once(context.Background(), tenure.Effect{"report": os.Args[1]}, report,
-		tenure.Retry, tenure.TTL(3*time.Second), tenure.Wait(2*time.Hour))
+		tenure.Retry, tenure.Wait(2*time.Hour))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -16,7 +16,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	leader, err := client.Leader(ctx, "main", tenure.TTL(3*time.Second))
+	leader, err := client.Leader(ctx, "main")
 	for err == nil {
 		fmt.Println(os.Args[1], "publishes its address")
 		_, err = client.Txn().Require(leader).

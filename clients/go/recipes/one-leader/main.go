@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
-	"time"
 
 	"tenure"
 )
@@ -18,8 +17,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	leader, err := client.Leader(ctx, "scheduler",
-		tenure.Value(os.Args[1]), tenure.TTL(3*time.Second))
+	leader, err := client.Leader(ctx, "scheduler", tenure.Value(os.Args[1]))
 	if err != nil {
 		log.Fatal(err)
 	}

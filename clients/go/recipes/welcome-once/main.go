@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"log"
-	"time"
 
 	"tenure"
 	"tenure/recipes/world"
@@ -21,5 +20,5 @@ func main() {
 			tenure.OpEnqueue("mails", job.Payload))).Commit(ctx)
 		world.Think()
 		return err
-	}, tenure.Visibility(3*time.Second)).Run(context.Background()))
+	}).Run(context.Background()))
 }

@@ -5,7 +5,6 @@ import (
 	"log"
 	"os/signal"
 	"syscall"
-	"time"
 
 	"tenure"
 	"tenure/recipes/world"
@@ -17,12 +16,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	const ttl = tenure.TTL(3 * time.Second)
 	send := func(ctx context.Context, job *tenure.Job) error {
-		to := string(job.Payload)
-		mail := func(context.Context, tenure.Attempt) (string, error) { return "", world.Mail(to) }
-		_, err := client.Once(ctx, tenure.Effect{"welcome": to}, mail, tenure.Skip, ttl)
+		_, err := client.Once(ctx, job.EffectKey, func(context.Context, tenure.Attempt) (string, error) {
+			return "", tenure.RetryableIfRefused(world.Mail(string(job.Payload)))
+		})
 		return err
 	}
-	log.Println("stopped", client.Worker("mails", send, tenure.Visibility(5*time.Second)).Run(ctx))
+	log.Println("stopped", client.Worker("mails", send).Run(ctx))
 }

@@ -12,36 +12,36 @@ import (
 )
 
 // Charge is a payment provider that stores the key with the charge, but charges for every call.
-func Charge(key, order string) string {
-	write("charges.log", "order "+order+" under key "+key)
-	return "receipt for order " + order
+func Charge(key, order string) (receipt string, err error) {
+	return "receipt for order " + order, write("charges.log", "order "+order+" under key "+key)
 }
 
 // ChargeIdempotently is a payment provider that supports idempotency keys: it charges once for each
 // key.
-func ChargeIdempotently(ctx context.Context, key, order string) error {
-	if _, found := FindCharge(key); !found && ctx.Err() == nil {
-		Charge(key, order)
+func ChargeIdempotently(_ context.Context, key, order string) error {
+	receipt, err := FindCharge(key)
+	if receipt == "" && err == nil {
+		_, err = Charge(key, order)
 	}
-	return ctx.Err()
+	return err
 }
 
-// FindCharge asks the payment provider for the charge with a key.
-func FindCharge(key string) (receipt string, found bool) {
+// FindCharge asks the payment provider for the charge with a key. It returns "" if there is none.
+func FindCharge(key string) (receipt string, err error) {
 	charges, _ := os.ReadFile("charges.log")
 	for line := range strings.Lines(string(charges)) {
 		if order, found := strings.CutSuffix(line, " under key "+key+"\n"); found {
-			return "receipt for " + order, true
+			return "receipt for " + order, nil
 		}
 	}
-	return "", false
+	return "", nil
 }
 
 // Mail sends a mail.
 func Mail(to string) error { return write("mails.log", to) }
 
-// Report makes the report of a day.
-func Report(day string) error { return write("reports.log", day) }
+// Report makes the report of a day, which replaces an earlier one with the same key.
+func Report(key, day string) error { return write("reports.log", day+" under key "+key) }
 
 // Sales returns the number of sales, after a delay.
 func Sales() int {
@@ -49,9 +49,6 @@ func Sales() int {
 	write("counts.log", "counting")
 	return strings.Count(string(sold), "\n")
 }
-
-// Pay waits for a customer to pay for a seat.
-func Pay(customer string) { write("payments.log", customer) }
 
 // Think simulates a person who writes a text.
 func Think() { write("edits.log", "writing") }

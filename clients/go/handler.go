@@ -1,0 +1,126 @@
+package tenure
+
+// What a worker and its handler know about each other. Both directions use the handler's context.
+//
+// A handler that returns nil after it was asked to stop has either finished or given up. It can
+// only have given up if it has noticed the request, so its context records how it was used. Calls
+// of this client bypass that record unless they fail, because a success reveals nothing.
+//
+// Leases find their handler in the context too, and are not renewed after it has been abandoned.
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+)
+
+var errAbandoned = fmt.Errorf("tenure: %w: the worker has abandoned this handler", ErrLost)
+
+// handlerRun is one call of a worker's handler. Its methods accept nil, for work outside a worker.
+type handlerRun struct {
+	stop        context.CancelCauseFunc // ends the handler's context
+	isAbandoned atomic.Bool
+	failedCheck atomic.Bool // a Check has reported the loss of the job, or the abandonment
+	readErr     atomic.Bool // the context's Err has returned an error
+	isListening atomic.Bool // the handler can notice the end of its context without a trace
+}
+
+type handlerKey struct{}
+
+func handlerOf(ctx context.Context) *handlerRun {
+	h, _ := ctx.Value(handlerKey{}).(*handlerRun)
+	return h
+}
+
+func (h *handlerRun) abandoned() bool { return h != nil && h.isAbandoned.Load() }
+
+// check returns ErrLost if the handler was abandoned. The error must be returned to the handler.
+func (h *handlerRun) check() error {
+	if !h.abandoned() {
+		return nil
+	}
+	h.failedCheck.Store(true)
+	return errAbandoned
+}
+
+// lateOutcome returns the outcome of a handler that has returned nil after its context had ended.
+func (h *handlerRun) lateOutcome(cause error) error {
+	switch {
+	case h.failedCheck.Load():
+		return cause
+	case h.isListening.Load(): // readErr proves nothing then: deriving a context calls Err too
+		reason := fmt.Errorf("the handler returned after it was asked to stop, "+
+			"and may not have finished: %w", cause)
+		return verdict{reason, Fields{"unconfirmed": true}}
+	case h.readErr.Load():
+		return cause
+	}
+	return nil
+}
+
+// observedContext is the context that a handler gets.
+type observedContext struct {
+	context.Context
+	handler *handlerRun
+}
+
+func (o observedContext) Done() <-chan struct{} {
+	o.handler.isListening.Store(true)
+	return o.Context.Done()
+}
+
+func (o observedContext) Deadline() (time.Time, bool) {
+	o.handler.isListening.Store(true)
+	return o.Context.Deadline()
+}
+
+func (o observedContext) Err() error {
+	err := o.Context.Err()
+	if err != nil {
+		o.handler.readErr.Store(true)
+	}
+	return err
+}
+
+// Value detects context.Cause, which may look up the inner context without calling Err.
+func (o observedContext) Value(key any) any {
+	value := o.Context.Value(key)
+	if _, isContext := value.(context.Context); isContext && key != (workKey{}) {
+		o.Err()
+	}
+	return value
+}
+
+// unobserved returns a context that this client can use without that counting for the handler. If
+// the end of ctx can make the call fail, defer observeFailure first.
+func unobserved(ctx context.Context) context.Context {
+	if observed, ok := ctx.(observedContext); ok {
+		return observed.Context
+	}
+	return ctx
+}
+
+// observeFailure counts an error after the end of a handler's context as having seen that end.
+func observeFailure(ctx context.Context, err *error) {
+	if *err != nil {
+		ctx.Err()
+	}
+}
+
+// workKey is the context key of a context that ends when the enclosing work returns: a handler, or
+// the work of Once. The work's own context may end long before, as a warning.
+type workKey struct{}
+
+func beginWork(ctx context.Context) (_ context.Context, end func()) {
+	running, end := context.WithCancel(context.Background())
+	return context.WithValue(ctx, workKey{}, running), end
+}
+
+// workLifetime returns a context that ends with the enclosing work, or ctx if there is none.
+func workLifetime(ctx context.Context) context.Context {
+	if running, ok := ctx.Value(workKey{}).(context.Context); ok && running.Err() == nil {
+		return running
+	}
+	return ctx
+}
