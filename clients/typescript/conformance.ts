@@ -17,6 +17,7 @@ type Args = Record<string, any>;
 const made = new Map<string, any>();
 const client = new tenure.Client();
 const ms = (duration: number | undefined) => (duration === undefined ? undefined : { ms: duration });
+const keyed = (key: string | undefined) => (key === undefined ? {} : { key });
 
 const calls: Record<string, (args: Args, on: any) => unknown> = {
   session: async ({ ttl_ms }) => {
@@ -58,8 +59,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { succeeded: (await client.transaction(transaction)).succeeded };
   },
 
-  once: async ({ key, result, work_ms, ttl_ms, on_unknown, unknown, repeat, retention_ms }) => {
-    const options = { ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms) };
+  once: async ({ key, result, work_ms, ttl_ms, on_unknown, unknown, repeat, retention_ms, fingerprint }) => {
+    const options = { ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms), fingerprint };
     const done = await client.once(key, options, async () => {
       await sleep(work_ms);
       if (unknown) throw new tenure.UnknownError("the effect", "the scenario wants this");
@@ -68,28 +69,41 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { ...done, result: done.result };
   },
   "once.json": ({ key, result }) => client.once(key, () => result),
-  "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle }) =>
+  "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle, if_refused }) =>
     client.once(key, { ttl: "600s", onUnknown: on_unknown, settle: settleAt(settle, String) }, async (attempt) => {
-      if (declined) throw new tenure.RetryableError("the card was declined");
-      const { status, body } = await charge(url, AbortSignal.timeout(timeout_ms), attempt.effectKey);
-      if (status >= 300) throw Object.assign(new WorkError(`the provider responded with ${status}`), { status });
+      if (declined) throw new tenure.RetryableError("nothing was done");
+      const call = async () => {
+        const { status, body } = await charge(url, AbortSignal.timeout(timeout_ms), attempt.effectKey);
+        if (status >= 300) throw Object.assign(new WorkError(`the provider responded with ${status}`), { status });
+        return body;
+      };
+      const body = await (if_refused ? tenure.retryableIfRefused(call) : call());
       if (after === "raise") throw new WorkError("the receipt is unreadable");
       return body;
     }),
   idempotent: pay,
 
-  enqueue: async ({ queue, body, traceparent }) => {
+  enqueue: async ({ queue, body, traceparent, key, merge_key }) => {
     const caller = propagation.extract(context.active(), { traceparent });
-    return { id: await context.with(caller, () => client.enqueue(queue, body)) };
+    return {
+      id: await context.with(caller, () => client.enqueue(queue, body, { ...keyed(key), mergeKey: merge_key })),
+    };
   },
-  work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms, job_timeout_ms, ignores_cancel, slow, url }) => {
+  work: async ({ queue, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
+    const { work_ms, fail, ignores_cancel, gives_up, once, slow, url } = handler;
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
     const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
     const done = within(timeout_ms).worker(queue, options, async (job) => {
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
+      if (gives_up) {
+        while (!job.isCancelled) await sleep(20);
+        return;
+      }
       const signal = ignores_cancel ? undefined : job.signal;
-      if (slow === undefined || slow === job.text) await sleep(work_ms, undefined, { signal });
+      const work = () => sleep(work_ms, "sent", { signal });
+      if (once !== undefined) await client.once(once, { ttl: ms(visibility_ms) }, work);
+      else if (slow === undefined || slow === job.text) await work();
       if (url !== undefined) {
         const { status } = await charge(url, signal, job.effectKey);
         if (status >= 300) throw new Error(`the provider responded with ${status}`);
@@ -114,10 +128,14 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "settings.get": (_, settings: tenure.Settings<unknown>) => ({ value: settings.value }),
 
   pool: ({ name, size }) => client.pool(name).create(size),
-  reserve: async ({ pool, amount, ttl_ms }) => {
-    const reservation = await client.reserve(pool, { quantity: amount, ttl: ms(ttl_ms) });
-    return [reservation, { token: reservation.token }];
-  },
+  reserve: ({ pool, amount, ttl_ms, key, renew }) =>
+    new Promise((resolve, reject) => {
+      // The work never ends: a later call confirms or cancels.
+      const work = (it: tenure.Reservation) =>
+        new Promise(() => resolve([it, { token: it.token, confirmed: it.confirmed, effect_key: key && it.effectKey }]));
+      client.reserve(pool, { quantity: amount, ttl: ms(ttl_ms), renew, ...keyed(key) }, work).catch(reject);
+    }),
+  "reserve.give_back": (_, reservation: tenure.Reservation) => reservation.giveBack(),
   "reserve.confirm": (_, reservation: tenure.Reservation) => reservation.confirm(),
   "reserve.release": (_, reservation: tenure.Reservation) => reservation.cancel(),
 };

@@ -18,9 +18,10 @@ import {
   UnknownError,
   warn,
 } from "./errors.js";
+import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease } from "./lease.js";
 import { settle, type SettleHook } from "./settle.js";
-import { idle, sleep } from "./signals.js";
+import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 
 /** Servers do not store longer bodies, only their size and digest. */
@@ -71,6 +72,7 @@ export async function begin(
   calls = calls.active;
   const until = waitMs > 0 ? bootTime() + waitMs : 0;
   for (;;) {
+    refuseIfAbandoned();
     const sent = notAfterNow();
     let begun: BeginResponse;
     try {
@@ -81,7 +83,11 @@ export async function begin(
       hook = undefined;
       continue;
     }
-    if ("granted" in begun) return accept(calls, name, begun.granted, sent, signal);
+    if ("granted" in begun) {
+      const attempt = await accept(calls, name, begun.granted, sent, signal);
+      refuseIfAbandoned(() => attempt.fail({ nothing_ran: true }));
+      return attempt;
+    }
     if ("replay" in begun) return begun.replay;
     const { attempt, attempt_no, retry_after_ms } = begun.in_flight;
     if (bootTime() >= until) {
@@ -160,10 +166,7 @@ export class Attempt {
   readonly #calls: Calls;
   readonly #name: Body;
   readonly #lease: Lease;
-  /** Whether the attempt has ended, or its report has moved to the backlog. */
-  #hasLeft = false;
-  /** Ends the heartbeats. Most work ends before the first one. */
-  #beats: AbortController | undefined;
+  readonly #scope = HandlerScope.current();
 
   /** @internal `sent` is when the first try of the begin call was sent. */
   constructor(calls: Calls, name: RecordName, granted: Granted, sent: number) {
@@ -173,17 +176,20 @@ export class Attempt {
     this.#calls = calls;
     this.#name = { attempt: granted.attempt, ...name };
     const ttlMs = Number(granted.attempt_ttl_ms);
-    this.#lease = new Lease(`\`${name.key}\``, ttlMs, sent);
-    void this.#keep(ttlMs);
+    this.#lease = new Lease(`\`${name.key}\``, ttlMs, sent, this.#scope);
+    type Beat = { attempt_ttl_ms: string };
+    this.#lease.keepUntilRefused<Beat>(calls, "/v1/idempotency:heartbeat", this.#name, (it) => it.attempt_ttl_ms);
   }
 
   /** Aborted when the attempt is lost: another one may do the work. */
   get signal(): AbortSignal {
+    this.#scope?.noteSignal();
     return this.#lease.signal;
   }
 
   /** Whether another attempt may do the work by now. Reads the clock. */
   get isLost(): boolean {
+    this.#scope?.noteCheck();
     return this.#lease.lostReason() !== undefined;
   }
 
@@ -192,6 +198,7 @@ export class Attempt {
    * pause.
    */
   check(): void {
+    this.#scope?.noteCheck();
     this.#lease.check();
   }
 
@@ -207,11 +214,8 @@ export class Attempt {
     return this.#report("fail", how, shouldWait);
   }
 
-  /** @internal Stops the heartbeats. */
-  leave(reason = "it has ended"): void {
-    this.#lease.end(reason);
-    this.#hasLeft = true;
-    this.#beats?.abort();
+  #leave(): void {
+    this.#lease.end("it has ended");
   }
 
   /**
@@ -222,41 +226,19 @@ export class Attempt {
     const [calls, path, body] = [this.#calls, `/v1/idempotency:${verb}`, Object.assign(how, this.#name)];
     try {
       await calls.deliver(path, body, shouldWait);
-      this.leave();
+      this.#leave();
     } catch (error) {
       if (!isTemporary(error)) {
-        this.leave();
+        this.#leave();
         if (!(error instanceof FencedError) || error.facts.state !== "absent") throw error;
         // No other attempt exists, and an error would make the caller repeat the work.
         return warn(`the outcome of \`${body.key}\` was not stored: a restore or a deletion removed its record`);
       }
-      // Heartbeats continue while the lease lasts, so that no other caller repeats the work.
-      this.#hasLeft = true;
+      // Heartbeats continue until the report arrives, so that no other caller repeats the work.
       const key = `${body.key}`;
-      void calls.backlog.add(key, () => calls.tryInBackground(path, body)).then(() => this.leave());
+      void calls.backlog.add(key, () => calls.tryInBackground(path, body)).then(() => this.#leave());
       // An `UnavailableError` would claim that nothing has changed, although the work has run.
       throw new UnknownError(`the report of \`${key}\``, (error as Error).message, { cause: error });
     }
-  }
-
-  async #keep(ttlMs: number): Promise<void> {
-    await this.#lease.keep((tryMs) => this.#beat(tryMs));
-    // The lease may have expired locally. Keep sending heartbeats: unless another attempt has
-    // replaced this one, they show that the work is still running.
-    while (!this.#hasLeft) {
-      await this.#beat(ttlMs / 6);
-      await idle(ttlMs / 3, this.#beats?.signal).catch(() => {});
-    }
-  }
-
-  #beat(tryMs: number): Promise<boolean> {
-    type Beat = { attempt_ttl_ms: string };
-    const { signal } = (this.#beats ??= new AbortController());
-    return this.#calls.renew<Beat>("/v1/idempotency:heartbeat", this.#name, tryMs, signal, (beat, error, sent) => {
-      if (error instanceof FencedError) this.leave(error.message);
-      if (beat === undefined) return false;
-      this.#lease.renewed(Number(beat.attempt_ttl_ms), sent);
-      return true;
-    });
   }
 }

@@ -281,6 +281,17 @@ export class Calls {
     }
   }
 
+  /** Like `deliver`, but without a time limit. */
+  async deliverEventually(path: string, body: Body, stop: AbortSignal): Promise<void> {
+    for (;;) {
+      try {
+        return await this.deliver(path, body, () => true, stop);
+      } catch (error) {
+        if (!isTemporary(error) || stop.aborted || this.closed.aborted || isStopping()) throw error;
+      }
+    }
+  }
+
   /**
    * Tries a call of the backlog. Returns `undefined` after a permanent refusal, and throws if the
    * call must be sent again.

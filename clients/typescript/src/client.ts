@@ -5,6 +5,7 @@ import type { Attempt } from "./attempt.js";
 import { type Body, type CallOptions, Calls, type ClientOptions } from "./calls.js";
 import { brand } from "./copies.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
+import { refuseIfAbandoned } from "./handler.js";
 import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
 import {
   content,
@@ -16,10 +17,11 @@ import {
   type WireRecord,
 } from "./keys.js";
 import { idempotent, type IdempotentOptions, type Middleware } from "./middleware.js";
-import { Counter, Pool, type Reservation, reserved, type ReserveOptions } from "./numbers.js";
+import { Counter, Pool } from "./numbers.js";
 import { once, type Once, type OnceOptions } from "./once.js";
 import type { IdempotencyKey } from "./once-keys.js";
 import { enqueue, type EnqueueOptions, type Job, work, type WorkerOptions, type WorkStats } from "./queue.js";
+import { type Reservation, reserve, type ReserveOptions } from "./reservation.js";
 import { Session, type SessionOptions } from "./session.js";
 import { Settings, type SettingsOptions } from "./settings.js";
 import { sleep } from "./signals.js";
@@ -93,6 +95,7 @@ export class Client {
 
   /** A session for several locks, or for keys that end with it. */
   async session(options: SessionOptions & CallOptions = {}): Promise<Session> {
+    refuseIfAbandoned();
     return named("session", Session.create(this.#calls, options));
   }
 
@@ -157,8 +160,7 @@ export class Client {
   /**
    * Runs `work` once for each key, on whichever machine calls this first, and returns its result to
    * every caller. If `work` throws, the outcome is unknown, and `onUnknown` decides. The next
-   * caller simply runs it again only if nothing was done: it threw a `RetryableError`, made no
-   * connection, or got the status 429. So put only one effect into each `once`.
+   * caller simply runs it again only after a `RetryableError`: see `retryableIfRefused`.
    *
    * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored
    * under the key, as `tenure once` does for a command, this throws a `FailedError`.
@@ -223,15 +225,21 @@ export class Client {
 
   /**
    * Reserves units of a pool while `work` runs, and confirms the reservation when `work` returns.
-   * If `work` throws, the units are released. Without `work`, it returns the reservation.
+   * If `work` throws, the units are released. `work` also runs for a `key` that was confirmed
+   * before, so check `confirmed` in it.
+   *
+   * Without `work`, it returns a reservation for a fixed time, and requires `renew: false`.
    */
   reserve<T>(pool: string, options: ReserveOptions, work: (it: Reservation) => T | Promise<T>): Promise<T>;
   reserve<T>(pool: string, work: (it: Reservation) => T | Promise<T>): Promise<T>;
-  reserve(pool: string, options?: ReserveOptions): Promise<Reservation>;
+  reserve(pool: string, options: ReserveOptions & { renew: false }): Promise<Reservation>;
   async reserve<T>(pool: string, ...rest: Rest<ReserveOptions, Reservation, T>): Promise<T | Reservation> {
     const [options, work] = split(rest);
-    const reservation = await named("reserve", this.pool(pool).reserve(options));
-    return work ? reserved(reservation, work) : reservation;
+    if (!work && options.renew !== false) {
+      throw new InvalidError("reserve: give the function that does the work, or `renew: false` for a fixed time");
+    }
+    const reservation = await named("reserve", reserve(this.#calls, pool, options));
+    return work ? reservation.run(work) : reservation;
   }
 
   /** Makes several changes in one step, or none of them. */

@@ -24,10 +24,12 @@ export {
 export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
 export { effectKey, type IdempotentOptions, type Middleware, type SettledResponse, storeAfter } from "./middleware.js";
-export { Counter, Pool, Reservation, type ReserveOptions } from "./numbers.js";
+export { Counter, Pool } from "./numbers.js";
 export type { Once, OnceOptions } from "./once.js";
 export type { IdempotencyKey } from "./once-keys.js";
+export { retryableIfRefused } from "./outcome.js";
 export { type EnqueueOptions, Job, JobError, type WorkerOptions, type WorkStats } from "./queue.js";
+export { Reservation, type ReserveOptions } from "./reservation.js";
 export { Session, type SessionOptions } from "./session.js";
 export { Settings, type SettingsOptions } from "./settings.js";
 export type { Settlement, UnknownAttempt } from "./settle.js";

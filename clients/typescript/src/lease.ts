@@ -4,12 +4,18 @@
 // server counts from a later time, so its own deadline is never earlier. A lost lease stays lost,
 // even if a late response arrives.
 //
+// Trusting a lease and renewing it are separate. After an outage, the server may still have a lease
+// whose deadline has passed here. So attempts, jobs and reservations are renewed until the server
+// refuses, and no other process repeats their work. A session ends at its deadline.
+//
 // Every check reads the clock, so a process that was frozen detects the loss at its next check. But
 // any time can pass between a check and the effect that follows it. Only a check of the token where
 // the effect happens closes that gap.
 
+import type { Body, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
-import { LostError } from "./errors.js";
+import { FencedError, LostError, NotFoundError } from "./errors.js";
+import { ABANDONED, type HandlerScope } from "./handler.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 
 /** The clocks of client and server may differ by 1 %. */
@@ -36,9 +42,20 @@ export class Lease {
   #over: AbortController | undefined;
   /** Wakes the renewal loop in `keep` from its sleep. */
   #wake: (() => void) | undefined;
+  #isRenewing = true;
+  #renewsAfterDeadline = false;
+  /** Ends the open tries of a renewal. Most work ends before the first one. */
+  #tries: AbortController | undefined;
+  readonly #scope: HandlerScope | undefined;
+  readonly #abandon = () => this.end(ABANDONED);
 
-  /** `sent` is when the request for the lease was first sent. `label` names the lease in errors. */
-  constructor(label: string, ttlMs: number, sent: number) {
+  /**
+   * `sent` is when the request for the lease was first sent. `label` names the lease in errors. The
+   * lease ends if `scope` is abandoned.
+   */
+  constructor(label: string, ttlMs: number, sent: number, scope?: HandlerScope) {
+    this.#scope = scope;
+    scope?.onAbandon.add(this.#abandon);
     this.#label = label;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
@@ -65,7 +82,8 @@ export class Lease {
     const now = bootTime();
     if (now >= this.deadline) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
-      this.end(`it was not renewed for ${seconds} s, and its deadline has passed`);
+      if (!this.#renewsAfterDeadline) this.stopRenewing();
+      this.#lose(`it was not renewed for ${seconds} s, and its deadline has passed`);
     }
     return this.#lostReason;
   }
@@ -75,23 +93,31 @@ export class Lease {
     if (reason !== undefined) throw new LostError(this.#label, reason);
   }
 
-  /** Ends the lease before its deadline. */
+  /** Ends the lease and its renewals. */
   end(reason: string): void {
-    if (this.#lostReason !== undefined) return;
-    this.#lostReason = reason;
-    this.#wake?.();
-    this.#over?.abort(new LostError(this.#label, reason));
+    this.stopRenewing();
+    this.#lose(reason);
   }
 
-  /** Records a renewal that was sent at `sent`, unless the deadline has passed. */
+  /** Lets the lease expire at its deadline. */
+  stopRenewing(): void {
+    this.#isRenewing = false;
+    this.#scope?.onAbandon.delete(this.#abandon);
+    this.#wake?.();
+    this.#tries?.abort();
+  }
+
+  /** Records a renewal that was sent at `sent`. */
   renewed(ttlMs: number, sent: number): void {
-    if (this.lostReason() !== undefined || sent < this.#sent) return;
+    // Detect a deadline that has passed before moving it.
+    this.lostReason();
+    if (sent < this.#sent) return;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
   }
 
   /**
-   * Renews the lease until it is lost: after a third of the TTL but at most 10 s, minus up to 10 %
+   * Renews the lease until it ends: after a third of the TTL but at most 10 s, minus up to 10 %
    * of jitter. `renew` gets the time for one try, so that three fit before the deadline, and
    * returns whether it succeeded.
    */
@@ -99,12 +125,39 @@ export class Lease {
     const next = () => this.#sent + Math.min(this.#ttlMs / 3, RENEW_EVERY_MS) * (1 - Math.random() / 10);
     let due = next();
     await this.#sleep(due - notAfterNow());
-    while (this.lostReason() === undefined) {
+    for (;;) {
+      const isLost = this.lostReason() !== undefined;
+      if (!this.#isRenewing) return;
       const now = bootTime();
       if (now < due) await this.#sleep(due - now);
       else if (await renew(this.#ttlMs / 6)) due = next();
+      else if (isLost) due = bootTime() + Math.min(this.#ttlMs / 10, RENEW_EVERY_MS);
       else due = Math.min(bootTime() + this.#ttlMs / 30, this.deadline);
     }
+  }
+
+  /**
+   * Renews the lease with a call of the API, even after its deadline. `onResponse` returns the
+   * milliseconds that the server has granted.
+   */
+  keepUntilRefused<T>(calls: Calls, path: string, body: Body, onResponse: (response: T) => string): void {
+    this.#renewsAfterDeadline = true;
+    void this.keep((tryMs) => {
+      if (calls.closed.aborted && this.#lostReason !== undefined) this.stopRenewing();
+      const { signal } = (this.#tries ??= new AbortController());
+      return calls.renew<T>(path, body, tryMs, signal, (response, error, sent) => {
+        if (error instanceof FencedError || error instanceof NotFoundError) this.end(error.message);
+        if (response === undefined) return false;
+        this.renewed(Number(onResponse(response)), sent);
+        return true;
+      });
+    });
+  }
+
+  #lose(reason: string): void {
+    if (this.#lostReason !== undefined) return;
+    this.#lostReason = reason;
+    this.#over?.abort(new LostError(this.#label, reason));
   }
 
   #sleep(ms: number): Promise<void> {

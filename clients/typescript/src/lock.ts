@@ -15,6 +15,7 @@ import type { Body, Calls } from "./calls.js";
 import { brand } from "./copies.js";
 import { type Wait, waitMillis } from "./duration.js";
 import { LostError, NotFoundError, RefusedError } from "./errors.js";
+import { ABANDONED, HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 import { alive, idle, link } from "./signals.js";
 import { Span } from "./tracing.js";
@@ -75,6 +76,12 @@ export class LockGuard implements AsyncDisposable {
   /** Why the lock is no longer held, even if its session is still alive. */
   #ended: string | undefined;
   #isReleased = false;
+  readonly #scope = HandlerScope.current();
+  readonly #abandon = () => {
+    this.#end(ABANDONED);
+    // Other work may share a session that the caller has passed.
+    if (this.#isOwnSession) this.session.stopRenewing();
+  };
 
   /** @internal */
   constructor(
@@ -96,6 +103,7 @@ export class LockGuard implements AsyncDisposable {
       if (!owned.some(isThis)) this.#end("it was taken away");
     };
     session.holders.add(this.#checkOwned);
+    this.#scope?.onAbandon.add(this.#abandon);
   }
 
   /**
@@ -103,6 +111,7 @@ export class LockGuard implements AsyncDisposable {
    * aborted.
    */
   get signal(): AbortSignal {
+    this.#scope?.noteSignal();
     if (this.#over === undefined) {
       this.#over = new AbortController();
       if (this.#ended === undefined) this.#unlink = link(this.#over, this.session.signal, this.#stop);
@@ -113,6 +122,7 @@ export class LockGuard implements AsyncDisposable {
 
   /** Whether this process must stop the work. Reads the clock. */
   get isLost(): boolean {
+    this.#scope?.noteCheck();
     return this.#lostReason() !== undefined;
   }
 
@@ -125,6 +135,7 @@ export class LockGuard implements AsyncDisposable {
    * Throws a `LostError` if the lock is lost. Reads the clock, so it is correct even after a pause.
    */
   check(): void {
+    this.#scope?.noteCheck();
     const reason = this.#lostReason();
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
@@ -135,7 +146,8 @@ export class LockGuard implements AsyncDisposable {
   async release(): Promise<void> {
     if (this.#isReleased) return;
     this.#isReleased = true;
-    const lost = this.#lostReason();
+    // An abandoned handler that finishes before its session expires has held the lock throughout.
+    const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
     const isStopped = this.#stop?.aborted === true;
     const refusal = await release(this.#calls, this.#release, this.session, this.#isOwnSession, isStopped);
@@ -153,6 +165,7 @@ export class LockGuard implements AsyncDisposable {
 
   #end(reason: string): void {
     this.#unlink?.();
+    this.#scope?.onAbandon.delete(this.#abandon);
     this.session.holders.delete(this.#checkOwned);
     this.#ended ??= reason;
     this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
@@ -164,7 +177,9 @@ brand({ LockGuard });
 export function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
   const span = new Span("lock", "INTERNAL", { "tenure.lock.name": name });
   return span.endAfter(async () => {
+    refuseIfAbandoned();
     const held = await acquireLock(calls, name, options);
+    refuseIfAbandoned(() => held.release());
     span.set("tenure.token", held.token);
     return held;
   });

@@ -33,6 +33,8 @@ const EMPTY_FIELD = /(?:^|,)([a-z_. -]*)=\s*(?:,|$)/;
 const CUT_SHORT = /^[-a-z_:/.]*[-:]$/;
 /** The parts of a transaction whose `key` field is an idempotency key. */
 const KEYED = ["record", "not_done", "idempotency_begin"];
+/** The parts whose `key` is optional, and a single value. */
+const OPTIONALLY_KEYED = ["jobs", "reserve", "pool_return"];
 
 export function keyText(key: unknown): string {
   if (!isPlainObject(key)) return idText(key);
@@ -58,11 +60,12 @@ export function idText(key: unknown): string {
  * to text.
  */
 export function withCheckedKeys(part: unknown, name = ""): unknown {
-  if (Array.isArray(part)) return part.map((item) => withCheckedKeys(item));
+  if (Array.isArray(part)) return part.map((item) => withCheckedKeys(item, name));
   if (!isPlainObject(part) || name === "headers" || name === "metadata") return part;
   const checked = Object.fromEntries(Object.entries(part).map(([field, it]) => [field, withCheckedKeys(it, field)]));
   if (KEYED.includes(name)) checked.key = keyText(part.key);
-  if (part.dedup_key !== undefined) checked.dedup_key = idText(part.dedup_key);
+  if (OPTIONALLY_KEYED.includes(name) && "key" in part) checked.key = idText(part.key);
+  if (part.merge_key !== undefined) checked.merge_key = idText(part.merge_key);
   return checked;
 }
 

@@ -9,10 +9,10 @@ import { types } from "node:util";
 import { Attempt, begin, type Failure, type Replay } from "./attempt.js";
 import type { Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
-import { FailedError, InvalidError, named, NotRetainedError, warn } from "./errors.js";
+import { FailedError, InvalidError, named, NotRetainedError, RetryableError, warn } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
 import { describeError, markEscaped, nextRun, showsNothingDone } from "./outcome.js";
-import { bodyOf, decode, encode } from "./results.js";
+import { bodyOf, decode, encode, fingerprintOf } from "./results.js";
 import { PROCESS } from "./session.js";
 import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 import { alive } from "./signals.js";
@@ -20,6 +20,11 @@ import { Span } from "./tracing.js";
 
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
 export interface OnceOptions<T = any> {
+  /**
+   * What the work is about, such as its amount: text, bytes, or a value for JSON. A call with the
+   * same key and another fingerprint throws a `MismatchError`. Default: none.
+   */
+  fingerprint?: unknown;
   /** How soon others notice that the process has died. Default: 15 s. */
   ttl?: Duration | undefined;
   /**
@@ -30,7 +35,8 @@ export interface OnceOptions<T = any> {
   /**
    * What the next caller does if the outcome is unknown, because the work threw or its process
    * died. `ask` throws a `NeedsReconcileError` until someone has decided, `retry` does the work
-   * again, perhaps for the second time, and `skip` considers it done. Default: `ask`.
+   * again, perhaps for the second time. `skip` considers it done after a death, and is like `ask`
+   * after an error. Default: `ask`.
    */
   onUnknown?: "ask" | "retry" | "skip" | undefined;
   /**
@@ -88,10 +94,11 @@ async function runOrReplay<T>(
   options: OnceOptions<T>,
   work: (attempt: Attempt) => T | Promise<T>,
 ): Promise<Once<T>> {
-  const { retention, settle, signal } = options;
+  const { fingerprint, retention, settle, signal } = options;
   const settings = {
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
     retention_ms: retentionMillis(retention, "retention"),
+    fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
     on_unknown: unknownPolicy(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
   };
@@ -115,7 +122,8 @@ async function runOrReplay<T>(
     result = await alive(() => work(attempt));
   } catch (error) {
     // An interrupted `fetch` throws the signal's reason, which may be the error of other work.
-    const isNotDone = error !== signal?.reason && showsNothingDone(error, run);
+    const causes = error instanceof RetryableError ? [error, error.cause] : [error];
+    const isNotDone = !(signal?.aborted && causes.includes(signal.reason)) && showsNothingDone(error, run);
     const how: Failure = isNotDone ? { retryable: true } : { unknown: true, reason: describeError(error) };
     // Wait while the lease lasts, because the error may end the process, and the backlog with it.
     await attempt.fail(how, () => !attempt.isLost).catch(() => {});

@@ -1,8 +1,9 @@
 // What an error says about the work that threw it.
 //
-// An error leaves the outcome unknown, unless it shows that nothing was done: it is a
-// `RetryableError`, no connection was made, or the response had the status 429. Keep this list
-// short. A missing entry makes someone check an outcome, but a wrong one charges a card twice.
+// An error leaves the outcome unknown, unless it is the program's own `RetryableError`. A refused
+// connection or a 429 describes one call, and the work may have charged a card before that call.
+// So they count only inside `retryableIfRefused`. Keep its list short: a missing entry makes
+// someone check an outcome, but a wrong one charges a card twice.
 //
 // A library that retries by itself reports only its last try, so an earlier timeout goes unnoticed.
 
@@ -13,6 +14,8 @@ import { RetryableError, TenureError } from "./errors.js";
 
 const CONNECT_CALLS = ["connect", "getaddrinfo"];
 const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
+/** Nodemailer's codes for a refusal of the sender, of all recipients, or of the message. */
+const SMTP_CODES = ["EENVELOPE", "EMESSAGE"];
 /** Ends the search in a cycle of causes. */
 const ERRORS_MAX = 1000;
 /** Servers keep 256 bytes of a reason. */
@@ -20,6 +23,24 @@ const REASON_MAX = 300;
 
 /** The number of runs so far, and what that number was when each error left a `once`. */
 const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() });
+
+/**
+ * Wraps the one call that has the effect, in the work of `once` or in a route. If the call was
+ * refused, its error becomes the `cause` of a `RetryableError`, so the work may run again. Refused
+ * means that no connection was made, or that the error has the HTTP status 429 or an SMTP 4xx of
+ * Nodemailer. Other errors pass unchanged.
+ *
+ * Turn off the library's own retries and redirects, because they hide earlier requests.
+ */
+export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>): Promise<T> {
+  const run = nextRun();
+  try {
+    return await call();
+  } catch (cause) {
+    if (cause instanceof RetryableError || !showsNothingDone(cause, run, { countRefusals: true })) throw cause;
+    throw new RetryableError(describeError(cause), { cause });
+  }
+}
 
 /** Numbers a run of a route, or of the work of `once`. */
 export function nextRun(): number {
@@ -35,7 +56,7 @@ export function markEscaped(error: unknown): void {
 }
 
 /** Whether the error that ended a run shows that the run had no effect. */
-export function showsNothingDone(thrown: unknown, run: number, { markerOnly = false } = {}): boolean {
+export function showsNothingDone(thrown: unknown, run: number, { countRefusals = false } = {}): boolean {
   let visited = 0;
   const shows = (error: any): boolean => {
     if (typeof error !== "object" || error === null || ++visited > ERRORS_MAX) return false;
@@ -51,8 +72,10 @@ export function showsNothingDone(thrown: unknown, run: number, { markerOnly = fa
     const causes = [error.cause ?? [], error.errors ?? [], suppressed].flat();
     const status = statusOf(error);
     if (status !== undefined && status !== 429) return false;
-    const isClear = status === 429 || CONNECT_CALLS.includes(error.syscall) || CONNECT_CODES.test(error.code);
-    if (isClear && markerOnly) return false;
+    const isUnsent = CONNECT_CALLS.includes(error.syscall) || CONNECT_CODES.test(error.code);
+    const isMailRefused = SMTP_CODES.includes(error.code) && error.responseCode >= 400 && error.responseCode < 500;
+    const isClear = status === 429 || isUnsent || isMailRefused;
+    if (isClear && !countRefusals) return false;
     // Some libraries keep the body of a 429 in `errors` or `cause`.
     return isClear ? causes.filter(isError).every(shows) : causes.length > 0 && causes.every(shows);
   };

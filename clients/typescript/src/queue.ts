@@ -9,6 +9,9 @@
 // A job can run more than once: it is delivered again if its worker was too slow or lost its
 // connection. A handler cannot be stopped from outside, so it has to watch `job.signal`. If it
 // ignores its time limit, the worker abandons it and takes the next job.
+//
+// Work that has run to its end is not repeated: a late return completes the job, unless the handler
+// may have given up. `Job.completion` decides that.
 
 import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
@@ -17,8 +20,9 @@ import { inspect, types } from "node:util";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
-import { type Duration, millis, millisOr } from "./duration.js";
+import { type Duration, millis, millisOr, retentionMillis } from "./duration.js";
 import { FencedError, InvalidError, LostError, named, RefusedError, UnavailableError } from "./errors.js";
+import { HandlerScope } from "./handler.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
@@ -33,10 +37,18 @@ export interface EnqueueOptions extends CallOptions {
   /** Delivers the job at this time or later. */
   at?: Date | undefined;
   /**
-   * While a job with this key is not done, no other one with the same key is added. As in `once`, a
-   * key that looks like a mistake is refused.
+   * An idempotency key, such as an order id. A repeat gets the first job's id, even after that job
+   * has ended. Another payload throws a `MismatchError`. As in `once`, a key that looks like a
+   * mistake is refused, and so is `key: undefined`.
    */
-  key?: Id | undefined;
+  key?: Id;
+  /** How long `key` outlives its job: at least a minute, or `Infinity`. Default: 7 days. */
+  keyRetention?: Duration | number | undefined;
+  /**
+   * For work that recurs, such as rebuilding an index: no job is added while another job with this
+   * merge key has not started. It cannot be combined with `key`.
+   */
+  mergeKey?: Id | undefined;
   /** From -8 to 7. Higher priorities are delivered first. Default: 0. */
   priority?: number | undefined;
   /** Jobs of the same group run one after the other, in order. */
@@ -66,8 +78,8 @@ export interface WorkerOptions {
    * 30 minutes.
    *
    * When it passes, `job.signal` is aborted with a `TimeoutError`, and the handler has 5 s to end.
-   * The attempt fails even if the handler returns; only a `JobError` still applies. A handler that
-   * is still running then is abandoned, and may overlap the next attempt.
+   * A handler that is still running then is abandoned, and may overlap the next attempt. If it
+   * returns without having used `job.signal` or seen its cancellation, the job is still done.
    *
    * A timeout does not prove that nothing was done. Use `job.effectKey` or `job.token`.
    */
@@ -116,6 +128,8 @@ const TIMER_MAX_MS = 2 ** 31 - 1;
 const REASON_MAX = 1024;
 /** How many jobs a worker remembers that succeeded after their lease had ended. */
 const LATE_MAX = 1000;
+const UNCONFIRMED = "the handler returned after its signal was aborted, so it may not have finished";
+const HEARTBEAT = "/v1/queues:heartbeat";
 /** The codes of permanent refusals, which a retry would get again. */
 const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"];
 
@@ -130,6 +144,7 @@ interface WireJob {
   visibility_ms: string;
   headers: Record<string, string>;
   last_error: string;
+  key?: string;
   effect_key: string;
   traceparent: string;
   tracestate: string;
@@ -145,6 +160,8 @@ export class Job {
    * every attempt at this job, even after a redrive or a restore, and no other job has it.
    */
   readonly effectKey: string;
+  /** The idempotency key that the job was enqueued with. */
+  readonly key: string | undefined;
   readonly queue: string;
   /** 1 for the first delivery. */
   readonly attempt: number;
@@ -156,18 +173,22 @@ export class Job {
   readonly bytes: Uint8Array;
   /** @internal The trace context of the job's producer. */
   readonly trace: TraceFields;
+  /** @internal */
+  readonly scope: HandlerScope;
+  /** @internal Whether an operator has cancelled the job. */
+  isCancelRequested = false;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
   readonly #lease: Lease;
   readonly #stop = new AbortController();
-  #isCancelled = false;
-  #isHandled = false;
+  #isSignalTaken = false;
 
   /** @internal `sent` is the earliest time at which the job can have been delivered. */
   constructor(calls: Calls, job: WireJob, sent: number) {
     this.id = job.id;
     this.token = Number(job.token);
     this.effectKey = job.effect_key;
+    this.key = job.key || undefined;
     this.queue = job.queue;
     this.attempt = job.attempt;
     this.maxAttempts = job.max_attempts;
@@ -177,9 +198,15 @@ export class Job {
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
     this.#calls = calls;
     this.#visibilityMs = Number(job.visibility_ms);
-    this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent);
+    this.scope = new HandlerScope(`job ${job.id}`);
+    this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
+    type Beat = { remaining_ms: string; cancel_requested: boolean };
+    this.#lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
+      this.isCancelRequested ||= beat.cancel_requested;
+      if (beat.cancel_requested) this.stop("it was cancelled");
+      return beat.remaining_ms;
+    });
     link(this.#stop, this.#lease.signal);
-    void this.#lease.keep((tryMs) => this.#beat(tryMs));
   }
 
   /** The payload as text. */
@@ -195,27 +222,37 @@ export class Job {
 
   /**
    * Aborted when the work should end: the job is lost or cancelled, its time limit has passed, or
-   * the worker stops. To end early, throw: returning completes the job, unless it has timed out.
+   * the worker stops. To end early, throw. If a handler has taken this signal and returns after the
+   * abort, it may or may not have finished, so the job becomes a dead letter.
    */
   get signal(): AbortSignal {
+    this.#isSignalTaken = true;
     return this.#stop.signal;
   }
 
-  /** Whether another worker may have received the job. Reads the clock. */
-  get isLost(): boolean {
-    return this.#lease.lostReason() !== undefined;
+  /**
+   * Whether the work should end, as for `signal`. Reads the clock. Once this has been true,
+   * returning does not complete the job.
+   */
+  get isCancelled(): boolean {
+    return this.#reveal(this.isLeaseLost || this.#stop.signal.aborted);
   }
 
-  /** Throws a `LostError` if another worker may have received the job. Reads the clock. */
+  /** Like `isCancelled`, but only true if another worker may have received the job. */
+  get isLost(): boolean {
+    return this.#reveal(this.isLeaseLost);
+  }
+
+  /** Throws a `LostError` if `isLost` is true. */
   check(): void {
-    this.#lease.check();
+    if (this.isLost) this.#lease.check();
   }
 
   /** Reports a human-readable progress message, and extends the job's visibility. */
   async progress(text: string): Promise<void> {
     this.check();
     const sent = notAfterNow();
-    await this.#calls.repeat("/v1/queues:heartbeat", { ...this.receipt, progress: text });
+    await this.#calls.repeat(HEARTBEAT, { ...this.receipt, progress: text });
     this.#lease.renewed(this.#visibilityMs, sent);
   }
 
@@ -224,9 +261,24 @@ export class Job {
     return { id: this.id, token: this.token };
   }
 
-  /** @internal Whether an operator has cancelled the job. */
-  get isCancelled(): boolean {
-    return this.#isCancelled;
+  /** @internal Unlike `isLost`, this does not count as a check by the handler. */
+  get isLeaseLost(): boolean {
+    return this.#lease.lostReason() !== undefined;
+  }
+
+  /** @internal Why `signal` is aborted, if it is. */
+  get stopReason(): Error | undefined {
+    return this.#stop.signal.reason;
+  }
+
+  /**
+   * @internal What a normal return of the handler means. This does not read the clock: a loss that
+   * has not aborted the signal yet cannot have interrupted anything.
+   */
+  get completion(): "done" | "gave-up" | "unconfirmed" {
+    const { hasSeenCancellation, isAbandoned, hasLeaseSignal } = this.scope;
+    if (hasSeenCancellation) return "gave-up";
+    return (this.#isSignalTaken && this.stopReason) || (hasLeaseSignal && isAbandoned) ? "unconfirmed" : "done";
   }
 
   /** @internal */
@@ -239,18 +291,6 @@ export class Job {
     this.#stop.abort(error);
   }
 
-  /** @internal Stops the job's heartbeats and makes `check` throw, while its handler still runs. */
-  abandon(): void {
-    this.#lease.end("its handler was abandoned after the time limit");
-  }
-
-  /**
-   * @internal Stops the job's heartbeats, because its handler has succeeded and the ack follows.
-   */
-  handled(): void {
-    this.#isHandled = true;
-  }
-
   /**
    * @internal Ends the job's lease in this process. If no server has its result, the job is
    * delivered again.
@@ -259,20 +299,9 @@ export class Job {
     this.#lease.end("it was settled");
   }
 
-  async #beat(tryMs: number): Promise<boolean> {
-    if (this.#isHandled) return false;
-    type Beat = { remaining_ms: string; cancel_requested: boolean };
-    const { signal } = this.#lease;
-    return this.#calls.renew<Beat>("/v1/queues:heartbeat", this.receipt, tryMs, signal, (beat, error, sent) => {
-      if (error instanceof FencedError) this.#lease.end(error.message);
-      if (beat === undefined) return false;
-      this.#lease.renewed(Number(beat.remaining_ms), sent);
-      if (beat.cancel_requested && !this.#isCancelled) {
-        this.#isCancelled = true;
-        this.stop("it was cancelled");
-      }
-      return true;
-    });
+  #reveal(isCancelled: boolean): boolean {
+    this.scope.hasSeenCancellation ||= isCancelled;
+    return isCancelled;
   }
 }
 
@@ -280,7 +309,7 @@ brand({ JobError, Job });
 
 /** Adds a job and returns its id. */
 export async function enqueue(calls: Calls, queue: string, payload: unknown, options: EnqueueOptions): Promise<string> {
-  const { delay, at, key, priority, group, tenant, maxAttempts, headers, signal } = options;
+  const { delay, at, mergeKey, priority, group, tenant, maxAttempts, headers, signal } = options;
   const isRaw = typeof payload === "string" || types.isUint8Array(payload);
   const text = isRaw ? payload : JSON.stringify(payload);
   if (text === undefined) throw new InvalidError("payload: give text, bytes, or a value for JSON");
@@ -289,7 +318,10 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
     ...content("payload", text),
     delay_ms: delay === undefined ? undefined : millis(delay, "delay"),
     run_at_unix_ms: at?.getTime(),
-    dedup_key: key === undefined ? undefined : idText(key),
+    key: "key" in options ? idText(options.key) : undefined,
+    key_retention_ms: retentionMillis(options.keyRetention, "keyRetention"),
+    merge_key: mergeKey === undefined ? undefined : idText(mergeKey),
+    merge_scope: mergeKey === undefined ? undefined : "UNTIL_STARTED",
     priority,
     group,
     tenant,
@@ -314,8 +346,8 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
 
 type Handler = (job: Job) => unknown;
 
-/** The result of an attempt. */
-type Outcome = "done" | { error: unknown; isTimeout?: boolean };
+/** The result of an attempt. `left` means that the worker has stopped without its handler. */
+type Outcome = "done" | "left" | { error: unknown; isTimeout?: boolean; isUnconfirmed?: boolean };
 
 /** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
 export async function work(calls: Calls, queue: string, options: WorkerOptions, handler: Handler): Promise<WorkStats> {
@@ -345,9 +377,10 @@ class Worker {
   readonly #running = new Set<Job>();
   /**
    * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
-   * another loop of this worker may have received the job again, and must not repeat it.
+   * another loop of this worker may have received the job again, and must not repeat it. The
+   * values are effect keys, because a restored cluster may use an id again.
    */
-  readonly #late = new Set<string>();
+  readonly #late = new Map<string, string>();
   readonly #calls: Calls;
   readonly #queue: string;
   readonly #receive: Body;
@@ -376,7 +409,8 @@ class Worker {
   async loop(): Promise<void> {
     const receive = { ...this.#receive, receiver: randomUUID() };
     let pause = PAUSE_MIN_MS;
-    // The last successful job. Its ack is sent together with the next receive call.
+    // The last successful job. Its ack is sent together with the next receive call. Its heartbeats
+    // continue, because that call is equally silent whether or not the ack has arrived.
     let finished: Job | undefined;
     void this.#checkConnection();
     while (!this.stopping.signal.aborted) {
@@ -465,10 +499,7 @@ class Worker {
 
   /** Runs the handler. Returns whether the job is done and needs an ack. */
   async #process(job: Job): Promise<boolean> {
-    if (this.#late.has(job.id)) {
-      job.handled();
-      return true;
-    }
+    if (this.#late.get(job.id) === job.effectKey) return true;
     if (this.stopping.signal.aborted) {
       await this.#settle(job, "release", { stopping: true });
       return false;
@@ -476,22 +507,20 @@ class Worker {
     this.#running.add(job);
     const outcome = await this.#runInSpan(job);
     this.#running.delete(job);
-    if (outcome === "done") {
-      job.handled();
-      return true;
-    }
-    const isStopped = this.stopping.signal.aborted && job.signal.aborted && !job.isCancelled;
-    if (outcome !== "left" && outcome.error instanceof JobError) {
+    if (outcome === "done") return true;
+    const isStopped = this.stopping.signal.aborted && job.stopReason && !job.isCancelRequested;
+    if (outcome === "left") {
+      // The handler is still running, so another worker must not get the job at once.
+      this.count.lost += 1;
+    } else if (outcome.isUnconfirmed) {
+      await this.#settle(job, "nack", unconfirmed(job));
+    } else if (outcome.error instanceof JobError) {
       // Report the handler's explicit decision even if the worker is stopping. The server checks
       // the token, and ignores the report if another worker has the job.
       await this.#settle(job, "nack", failure(job, outcome.error));
-    } else if (outcome !== "left" && outcome.isTimeout) {
+    } else if (outcome.isTimeout) {
       // A timeout uses up an attempt, even if the worker is stopping.
-      await this.#settle(job, "nack", failure(job, this.#timeoutReason));
-    } else if (outcome === "left" || job.isLost) {
-      // The handler may still be running, so another worker must not get the job at once.
-      job.settled();
-      this.count.lost += 1;
+      await this.#settle(job, "nack", { ...failure(job, this.#timeoutReason), abandoned: job.scope.isAbandoned });
     } else if (isStopped) {
       await this.#settle(job, "release", { stopping: true });
     } else {
@@ -500,29 +529,14 @@ class Worker {
     return false;
   }
 
-  #runInSpan(job: Job): Promise<Outcome | "left"> {
+  #runInSpan(job: Job): Promise<Outcome> {
     const attributes = { "messaging.message.id": job.id, "tenure.job.attempt": job.attempt };
     const span = messagingSpan("process", job.queue, attributes, job.trace);
     return span.endAfter(async () => {
-      const outcome = await span.run(() => this.#run(job));
-      if (outcome === "left") span.fail(job.signal.reason);
+      const outcome = await span.run(() => this.#handle(job));
+      if (outcome === "left") span.fail(job.stopReason);
       else if (outcome !== "done") span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
       return outcome;
-    });
-  }
-
-  #run(job: Job): Promise<Outcome | "left"> {
-    return new Promise((resolve) => {
-      const forget = onAbort(this.#leaving.signal, () => resolve("left"));
-      void this.#handle(job).then((outcome) => {
-        forget();
-        // The stopping worker no longer waits for this handler, so ack the job here, or it would
-        // run again.
-        if (outcome === "done" && this.#leaving.signal.aborted) {
-          this.#calls.repeat("/v1/queues:ack", { receipts: [job.receipt] }).catch(() => {});
-        }
-        resolve(outcome);
-      });
     });
   }
 
@@ -531,14 +545,16 @@ class Worker {
     const timedOut = () => (timeout ??= new DOMException(this.#timeoutReason, "TimeoutError"));
     try {
       await alive(() => this.#callWithinLimit(job, timedOut));
-      // A handler that noticed its timeout may have returned without doing its work.
-      if (timeout && job.signal.reason === timeout) throw timeout;
-      if (job.isLost && this.#late.size < LATE_MAX) this.#late.add(job.id);
+      const { completion } = job;
+      if (completion === "gave-up") throw job.stopReason;
+      if (completion === "unconfirmed") return { error: await this.#publishUnconfirmed(job), isUnconfirmed: true };
+      if (job.isLeaseLost) this.#rememberLate(job);
       return "done";
     } catch (error) {
+      if (job.scope.isAbandoned && error !== timeout) return "left";
       const causes = [error, types.isNativeError(error) ? error.cause : undefined];
       // The signal has another reason if the job was cancelled or lost before its time limit.
-      if (timeout && (error === timeout || job.signal.reason === timeout) && !(error instanceof JobError)) {
+      if (timeout && (error === timeout || job.stopReason === timeout) && !(error instanceof JobError)) {
         // Keep an unrelated error of the handler, which may explain the delay.
         const reported = causes.includes(timeout)
           ? timeout
@@ -547,33 +563,61 @@ class Worker {
         return { error: reported, isTimeout: true };
       }
       // A handler that was asked to stop, and did, has not failed.
-      const hasObeyed = job.signal.aborted && !job.isLost && causes.includes(job.signal.reason);
+      const hasObeyed = job.stopReason && !job.isLeaseLost && causes.includes(job.stopReason);
       if (!hasObeyed) await this.#publishError(error, job);
       return { error };
     }
   }
 
-  /** Calls the handler. If it has to be abandoned, this throws, and discards its later result. */
+  /** Calls the handler. If it has to be abandoned, this throws, and reports its return later. */
   async #callWithinLimit(job: Job, timedOut: () => Error): Promise<unknown> {
-    if (this.#timeoutMs > TIMER_MAX_MS) return this.#handler(job);
     let timer: Timer | undefined;
+    let forget = () => {};
     const abandoned = new Promise((_, reject) => {
-      const abandon = () => {
-        job.abandon();
+      const abandon = (limit: string, error: unknown) => {
+        job.scope.abandon();
         const attempt = `attempt ${job.attempt} of job ${job.id} of \`${job.queue}\``;
-        log(`the handler of ${attempt} is still running after its time limit, and is abandoned`);
-        reject(timedOut());
+        log(`the handler of ${attempt} is still running after ${limit}, and is abandoned`);
+        running.then(() => this.#reportLate(job)).catch((late: unknown) => log(`${attempt} has ended with:`, late));
+        reject(error);
       };
+      forget = onAbort(this.#leaving.signal, () => abandon("the grace period", job.stopReason));
+      if (this.#timeoutMs > TIMER_MAX_MS) return;
       timer = setTimeout(() => {
-        timer = setTimeout(abandon, STOP_MS);
+        timer = setTimeout(() => abandon("its time limit", timedOut()), STOP_MS);
         job.timeOut(timedOut());
       }, this.#timeoutMs);
     });
+    const running = job.scope.run(() => this.#handler(job));
     try {
-      return await Promise.race([this.#handler(job), abandoned]);
+      return await Promise.race([running, abandoned]);
     } finally {
+      forget();
       clearTimeout(timer);
     }
+  }
+
+  /** Reports that an abandoned handler has returned. Its attempt has already been counted. */
+  async #reportLate(job: Job): Promise<void> {
+    const { signal } = this.stopping;
+    if (job.completion === "done") {
+      this.#rememberLate(job);
+      await this.#calls.deliverEventually("/v1/queues:ack", { receipts: [job.receipt] }, signal);
+    } else if (job.completion === "unconfirmed") {
+      void this.#publishUnconfirmed(job);
+      await this.#calls.deliverEventually("/v1/queues:nack", { ...job.receipt, ...unconfirmed(job) }, signal);
+    }
+  }
+
+  #rememberLate(job: Job): void {
+    const [oldest = ""] = this.#late.set(job.id, job.effectKey).keys();
+    if (this.#late.size > LATE_MAX) this.#late.delete(oldest);
+  }
+
+  async #publishUnconfirmed(job: Job): Promise<Error> {
+    const error = new Error(UNCONFIRMED, { cause: job.stopReason });
+    await this.#publishError(error, job);
+    return error;
   }
 
   async #publishError(error: unknown, job: Job): Promise<void> {
@@ -596,20 +640,17 @@ class Worker {
   #done(job: Job | undefined): void {
     if (job === undefined) return;
     job.settled();
-    this.#late.delete(job.id);
     this.count.done += 1;
   }
 
   async #ack(job: Job): Promise<void> {
     try {
-      const ack = { receipts: [job.receipt] };
-      // An ack is still accepted after the lease has ended, unless the job was delivered again.
-      await this.#calls.deliver("/v1/queues:ack", ack, () => true, this.stopping.signal);
+      await this.#calls.deliverEventually("/v1/queues:ack", { receipts: [job.receipt] }, this.stopping.signal);
       this.#done(job);
     } catch (error) {
       // The state "gone" means that an earlier try succeeded, and that the queue does not keep
       // finished jobs.
-      const isGone = error instanceof FencedError && error.facts.state === "gone" && !job.isLost;
+      const isGone = error instanceof FencedError && error.facts.state === "gone" && !this.#late.has(job.id);
       if (isGone) return this.#done(job);
       job.settled();
       this.count.lost += 1;
@@ -624,7 +665,7 @@ class Worker {
       await this.#calls.repeat(path, report, { signal, retry: false }).catch(async (error: unknown) => {
         if (error instanceof RefusedError) throw error;
         void this.#checkConnection();
-        await this.#calls.deliver(path, report, () => !job.isLost, signal);
+        await this.#calls.deliverEventually(path, report, signal);
       });
       this.count[verb === "nack" ? "failed" : "released"] += 1;
     } catch {
@@ -642,8 +683,12 @@ function timeoutMillis(jobTimeout: Duration | number): number {
   return ms;
 }
 
+function unconfirmed(job: Job): Body {
+  return { unconfirmed: true, reason: `${UNCONFIRMED}: ${job.stopReason?.message}` };
+}
+
 function failure(job: Job, error: unknown): Body {
-  const reason = job.isCancelled ? "cancelled" : reasonOf(error);
+  const reason = job.isCancelRequested ? "cancelled" : reasonOf(error);
   const retry = error instanceof JobError ? error.retry : undefined;
   if (retry === "never") return { reason, dead: true };
   return { reason, delay_ms: retry === undefined ? undefined : millis(retry, "retry") };

@@ -9,6 +9,7 @@ import { types } from "node:util";
 
 import { BODY_BYTES_MAX } from "./attempt.js";
 import type { Body } from "./calls.js";
+import { InvalidError } from "./errors.js";
 
 const [JSON_TYPE, BYTES_TYPE] = ["application/json", "application/octet-stream"];
 
@@ -62,6 +63,25 @@ export function isPlainObject(value: unknown): value is Record<string, unknown> 
   if (typeof value !== "object" || value === null) return false;
   const prototype: unknown = Object.getPrototypeOf(value);
   return prototype === null || Object.getPrototypeOf(prototype) === null;
+}
+
+/** The fingerprint of a value for the API. All clients compute the same one. */
+export function fingerprintOf(value: unknown): Body {
+  try {
+    const isRaw = typeof value === "string" || types.isUint8Array(value);
+    const content = isRaw ? value : sortedJson(JSON.parse(JSON.stringify(value, refuseLoss)));
+    return { algorithm: "sha256-1", digest: createHash("sha256").update(content).digest("base64") };
+  } catch (error) {
+    throw new InvalidError(`fingerprint: JSON cannot hold it (${(error as Error)?.message})`);
+  }
+}
+
+/** A replacer cannot sort keys, because objects always list their integer keys first. */
+function sortedJson(value: unknown): string {
+  if (Array.isArray(value)) return `[${value.map(sortedJson).join()}]`;
+  if (!isPlainObject(value)) return JSON.stringify(value);
+  const names = Object.keys(value).sort((a, b) => Buffer.compare(Buffer.from(a), Buffer.from(b)));
+  return `{${names.map((name) => `${JSON.stringify(name)}:${sortedJson(value[name])}`).join()}}`;
 }
 
 function serialize(value: unknown): [Buffer, string | undefined] {

@@ -48,8 +48,7 @@ export function watchExpress(request: any, onError: OnError): void {
 
 /** How an error ends the attempt, or `undefined` if the response decides. */
 export function failureOf(error: unknown, run: number): Failure | undefined {
-  // A route often has several effects, so a 429 or a refused connection proves nothing here.
-  if (showsNothingDone(error, run, { markerOnly: true })) return { retryable: true };
+  if (showsNothingDone(error, run)) return { retryable: true };
   return isOwnRefusal(error) ? undefined : { unknown: true, reason: describeError(error) };
 }
 

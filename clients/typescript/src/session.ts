@@ -179,6 +179,11 @@ export class Session implements AsyncDisposable {
     this.#lease.end("this process has ended it");
   }
 
+  /** @internal Lets the session expire with its TTL. */
+  stopRenewing(): void {
+    this.#lease.stopRenewing();
+  }
+
   /** @internal Why the session is lost, or `undefined` if it is not. */
   get lostReason(): string | undefined {
     return this.#lease.lostReason();

@@ -18,6 +18,7 @@ import { Client } from "./client.js";
 import { shared } from "./copies.js";
 import { InvalidError, TenureError } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
+import { sleep } from "./signals.js";
 import { requireRealTicks } from "./timers.js";
 
 /** The server of one test. */
@@ -32,7 +33,7 @@ export interface TestServer extends AsyncDisposable {
   allow(endpoints: string | readonly string[]): void;
   /**
    * Ends the running attempt of `once` or of a request, as if its process had died. The next caller
-   * is handled according to `onUnknown`.
+   * is handled according to `onUnknown`. With `skip`, this takes a second.
    *
    * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A
    * second attempt is used to fence it, so the next one has the number 3.
@@ -102,13 +103,19 @@ async function expireAttempt(client: Client, text: string): Promise<void> {
   const record = records.find(({ key }) => sorted(key) === sorted(text));
   if (!record) throw new InvalidError(`no attempt of \`${text}\` is running: call this during its work`);
   const { scope, key, attempt, on_unknown, retention_ms, fingerprint, note } = record;
+  // Only an attempt that really expires is skipped.
+  const mustExpire = on_unknown === "SKIP";
+  const attempt_ttl_ms = mustExpire ? 1000 : undefined;
   const then = [
     { idempotency_fail: { scope, key, attempt, retryable: true } },
-    { idempotency_begin: { scope, key, on_unknown, retention_ms, fingerprint, note } },
+    { idempotency_begin: { scope, key, on_unknown, retention_ms, fingerprint, note, attempt_ttl_ms } },
   ];
   type Replaced = { replies: [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
   const { granted } = (await client.change<Replaced>("txn:run", { then })).replies[1].idempotency_begin;
-  await client.change("idempotency:fail", { scope, key, attempt: granted.attempt, unknown: true });
+  if (!mustExpire) await client.change("idempotency:fail", { scope, key, attempt: granted.attempt, unknown: true });
+  type Got = { record: { state: string } };
+  const state = async () => (await client.read<Got>("idempotency:get", { scope, key })).record.state;
+  while (mustExpire && (await state()) === "running") await sleep(50);
 }
 
 async function revokeLock(client: Client, name: string): Promise<void> {

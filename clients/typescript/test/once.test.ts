@@ -79,6 +79,14 @@ test("keys follow the rules of all clients", async () => {
   }
 });
 
+test("a fingerprint is JSON with sorted keys, and another one is refused", async () => {
+  await client.once("printed", { fingerprint: { to: [{ b: "é", a: null }], 9: 1, 10: 2 } }, () => {});
+  const text = '{"10":2,"9":1,"to":[{"a":null,"b":"é"}]}';
+  for (const fingerprint of [text, Buffer.from(text)]) await client.once("printed", { fingerprint }, twice);
+  await assert.rejects(client.once("printed", { fingerprint: 0 }, twice), { name: "MismatchError" });
+  await assert.rejects(client.once("printed", { fingerprint: new Map() }, twice), InvalidError);
+});
+
 test("integers are keys", async () => {
   for (const key of [0, 7, 2n ** 70n]) {
     assert((await client.once(key, () => {})).ran);
@@ -90,11 +98,14 @@ test("a key made by mistake is refused wherever it is used", async () => {
   const away = new Client({ endpoints: nowhere, timeout: "100ms" });
   const objects = [{}, { user: { id: 1 } }, [1], new Set([1]), new Date(), Promise.resolve(1), twice];
   for (const key of [...objects, undefined, null, NaN, 0.5, 2 ** 53, true, "user-undefined"] as any[]) {
-    const job = { job_enqueue: { queue: "mails", jobs: [{ dedup_key: key ?? "" }] } };
+    const job = { job_enqueue: { queue: "mails", jobs: [{ key }] } };
     for (const call of [
       () => away.once(key, twice),
       () => away.once({ mail: "welcome", user: key }, twice),
-      () => away.enqueue("mails", "", { key: key ?? "" }),
+      () => away.enqueue("mails", "", { key }),
+      () => away.enqueue("mails", "", { mergeKey: key ?? "" }),
+      () => away.reserve("concert", { key }, twice),
+      () => away.transaction({ then: [{ reserve: { key } }] }),
       () => away.transaction({ then: [{ once: { record: { key } } }] }),
       () => away.transaction({ if: [{ not_done: { key } }] }),
       () => away.transaction({ else: [{ txn: { then: [job] } }] }),

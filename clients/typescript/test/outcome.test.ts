@@ -14,6 +14,7 @@ import {
   LostError,
   NeedsReconcileError,
   RetryableError,
+  retryableIfRefused,
   TenureError,
   UnavailableError,
   UnknownError,
@@ -25,10 +26,10 @@ import { nowhere, serve } from "./server.js";
 const { client } = await serve();
 let keys = 0;
 
-/** Whether the next caller must ask after `work` has failed. */
+/** Whether the next caller must ask after `work` has failed inside the wrapper. */
 async function isUnknown(work: () => Promise<unknown>, signal?: AbortSignal): Promise<boolean> {
   const key = keys++;
-  await assert.rejects(client.once(key, { ttl: LONG, signal }, work));
+  await assert.rejects(client.once(key, { ttl: LONG, signal }, () => retryableIfRefused(work)));
   const next = await client.once(key, () => {}).catch((error) => error);
   assert(next.ran || next instanceof NeedsReconcileError, inspect(next));
   return !next.ran;
@@ -64,7 +65,18 @@ test("a request that was sent and not answered has an unknown outcome", async (t
 
 const refusal = () => failure("connect ECONNREFUSED", { code: "ECONNREFUSED" });
 
-test("an error leaves the outcome unknown, unless it shows that nothing was done", async () => {
+test("a refusal outside the wrapper needs a decision, even with `skip`", async () => {
+  for (const error of [refusal(), failure("", { status: 429 })]) {
+    for (const onUnknown of ["ask", "skip"] as const) {
+      const key = keys++;
+      const call = () => client.once(key, { ttl: LONG, onUnknown }, () => Promise.reject(error));
+      await assert.rejects(call, error);
+      await assert.rejects(call, NeedsReconcileError);
+    }
+  }
+});
+
+test("an error in the wrapper leaves the outcome unknown, unless it shows that nothing was done", async () => {
   const timeout = failure("timeout of 5ms exceeded", { code: "ECONNABORTED" });
   const connect = failure("", { code: "ETIMEDOUT", syscall: "connect" });
   const retryable = new RetryableError("only a read", { cause: timeout });
@@ -82,10 +94,12 @@ test("an error leaves the outcome unknown, unless it shows that nothing was done
     failure("", { response: { status: 429, redirected: true } }),
     failure("", { status: 429, request: { _redirectable: { _redirectCount: 1 } } }),
     ...[{ _redirectCount: 1 }, { redirectUrls: ["/paid"] }].map((request) => failure("", { request, cause: connect })),
+    failure("", { code: "ECONNECTION", responseCode: 421 }),
     failure("", { status: 504, cause: connect }),
     failure("", { name: "AbortError", cause: connect }),
   ];
   const notDone = [
+    failure("", { code: "EENVELOPE", responseCode: 450 }),
     ...[retryable, refusal(), failure("", { code: "ENOTFOUND" })],
     failure("", { code: "ETIMEDOUT", errors: [connect, connect] }),
     failure("", { statusCode: 429, errors: [{ message: "slow down" }] }),
@@ -106,7 +120,7 @@ test("an error leaves the outcome unknown, unless it shows that nothing was done
 
 test("the error of a nested once says nothing about the outer work", async () => {
   for (const error of [new RetryableError("no mail"), refusal()]) {
-    const inner = () => client.once("inner", () => Promise.reject(error));
+    const inner = () => client.once("inner", () => retryableIfRefused(() => Promise.reject(error)));
     assert(await isUnknown(inner));
     assert(!(await isUnknown(() => inner().catch((cause) => Promise.reject(new RetryableError("no", { cause }))))));
   }

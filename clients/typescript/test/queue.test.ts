@@ -62,6 +62,22 @@ describe("workers", { concurrency: true }, () => {
     assert.equal(tries.find((job) => job.attempt === 2)?.lastError, "busy");
   });
 
+  test("a key outlives its job, and a merge key ends when its job starts", async () => {
+    const stop = new AbortController();
+    const rebuild = () => client.enqueue("keyed", "", { mergeKey: "index" });
+    const charge = (cents: number) => client.enqueue("keyed", cents, { key: 7, keyRetention: Infinity });
+    const [charged, merged] = [await charge(10), await rebuild()];
+    assert.equal(await rebuild(), merged);
+    const keys: unknown[] = [];
+    const { done } = await client.worker("keyed", { signal: stop.signal, visibility: LONG }, async (job) => {
+      if (keys.push(job.key) === 1) return;
+      stop.abort();
+      assert.notEqual(await rebuild(), merged);
+    });
+    assert.deepEqual([done, keys, await charge(10)], [2, ["7", undefined], charged]);
+    await assert.rejects(charge(99), { name: "MismatchError" });
+  });
+
   test("all attempts at a job have the same effect key, and another job has its own", async () => {
     const [keys, stop] = [new Map<string, string[]>(), new AbortController()];
     for (const payload of ["same", "same"]) keys.set(await client.enqueue("effects", payload), []);
@@ -264,8 +280,10 @@ describe("the time limit", { concurrency: true }, () => {
     assert.equal(errors[0].cause, closed);
   });
 
-  test("a cancelled handler keeps its job while it ends, and fails even if it returns", async () => {
-    const { errors, job } = await attempt("finishing", (job) => aborted(job).then(() => job.check()));
+  test("a cancelled handler keeps its job while it ends, and fails if it has seen that and returns", async () => {
+    const { errors, job } = await attempt("finishing", (job) =>
+      aborted(job).then(() => job.isCancelled && job.check()),
+    );
     assert.equal(job.attempts[0].error, "the attempt timed out after 10ms");
     assert.deepEqual(errors.map(String), ["TimeoutError: the attempt timed out after 10ms"]);
     assert.equal(errors[0].cause, undefined, "`check` has not thrown");
@@ -279,28 +297,36 @@ describe("the time limit", { concurrency: true }, () => {
     assert.deepEqual([job.state, job.attempts[0].error], ["dead", "too large"]);
   });
 
-  for (const ending of ["resolve", "reject"] as const) {
-    test(`a handler that ignores it is abandoned, and a later ${ending} is discarded`, async () => {
-      const [queue, stop] = [`deaf-${ending}`, new AbortController()];
-      await client.change("queues:configure", { queue, settings: { backoff_first_ms: 10 } });
-      const id = await client.enqueue(queue, "");
-      const jobs: Job[] = [];
-      let end = () => {};
-      const options = { jobTimeout: { ms: 10 }, visibility: LONG, signal: stop.signal };
-      const working = client.worker(queue, options, (job) => {
-        jobs.push(job);
-        if (job.attempt === 1) return new Promise<void>((resolve, reject) => (end = { resolve, reject }[ending]));
-        if (job.attempt === 3) return stop.abort();
-        end();
-        throw new JobError("once more", "10ms");
+  test("a handler that returns just after it, without looking, completes its job", async () => {
+    const { job, errors } = await attempt("just-late", () => sleep(50));
+    assert.deepEqual([job.state, errors], ["done", []]);
+  });
+
+  test("a handler that has taken the signal and returns leaves a dead letter", async () => {
+    const { job, errors } = await attempt("unclear", aborted);
+    assert.deepEqual([job.state, job.attempts[0].how], ["dead", "unconfirmed"]);
+    assert.match(errors.join(), /may not have finished/);
+  });
+
+  for (const [ending, state, end] of [
+    ["returns", "done", () => {}],
+    ["takes its signal", "dead", (job: Job) => job.signal],
+    ["gives up", "backoff", (job: Job) => job.isCancelled],
+    ["throws", "backoff", () => Promise.reject(new Error("too late"))],
+  ] as const) {
+    test(`if an abandoned handler ${ending}, the state of its job is ${state}`, async () => {
+      const settings = { backoff_first_ms: LONG_MS, backoff_max_ms: LONG_MS, jitter: false };
+      await client.change("queues:configure", { queue: ending, settings });
+      let resume = () => {};
+      const { job } = await attempt(ending, async (job) => {
+        await new Promise<void>((resolve) => (resume = resolve));
+        await end(job);
       });
-      assert.deepEqual(await soon("the third attempt", working), { done: 1, failed: 2, lost: 0, released: 0 });
-      assert.deepEqual(
-        jobs.map((job) => job.lastError),
-        [undefined, "the attempt timed out after 10ms", "once more"],
-      );
-      assert.throws(() => jobs[0]?.check(), /abandoned/);
-      assert.match(logOf(queue)[0] ?? "", new RegExp(`attempt 1 of job ${id} .* still running`));
+      assert.equal(job.attempts[0].how, "abandoned");
+      resume();
+      // Give a wrong report the time of a write to arrive.
+      await client.put("barrier", "");
+      await until(state, async () => (await jobOf(job.id)).state === state);
     });
   }
 
@@ -346,7 +372,7 @@ test("a handler that computes past its deadline detects this at its next call", 
     await job.progress("done").catch((error: unknown) => (thrown = error));
     job.check();
   });
-  assert.equal((await working).lost, 1);
+  assert.equal((await working).done, 0);
   assert(thrown instanceof LostError);
 });
 
@@ -440,10 +466,8 @@ describe("once", { concurrency: true }, () => {
       ["retry", true],
     ] as const) {
       const key = `death=${onUnknown}`;
-      const { granted } = await client.change<any>("idempotency:begin", { key, on_unknown: onUnknown.toUpperCase() });
-      // Reporting an unknown outcome has the same effect as the death of the process.
-      await client.change("idempotency:fail", { key, attempt: granted.attempt, unknown: true });
-      const next = client.once(key, { onUnknown }, () => "done");
+      await client.change("idempotency:begin", { key, on_unknown: onUnknown.toUpperCase(), attempt_ttl_ms: 1000 });
+      const next = client.once(key, { onUnknown, wait: "1m" }, () => "done");
       if (outcome === undefined) await assert.rejects(next, NeedsReconcileError);
       else assert.deepEqual(await next, { ran: outcome, unconfirmed: !outcome, result: outcome ? "done" : undefined });
     }

@@ -1,0 +1,219 @@
+// Reservations: units of a pool that are held while work runs, and then confirmed or cancelled.
+//
+// Only a reservation with a work function is renewed. Without one, the client could not tell that
+// an error has ended the work, and would hold the units for as long as the process lives.
+
+import type { Body, CallOptions, Calls } from "./calls.js";
+import { bootTime, notAfterNow } from "./clock.js";
+import { brand } from "./copies.js";
+import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
+import { InFlightError, InvalidError, isTemporary, RefusedError, UnknownError } from "./errors.js";
+import { HandlerScope, refuseIfAbandoned } from "./handler.js";
+import { Lease } from "./lease.js";
+import { type Id, idText } from "./once-keys.js";
+import { alive, isStopping, sleep } from "./signals.js";
+
+export interface ReserveOptions extends CallOptions {
+  /** How many units to reserve. Default: 1. */
+  quantity?: number | undefined;
+  /** How long the reservation outlives its last renewal. Default: 1 minute. */
+  ttl?: Duration | undefined;
+  /** With `false`, the reservation lasts a fixed `ttl`, as for a shopping cart. Default: true. */
+  renew?: boolean | undefined;
+  /**
+   * How long to wait if too few units are free. By default, the call throws a `HeldError` at once.
+   */
+  wait?: Wait | undefined;
+  /**
+   * An idempotency key, such as an order id. A repeat waits for the first call for up to `wait` +
+   * `ttl` + 5 s, and then throws an `InFlightError`. After a confirmation, it is `confirmed` and
+   * takes no units. After an expiry or a cancellation, it reserves again. It throws a
+   * `ConflictError` after `giveBack`, and a `MismatchError` for another quantity.
+   */
+  key?: Id;
+  /** How long a confirmed key stays used: at least a minute, or `Infinity`. Default: 7 days. */
+  keyRetention?: Duration | number | undefined;
+}
+
+const TTL_MS = 60_000;
+/** Servers do not allow longer waits without a session. */
+const WAIT_MAX_MS = 86_400_000;
+/** The time that a repeat allows for the server to expire the hold of a dead process. */
+const EXPIRY_MARGIN_MS = 5000;
+const RETRY_MS = 500;
+const EXTEND = "/v1/reservations:extend";
+
+interface Hold {
+  pool: string;
+  id: string;
+  token: string;
+  quantity: string;
+  hold_ms: string;
+  waited_ms: string;
+  confirmed: boolean;
+  effect_key: string;
+}
+
+type Extended = { remaining_ms: string };
+
+/** Reserved units of a pool. They are released if the reservation is cancelled or expires. */
+export class Reservation {
+  /** The fencing token. */
+  readonly token: number;
+  readonly quantity: number;
+  readonly #calls: Calls;
+  readonly #hold: Body;
+  readonly #key: string | undefined;
+  readonly #effectKey: string;
+  readonly #scope = HandlerScope.current();
+  readonly #lease: Lease;
+  #state: "held" | "confirmed" | "cancelled";
+
+  /** @internal `sent` is when the first try of the reserve call was sent. */
+  constructor(calls: Calls, hold: Hold, key: string | undefined, sent: number, renew: boolean) {
+    const { pool, id, token, hold_ms } = hold;
+    this.token = Number(token);
+    this.quantity = Number(hold.quantity);
+    this.#calls = calls;
+    this.#hold = { pool, id, token };
+    this.#key = key;
+    this.#effectKey = hold.effect_key;
+    this.#state = hold.confirmed ? "confirmed" : "held";
+    const granted = sent + Number(hold.waited_ms);
+    this.#lease = new Lease(`the reservation of \`${pool}\``, Number(hold_ms), granted, this.#scope);
+    if (!renew || hold.confirmed) return;
+    this.#lease.keepUntilRefused<Extended>(calls, EXTEND, { ...this.#hold, hold_ms }, (it) => it.remaining_ms);
+  }
+
+  /** Whether this call, or an earlier one with the same key, has confirmed the units. */
+  get confirmed(): boolean {
+    return this.#state === "confirmed";
+  }
+
+  /**
+   * Send this key to the payment provider. It is the same for every reservation with this pool and
+   * `key`. Throws an `InvalidError` without a `key`.
+   */
+  get effectKey(): string {
+    this.#requireKey("effectKey");
+    return this.#effectKey;
+  }
+
+  /** Throws a `LostError` if the units may have gone to another caller. Reads the clock. */
+  check(): void {
+    if (this.confirmed) return;
+    this.#scope?.noteCheck();
+    this.#lease.check();
+  }
+
+  /**
+   * Makes the reservation permanent. Throws a `FencedError` if it has already ended. In an outage,
+   * it retries until a server responds, or throws an `UnknownError` if the process is stopping.
+   */
+  async confirm({ signal }: CallOptions = {}): Promise<void> {
+    const id = this.#calls.changeId();
+    try {
+      while (!this.confirmed) {
+        try {
+          await this.#calls.repeat("/v1/reservations:confirm", { ...this.#hold, request: id.meta }, { signal });
+          this.#state = "confirmed";
+        } catch (cause) {
+          if (!isTemporary(cause)) throw cause;
+          const isLast = this.#calls.closed.aborted || isStopping();
+          if (isLast) throw new UnknownError("confirm", (cause as Error).message, { cause });
+          await sleep(RETRY_MS, signal);
+        }
+      }
+    } finally {
+      id.close();
+    }
+    this.#lease.stopRenewing();
+  }
+
+  /** Returns the units to the pool. Does nothing if they are confirmed. */
+  async cancel(options?: CallOptions): Promise<void> {
+    if (this.confirmed) return;
+    this.#state = "cancelled";
+    this.#lease.end("it was cancelled");
+    if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
+    else await this.#calls.release("/v1/reservations:cancel", this.#hold);
+  }
+
+  /**
+   * Returns confirmed units to the pool, once for each key, or cancels an unconfirmed reservation.
+   * Throws an `InvalidError` without a `key`.
+   */
+  async giveBack(options?: CallOptions): Promise<void> {
+    const key = this.#requireKey("giveBack");
+    if (!this.confirmed) return this.cancel(options);
+    await this.#calls.change("/v1/pools:return", { name: this.#hold.pool, quantity: this.quantity, key }, options);
+  }
+
+  /** Extends the reservation to `ttl` from now. Does nothing if it is confirmed. */
+  async extend(ttl: Duration, options?: CallOptions): Promise<void> {
+    if (this.confirmed) return;
+    refuseIfAbandoned();
+    const [body, sent] = [{ ...this.#hold, hold_ms: millisOr(ttl, "ttl") }, notAfterNow()];
+    const { remaining_ms } = await this.#calls.change<Extended>(EXTEND, body, options);
+    this.#lease.renewed(Number(remaining_ms), sent);
+  }
+
+  /** @internal Runs `work`, and confirms unless it has cancelled. If it throws, this cancels. */
+  async run<T>(work: (it: Reservation) => T | Promise<T>): Promise<T> {
+    let result: T;
+    try {
+      result = await alive(() => work(this));
+    } catch (error) {
+      await this.cancel().catch(() => {});
+      throw error;
+    }
+    if (this.#state === "held") await this.confirm().finally(() => this.#lease.stopRenewing());
+    return result;
+  }
+
+  #requireKey(subject: string): string {
+    if (this.#key !== undefined) return this.#key;
+    throw new InvalidError(`${subject}: pass a \`key\` to reserve, such as the id of the order`);
+  }
+}
+
+brand({ Reservation });
+
+export async function reserve(calls: Calls, pool: string, options: ReserveOptions): Promise<Reservation> {
+  const { quantity = 1, renew = true, signal } = options;
+  const key = "key" in options ? idText(options.key) : undefined;
+  const key_retention_ms = retentionMillis(options.keyRetention, "keyRetention");
+  const hold_ms = millisOr(options.ttl, "ttl", TTL_MS);
+  let wait_ms = Math.min(waitMillis(options.wait), WAIT_MAX_MS);
+  const waitUntil = bootTime() + wait_ms;
+  for (;;) {
+    refuseIfAbandoned();
+    try {
+      const sent = notAfterNow();
+      const hold = await reserveOnce(calls, { pool, quantity, hold_ms, wait_ms, key, key_retention_ms }, signal);
+      const reservation = new Reservation(calls, hold, key, sent, renew);
+      refuseIfAbandoned(() => reservation.cancel());
+      return reservation;
+    } catch (error) {
+      if (!(error instanceof InFlightError) || bootTime() >= waitUntil + hold_ms + EXPIRY_MARGIN_MS) throw error;
+      await sleep(error.retryAfterMs ?? RETRY_MS, signal);
+      wait_ms = Math.max(Math.floor(waitUntil - bootTime()), 0);
+    }
+  }
+}
+
+async function reserveOnce(calls: Calls, body: Body, signal: AbortSignal | undefined): Promise<Hold> {
+  const id = calls.waitId();
+  let cancelled: Promise<unknown> = Promise.resolve();
+  try {
+    return await calls.repeat<Hold>("/v1/reservations:reserve", { ...body, request: id.meta }, { signal });
+  } catch (error) {
+    // After a refusal, there is no wait to cancel.
+    if (!(error instanceof RefusedError)) {
+      cancelled = calls.change("/v1/reservations:cancel-wait", { pool: body.pool, reserve: id.meta });
+    }
+    throw error;
+  } finally {
+    void cancelled.then(id.close, id.close);
+  }
+}
