@@ -1,11 +1,10 @@
 import express from "express";
-import { Client, effectKey } from "tenure-client";
+import { Client, effectKey, retryableIfRefused } from "tenure-client";
 import { charge, findReceipt } from "./provider.js";
 
 const once = new Client().idempotent({
   service: "shop",
   caller: (request) => request.get("user"),
-  ttl: "5s",
   async settle({ effectKey, ageMs }) {
     const receipt = await findReceipt(effectKey);
     if (receipt) return { outcome: "done", result: { status: 201, body: { receipt } } };
@@ -14,6 +13,7 @@ const once = new Client().idempotent({
 });
 express()
   .post("/charges", express.json(), once, async (request, response) => {
-    response.status(201).json({ receipt: await charge(`card ${request.body.card}`, effectKey(request)) });
+    const receipt = await retryableIfRefused(() => charge(`card ${request.body.card}`, effectKey(request)));
+    response.status(201).json({ receipt });
   })
   .listen(process.env.PORT ?? 8000);

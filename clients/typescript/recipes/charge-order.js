@@ -1,4 +1,4 @@
-import { Client } from "tenure-client";
+import { Client, retryableIfRefused } from "tenure-client";
 import { charge, findReceipt } from "./provider.js";
 
 const order = process.argv[2] ?? "";
@@ -6,7 +6,6 @@ const order = process.argv[2] ?? "";
 const { result } = await new Client().once(
   { charge: order },
   {
-    ttl: "3s",
     wait: "1m",
     async settle({ effectKey, ageMs }) {
       const receipt = await findReceipt(effectKey);
@@ -14,6 +13,6 @@ const { result } = await new Client().once(
       return { outcome: ageMs > 300_000 ? "not-done" : "undecided" };
     },
   },
-  (attempt) => charge(`order ${order}`, attempt.effectKey),
+  (attempt) => retryableIfRefused(() => charge(`order ${order}`, attempt.effectKey)),
 );
 console.log(result);

@@ -1,15 +1,7 @@
 import { Client, JobError, stopSignal } from "tenure-client";
+import { chargeIdempotently } from "./provider.js";
 
-const options = { visibility: "5s", jobTimeout: "1m", signal: stopSignal() };
-
-await new Client().worker("charges", options, async (job) => {
-  const response = await fetch(`${process.env.PROVIDER_URL}/charges`, {
-    method: "POST",
-    headers: { "Content-Type": "application/json", "Idempotency-Key": job.effectKey },
-    body: job.text,
-    signal: job.signal,
-  });
-  const reply = await response.text();
-  if (response.status === 402) throw new JobError(`the card was declined: ${reply}`, "never");
-  if (!response.ok) throw new Error(`the provider responded with ${response.status}`);
+await new Client().worker("charges", { jobTimeout: "1m", signal: stopSignal() }, async (job) => {
+  const isPaid = await chargeIdempotently(job.text, job.effectKey);
+  if (!isPaid) throw new JobError("the card was declined", "never");
 });

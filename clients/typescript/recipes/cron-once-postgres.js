@@ -1,4 +1,3 @@
-import { setTimeout as sleep } from "node:timers/promises";
 import pg from "pg";
 import { Client } from "tenure-client";
 
@@ -6,10 +5,9 @@ const [client, database, day] = [new Client(), new pg.Pool(), new Date().toISOSt
 const write = `insert into report select $1, $2
   where case when tenure_fence('report', $3, issuer => $4) = $3 then tenure_once('report/' || $1) end`;
 const issuer = await client.issuer();
-await client.once({ sum: day }, { ttl: "5s", wait: "2h", onUnknown: "retry" }, async (run) => {
+await client.once({ sum: day }, { wait: "2h", onUnknown: "retry" }, async (run) => {
   await database.query("select tenure_fence('report', $1, issuer => $2)", [run.token, issuer]);
   const { rows } = await database.query("select sum(cents) from sale");
-  await sleep(3000); // here the rest of the report is made
   await database.query(write, [day, rows[0].sum, run.token, issuer]);
 });
 await database.end();

@@ -1,10 +1,13 @@
-import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "tenure-client";
+import { chargeIdempotently } from "./provider.js";
 
-const customer = process.argv[2];
+const order = process.argv[2] ?? "";
 
-await new Client().reserve("concert", { ttl: "5s", wait: "30s" }, async () => {
-  console.log(`${customer} pays`);
-  await sleep(2000); // here the customer pays
+await new Client().reserve("concert", { key: order, wait: "30s" }, async (seat) => {
+  // Confirm first, so that no other customer gets the seat while a payment's outcome is unknown.
+  await seat.confirm();
+  if (await chargeIdempotently(`seat ${order}`, seat.effectKey)) return;
+  await seat.giveBack();
+  throw new Error("the card was declined");
 });
-console.log(`${customer} has the seat`);
+console.log(`${order} has the seat`);

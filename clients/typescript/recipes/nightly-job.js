@@ -2,7 +2,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client, stopSignal } from "tenure-client";
 
 const client = new Client();
-const options = { ttl: "5s", wait: "1h", signal: stopSignal() };
+const options = { wait: "1h", signal: stopSignal() };
 
 await client.lock("jobs/nightly", options, async (held) => {
   console.log("making the report");

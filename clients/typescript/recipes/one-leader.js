@@ -5,7 +5,7 @@ import { Client, stopSignal } from "tenure-client";
 const client = new Client();
 const name = process.argv[2] ?? "unnamed";
 
-await client.leader("scheduler", { ttl: "3s", value: name, signal: stopSignal() }, async (lead) => {
+await client.leader("scheduler", { value: name, signal: stopSignal() }, async (lead) => {
   appendFileSync("leaders.log", `${name} leads\n`);
   while (!lead.signal.aborted) {
     await client.put("plan", `made by ${name}`, { requireLock: lead }); // here you start what is due

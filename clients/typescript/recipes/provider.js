@@ -1,4 +1,4 @@
-import { appendFileSync, readFileSync } from "node:fs";
+import { appendFileSync, readFileSync, writeFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
 export async function charge(item = "", reference = "") {
@@ -10,4 +10,22 @@ export async function charge(item = "", reference = "") {
 export async function findReceipt(reference = "") {
   const charges = readFileSync("charges.log", { encoding: "utf8", flag: "a+" }).split("\n");
   return charges.find((line) => line.startsWith(`${reference} `))?.slice(reference.length + 1);
+}
+
+/** A provider with idempotency keys. Returns whether the card was accepted. */
+export async function chargeIdempotently(item = "", key = "") {
+  if (item.includes("declined")) return false;
+  if (!(await findReceipt(key))) await charge(item, key);
+  return true;
+}
+
+export async function sendMail(to = "") {
+  appendFileSync("mails.log", `${to}\n`);
+  await sleep(1000);
+}
+
+/** A repeat with the same key replaces the report. */
+export async function storeReport(day = "", key = "") {
+  writeFileSync(`report-${key}.txt`, `the report for ${day}\n`);
+  await sleep(3000);
 }

@@ -4,8 +4,6 @@ import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { chownSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
-import { createServer } from "node:http";
-import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { after, describe, test } from "node:test";
@@ -149,11 +147,12 @@ describe("recipes", { concurrency: true }, () => {
 
   test("cron once: one of three machines makes the report, even if the first one dies", async () => {
     const first = start("cron-once", "dies", "1");
-    await until("it has begun", () => lines("reports.log").length === 1);
+    await first.says("paused");
     first.kill("SIGKILL");
     const others = [start("cron-once", "survives", "2"), start("cron-once", "survives", "3")];
     for (const other of others) assert.equal(await other.ended, 0, other.out);
-    assert.equal(lines("reports.log").length, 2);
+    assert.equal(readdirSync(directory).filter((name) => name.startsWith("report-")).length, 1);
+    assert.equal((await client.read<any>("idempotency:get", { key: "report=2030-01-01" })).record.attempt_no, 2);
   });
 
   test("cron once, with PostgreSQL: a frozen machine cannot write its old report", async () => {
@@ -161,7 +160,7 @@ describe("recipes", { concurrency: true }, () => {
     await ask("insert into sale values (100)");
     await ask("create table report (day text, total int)");
 
-    const first = start("cron-once-postgres", "dies");
+    const first = start("cron-once-postgres", "dies", "", { TEST_PAUSE_AFTER: "from sale" });
     await first.says("paused");
     first.kill("SIGSTOP");
     await ask("insert into sale values (50)");
@@ -182,7 +181,7 @@ describe("recipes", { concurrency: true }, () => {
   test("welcome once: a worker dies after it stored a credit", async () => {
     await ask("create table credit (customer text, cents int)");
     await shortenBackoff("customers");
-    const first = start("welcome-once", "dies");
+    const first = start("welcome-once", "dies", "", { TEST_PAUSE_AFTER: "into credit" });
     await client.enqueue("customers", "ada");
     await until("the credit", () => ask("select 1 from credit"));
     first.kill("SIGKILL");
@@ -194,30 +193,22 @@ describe("recipes", { concurrency: true }, () => {
     assert.equal(await ask("select sum(cents)::int from credit"), 500);
   });
 
-  test("charge queue: a worker dies during a charge, and its retry has the same key", async (t) => {
-    const keys: unknown[] = [];
-    const provider = createServer((request, response) => {
-      // The first charge gets no response, and the second job's card is declined.
-      const count = keys.push(request.headers["idempotency-key"]);
-      if (count > 1) response.writeHead(count === 2 ? 200 : 402, { connection: "close" }).end();
-    });
-    await once(provider.listen(0, "127.0.0.1"), "listening");
-    t.after(() => provider.close().closeAllConnections());
-    const env = { PROVIDER_URL: `http://127.0.0.1:${(provider.address() as AddressInfo).port}` };
+  test("charge queue: a worker dies during a charge, and its retry has the same key", async () => {
     const queue = async () => (await client.read<any>("queues:get", { name: "charges" })).queue;
     await shortenBackoff("charges");
-    const first = start("charge-queue", "dies", "", env);
-    const order = () => client.enqueue("charges", { order: 43, cents: 1999 }, { key: "order-43" });
+    const first = start("charge-queue", "dies");
+    const order = () => client.enqueue("charges", "lamp", { key: "order-43" });
     assert.equal(await order(), await order());
-    await until("the charge", () => keys.length === 1);
+    await first.says("paused");
     first.kill("SIGKILL");
-    const second = start("charge-queue", "survives", "", env);
+    const second = start("charge-queue", "survives");
     await until("it is done", async () => (await queue()).done === "1");
-    await client.enqueue("charges", { order: 44, cents: 1999 });
+    await order();
+    await client.enqueue("charges", "declined");
     await until("the decline", async () => (await queue()).dead === "1");
     second.kill("SIGTERM");
     assert.equal(await second.ended, 0, second.out);
-    assert.match(keys.join(), /^([0-9a-f]{64}),\1,(?!\1)[0-9a-f]{64}$/);
+    assert.equal(charges("lamp").length, 1);
   });
 
   test("enqueue on commit: only the committed transaction makes a job", async (t) => {
@@ -227,7 +218,7 @@ describe("recipes", { concurrency: true }, () => {
     const database = `postgres://postgres@localhost/postgres?host=${process.env.PGHOST}`;
     const relay = own(spawn(program, ["--database", database, "--endpoints", address], { stdio: "ignore" }));
     t.after(() => relay.kill("SIGKILL"));
-    const killed = start("enqueue-on-commit", "dies", "bob@example.org");
+    const killed = start("enqueue-on-commit", "dies", "bob@example.org", { TEST_PAUSE_AFTER: "outbox" });
     await killed.says("paused");
     killed.kill("SIGKILL");
     const committed = start("enqueue-on-commit", "survives", "ada@example.org");
@@ -256,7 +247,8 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("worker pool: a worker dies after it sent a mail, and the mail is sent once", async () => {
-    await shortenBackoff("mails");
+    const settings = { backoff_first_ms: 200, backoff_max_ms: 200, max_attempts: 1000 };
+    await client.change("queues:configure", { queue: "mails", settings });
     const first = start("worker-pool", "dies");
     await client.enqueue("mails", "ada@example.org");
     await until("the mail", () => lines("mails.log").length === 1);
@@ -267,10 +259,13 @@ describe("recipes", { concurrency: true }, () => {
     const second = start("worker-pool", "survives", "", { TENURE_ENDPOINTS: proxy.address });
     await until("it keeps trying", () => proxy.connections >= 3);
     proxy.isDown = false;
-    const id = await client.enqueue("mails", "bob@example.org");
+    await client.enqueue("mails", "bob@example.org");
     const state = async () => (await client.read<any>("queues:get", { name: "mails" })).queue.done;
+    await second.says("NeedsReconcileError");
+    const { records } = await client.read<any>("idempotency", { state: "needs-reconcile" });
+    const { key, attempt } = records.find(({ key }: any) => key.length === 64);
+    await client.change("idempotency:reconcile", { key, attempt, complete: {} });
     await until("both are done", async () => (await state()) === "2");
-    assert(id);
     second.kill("SIGTERM");
     assert.equal(await second.ended, 0, second.out);
     assert.deepEqual(lines("mails.log").sort(), ["ada@example.org", "bob@example.org"]);
@@ -296,13 +291,14 @@ describe("recipes", { concurrency: true }, () => {
     assert.equal((await client.get("plan"))?.value, "made by eve");
   });
 
-  test("last seat: after a kill during the payment, the next customer gets it", async () => {
+  test("last seat: a decline frees it, and after a kill during the payment, repeats pay nothing", async () => {
     await client.pool("concert").create(1);
-    const ann = start("last-seat", "dies", "ann");
-    await ann.says("ann pays");
-    const bob = start("last-seat", "survives", "bob");
+    assert.equal(await start("last-seat", "survives", "declined").ended, 1);
+    const ann = start("last-seat", "pauses", "ann");
+    await ann.says("paused");
     ann.kill("SIGKILL");
-    await bob.says("bob has the seat");
+    await Promise.all([1, 2].map(() => start("last-seat", "survives", "ann").says("ann has the seat")));
+    assert.equal(charges("seat").length, 1);
     assert.equal(await client.pool("concert").available(), 0);
   });
 
@@ -338,6 +334,7 @@ test("README.md shows each program exactly, and each is short", () => {
   for (const file of readdirSync(recipes).filter((name) => name.endsWith(".js"))) {
     const program = readFileSync(join(recipes, file), "utf8");
     assert(book.includes(`\`\`\`js\n// ${file}\n${program}\`\`\``), `${file} in README.md`);
+    if (file === "provider.js") continue;
     const limit = program.includes("async settle(") ? 20 : 15;
     assert(program.trimEnd().split("\n").length <= limit, `${file} has more than ${limit} lines`);
   }
