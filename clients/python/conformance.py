@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import sys
@@ -76,7 +77,14 @@ def once(a: Args) -> Any:
         return str(a["result"]) * int(a.get("repeat", 1))
 
     ttl, retention = a["ttl_ms"] / 1000, a["retention_ms"] / 1000 if "retention_ms" in a else None
-    done = client.once(a["key"], work, ttl=ttl, on_unknown=a["on_unknown"], retention=retention)
+    done = client.once(
+        a["key"],
+        work,
+        ttl=ttl,
+        on_unknown=a["on_unknown"],
+        retention=retention,
+        fingerprint=a.get("fingerprint"),
+    )
     return {"result": done.result, "ran": done.ran, "unconfirmed": done.unconfirmed}
 
 
@@ -123,10 +131,11 @@ def settle_at(url: Optional[str]) -> Any:
 def once_charge(a: Args) -> Any:
     def work(attempt: tenure.Attempt) -> str:
         if a.get("declined"):
-            raise tenure.Retryable("the card is declined")
-        body, status = fetch(a, attempt.effect_key)
-        if not 200 <= status < 300:
-            raise StatusError(status)
+            raise tenure.Retryable("nothing was charged")
+        with tenure.retryable_if_refused() if a.get("if_refused") else contextlib.nullcontext():
+            body, status = fetch(a, attempt.effect_key)
+            if not 200 <= status < 300:
+                raise StatusError(status)
         if a.get("after") == "raise":
             raise WorkError("the receipt is unreadable")
         return body
@@ -139,7 +148,8 @@ def once_charge(a: Args) -> Any:
 def enqueue(a: Args) -> Any:
     token = context.attach(TraceContextTextMapPropagator().extract(a))
     try:
-        return {"id": client.enqueue(a["queue"], a["body"])}
+        id = client.enqueue(a["queue"], a["body"], key=a.get("key"), merge_key=a.get("merge_key"))
+        return {"id": id}
     finally:
         context.detach(token)
 
@@ -162,12 +172,14 @@ class Work:
     def handle(self, job: tenure.Job) -> None:
         a = self.a
         self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
-        work_ms = a["work_ms"] if a.get("slow", job.text) == job.text else 0
-        end = time.monotonic() + work_ms / 1000
-        while (left := end - time.monotonic()) > 0:
-            if job.cancelled and not a.get("ignores_cancel"):
-                job.check()
-            time.sleep(min(left, 0.02))
+        if a.get("gives_up"):
+            while not job.cancelled:
+                time.sleep(0.02)
+            return
+        if "once" in a:
+            client.once(a["once"], lambda attempt: self.work(job), ttl=a["visibility_ms"] / 1000)
+        else:
+            self.work(job)
         if "url" in a:
             _, status = fetch({"url": a["url"]}, job.effect_key)
             if not 200 <= status < 300:
@@ -175,6 +187,16 @@ class Work:
         if a.get("fail"):
             raise RuntimeError("the scenario wants this error")
         self.bodies.append(job.text)
+
+    def work(self, job: tenure.Job) -> str:
+        a = self.a
+        work_ms = a["work_ms"] if a.get("slow", job.text) == job.text else 0
+        end = time.monotonic() + work_ms / 1000
+        while (left := end - time.monotonic()) > 0:
+            if not a.get("ignores_cancel"):
+                job.check()
+            time.sleep(min(left, 0.02))
+        return "sent"
 
     def stop(self) -> List[str]:
         self.worker.stop()
@@ -231,6 +253,11 @@ def settings(a: Args) -> Any:
     return client.settings(a["name"], a["default"], file=a.get("file"))
 
 
+def reserve(a: Args) -> Any:
+    options = {name: a[name] for name in ("key", "renew") if name in a}
+    return client.reserve(a["pool"], a["amount"], ttl=a["ttl_ms"] / 1000, **options)
+
+
 CALLS: Dict[str, Callable[[Args], Any]] = {
     "session": session,
     "lock": lock,
@@ -248,7 +275,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "work": Work,
     "settings": settings,
     "pool": lambda a: client.create_pool(a["name"], a["size"]),
-    "reserve": lambda a: client.reserve(a["pool"], a["amount"], ttl=a["ttl_ms"] / 1000),
+    "reserve": reserve,
 }
 
 # Calls on an object that an earlier call has created.
@@ -267,11 +294,17 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "settings.get": lambda it, a: {"value": it.value},
     "reserve.confirm": lambda it, a: it.confirm(),
     "reserve.release": lambda it, a: it.cancel(),
+    "reserve.give_back": lambda it, a: it.give_back(),
 }
 
 
 def reported_fields(result: Any) -> Any:
     """Returns the fields of a result that are reported to the suite."""
+    if isinstance(result, tenure.Hold):
+        fields = {"token": result.token, "id": str(result.id), "confirmed": result.confirmed}
+        with contextlib.suppress(tenure.Invalid):
+            fields["effect_key"] = result.effect_key
+        return fields
     if hasattr(result, "token"):
         return {"token": result.token, "id": str(getattr(result, "id", ""))}
     if isinstance(result, tenure.Settings):

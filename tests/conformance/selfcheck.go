@@ -28,7 +28,7 @@ var bugs = []bug{
 		"_core.py", "yield ApiRequest(self.members[member] + path, content,",
 		"yield ApiRequest(self.members[member] + path, json.dumps({**body, 'request': self.change_ids.request().meta} if 'request' in body else body).encode(),"},
 	{"a lost session is renewed", "lost-stays-lost",
-		"_core.py", "while lease.lost() is None:\n            pause = min(", "while True:\n            pause = min("},
+		"_core.py", "while lease.needs_renewal():", "while True:"},
 }
 
 // selfcheck runs the scenario of each bug twice. It must fail with the bug, and pass without it.

@@ -7,4 +7,4 @@ def collect(job: tenure.Job) -> None:
 
 
 tenure.exit_on_sigterm()
-tenure.worker("charges", collect, visibility=5, job_timeout=60).run()
+tenure.worker("charges", collect, job_timeout=60).run()

@@ -15,7 +15,6 @@ order = sys.argv[1]
 done = tenure.once(
     f"charge={order}",
     lambda attempt: charge(order, attempt.effect_key),
-    ttl=3,
     wait=60,
     settle=settle,
 )

@@ -16,7 +16,6 @@ def settle(attempt: tenure.UnknownAttempt, request: flask.Request) -> tenure.Dec
 @tenure.idempotent(
     caller=lambda request: request.headers["X-User"],  # use your authenticated user here
     service="shop",
-    ttl=3,
     settle=settle,
 )
 def charge_order(order: str) -> flask.Response:

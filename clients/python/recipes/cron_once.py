@@ -4,4 +4,9 @@ import tenure
 from shop import write_report
 
 today = datetime.date.today()
-tenure.once(f"report={today}", lambda attempt: write_report(), ttl=3, wait=7200, on_unknown="retry")
+tenure.once(
+    f"report={today}",
+    lambda attempt: write_report(attempt.effect_key),
+    wait=7200,
+    on_unknown="retry",
+)

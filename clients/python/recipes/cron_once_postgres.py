@@ -8,10 +8,10 @@ def write_total(attempt: tenure.Attempt) -> None:
     fence = [attempt.token, tenure.issuer()]
     with psycopg.connect(autocommit=True) as db:
         db.execute("select tenure_fence('report', %s, issuer => %s)", fence)
-        [[total]] = db.execute("select sum(cents) from sale, pg_sleep(3)")  # frozen here
+        [[total]] = db.execute("select sum(cents) from sale")
         add = """insert into report select %s from tenure_fence('report', %s, issuer => %s)
             where tenure_once(%s)"""
         db.execute(add, [total, *fence, attempt.effect_key])
 
 
-tenure.once(f"total={datetime.date.today()}", write_total, ttl=3, wait=7200, on_unknown="retry")
+tenure.once(f"total={datetime.date.today()}", write_total, wait=7200, on_unknown="retry")

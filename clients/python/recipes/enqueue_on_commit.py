@@ -1,6 +1,5 @@
 import json
 import sys
-import time
 
 import psycopg
 
@@ -9,4 +8,3 @@ with psycopg.connect() as db:  # one transaction stores both, or nothing
     db.execute("insert into orders values (%s)", [order])
     job = json.dumps({"order": order})
     db.execute("insert into tenure_outbox (queue, payload) values ('charges', %s)", [job])
-    time.sleep(3)  # the test kills it here

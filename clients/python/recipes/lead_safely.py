@@ -1,9 +1,9 @@
 import sys
 
 import tenure
-from shop import write_report
+from shop import compute_report
 
 tenure.exit_on_sigterm()
-with tenure.lock("report", ttl=3, wait=60) as held:
-    write_report()
-    tenure.put("report", f"made by {sys.argv[1]}", lock=held)
+with tenure.lock("report", wait=60) as held:
+    report = compute_report(sys.argv[1])
+    tenure.put("report", report, lock=held)

@@ -21,6 +21,11 @@ def charge(order: str, key: str) -> str:
     return f"receipt for order {order}"
 
 
+def pay(order: str, key: str) -> bool:
+    """Like `charge`, but returns false if the card is declined, as for the order `declined`."""
+    return order != "declined" and bool(charge(order, key))
+
+
 def find_receipt(key: str) -> Optional[str]:
     """Looks up the charge that was made with this key."""
     log = Path("charges.log")
@@ -35,12 +40,14 @@ def send_mail(address: str) -> None:
     _do("mails.log", address)
 
 
-def write_report() -> None:
+def write_report(key: str) -> None:
+    """Writes a report, which replaces an earlier one with the same key."""
+    _do("reports.log", f"report {key}")
+
+
+def compute_report(author: str) -> str:
     _do("reports.log", "report")
-
-
-def pay(customer: str) -> None:
-    _do("payments.log", customer)
+    return f"made by {author}"
 
 
 def do_a_step(leader: str) -> None:

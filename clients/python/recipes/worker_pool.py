@@ -3,9 +3,12 @@ from shop import send_mail
 
 
 def welcome(job: tenure.Job) -> None:
-    mail = {"mail": "welcome", "to": job.text}
-    tenure.once(mail, lambda attempt: send_mail(job.text), ttl=3, wait=60, on_unknown="skip")
+    def send(attempt: tenure.Attempt) -> None:
+        with tenure.retryable_if_refused():
+            send_mail(job.text)
+
+    tenure.once({"mail": "welcome", "to": job.text}, send, wait=60)
 
 
 tenure.exit_on_sigterm()
-tenure.worker("mails", welcome, concurrency=4, visibility=5).run()
+tenure.worker("mails", welcome, concurrency=4).run()

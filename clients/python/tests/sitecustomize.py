@@ -3,7 +3,7 @@
 - `survives`: its leases do not expire, and the work of a recipe takes no time.
 - `pauses`: the same, but it waits in the middle of that work until the test resumes it.
 - `freezes`: it pauses, and by its own clock the pause outlasts its leases.
-- `dies`: it pauses, and keeps the ttl of its recipe, so that its leases expire after a kill.
+- `dies`: it pauses, and has a short ttl, so that its leases expire soon after a kill.
 - `impatient`: it has the real limits of the client.
 """
 
@@ -41,7 +41,7 @@ def work(seconds: float) -> None:
 def lasting(call: Callable[..., Any], ttl: str) -> Callable[..., Any]:
     def replaced(*args: Any, **options: Any) -> Any:
         if is_recipe_calling():
-            options[ttl] = patience.LONG
+            options[ttl] = 4 if ROLE == "dies" else patience.LONG
         return call(*args, **options)
 
     return replaced
@@ -51,10 +51,7 @@ if ROLE != "impatient":
     for namespace, name, value in patience.LIMITS:
         namespace[name] = value
     vars(time)["sleep"] = work
-if ROLE != "dies":
-    for name in ("idempotent", "leader", "lock", "once", "reserve", "worker"):
-        vars(tenure)[name] = lasting(
-            vars(tenure)[name], "visibility" if name == "worker" else "ttl"
-        )
+for name in ("idempotent", "leader", "lock", "once", "reserve", "worker"):
+    vars(tenure)[name] = lasting(vars(tenure)[name], "visibility" if name == "worker" else "ttl")
 # Do not wait: a retry would otherwise wait for a service that the test has killed.
 (tenure.Client.idempotent.__kwdefaults__ or {})["wait"] = 0

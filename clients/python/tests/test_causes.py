@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import smtplib
 import socket
 import threading
 import urllib.request
@@ -18,11 +19,20 @@ from patience import LONG, SOON, skip
 def is_unknown(client: tenure.Client, key: str, work: Callable[[], object]) -> bool:
     with pytest.raises(Exception):  # noqa: B017
         client.once(key, lambda attempt: work(), ttl=LONG, on_unknown="skip")
-    return client.once(key, lambda attempt: None).unconfirmed
+    try:
+        assert client.once(key, lambda attempt: None, on_unknown="skip").ran
+    except tenure.NeedsReconcile:
+        return True
+    return False
 
 
 def throw(error: BaseException) -> None:
     raise error
+
+
+def throw_wrapped(error: BaseException) -> None:
+    with tenure.retryable_if_refused():
+        raise error
 
 
 def linked(error: Exception, **links: BaseException) -> Exception:
@@ -69,6 +79,7 @@ def test_a_request_that_was_sent_may_have_happened(
     timeout = httpx.Timeout(SOON, connect=connect, read=read)
     options: Any = {"timeout": timeout, "trust_env": False, "verify": False}
 
+    @tenure.retryable_if_refused()
     def work() -> None:
         if library == "urllib":
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -82,10 +93,12 @@ def test_a_request_that_was_sent_may_have_happened(
         assert is_unknown(client, name, work) == (fault not in ("refused", "connect timeout"))
 
 
-def test_only_a_few_errors_show_that_nothing_was_done(client: tenure.Client, name: str) -> None:
+def test_only_a_few_errors_are_refusals(client: tenure.Client, name: str) -> None:
     refused, cycle = ConnectionRefusedError(), ValueError()
     unknown = [
         KeyError("receipt"),
+        smtplib.SMTPResponseException(421, "in reply to QUIT"),
+        smtplib.SMTPServerDisconnected(),
         with_fields(status_code=504),
         with_fields(status_code=402),
         linked(with_fields(status_code=504), __cause__=refused),
@@ -105,13 +118,15 @@ def test_only_a_few_errors_show_that_nothing_was_done(client: tenure.Client, nam
     not_done = [
         refused,
         socket.gaierror(),
+        smtplib.SMTPConnectError(421, "later"),
+        smtplib.SMTPRecipientsRefused({"ada": (450, b"later")}),
         with_fields(http_status=429),
         with_fields(response=httpx.Response(429)),
         linked(ValueError(), __cause__=linked(tenure.Retryable(), __cause__=tenure.Unknown())),
         Exception("like a group", [tenure.Retryable(), refused]),
     ]
     for number, error in enumerate(unknown + not_done):
-        found = is_unknown(client, f"{name}-{number}", lambda: throw(error))  # noqa: B023
+        found = is_unknown(client, f"{name}-{number}", lambda: throw_wrapped(error))  # noqa: B023
         assert found == (error in unknown), repr(error)
 
 
@@ -119,7 +134,7 @@ def test_a_timeout_from_before_the_work_does_not_count(client: tenure.Client, na
     try:
         raise TimeoutError
     except TimeoutError:
-        assert not is_unknown(client, name, lambda: throw(ConnectionRefusedError()))
+        assert not is_unknown(client, name, lambda: throw_wrapped(ConnectionRefusedError()))
 
 
 def test_a_lost_attempt_can_report_that_nothing_was_done(client: tenure.Client, name: str) -> None:
@@ -134,8 +149,19 @@ def test_a_lost_attempt_can_report_that_nothing_was_done(client: tenure.Client, 
 def test_a_nested_once_releases_only_its_own_key(
     client: tenure.Client, name: str, error: Exception
 ) -> None:
-    assert is_unknown(client, name, lambda: client.once(f"{name}-mail", lambda _: throw(error)))
+    assert is_unknown(
+        client, name, lambda: client.once(f"{name}-mail", lambda _: throw_wrapped(error))
+    )
     assert client.once(f"{name}-mail", lambda _: None).ran
+
+
+def test_a_refusal_counts_only_inside_the_wrapper(client: tenure.Client, name: str) -> None:
+    def nested() -> None:
+        with tenure.retryable_if_refused():
+            client.once(f"{name}-mail", lambda _: throw(ConnectionRefusedError()))
+
+    assert is_unknown(client, name, lambda: throw(with_fields(status=429)))
+    assert is_unknown(client, f"{name}-outer", nested)
 
 
 def test_the_record_keeps_the_error(client: tenure.Client, name: str) -> None:

@@ -553,26 +553,6 @@ def test_the_fields_of_a_key_may_be_in_any_order(client: tenure.Client, name: st
     assert client.once({"mail": "welcome", "user": f"{name},mail=welcome"}, lambda _: "sent").ran
 
 
-def test_a_paid_hold_is_not_released_during_an_outage(own_server: Server) -> None:
-    with tenure.Client(own_server.address) as client:
-        client.create_pool("finale", 2)
-        unpaid, paid = (client.reserve("finale", ttl=LONG) for _ in range(2))
-        with pytest.raises(KeyError), unpaid, paid:
-            own_server.stop()
-            client._core.timeout = 0.3
-            with pytest.raises(tenure.Unavailable):
-                paid.confirm()
-            raise KeyError("the error of the block is more important")
-        client._core.timeout = SOON
-        own_server.start()
-    with tenure.Client(own_server.address) as client:
-        client.reserve("finale", wait=SOON)
-        with pytest.raises(tenure.HeldError):
-            client.reserve("finale")
-        paid._core = client._core
-        paid.confirm()
-
-
 @pytest.mark.parametrize(
     "result", [{"id": 1}, 5, "x" * 300_000, "\udcff"], ids=["dict", "int", "long", "surrogate"]
 )
@@ -593,18 +573,6 @@ def test_an_effect_that_may_have_happened_is_not_done_again(
         client.once(f"pay={name}", pays)
     with pytest.raises(tenure.NeedsReconcile):
         client.once(f"pay={name}", lambda _: pytest.fail("twice"), wait=SOON)
-
-
-def test_an_effect_that_may_have_happened_can_count_as_done(
-    client: tenure.Client, name: str
-) -> None:
-    def sends(attempt: tenure.Attempt) -> str:
-        raise tenure.Unknown("the mail server does not respond")
-
-    with pytest.raises(tenure.Unknown):
-        client.once(f"mail={name}", sends, on_unknown="skip")
-    done = client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_unknown="skip")
-    assert (done.result, done.ran, done.unconfirmed) == (None, False, True)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")

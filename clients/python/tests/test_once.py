@@ -109,12 +109,14 @@ def test_ids_are_keys(client: tenure.Client) -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_a_key_made_by_mistake_is_refused_wherever_it_is_used(value: Any, reserved: str) -> None:
-    job = {"job_enqueue": {"queue": "mails", "jobs": [{"dedup_key": value}]}}
+    job = {"job_enqueue": {"queue": "mails", "jobs": [{"key": value}]}}
     with tenure.Client(reserved) as client:
         for call in (
             lambda: client.once(value, twice),
             lambda: client.once({"mail": "welcome", "user": value}, twice),
             lambda: client.enqueue("mails", "", key="" if value is None else value),
+            lambda: client.enqueue("mails", "", merge_key="" if value is None else value),
+            lambda: client.reserve("seats", key="" if value is None else value),
             lambda: tenure.Txn().then({"once": {"record": {"key": value}}}),
             lambda: tenure.Txn().compare({"not_done": {"key": value}}),
             lambda: tenure.Txn().then({"txn": {"then": [job]}}),
@@ -215,3 +217,12 @@ def test_work_whose_record_was_removed_returns_its_result(client: tenure.Client,
         return "paid"
 
     assert client.once(name, work).result == "paid"
+
+
+def test_other_work_under_a_used_key_is_refused(client: tenure.Client, name: str) -> None:
+    client.once(name, lambda _: None, fingerprint={"to": "zoë", "cents": 10.0})
+    assert not client.once(name, twice, fingerprint='{"cents":10,"to":"zoë"}').ran
+    with pytest.raises(tenure.Mismatch):
+        client.once(name, twice, fingerprint={"to": "zoë", "cents": 99})
+    with pytest.raises(tenure.Invalid, match="fingerprint"):
+        client.once(name, twice, fingerprint=object())

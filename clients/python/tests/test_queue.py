@@ -215,12 +215,14 @@ asyncio.run(main())
     assert (read_job(client, id)["state"], read_job(client, id)["attempt"]) == ("done", 1)
 
 
-def test_a_job_that_computes_for_too_long_is_lost_at_its_next_check(
-    client: tenure.Client, name: str
+def test_a_job_that_is_not_renewed_is_lost_at_its_next_check(
+    client: tenure.Client, name: str, network: Network
 ) -> None:
+    dropped = NoResponse("the test has dropped it", sent=False)
     seen: List[str] = []
 
     def work(job: tenure.Job) -> None:
+        network.intercept = lambda it: dropped if it.url.endswith("heartbeat") else None
         skip(40)
         try:
             job.check()
@@ -517,7 +519,7 @@ def test_an_attempt_that_times_out_fails_and_is_reported(
     ],
     ids=["returns", "rejects", "retries", "raises"],
 )
-def test_only_an_explicit_decision_counts_after_the_timeout(
+def test_only_an_explicit_decision_counts_after_a_handler_saw_its_timeout(
     client: tenure.Client,
     name: str,
     is_async: bool,
@@ -654,10 +656,10 @@ def test_a_worker_with_too_many_abandoned_threads_stops(
     worker = client.worker(name, lambda job: may_end.wait(SOON), job_timeout=0.01)
     with pytest.raises(tenure.Error, match="3 handlers are still running after their timeout"):
         worker.run()
+    assert [read_job(client, id)["state"] for id in ids] == ["dead", "dead", "dead", "ready"]
     may_end.set()
     for thread in worker._abandoned:
         thread.join()
-    assert [read_job(client, id)["state"] for id in ids] == ["dead", "dead", "dead", "ready"]
 
 
 @pytest.mark.parametrize(
@@ -674,7 +676,7 @@ def test_the_time_limit_is_30_minutes_unless_it_is_turned_off(
         seen.append(job.cancelled)
 
     client.enqueue(name, "")
-    with Running(client.worker(name, work, **options)):
+    with Running(client.worker(name, work, visibility=3600, **options)):
         assert until(lambda: seen, "the job") == [cancelled]
 
 

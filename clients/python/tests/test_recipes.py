@@ -20,6 +20,7 @@ import tenure
 from conftest import HERE, Programs, Server
 from patience import SOON, until
 from tenure import testing
+from test_queue import await_state, read_job
 
 RECIPES = HERE.parent / "recipes"
 PROGRAMS = sorted(path for path in RECIPES.glob("*.py") if path.name != "shop.py")
@@ -33,10 +34,6 @@ def end_holder(client: tenure.Client, lock: str) -> None:
     """Ends the session that holds a lock, as the end of its ttl would."""
     [holder] = client.read("locks:get", {"name": lock})["lock"]["holders"]
     client.change("sessions:end", {"id": holder["session"]})
-
-
-def await_done(client: tenure.Client, job: str) -> None:
-    until(lambda: client.read("jobs:get", {"id": job})["job"]["state"] == "done", "the job's end")
 
 
 def shorten_backoff(client: tenure.Client, queue: str) -> None:
@@ -106,9 +103,9 @@ def test_charge_queue(programs: Programs, client: tenure.Client, name: str) -> N
     assert client.enqueue("charges", {"order": name}, key=name) == job
     first.kill()
     programs.start(recipe("charge_queue"))
-    await_done(client, job)
+    await_state(client, job, "done")
     assert len(programs.lines("charges.log")) == 1
-    await_done(client, client.enqueue("charges", {"order": f"{name}-2"}))
+    await_state(client, client.enqueue("charges", {"order": f"{name}-2"}), "done")
     assert len(programs.lines("charges.log")) == 2
 
 
@@ -118,7 +115,8 @@ def test_cron_once(programs: Programs, client: tenure.Client) -> None:
     others = [programs.start(recipe("cron_once")) for _ in range(2)]
     first.kill()
     assert [one.wait(SOON) for one in others] == [0, 0]
-    assert programs.lines("reports.log") == ["report", "report"]
+    interrupted, replacement = programs.lines("reports.log")
+    assert interrupted == replacement
 
 
 @pytest.fixture
@@ -159,12 +157,13 @@ def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.C
     pack = [os.environ.get("TENURE", "tenure"), "guard", "sql", "postgres"]
     with psycopg.connect(autocommit=True) as db:
         db.execute(subprocess.run(pack, check=True, capture_output=True).stdout)
-        db.execute("create table sale (cents int); insert into sale values (100)")
+        db.execute("create table sold (cents int); insert into sold values (100)")
         db.execute("create table report (total int)")
         # The recipe pauses until the test releases an advisory lock, whose id is the number of
         # sales.
-        pause = "select pg_advisory_xact_lock_shared(count(*)) from sale"
-        db.execute(f"create function pg_sleep(int) returns void language sql as '{pause}'")
+        pause = "select pg_advisory_xact_lock_shared(count(*)) from sold"
+        db.execute(f"create function pause() returns void language sql as '{pause}'")
+        db.execute("create view sale as select cents from sold, pause()")
         db.execute("select pg_advisory_lock(1), pg_advisory_lock(2)")
 
         def paused() -> int:
@@ -176,7 +175,7 @@ def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.C
         [[token, issuer]] = db.execute("select token, issuer from tenure_fence")
         assert issuer == client.issuer()
         ann.send_signal(signal.SIGSTOP)
-        db.execute("insert into sale values (50)")
+        db.execute("insert into sold values (50)")
         bob = programs.start(recipe("cron_once_postgres"))
         until(lambda: paused() == 2, "the second run")
         db.execute("select pg_advisory_unlock(1)")
@@ -199,11 +198,13 @@ def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Serve
         db.execute("create table orders (id text primary key)")
         command = [relay, "--database", "postgres:///postgres"]
         programs.started.append(subprocess.Popen(command, env=programs.environment, text=True))
-        killed = programs.start(recipe("enqueue_on_commit"), "1", role="dies")
-        inserted = """select from pg_stat_activity
-            where state = 'idle in transaction' and query like 'insert into tenure_outbox%'"""
-        until(lambda: db.execute(inserted).rowcount, "the insert")
-        killed.kill()
+        with psycopg.connect() as blocker:
+            blocker.execute("lock table tenure_outbox")
+            killed = programs.start(recipe("enqueue_on_commit"), "1")
+            inserts = "select from pg_stat_activity where query like 'insert into tenure_outbox%'"
+            until(lambda: db.execute(inserts).rowcount, "the insert")
+            killed.kill()
+            killed.wait()
         assert programs.run(recipe("enqueue_on_commit"), "2") == ""
         until(lambda: not db.execute("select from tenure_outbox").rowcount, "the relay")
         assert db.execute("select id from orders").fetchall() == [("2",)]
@@ -214,12 +215,13 @@ def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Serve
 
 def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> None:
     shorten_backoff(client, "mails")
-    job = client.enqueue("mails", name)
+    job = client.enqueue("mails", name, max_attempts=3)
     first = programs.start(recipe("worker_pool"), role="dies")
     until(lambda: programs.lines("mails.log"), "the mail")
     first.kill()
     second = programs.start(recipe("worker_pool"), role="pauses")
-    await_done(client, job)
+    await_state(client, job, "dead")
+    assert "NeedsReconcile" in read_job(client, job)["attempts"][-1]["error"]
     other = f"{name}-2"
     job = client.enqueue("mails", other)
     until(lambda: other in programs.lines("mails.log"), "the next mail")
@@ -228,7 +230,7 @@ def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> No
     until(lambda: client.read("queues:get", {"name": "mails"})["queue"]["receivers"] == "0")
     programs.resume(second)
     assert second.wait(SOON) == 128 + signal.SIGTERM
-    await_done(client, job)
+    await_state(client, job, "done")
     assert programs.lines("mails.log") == [name, other]
 
 
@@ -238,11 +240,12 @@ def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> N
     db.execute("create table credit (customer text, cents int)")
     shorten_backoff(client, "customers")
     job = client.enqueue("customers", name)
-    first = programs.start(recipe("welcome_once"), role="dies")
+    never_acks = "import tenure; tenure._queue._ack = input; import welcome_once"
+    first = programs.start("-c", never_acks, role="dies")
     until(lambda: db.execute("select * from credit").fetchall(), "the credit")
     first.kill()
     programs.start(recipe("welcome_once"))
-    await_done(client, job)
+    await_state(client, job, "done")
     assert db.execute("select * from credit").fetchall() == [(name, 500)]
     db.close()
 
@@ -303,11 +306,13 @@ def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
 
 def test_last_seat(programs: Programs, client: tenure.Client) -> None:
     client.create_pool("finale", 1)
-    ann = programs.start(recipe("last_seat"), "ann", role="dies")
-    until(lambda: programs.lines("payments.log"), "the first payment")
+    assert programs.run(recipe("last_seat"), "declined") == "The card was declined.\n"
+    ann = programs.start(recipe("last_seat"), "ann", role="pauses")
+    until(lambda: programs.lines("charges.log"), "the payment")
     ann.kill()
-    assert programs.run(recipe("last_seat"), "bob") == ""
-    assert programs.lines("payments.log") == ["ann", "bob"]
+    for _ in range(2):
+        assert programs.run(recipe("last_seat"), "ann") == ""
+    assert len(programs.lines("charges.log")) == 1
     with pytest.raises(tenure.HeldError):
         client.reserve("finale")
 

@@ -356,11 +356,11 @@ def test_a_request_whose_record_was_removed_gets_its_response(
 ) -> None:
     deliver = Core.deliver
 
-    def delete_first(core: Core, path: str, body: Any, retry_for: float) -> Any:
+    def delete_first(core: Core, path: str, body: Any, *rest: Any) -> Any:
         record = {"scope": body["scope"], "key": body["key"]}
         shop.paid.append("deleted")
         yield from core.change("/v1/idempotency:delete", record)
-        yield from deliver(core, path, body, retry_for)
+        yield from deliver(core, path, body, *rest)
 
     monkeypatch.setattr(Core, "deliver", delete_first)
     assert (pay().status, shop.paid) == (201, ["card", "deleted"])

@@ -9,6 +9,7 @@ The functions of this module share one client, which is configured by the enviro
 `Client` for other servers, or an `AsyncClient` for asyncio.
 """
 
+from ._causes import retryable_if_refused
 from ._client import AsyncClient, Client
 from ._default import (
     add,
@@ -127,6 +128,7 @@ __all__ = [
     "once",
     "put",
     "reserve",
+    "retryable_if_refused",
     "run",
     "settings",
     "worker",

@@ -1,9 +1,9 @@
 """Whether an error of the work shows that nothing was done.
 
-Any error may come after the card was charged, so it leaves the outcome unknown. There are three
-exceptions: `Retryable`, a connection that was never made, and HTTP status 429. They also count if
-another error wraps them. If several errors are involved, each of them must be such an exception.
-Another status, or a redirect, shows that a server has handled a request.
+Any error may come after the card was charged, so only the program's `Retryable` shows that. Around
+a single call, `retryable_if_refused` turns a refusal into that marker. Both also count if another
+error wraps them. If several errors are involved, each of them must qualify. An HTTP status other
+than 429, or a redirect, shows that a server has handled a request.
 
 Only the error is visible here. If a library retries and raises only its last error, an earlier
 timeout goes unnoticed.
@@ -15,10 +15,11 @@ import asyncio
 import contextlib
 import re
 import socket
+import sys
 import traceback
-from typing import Any, Iterable, List, Optional
+from typing import Any, Iterable, Iterator, List, Optional
 
-from ._errors import Error, Retryable
+from ._errors import Error, Retryable, describe
 from ._lease import now
 
 # Errors can form cycles. After this many, the outcome is unknown.
@@ -29,27 +30,53 @@ _CONNECT_ERRORS = re.compile(
     r"\w+\.ConnectTimeout(Error)?|(httpx|httpcore)\.ConnectError"
     r"|aiohttp\.(ClientConnectorError|ConnectionTimeoutError)"
 )
-# The attribute that records when an error last released a key.
-_RELEASED_AT = "_tenure_released_at"
+# The attribute that records when an error last ended the work of a key.
+_ENDED_WORK_AT = "_tenure_ended_work_at"
 
 
-def releases_key(
-    error: BaseException, began: float, outer: Optional[BaseException], needs_marker: bool = False
-) -> bool:
-    """Whether the work that started at `began` has done nothing. If so, the error is marked,
-    because it proves nothing about the work of an enclosing `once`.
+@contextlib.contextmanager
+def retryable_if_refused() -> Iterator[None]:
+    """Raises `Retryable`, with the error as its cause, if the call in this block was refused:
+
+        with tenure.retryable_if_refused():
+            send_mail(address)
+
+    A refusal is a connection that was never made, HTTP status 429, or a 4xx reply with which
+    `smtplib` fails before the mail is accepted. Other errors pass unchanged. Wrap only the call
+    that has the effect, and only if the work has had no effect before it. The block may `await`.
+    """
+    began, outer = now(), sys.exc_info()[1]
+    try:
+        yield
+    except Retryable:
+        raise
+    except Exception as error:
+        if _shows_nothing_done(error, began, outer, needs_marker=False):
+            raise Retryable(describe(error)) from error
+        raise
+
+
+def releases_key(error: BaseException, began: float, outer: Optional[BaseException]) -> bool:
+    """Whether the work that started at `began` has reported that it did nothing. The error is
+    marked, because it proves nothing about the work of an enclosing `once`.
 
     `outer` is the error that the program was handling when the work began. Python makes it the
-    context of the work's errors, but it says nothing about the work. With `needs_marker`, only
-    `Retryable` counts.
+    context of the work's errors, but it says nothing about the work.
     """
+    did_nothing = _shows_nothing_done(error, began, outer, needs_marker=True)
+    vars(error)[_ENDED_WORK_AT] = now()
+    return did_nothing
+
+
+def _shows_nothing_done(
+    error: BaseException, began: float, outer: Optional[BaseException], needs_marker: bool
+) -> bool:
     pending = [(error, False)]
     for _ in range(CAUSES_MAX):
         if not pending:
-            vars(error)[_RELEASED_AT] = now()
             return True
         one, is_connecting = pending.pop()
-        if vars(one).get(_RELEASED_AT, -1) >= began:
+        if vars(one).get(_ENDED_WORK_AT, -1) >= began:
             return False
         if isinstance(one, Retryable):
             continue
@@ -63,8 +90,8 @@ def releases_key(
         is_connecting = is_connecting or _is_connect_error(one)
         causes = [cause for cause in _errors([one.__cause__, *one.args]) if cause is not outer]
         is_wrapper = causes and isinstance(one, Exception) and not isinstance(one, TimeoutError)
-        is_evidence = not needs_marker and (is_connecting or _never_connected(one) or status == 429)
-        if not (is_wrapper or is_evidence):
+        is_refusal = is_connecting or _never_connected(one) or status == 429 or _defers_mail(one)
+        if not (is_wrapper or (is_refusal and not needs_marker)):
             return False
         related = {id(it): (it, is_connecting) for it in causes + _errors(vars(one).values())}
         context = one.__context__
@@ -102,6 +129,17 @@ def _never_connected(error: BaseException) -> bool:
         (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("socket", "create_connection")
         for frame, _ in traceback.walk_tb(error.__traceback__)
     )
+
+
+def _defers_mail(error: Any) -> bool:
+    smtp = sys.modules.get("smtplib")
+    if smtp is None:
+        return False
+    if isinstance(error, smtp.SMTPRecipientsRefused):
+        return all(400 <= code < 500 for code, _ in error.recipients.values())
+    # Their base class is not enough: it also reports a failed QUIT, after the mail was accepted.
+    kinds = (smtp.SMTPConnectError, smtp.SMTPHeloError, smtp.SMTPSenderRefused, smtp.SMTPDataError)
+    return isinstance(error, kinds) and 400 <= error.smtp_code < 500
 
 
 def _was_redirected(error: BaseException) -> bool:

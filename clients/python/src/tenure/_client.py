@@ -30,6 +30,7 @@ from ._errors import Invalid
 from ._http import locate
 from ._idempotent import KEY_RETENTION, RETENTION, WAIT, Rule
 from ._idempotent import TTL as ATTEMPT_TTL
+from ._keys import Id, key_fields
 from ._locks import AsyncLock, Lock, LockBase
 from ._middleware import MAX_BODY
 from ._queue import GRACE, JOB_TIMEOUT, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
@@ -197,8 +198,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         visibility: how soon another worker gets the job if this one dies.
         job_timeout: how many seconds an attempt may take. `None` or `math.inf` leaves only the
             server's limit of 12 hours. At the limit, `job.cancelled` becomes true, `job.check()`
-            raises `JobTimeout`, and an asyncio handler is cancelled. The attempt fails even if the
-            handler then returns; only `Retry` and `Reject` still apply. After 5 more seconds,
+            raises `JobTimeout`, and an asyncio handler is cancelled. A handler that returns without
+            having seen any of these still completes its job. After 5 more seconds,
             the worker abandons the handler, which may then overlap the next attempt. A timeout
             does not prove that nothing was done: use `job.effect_key` or `job.token`.
         grace: how long running jobs may continue when the worker is interrupted.
@@ -285,10 +286,37 @@ class Client(ClientBase[Lock, Worker]):
         """Creates a session, which is renewed in the background until it is ended or lost."""
         return self._core.run(_session.start(self._core, Session, ttl, name), "session")
 
-    def reserve(self, pool: str, quantity: int = 1, *, ttl: float = HOLD, wait: float = 0) -> Hold:
-        """Reserves units of a pool for `ttl` seconds. Raises `HeldError` if there are not enough
-        within `wait` seconds."""
-        steps = _reserve.reserve(self._core, Hold, pool, quantity, ttl, wait)
+    def reserve(
+        self,
+        pool: str,
+        quantity: int = 1,
+        *,
+        key: Optional[Id] = None,
+        key_retention: Optional[float] = None,
+        ttl: float = HOLD,
+        wait: float = 0,
+        renew: bool = True,
+    ) -> Hold:
+        """Reserves units of a pool, until the hold is confirmed or cancelled:
+
+            with client.reserve("finale", key=order) as seat:
+                seat.confirm()
+                if pay(order, seat.effect_key).declined:
+                    seat.give_back()
+
+        key: an idempotency key, such as the order's id. A repeat waits for the first hold, and
+            raises `InFlight` after `wait` + `ttl` + 5 seconds. If that hold was confirmed, the
+            repeat is `confirmed` and takes no units. After `give_back`, it raises `Conflict`.
+            Another quantity raises `Mismatch`.
+        key_retention: how many seconds the key stays used after the confirmation: at least 60, or
+            `math.inf`. The default is 7 days.
+        ttl: how many seconds others must wait for the units if this process dies.
+        wait: how many seconds to wait for enough units. After that, `HeldError` is raised.
+        renew: with `False`, the hold expires after `ttl`. Otherwise it is renewed until its block
+            ends. Without a block, that is until the program drops it, or its job's handler ends.
+        """
+        fields = key_fields(key, key_retention)
+        steps = _reserve.reserve(self._core, Hold, pool, quantity, ttl, wait, renew, fields)
         return self._core.run(steps, "reserve")
 
     def close(self) -> None:
@@ -334,11 +362,19 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return await self._core.run_async(steps, "session")
 
     async def reserve(
-        self, pool: str, quantity: int = 1, *, ttl: float = HOLD, wait: float = 0
+        self,
+        pool: str,
+        quantity: int = 1,
+        *,
+        key: Optional[Id] = None,
+        key_retention: Optional[float] = None,
+        ttl: float = HOLD,
+        wait: float = 0,
+        renew: bool = True,
     ) -> AsyncHold:
-        """Reserves units of a pool for `ttl` seconds. Raises `HeldError` if there are not enough
-        within `wait` seconds."""
-        steps = _reserve.reserve(self._core, AsyncHold, pool, quantity, ttl, wait)
+        """Reserves units of a pool. See `Client.reserve`."""
+        fields = key_fields(key, key_retention)
+        steps = _reserve.reserve(self._core, AsyncHold, pool, quantity, ttl, wait, renew, fields)
         return await self._core.run_async(steps, "reserve")
 
     async def close(self) -> None:

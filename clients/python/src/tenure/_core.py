@@ -92,6 +92,8 @@ FORK_TIMEOUT = 2.0
 # How many reports and releases may wait for a server, and how many of them try at the same time.
 BACKLOG_MAX = 10_000
 BACKLOG_SLOTS = 32
+# A hundred years, the longest retention that the service accepts.
+FOREVER_MS = 3_155_760_000_000
 
 _SPLIT = (
     "two clusters can grant one lock twice. If one member has lost its data, stop it and add it "
@@ -116,6 +118,11 @@ def milliseconds(seconds: float, label: str) -> int:
     if not 0 <= seconds < 4e9:
         raise Invalid(f"{label} is {seconds} s: it must be 0 or more, and less than 4e9")
     return round(seconds * 1000)
+
+
+def retention_ms(seconds: float, label: str) -> int:
+    """Like `milliseconds`, but accepts `math.inf`."""
+    return FOREVER_MS if seconds * 1000 >= FOREVER_MS else milliseconds(seconds, label)
 
 
 def payload(name: str, value: Union[str, bytes]) -> Json:
@@ -465,10 +472,12 @@ class Core:
             self.cluster = self.cluster or most[0][0]
         return None
 
-    def deliver(self, path: str, body: Json, retry_for: float = 0) -> Steps[Json]:
+    def deliver(
+        self, path: str, body: Json, retry_for: float = 0, ends: Optional[Lease] = None
+    ) -> Steps[None]:
         """Makes a change that must reach the server, and is safe to repeat. If no response arrives
         within the timeout and `retry_for`, or if the caller is stopped, retries continue in the
-        background."""
+        background. The lease `ends` is renewed until the change has arrived."""
         began, leaving = now(), sys.exc_info()[1]
         # SystemExit, Ctrl-C or a cancelled task: the program must end without waiting for a server.
         is_stopped = leaving is not None and not isinstance(leaving, Exception)
@@ -476,7 +485,8 @@ class Core:
             while True:
                 try:
                     timeout = STOP_TIMEOUT if is_stopped else None
-                    return (yield from self.change(path, body, timeout))
+                    yield from self.change(path, body, timeout)
+                    return
                 except Error as error:
                     is_over = is_stopped or self.is_replaced or now() >= began + retry_for
                     if is_over or not is_temporary(error):
@@ -486,13 +496,24 @@ class Core:
             if isinstance(error, RefusedError) and not is_temporary(error):
                 raise
             since = began if is_stopped else None
-            self.deliver_later(path, body, since)
+            self.deliver_later(path, body, since, ends)
+            ends = None
             raise
+        finally:
+            _end(ends)
 
-    def deliver_later(self, path: str, body: Json, began: Optional[float] = None) -> None:
+    def deliver_later(
+        self, path: str, body: Json, began: Optional[float] = None, ends: Optional[Lease] = None
+    ) -> None:
         """Like `deliver`, but entirely in the background."""
+
+        def send() -> Steps[None]:
+            yield from self.retry_until_response(path, body)
+            _end(ends)
+
         label = f"{path} for `{body['key']}`" if "key" in body else path
-        self.background.finish(label, lambda: self.retry_until_response(path, body), began)
+        if not self.background.finish(label, send, began):
+            _end(ends)
 
     def keep(
         self,
@@ -502,11 +523,11 @@ class Core:
         ttl: Callable[[Json], int],
         then: Optional[Callable[[], Steps[None]]] = None,
     ) -> Steps[None]:
-        """Renews a lease until it is lost. The tries are so short that three of them fit into the
+        """Renews a lease until it ends. The tries are so short that three of them fit into the
         ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
         renewal."""
-        while lease.lost() is None:
-            pause = min(lease.pause(), lease.left())
+        while lease.needs_renewal():
+            pause = lease.pause()
             if pause > 0:
                 # Sleep in short steps, because the lease may be ended long before its next renewal.
                 yield Pause(min(pause, CHECK_EVERY))
@@ -522,25 +543,20 @@ class Core:
                     lease.end(str(error))
             except Error:
                 # Retry even after a failed login: an operator may fix it before the lease expires.
-                yield Pause(PAUSE_MIN)
+                yield Pause(min(short, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
             else:
                 lease.renewed(sent, ttl(response) / 1000)
                 if then is not None:
                     yield from then()
 
-    def retry_until_response(
-        self, path: str, body: Json, lease: Optional[Lease] = None
-    ) -> Steps[None]:
+    def retry_until_response(self, path: str, body: Json) -> Steps[None]:
         """Repeats a change until a server has accepted it, or refused it for good."""
-        yield from self.persist(lambda: self.change(path, body), lease)
+        yield from self.persist(lambda: self.change(path, body))
 
-    def persist(
-        self, call: Callable[[], Steps[Json]], lease: Optional[Lease] = None
-    ) -> Steps[Json]:
-        """Repeats a call until it gets a definite response. The result is empty after a refusal, or
-        when `lease` is lost."""
+    def persist(self, call: Callable[[], Steps[Json]]) -> Steps[Json]:
+        """Repeats a call until it gets a definite response. The result is empty after a refusal."""
         pause = PAUSE_MIN
-        while lease is None or lease.lost() is None:
+        while True:
             try:
                 return (yield from call())
             except Error as error:
@@ -591,13 +607,15 @@ class Background:
 
     def finish(
         self, label: str, make: Callable[[], Steps[None]], began: Optional[float] = None
-    ) -> None:
-        """Runs steps in the background. An exiting program waits briefly for them."""
+    ) -> bool:
+        """Runs steps in the background. An exiting program waits briefly for them. Returns false
+        if the backlog is full."""
         if len(self._unfinished) >= BACKLOG_MAX:
             log.error("dropped %s: %d calls are already waiting for a server", label, BACKLOG_MAX)
-            return
+            return False
         self._unfinished[make] = began
         self._start(self._finish(make))
+        return True
 
     async def _run(self, steps: Steps[None], slots: Optional[asyncio.Semaphore] = None) -> None:
         core = self._core()
@@ -614,7 +632,7 @@ class Background:
             if leases is self._new_leases:
                 self._gathers_until, self._new_leases = 0, []
         for lease, steps in leases:
-            if lease.lost() is None:
+            if lease.needs_renewal():
                 self._begin(self._run(steps))
 
     async def _finish(self, make: Callable[[], Steps[None]]) -> None:
@@ -775,6 +793,11 @@ def _at_exit() -> None:
     _exiting = True
     for core in list(_cores):
         core.close()
+
+
+def _end(lease: Optional[Lease]) -> None:
+    if lease is not None:
+        lease.end("its work has ended")
 
 
 def _query(value: Any) -> Any:

@@ -36,7 +36,7 @@ class Retryable(Error):
 
 
 class Lost(Error):
-    """This process must stop: its session, lock, job or attempt has ended."""
+    """This process must stop: its session, lock, hold, job or attempt has ended."""
 
 
 class JobTimeout(Lost):

@@ -42,7 +42,7 @@ from ._content import (
     scope,
     service_of_host,
 )
-from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
+from ._core import FOREVER_MS, PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
 from ._errors import Error, InFlight, Invalid, NeedsReconcile, Unavailable
 from ._exchange import EXCHANGE, OUTCOME, Exchange, current, settled_response
 from ._keys import is_made_by_mistake
@@ -62,8 +62,6 @@ TTL = 60.0
 WAIT = 10.0
 RETENTION = 24 * 3600.0
 KEY_RETENTION = 7 * RETENTION
-# The longest retention that the service accepts: a hundred years.
-FOREVER_MS = 3_155_760_000_000
 # The methods that need a key. All other methods are safe to repeat without one.
 UNSAFE = ("POST", "PATCH")
 # The parameters in which FastAPI passes the request, and the result of the caller's dependency.
@@ -290,7 +288,7 @@ class Call:
             except BaseException as error:
                 exchange.record_error(error)
                 if not is_nested:
-                    exchange.did_nothing = releases_key(error, began, outer, needs_marker=True)
+                    exchange.did_nothing = releases_key(error, began, outer)
                 raise
 
     def _serve_test(self, adapter: Adapter) -> Steps[Any]:

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import numbers
 import re
-from typing import Any, Mapping, Union
+from typing import Any, Mapping, Optional, Union
 from uuid import UUID
 
+from ._core import Json, retention_ms
 from ._errors import Invalid
 
 Id = Union[str, int, UUID]
@@ -66,6 +67,16 @@ def id_text(key: Id) -> str:
     return text
 
 
+def key_fields(key: Optional[Id], retention: Optional[float]) -> Json:
+    """Returns the idempotency key of a job or a reservation as request fields."""
+    fields: Json = {} if key is None else {"key": id_text(key)}
+    if retention is not None:
+        if key is None:
+            raise Invalid("key_retention needs a key")
+        fields["key_retention_ms"] = retention_ms(retention, "key_retention")
+    return fields
+
+
 def is_made_by_mistake(text: str) -> bool:
     """Whether a string was formatted from `None`, or from an object with the default `repr`."""
     return re.search(rf"(?<!{_LETTER})None(?!{_LETTER})| at 0x", text) is not None
@@ -75,14 +86,14 @@ def with_checked_keys(part: Any, name: str = "") -> Any:
     """Returns a part of a transaction, with its idempotency keys and job keys validated and
     converted to text."""
     if isinstance(part, (list, tuple)):
-        return [with_checked_keys(item) for item in part]
+        return [with_checked_keys(item, name) for item in part]
     if not isinstance(part, Mapping) or name in ("headers", "metadata"):
         return part
     checked = {field: with_checked_keys(value, field) for field, value in part.items()}
     if name in _KEYED:
         checked["key"] = key_text(checked.get("key", ""))
-    if "dedup_key" in part:
-        checked["dedup_key"] = id_text(part["dedup_key"])
+    if name in ("jobs", "reserve"):
+        checked.update({it: id_text(part[it]) for it in ("key", "merge_key") if it in part})
     return checked
 
 

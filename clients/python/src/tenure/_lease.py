@@ -3,8 +3,9 @@
 The deadline is the time when the last successful renewal was *sent*, plus 99 % of the ttl, minus a
 margin. The server measures from a later moment, so no other process gets the resource earlier. Each
 check reads the clock, so a process that was frozen detects the loss at its next check, even if no
-timer ran. A lost lease stays lost, even if a late response arrives. A forked child does not inherit
-leases.
+timer ran. A forked child does not inherit leases.
+
+A session ends at its deadline, even if a late response arrives. A `WorkLease` does not.
 
 Time can pass between a check and the next action. Only a check of the token where the data is
 written closes that gap.
@@ -20,6 +21,7 @@ import time
 from typing import Optional, Sequence
 
 from ._errors import Lost
+from ._scope import NO_HANDLER, HandlerScope
 from ._threads import mutex
 
 # On Linux, CLOCK_MONOTONIC and `time.monotonic` stop while the machine sleeps. On Apple's systems
@@ -45,10 +47,17 @@ def now() -> float:
 class Lease:
     """The client's view of how long it may use a session, attempt, job or hold. Thread-safe."""
 
-    def __init__(self, label: str, ttl: float, sent: float) -> None:
+    _ends_at_deadline = True
+
+    def __init__(
+        self, label: str, ttl: float, sent: float, scope: HandlerScope = NO_HANDLER
+    ) -> None:
         """`sent` is when the first try of the call that created the lease was sent."""
         self._label, self._ttl, self._sent = label, ttl, sent
-        self._lost_reason: Optional[str] = None
+        self._end_reason: Optional[str] = None
+        self.scope = scope
+        self.ends_with_handler = False
+        """No block will end the lease, so its renewals stop when its handler ends."""
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
         self._pid = os.getpid()
@@ -70,30 +79,50 @@ class Lease:
         if os.getpid() != self._pid:
             return "it belongs to the process that forked this one"
         with self._mutex:
-            if self._lost_reason is None and self.left() <= 0:
-                self._lost_reason = f"it was not renewed for {now() - self._sent:.1f} s"
-            return self._lost_reason
+            reason = self._end_reason
+            if reason is None and self.left() <= 0:
+                reason = f"it was not renewed for {now() - self._sent:.1f} s"
+                if self._ends_at_deadline:
+                    self._end_reason = reason
+            return reason
+
+    def has_ended(self) -> bool:
+        """Whether the lease is lost for good."""
+        is_lost = self.lost() is not None
+        return is_lost and (self._end_reason is not None or os.getpid() != self._pid)
+
+    def needs_renewal(self) -> bool:
+        is_forgotten = self.ends_with_handler and self.scope.has_ended
+        return not (self.has_ended() or self.scope.is_abandoned or is_forgotten)
 
     def check(self) -> None:
+        self.scope.check()
         reason = self.lost()
         if reason is not None:
             raise Lost(f"{self._label} is lost: {reason}")
 
     def renewed(self, sent: float, ttl: float) -> None:
-        """Records a successful renewal. After the deadline this has no effect."""
-        if self.lost() is None:
+        """Records a successful renewal, unless the lease has ended."""
+        if not self.has_ended():
             with self._mutex:
                 if sent > self._sent:
                     self._sent, self._ttl = sent, ttl
 
     def end(self, reason: str) -> None:
-        if self.lost() is None:
+        if not self.has_ended():
             with self._mutex:
-                self._lost_reason = reason
+                self._end_reason = reason
 
     def pause(self) -> float:
         """Seconds until the next renewal: a third of the ttl, so that two more tries fit."""
         return max(0.0, self._sent + self._ttl / 3 * random.uniform(0.9, 1) - now())
+
+
+class WorkLease(Lease):
+    """The lease of an attempt, a job or a hold. Leases stand still on the server during an outage,
+    so renewals continue after the deadline, and checks succeed again once a renewal does."""
+
+    _ends_at_deadline = False
 
 
 class PendingLease(Lease):

@@ -26,6 +26,7 @@ from ._errors import Error, Invalid, Lost, NotFound, RefusedError, Unavailable, 
 from ._lease import Lease
 from ._owners import Block, BlockExit, Caller
 from ._requests import Request
+from ._scope import current_scope
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
 from ._session import end as end_session
 from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
@@ -44,7 +45,7 @@ class GrantBase(HasCore):
         self._core, self._session = lock._core, session
         self._shares_session = lock._session is not None
         self._owner, self._allow_transaction = owner, lock._allow_transaction
-        self._released = False
+        self._released, self._scope = False, current_scope()
         self.name = lock.name
         self.token = int(response["token"])
         """The fencing token. Every later grant of this lock has a larger one."""
@@ -61,6 +62,12 @@ class GrantBase(HasCore):
     @property
     def lost(self) -> bool:
         """Whether this process must stop. Reads the clock."""
+        if self._scope.is_abandoned:
+            self._scope.saw_cancellation = True
+            return True
+        return self._has_ended()
+
+    def _has_ended(self) -> bool:
         return self._released or self._holding.is_taken or self._session.lost
 
     @property
@@ -70,6 +77,7 @@ class GrantBase(HasCore):
 
     def check(self) -> None:
         """Raises `Lost` if the lock is lost. Call it before each step that matters."""
+        self._scope.check()
         if self._released:
             raise Lost(f"`{self.name}` is lost: this process has released it")
         if self._holding.is_taken:
@@ -80,13 +88,13 @@ class GrantBase(HasCore):
         # Warns that the lock is released, because its session is garbage collected too. After a
         # bare `tenure.lock("a").acquire()`, this happens immediately.
         is_whole = hasattr(self, "_holding") and not sys.is_finalizing()
-        if is_whole and not (self._shares_session or self.lost):
+        if is_whole and not (self._shares_session or self._has_ended()):
             log.warning(
                 "`%s` is released: the program has dropped the lock and its grant", self.name
             )
 
     def __repr__(self) -> str:
-        lost = " lost" if self.lost else ""
+        lost = " lost" if self._has_ended() else ""
         return f"<{type(self).__name__} {self.name} token={self.token}{lost}>"
 
 
@@ -99,7 +107,9 @@ def release(held: GrantBase) -> Steps[None]:
     core, session = held._core, held._session
     if held._holding.is_taken and not held._shares_session:
         abandon(session)
-    held.check()
+    # Even an abandoned handler may release a lock that has not expired yet.
+    if held._has_ended():
+        held.check()
     if not held._allow_transaction and (alias := open_transaction()):
         log.warning(
             "`%s` is released before the open transaction of Django's database `%s` ends, so %s",
@@ -225,6 +235,7 @@ class LockBase(Redirectable):
 
 
 def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
+    current_scope().check()
     if not lock._allow_transaction:
         refuse_transaction(lock._call, lock.name, _STALE_READ)
     with Span("lock", {"tenure.lock.name": lock.name}) as span:
@@ -256,6 +267,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Steps[Json]:
         )
         # This process may have been frozen until after the end of its lease.
         session.check()
+        current_scope().check()
     except BaseException as error:
         if isinstance(error, RefusedError):
             request.done()

@@ -3,7 +3,7 @@
 The service keeps an idempotency record for each key. The first caller gets an attempt, does the
 work, and stores the result. Heartbeats in the background keep the attempt alive. If the process
 dies or the work raises, it is unknown whether the work was done, and `on_unknown` decides what the
-next caller gets. `_causes.py` has the exceptions.
+next caller gets. Only the program can report that nothing was done: see `_causes.py`.
 
 Work outside of the service can therefore still happen twice. If the other system accepts
 idempotency keys, send it `Attempt.effect_key`.
@@ -18,7 +18,7 @@ import sys
 from typing import Any, Callable, Literal, Optional, Union
 
 from ._causes import releases_key
-from ._core import Core, Json, milliseconds, read_payload
+from ._core import Core, Json, milliseconds, read_payload, retention_ms
 from ._databases import refuse_transaction
 from ._errors import (
     Error,
@@ -36,18 +36,16 @@ from ._errors import (
     refused,
 )
 from ._keys import Key, key_text
-from ._lease import Lease, now
+from ._lease import WorkLease, now
 from ._requests import Request
-from ._results import decode, encode
+from ._results import decode, encode, fingerprint_of
+from ._scope import current_scope
 from ._session import TTL, process
 from ._settle import SettleResult, UnknownAttempt, check_settle, run_settle
 from ._steps import Do, HasCore, Pause, Steps, has_run
 from ._traces import Span
 
 log = logging.getLogger("tenure")
-
-# A hundred years, the longest retention that the service accepts.
-FOREVER_MS = 3_155_760_000_000
 
 
 class Once:
@@ -65,7 +63,7 @@ class Once:
         self.ran = ran
         """True if this call ran the work."""
         self.unconfirmed = unconfirmed
-        """With `on_unknown="skip"`: the outcome is unknown, so the work may not be done.
+        """With `on_unknown="skip"`: a process died or lost contact, so the work may not be done.
         The result is then `None`."""
 
     @property
@@ -102,7 +100,8 @@ class Attempt:
         """The fencing token, larger than that of every earlier attempt."""
         self._core, self._name = core, _name(body, granted)
         ttl = int(granted["attempt_ttl_ms"]) / 1000
-        self._lease = Lease(f"attempt {self.number} of `{body['key']}`", ttl, sent)
+        label = f"attempt {self.number} of `{body['key']}`"
+        self._lease = WorkLease(label, ttl, sent, current_scope())
         heartbeats = core.keep(self._lease, "/v1/idempotency:heartbeat", self._name, _ttl)
         core.background.renew(self._lease, heartbeats)
 
@@ -123,11 +122,13 @@ def _ttl(heartbeat: Json) -> int:
 def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlight` if another caller
     is doing it."""
-    core = core.active
+    core, scope = core.active, current_scope()
+    scope.check()
     sent, request = now(), core.change_ids.request()
     body = {**body, "waiter": request.name}
     try:
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
+        scope.check()
     except BaseException as error:
         is_refused = isinstance(error, RefusedError) and error.outcome == "not_applied"
         if is_refused or isinstance(error, Unavailable):
@@ -181,18 +182,16 @@ def unknown(reason: str) -> Json:
 
 def abandon(attempt: Attempt, reason: str) -> None:
     """Reports an unknown outcome in the background."""
-    attempt._lease.end("it has ended")
-    attempt._core.deliver_later("/v1/idempotency:fail", {**attempt._name, **unknown(reason)})
+    body = {**attempt._name, **unknown(reason)}
+    attempt._core.deliver_later("/v1/idempotency:fail", body, ends=attempt._lease)
 
 
 def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Steps[None]:
     """Reports the outcome of an attempt. If no server responds, retries continue in the background:
     the report is accepted until another attempt starts."""
-    # Stop the heartbeats first: a late one would revive an attempt that has failed.
-    attempt._lease.end("it has ended")
     body = {**attempt._name, **outcome}
     try:
-        yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for)
+        yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for, attempt._lease)
     except Fenced as error:
         if error.facts.get("state") != "absent":
             raise
@@ -205,6 +204,7 @@ def once(
     key: Key,
     work: Callable[[Attempt], object],
     *,
+    fingerprint: object = None,
     ttl: float = TTL,
     wait: float = 0,
     on_unknown: Literal["ask", "retry", "skip"] = "ask",
@@ -220,14 +220,16 @@ def once(
     a mistake, such as `user-None`, raises `Invalid`.
     work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
     Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
-    the work counts as done. If it raises, the outcome is unknown. The next caller simply runs it
-    again only after `Retryable`, a connection that was never made, or HTTP status 429. So put one
-    effect into each `once`.
+    the work counts as done. If it raises anything but `Retryable`, the outcome is unknown. See
+    also `retryable_if_refused`.
+    fingerprint: the content of the work, such as the amount: text, bytes or a JSON value. A repeat
+    with another fingerprint raises `Mismatch`. By default, only the key is compared.
     ttl: how soon others notice that this process has died: 1 s to an hour.
     wait: how long to wait while another caller does the work. After that, `InFlight` is raised.
     on_unknown: what the next caller gets if it is unknown whether the work was done, as after a
     crash. `ask`: `NeedsReconcile`, until someone has checked and decided. `retry`: it does the
-    work, perhaps for the second time. `skip`: the work counts as done, and perhaps never was.
+    work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps
+    never was. After an error, `skip` is like `ask`.
     settle: with `ask`, finds out what happened, for example from the provider. It gets an
     `UnknownAttempt`, and returns `Done(result)`, `NotDone()` or `Undecided()`.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
@@ -250,8 +252,9 @@ def once(
     if not allow_transaction:
         refuse_transaction("once", body["key"], "it would stay done after a rollback")
     if retention is not None:
-        is_forever = retention * 1000 >= FOREVER_MS
-        body["retention_ms"] = FOREVER_MS if is_forever else milliseconds(retention, "retention")
+        body["retention_ms"] = retention_ms(retention, "retention")
+    if fingerprint is not None:
+        body["fingerprint"] = fingerprint_of(fingerprint)
     span = Span("once", {"tenure.once.key": body["key"], "tenure.once.ran": False})
     with span, span.current():
         return (yield from _run_or_replay(core, body, work, settle, until, span))

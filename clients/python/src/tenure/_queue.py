@@ -7,7 +7,8 @@ handlers and outages are logged to the logger `tenure`.
 
 Each attempt has a time limit. When it passes, the handler is cancelled, and the heartbeats continue
 for a few seconds while it ends. Python cannot kill a thread or a task, so a handler that keeps
-running is abandoned: the attempt fails, and the worker takes the next job.
+running is abandoned: the attempt fails, and the worker takes the next job. A handler that returns
+late still completes its job, unless it has seen its cancellation.
 
 A job can run twice: a worker may die after the work, or be frozen while another one takes over.
 Send the job's effect key to other systems, or have its token checked where the job writes.
@@ -40,9 +41,10 @@ from ._errors import (
     Unknown,
     describe,
 )
-from ._keys import Id, id_text
-from ._lease import Lease, now
+from ._keys import Id, id_text, key_fields
+from ._lease import WorkLease, now
 from ._results import to_json
+from ._scope import HandlerScope
 from ._session import process
 from ._steps import Do, HasCore, Pause, Steps, has_run
 
@@ -74,6 +76,8 @@ def enqueue(
     *,
     delay: float = 0,
     key: Optional[Id] = None,
+    key_retention: Optional[float] = None,
+    merge_key: Optional[Id] = None,
     group: Optional[str] = None,
     priority: int = 0,
     headers: Optional[Dict[str, str]] = None,
@@ -84,19 +88,28 @@ def enqueue(
     body: text, bytes, or anything that JSON can hold. The handler reads it as `job.text`,
     `job.body` or `job.json()`. Text is sent unchanged, not as a JSON string.
     delay: how many seconds to wait before the job may run.
-    key: while a job with this key is not done, no second one is added, and its id is returned.
-    As in `once`, a key that looks like a mistake raises `Invalid`.
+    key: an idempotency key, such as the order's id. A repeat returns the id of the first job, even
+    after that has ended. Another body raises `Mismatch`. As in `once`, a key that looks like a
+    mistake raises `Invalid`.
+    key_retention: how many seconds the key stays used after the job has ended: at least 60, or
+    `math.inf`. The default is 7 days.
+    merge_key: for work that recurs, instead of `key`. While a job with this merge key has not
+    started, no second one is added, and its id is returned.
     group: jobs of the same group run one after the other, in order.
     priority: -8 to 7. Jobs with a higher priority run first.
     """
     job = {
         **job_payload(body),
+        **key_fields(key, key_retention),
         "delay_ms": milliseconds(delay, "delay"),
         "priority": priority,
         "headers": headers or {},
     }
-    dedup_key = None if key is None else id_text(key)
-    given = {"dedup_key": dedup_key, "group": group, "max_attempts": max_attempts}
+    if merge_key is not None:
+        if key is not None:
+            raise Invalid("use key or merge_key, not both")
+        job.update(merge_key=id_text(merge_key), merge_scope="UNTIL_STARTED")
+    given = {"group": group, "max_attempts": max_attempts}
     job.update({name: value for name, value in given.items() if value is not None})
     with _traces.send_span(queue) as span:
         request = {"queue": queue, "jobs": [span.inject(job)]}
@@ -139,6 +152,8 @@ class Job:
 
     def __init__(self, core: Core, job: Json, began: float, timeout: float) -> None:
         self.id: str = job["id"]
+        self.key: Optional[str] = job.get("key")
+        """The idempotency key that the job was enqueued with, or `None`."""
         self.token = int(job["token"])
         """The fencing token, larger for each delivery. Have it checked where the job writes."""
         self._trace_context = _traces.carrier_of(job)
@@ -153,7 +168,8 @@ class Job:
         self._cancel_requested = False
         """An operator or a program has cancelled the job."""
         self._timeout, self._deadline = timeout, now() + timeout
-        self._lease = Lease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
+        self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
+        self._scope = HandlerScope()
         self._stop: Callable[[], None] = lambda: None
         self._span: _traces.Span
         """The span of the attempt, once the worker has started it."""
@@ -182,19 +198,32 @@ class Job:
 
     @property
     def cancelled(self) -> bool:
-        """Whether the job is cancelled, or this attempt has timed out. An attempt that has timed
-        out fails even if the handler returns. A cancelled job counts as done if the handler
-        returns, so call `check()` to stop early."""
-        return self._cancel_requested or self._has_timed_out()
+        """Whether `check()` would raise. Once this was read as true, returning from the handler
+        no longer completes the job."""
+        try:
+            self.check()
+        except Lost:
+            return True
+        return False
 
     def check(self) -> None:
         """Raises `Lost` if another worker may have the job, or if the job is cancelled. After the
-        time limit, the error is a `JobTimeout`. Call it before each step that matters."""
-        if self._has_timed_out():
-            raise self._timeout_error()
-        self._lease.check()
-        if self._cancel_requested:
-            raise Lost(f"job {self.id} is cancelled")
+        time limit, the error is a `JobTimeout`. Call it before each step that matters. Once it has
+        raised, returning from the handler no longer completes the job."""
+        try:
+            if self._has_timed_out():
+                raise self._timeout_error()
+            self._lease.check()
+            if self._cancel_requested:
+                raise Lost(f"job {self.id} is cancelled")
+        except Lost:
+            self._scope.saw_cancellation = True
+            raise
+
+    def _abandon(self, reason: str) -> None:
+        """Stops renewing the job, and all leases of its handler."""
+        self._scope.is_abandoned = True
+        self._lease.end(reason)
 
     def _has_timed_out(self) -> bool:
         return now() >= self._deadline
@@ -214,9 +243,9 @@ class Job:
         if heartbeat["cancel_requested"] and not self._cancel_requested:
             self._cancel_requested = True
             self._stop()
-        if self._is_overdue():
+        if self._is_overdue() and not self._scope.has_ended:
             # The worker cannot abandon a handler that blocks its event loop, so give up the job.
-            self._lease.end("it has timed out")
+            self._abandon("it has timed out")
         return int(heartbeat["remaining_ms"])
 
     def __repr__(self) -> str:
@@ -398,6 +427,8 @@ class WorkerBase(HasCore):
             nack: Json = {**receipt, "reason": reason, "dead": isinstance(error, Reject)}
             if isinstance(error, Retry) and error._delay_ms is not None:
                 nack["delay_ms"] = error._delay_ms
+            if isinstance(error, JobTimeout) and job._scope.is_abandoned:
+                nack["abandoned"] = True
             yield from self._report(job, "/v1/queues:nack", nack)
         except BaseException:
             if job._exits:
@@ -427,14 +458,14 @@ class WorkerBase(HasCore):
         job._span.end()
 
     def _call(self, job: Job, call: Handler) -> Steps[None]:
-        """Calls `call`, and publishes its error. After the time limit, any result other than an
+        """Calls `call`, and publishes its error. After the time limit, any error other than an
         explicit decision counts as the timeout."""
         self._running.add(job)
         try:
             yield Do(lambda: call(job))
-            # A handler that noticed its timeout may have returned without doing its work.
-            if job._has_timed_out() and not job._cancel_requested:
-                raise job._timeout_error()
+            if job._scope.saw_cancellation:
+                job.check()
+                raise Lost(f"the handler of job {job.id} returned after it was asked to stop")
         except Exception as error:
             if isinstance(error, (Retry, Reject, JobTimeout)) or not job._has_timed_out():
                 yield from self._publish_error(error, job)
@@ -463,18 +494,14 @@ class WorkerBase(HasCore):
                 log.exception("on_error of the worker of `%s` has failed", self._queue)
 
     def _report(self, job: Job, path: str, body: Json) -> Steps[None]:
-        """Reports the outcome of a job, even after the worker has stopped. The server refuses it if
-        another worker has the job: then the token is stale."""
+        """Reports the outcome of a job, even after the worker has stopped."""
         self._unreported[job] = (path, body)
         if not job._is_interrupted:
             try:
                 yield from self._core.change(path, body, retry=False)
             except Error:
                 self._core.background.spawn(self._check_connection())
-                # An ack is still accepted after the lease has ended, unless the job was delivered
-                # again. After a timeout, the lease ends here earlier than on the server.
-                lease = None if path == _ACK or job._has_timed_out() else job._lease
-                yield from self._core.retry_until_response(path, body, lease)
+                yield from self._core.retry_until_response(path, body)
         if job._is_interrupted:
             self._core.deliver_later(path, body)
         self._unreported.pop(job, None)
@@ -506,7 +533,7 @@ def _put_back(job: Job) -> Tuple[str, Json]:
 
 def _abandon(job: Job) -> NoReturn:
     """Stops the heartbeats of a job whose handler does not end, and raises the timeout."""
-    job._lease.end("it has timed out")
+    job._abandon("it has timed out")
     message = "the handler of job %s of `%s` is still running after attempt %d timed out"
     log.error(message + ", and may overlap the next attempt", job.id, job.queue, job.attempt)
     raise job._timeout_error()
@@ -540,16 +567,19 @@ class Worker(WorkerBase):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._threads: Dict[Job, threading.Thread] = {}
-        """The thread of each running handler. Removing a job claims the right to report its
-        outcome, so a handler that ends while being abandoned has only one."""
+        """The thread of each running handler. Removing a job claims the right to end its
+        attempt. After that, an abandoned handler can only report a late success."""
         self._abandoned: List[threading.Thread] = []
 
-    def _handle(self, job: Job) -> object:
+    def _handle(self, job: Job) -> None:
         self._threads[job] = threading.current_thread()
+        is_done = False
         try:
             _databases.close_old()
             _databases.close_broken()
-            return has_run(self._handler(job))
+            with job._scope.running():
+                has_run(self._handler(job))
+            is_done = not job._scope.saw_cancellation
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
             # after another.
@@ -557,6 +587,8 @@ class Worker(WorkerBase):
         finally:
             _databases.close_old()
             if self._threads.pop(job, None) is None:
+                if is_done:
+                    self._core.deliver_later(*_ack(job))
                 raise _Abandoned
 
     def _claim_overdue(self) -> List[Tuple[Job, str]]:
@@ -618,7 +650,7 @@ class Worker(WorkerBase):
             running = list(self._running)
             for job in running:
                 job._is_interrupted = True
-                job._lease.end("the worker has stopped")
+                job._abandon("the worker has stopped")
             end = now() + REPORT_TIMEOUT
             while running and left and now() < end:
                 left -= ended.acquire(timeout=0.02)
@@ -658,24 +690,32 @@ class AsyncWorker(WorkerBase):
             self._database_check = asyncio.ensure_future(_databases.close_broken_async())
         loop, task = asyncio.get_running_loop(), asyncio.ensure_future(self._run(job))
 
+        def cancel() -> None:
+            if task.cancel():
+                job._scope.saw_cancellation = True
+
         def stop() -> None:
             with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
-                loop.call_soon_threadsafe(task.cancel)
+                loop.call_soon_threadsafe(cancel)
 
         job._stop = stop
         is_stopped = False
         for until in (job._deadline, job._deadline + ABANDON_AFTER):
             while not task.done() and now() < until:
+                left = job._lease.left()
+                timeout = min(until - now(), PAUSE_MAX, left if left > 0 else math.inf)
                 try:
                     # Unlike `await task`, this raises only if the worker is cancelled, not the
                     # handler. It waits in steps, because the loop's clock stops during a suspend.
-                    await asyncio.wait([task], timeout=min(until - now(), PAUSE_MAX))
+                    await asyncio.wait([task], timeout=timeout)
                 except asyncio.CancelledError:
                     is_stopped = True
                     if job._exits:
                         raise
-                    task.cancel()
-            task.cancel()
+                    cancel()
+                if job._lease.lost() and not job._scope.saw_cancellation:
+                    cancel()
+            cancel()
         if not task.done():
             _disown(task)
             _abandon(job)
@@ -685,12 +725,15 @@ class AsyncWorker(WorkerBase):
             job.check()
             if is_stopped:
                 raise
+            if job._scope.saw_cancellation:
+                raise Lost(f"job {job.id} was not renewed in time") from error
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job) -> None:
         try:
-            result = self._handler(job)
-            has_run(await result if inspect.isawaitable(result) else result)
+            with job._scope.running():
+                result = self._handler(job)
+                has_run(await result if inspect.isawaitable(result) else result)
         except SystemExit as error:
             # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.
             job._exits = True

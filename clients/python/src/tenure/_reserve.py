@@ -1,22 +1,37 @@
 """Reservations: units of a pool, such as seats, that a customer holds until the purchase is final.
 
-A hold that is not confirmed in time returns to its pool. The client does not extend it
-automatically, because other customers are waiting for the same units.
+A hold is renewed until it is confirmed or cancelled. If its process dies, or the program forgets
+it, it expires and its units return to the pool. With a key, a repeat waits for the first hold, and
+takes no units if that was confirmed.
 """
 
 from __future__ import annotations
 
 import contextlib
-from typing import Type, TypeVar
+from typing import Optional, Type, TypeVar
 
-from ._core import Core, Json, milliseconds
-from ._errors import Error, Fenced, Invalid, RefusedError, Unavailable, Unknown
-from ._lease import Lease, now
+from ._core import PAUSE_MAX, Core, Json, milliseconds
+from ._errors import (
+    Error,
+    Fenced,
+    InFlight,
+    Invalid,
+    RefusedError,
+    Unavailable,
+    Unknown,
+    is_temporary,
+)
+from ._lease import WorkLease, now
 from ._requests import Request
+from ._scope import current_scope
 from ._session import process
-from ._steps import HasCore, Steps, awaiting, blocking
+from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
 HOLD = 60.0
+# A repeat waits this much longer than the hold of a dead predecessor can last.
+EXPIRY_MARGIN = 5.0
+
+_CONFIRM = "/v1/reservations:confirm"
 
 
 def create_pool(on: HasCore, pool: str, capacity: int) -> Steps[None]:
@@ -25,17 +40,35 @@ def create_pool(on: HasCore, pool: str, capacity: int) -> Steps[None]:
 
 
 class HoldBase(HasCore):
-    def __init__(self, core: Core, response: Json, began: float) -> None:
-        self._core = core
+    def __init__(self, core: Core, key: Optional[str], response: Json, sent: float) -> None:
+        self._core, self._key = core, key
         self.pool: str = response["pool"]
         self.quantity = int(response["quantity"])
         self.id, self.token = int(response["id"]), int(response["token"])
-        hold = int(response["hold_ms"]) / 1000
-        self._lease = Lease(f"hold {self.id} of `{self.pool}`", hold, began)
+        self.confirmed: bool = response["confirmed"]
+        """Whether the reservation is final, through this hold or an earlier one with its key."""
+        self._effect_key: str = response["effect_key"]
+        self._is_confirming = False
+        ttl, began = int(response["hold_ms"]) / 1000, sent + int(response["waited_ms"]) / 1000
+        self._lease = WorkLease(f"hold {self.id} of `{self.pool}`", ttl, began, current_scope())
+        self._lease.ends_with_handler = True
+
+    @property
+    def effect_key(self) -> str:
+        """Send this key to other systems as their idempotency key. It is the same for each hold
+        with this pool and `key`. Raises `Invalid` if the reservation has no key."""
+        if not self._effect_key:
+            raise Invalid("effect_key needs a reservation with a key")
+        return self._effect_key
 
     def check(self) -> None:
-        """Raises `Lost` if the hold has expired, or if it was confirmed or cancelled."""
-        self._lease.check()
+        """Raises `Lost` if the hold is cancelled or may have expired, unless it is confirmed."""
+        if not self.confirmed:
+            self._lease.check()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_lease") and not self._is_confirming:
+            self._lease.end("the program has dropped it")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.quantity} of {self.pool}>"
@@ -46,19 +79,55 @@ def _name(hold: HoldBase) -> Json:
 
 
 def confirm(hold: HoldBase) -> Steps[None]:
-    """Makes the reservation final. Raises `Fenced` if the hold has expired. If no server responds,
-    the units stay reserved until the hold expires, and you can call this again: they may be paid
-    for by now."""
-    hold._lease.end("it is confirmed, or the program has tried to confirm it")
-    yield from hold._core.change("/v1/reservations:confirm", _name(hold))
+    """Makes the reservation final, unless it already is. Raises `Fenced` if the hold has expired or
+    was cancelled. The units may be paid for by now, so this waits until a server responds. If it
+    is interrupted, retries continue in the background."""
+    core, lease = hold._core, hold._lease
+    hold._is_confirming, lease.ends_with_handler = True, False
+    # All tries share a request id, because the server remembers that longer than an ended hold.
+    request = core.change_ids.request()
+    try:
+        while not hold.confirmed:
+            try:
+                yield from core.wait(_CONFIRM, _name(hold), request, 0)
+                hold.confirmed = True
+            except Error as error:
+                if core.is_replaced or not is_temporary(error):
+                    raise
+                yield Pause(PAUSE_MAX)
+        lease.end("it is confirmed")
+    except RefusedError as error:
+        lease.end(str(error))
+        raise
+    except BaseException:
+        core.deliver_later(_CONFIRM, _name(hold), ends=lease)
+        raise
+    finally:
+        request.done()
 
 
 def cancel(hold: HoldBase) -> Steps[None]:
     """Returns the units to the pool, unless the hold is confirmed or has expired."""
-    if hold._lease.lost() is None:
+    if not (hold.confirmed or hold._is_confirming or hold._lease.has_ended()):
         hold._lease.end("it is cancelled")
         with contextlib.suppress(Fenced):
             yield from hold._core.deliver("/v1/reservations:cancel", _name(hold))
+
+
+def give_back(hold: HoldBase) -> Steps[None]:
+    """Returns confirmed units to the pool, once for each key. Reserving with the key then raises
+    `Conflict`. An unconfirmed hold is cancelled. Raises `Invalid` if the reservation has no key."""
+    if hold._key is None:
+        raise Invalid("give_back needs a reservation with a key")
+    if hold._is_confirming:
+        # An interrupted confirmation may still arrive, so find out how it ends.
+        with contextlib.suppress(Fenced):
+            yield from confirm(hold)
+    if hold.confirmed:
+        body = {"name": hold.pool, "quantity": hold.quantity, "key": hold._key}
+        yield from hold._core.deliver("/v1/pools:return", body)
+    else:
+        yield from cancel(hold)
 
 
 def leave(hold: HoldBase) -> Steps[None]:
@@ -72,8 +141,10 @@ class Hold(HoldBase):
 
     confirm = blocking(confirm)
     cancel = blocking(cancel)
+    give_back = blocking(give_back)
 
     def __enter__(self) -> Hold:
+        self._lease.ends_with_handler = False
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -85,8 +156,10 @@ class AsyncHold(HoldBase):
 
     confirm = awaiting(confirm)
     cancel = awaiting(cancel)
+    give_back = awaiting(give_back)
 
     async def __aenter__(self) -> AsyncHold:
+        self._lease.ends_with_handler = False
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -97,18 +170,51 @@ H = TypeVar("H", bound=HoldBase)
 
 
 def reserve(
-    core: Core, kind: Type[H], pool: str, quantity: int, ttl: float, wait: float
+    core: Core,
+    kind: Type[H],
+    pool: str,
+    quantity: int,
+    ttl: float,
+    wait: float,
+    renew: bool,
+    key_fields: Json,
 ) -> Steps[H]:
     if quantity < 1:
         raise Invalid(f"quantity is {quantity}: it must be at least 1")
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
-    body["owner_id"] = process()
+    body.update(key_fields, owner_id=process())
+    wait_until = now() + wait
+    while True:
+        try:
+            hold = yield from _try_reserve(core, kind, body, wait)
+            break
+        except InFlight as error:
+            left = wait_until + ttl + EXPIRY_MARGIN - now()
+            if left <= 0:
+                raise
+            pause = min(max(error.retry_after, 0.1), left)
+        yield Pause(pause)
+        wait = max(wait_until - now(), 0)
+    if renew and not hold.confirmed:
+        # The renewals must not refer to the hold: they end when it is garbage collected.
+        lease, extend = hold._lease, {**_name(hold), "hold_ms": body["hold_ms"]}
+        core.background.renew(lease, core.keep(lease, "/v1/reservations:extend", extend, _ttl))
+    return hold
+
+
+def _ttl(extension: Json) -> int:
+    return int(extension["remaining_ms"])
+
+
+def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]:
+    current_scope().check()
     if wait:
-        body["wait_ms"] = milliseconds(wait, "wait")
+        body = {**body, "wait_ms": milliseconds(wait, "wait")}
     request = (core.wait_ids if wait else core.change_ids).request()
     sent = now()
     try:
         response = yield from core.wait("/v1/reservations:reserve", body, request, wait)
+        current_scope().check()
     except RefusedError:
         request.done()
         raise
@@ -116,7 +222,7 @@ def reserve(
         core.background.finish("the end of a reservation", lambda: _withdraw(core, body, request))
         raise
     request.done()
-    return kind(core, response, sent + int(response["waited_ms"]) / 1000)
+    return kind(core, body.get("key"), response, sent)
 
 
 def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:
@@ -126,8 +232,9 @@ def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:
         response = yield from core.change("/v1/reservations:cancel-wait", wait)
         if response["waits"] == "0":
             held = yield from core.wait("/v1/reservations:reserve", body, request, 0)
-            name = {"pool": body["pool"], "id": held["id"], "token": held["token"]}
-            yield from core.retry_until_response("/v1/reservations:cancel", name)
+            if not held["confirmed"]:
+                name = {"pool": body["pool"], "id": held["id"], "token": held["token"]}
+                yield from core.retry_until_response("/v1/reservations:cancel", name)
     except Error:
         pass  # The hold will expire by itself.
     request.done()

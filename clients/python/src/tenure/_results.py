@@ -13,6 +13,7 @@ import json
 from typing import Any, Dict, List, Optional, Tuple
 
 from ._core import Json, payload, read_payload
+from ._errors import Invalid
 
 # The size of the largest result that the server stores.
 RESULT_BYTES_MAX = 256 << 10
@@ -65,6 +66,24 @@ def to_json(value: object) -> bytes:
     text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
     json.loads(text, object_pairs_hook=_check_names)
     return text.encode(errors="backslashreplace")
+
+
+def fingerprint_of(value: object) -> Json:
+    """Returns the fingerprint that all clients compute for a value."""
+    try:
+        if not isinstance(value, (str, bytes, bytearray, memoryview)):
+            # Decode it first, so that integer keys are sorted as text.
+            plain = json.loads(to_json(value), parse_float=_number)
+            value = json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
+        digest = hashlib.sha256(value.encode() if isinstance(value, str) else value).digest()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise Invalid(f"the fingerprint must be text, bytes or a JSON value: {error}") from None
+    return {"algorithm": "sha256-1", "digest": base64.b64encode(digest).decode()}
+
+
+def _number(text: str) -> float:
+    """JavaScript and Go write 10.0 as 10."""
+    return int(text[:-2]) if text.endswith(".0") else float(text)
 
 
 def _check_names(pairs: List[Tuple[str, Any]]) -> Dict[str, Any]:

@@ -20,6 +20,7 @@ from typing import Set, Tuple, Type, TypeVar
 from ._core import PAUSE_MAX, Core, Json, milliseconds
 from ._errors import Error, Lost, RefusedError, SessionExpired, Unavailable, Unknown
 from ._lease import Lease, PendingLease, now
+from ._scope import current_scope
 from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
 TTL = 15.0
@@ -63,6 +64,10 @@ class SessionBase(HasCore):
         """Raises `Lost` if the session is lost. Call it before each step that matters."""
         self._lease.check()
 
+    def _enter(self) -> None:
+        # Only a block ties a session to a handler. Without one, other work may share the session.
+        self._lease.scope = current_scope()
+
     def __del__(self) -> None:
         # End a session that is garbage collected, or it would be renewed forever.
         if hasattr(self, "_lease"):
@@ -81,6 +86,7 @@ def process() -> str:
 
 
 def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Steps[S]:
+    current_scope().check()
     id = _new_id()
     body = {
         "id": id,
@@ -113,7 +119,8 @@ def start_with_lock(
         "session_metadata": _metadata(),
     }
     label, renewal = f"session {id}", {"sessions": [{"id": id}]}
-    pending = PendingLease(label, max(ttl, TTL_MIN), now())
+    scope = current_scope()
+    pending = PendingLease(label, max(ttl, TTL_MIN), now(), scope)
     request = (core.wait_ids if wait else core.change_ids).request()
     try:
         if wait:
@@ -129,10 +136,10 @@ def start_with_lock(
         pending.end("the acquire has ended")
         request.done()
     token, ttl = int(grant["session_token"]), int(grant["ttl_ms"]) / 1000
-    lease = Lease(label, ttl, pending.sent)
+    lease = Lease(label, ttl, pending.sent, scope)
     if lease.lost():
         # After an outage or a pause of this process, only a renewal proves that the session lives.
-        lease = Lease(label, ttl, now())
+        lease = Lease(label, ttl, now(), scope)
         try:
             yield from core.read(_RENEW, {"sessions": [{"id": id, "token": token}]})
         except BaseException as error:
@@ -236,6 +243,7 @@ class Session(SessionBase):
     end = blocking(end)
 
     def __enter__(self) -> Session:
+        self._enter()
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -248,6 +256,7 @@ class AsyncSession(SessionBase):
     end = awaiting(end)
 
     async def __aenter__(self) -> AsyncSession:
+        self._enter()
         return self
 
     async def __aexit__(self, *error: object) -> None:

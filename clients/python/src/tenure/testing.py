@@ -18,6 +18,7 @@ import contextlib
 import os
 import subprocess
 import tempfile
+import time
 import weakref
 from typing import Dict, Iterator, List, Sequence, Union
 
@@ -69,11 +70,19 @@ class Server:
             raise Invalid(f"no attempt of `{text}` is running: call this during its work")
         name = {"scope": record["scope"], "key": record["key"]}
         same = {it: record.get(it) for it in ("on_unknown", "retention_ms", "fingerprint", "note")}
+        # `skip` does not cover a reported failure, so there the second attempt must really expire.
+        skips = record["on_unknown"] == "SKIP"
+        if skips:
+            same["attempt_ttl_ms"] = 1000
         replace = [
             {"idempotency_fail": {**name, "attempt": record["attempt"], "retryable": True}},
             {"idempotency_begin": {**name, **same}},
         ]
         _, begun = self.client.change("txn:run", {"then": replace})["replies"]
+        if skips:
+            while self.client.read("idempotency:get", name)["record"]["state"] == "running":
+                time.sleep(0.05)
+            return
         attempt = begun["idempotency_begin"]["granted"]["attempt"]
         report = {"attempt": attempt, "unknown": True, "reason": "expired by a test"}
         self.client.change("idempotency:fail", {**name, **report})

@@ -1,0 +1,227 @@
+"""The same key means the same work, and a lease lasts as long as its work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, List
+
+import pytest
+import tenure
+from conftest import Network
+from patience import LONG, SOON, outlive, skip, until
+from tenure import _queue, _reserve
+from tenure._steps import NoResponse
+from test_queue import await_state, both_workers, read_job, working
+
+
+def drop(network: Network, *calls: str) -> None:
+    """Drops these calls from now on, and no others."""
+    dropped = NoResponse("the test has dropped it", sent=True)
+    network.intercept = lambda request: dropped if request.url.endswith(calls) else None
+
+
+def available(client: tenure.Client, pool: str) -> int:
+    return int(client.read(f"pools/{pool}")["pool"]["available"])
+
+
+def test_a_key_outlasts_its_job(client: tenure.Client, name: str) -> None:
+    jobs: List[tenure.Job] = []
+    id = client.enqueue(name, "30", key=7, key_retention=math.inf)
+    with working(name, jobs.append, False, visibility=LONG):
+        await_state(client, id, "done")
+    assert (client.enqueue(name, "30", key=7), jobs[0].key) == (id, "7")
+    with pytest.raises(tenure.Mismatch):
+        client.enqueue(name, "99", key=7)
+
+
+def test_a_key_takes_and_returns_units_once(client: tenure.Client, name: str) -> None:
+    async def test() -> None:
+        async with tenure.AsyncClient() as other:
+            await (await other.reserve(name, key=7, ttl=LONG)).give_back()
+            for is_repeat in (False, True):
+                async with await other.reserve(name, key=7, ttl=LONG) as seat:
+                    assert seat.confirmed == is_repeat
+                    seat.check()
+                    await seat.confirm()
+                assert available(client, name) == 4
+            for _ in range(2):
+                await seat.give_back()
+                assert available(client, name) == 5
+
+    client.create_pool(name, 5)
+    asyncio.run(test())
+    with pytest.raises(tenure.Conflict):
+        client.reserve(name, key=7)
+    with client.reserve(name) as keyless:
+        for call in (keyless.give_back, lambda: keyless.effect_key):
+            with pytest.raises(tenure.Invalid, match="with a key"):
+                call()
+
+
+def test_a_repeat_that_gives_up_leaves_the_first_hold_alone(
+    client: tenure.Client, name: str, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(_reserve, "EXPIRY_MARGIN", 0.2 - LONG)
+    client.create_pool(name, 2)
+    with client.reserve(name, key=7, ttl=LONG) as seat:
+        with pytest.raises(tenure.InFlight):
+            client.reserve(name, key=7, ttl=LONG)
+        seat.confirm()
+
+
+def test_a_hold_is_renewed_after_an_outage(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    client.create_pool(name, 2)
+    cart = client.reserve(name, ttl=LONG, renew=False)
+    with client.reserve(name, ttl=LONG) as seat:
+        drop(network, "extend")
+        skip(LONG)
+        with pytest.raises(tenure.Lost):
+            seat.check()
+        drop(network)
+        until(lambda: not seat._lease.lost(), "the renewal")
+        with pytest.raises(tenure.Lost):
+            cart.check()
+
+
+def test_a_forgotten_hold_is_not_renewed(client: tenure.Client, name: str) -> None:
+    client.create_pool(name, 2)
+    dropped = client.reserve(name, ttl=LONG)._lease
+    kept: List[tenure.Hold] = []
+    with working(name, lambda job: kept.append(client.reserve(name, ttl=LONG)), False):
+        await_state(client, client.enqueue(name, ""), "done")
+    assert not dropped.needs_renewal() and not kept[0]._lease.needs_renewal()
+    kept[0].confirm()
+
+
+@pytest.mark.parametrize("report", ["reservations:confirm", "idempotency:complete"])
+def test_a_lease_is_renewed_until_its_result_has_arrived(
+    client: tenure.Client, name: str, network: Network, report: str
+) -> None:
+    held: List[Any] = []
+
+    def buy() -> None:
+        with client.reserve(name, ttl=LONG) as seat:
+            held.append(seat)
+            seat.confirm()
+
+    def send() -> None:
+        with contextlib.suppress(tenure.Unknown):
+            client.once(name, held.append, ttl=LONG)
+
+    client.create_pool(name, 1)
+    drop(network, report)
+    with ThreadPoolExecutor(1) as threads:
+        work = threads.submit(buy if "confirm" in report else send)
+        try:
+            until(lambda: network.calls(report), "the report")
+            outlive(held[0]._lease)
+        finally:
+            drop(network)
+        work.result()
+    until(held[0]._lease.has_ended, "the end of the renewals")
+
+
+def test_an_interrupted_confirmation_still_arrives(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    def interrupt(request: Any) -> None:
+        if request.url.endswith("confirm"):
+            drop(network)
+            raise KeyboardInterrupt
+
+    client.create_pool(name, 1)
+    network.intercept = interrupt
+    with pytest.raises(KeyboardInterrupt), client.reserve(name, key=7, ttl=LONG) as seat:
+        seat.confirm()
+    assert client.reserve(name, key=7).confirmed
+
+
+@both_workers
+def test_a_handler_that_never_saw_its_timeout_completes_its_job(
+    client: tenure.Client, name: str, is_async: bool
+) -> None:
+    jobs: List[tenure.Job] = []
+
+    def work(job: tenure.Job) -> None:
+        skip(SOON)
+        jobs.append(job)
+
+    id = client.enqueue(name, "", max_attempts=1)
+    with working(name, work, is_async, job_timeout=SOON, visibility=LONG):
+        until(lambda: jobs, "the handler")
+        await_state(client, id, "done")
+
+
+@both_workers
+def test_a_handler_that_saw_the_loss_of_its_lease_does_not_complete_its_job(
+    client: tenure.Client, name: str, network: Network, is_async: bool
+) -> None:
+    began = threading.Event()
+
+    def in_thread(job: tenure.Job) -> None:
+        began.set()
+        until(lambda: job.cancelled, "the loss")
+
+    async def in_task(job: tenure.Job) -> None:
+        began.set()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(LONG)
+
+    drop(network, "heartbeat")
+    id = client.enqueue(name, "", max_attempts=1)
+    with working(name, in_task if is_async else in_thread, is_async, visibility=LONG):
+        assert began.wait(SOON)
+        skip(LONG)
+        await_state(client, id, "dead")
+
+
+@pytest.mark.parametrize("checks", [False, True])
+def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
+    client: tenure.Client, name: str, checks: bool
+) -> None:
+    held: List[Any] = []
+    may_end, shared = threading.Event(), client.session(LONG)
+
+    def handle(job: tenure.Job) -> None:
+        def work(attempt: tenure.Attempt) -> str:
+            held.extend([threading.current_thread(), attempt, seat, own._session])
+            may_end.wait(SOON)
+            if checks:
+                for one in (attempt, seat, own, other):
+                    with pytest.raises(tenure.Lost):
+                        one.check()
+                with pytest.raises(tenure.Lost):
+                    client.once(f"{name}-2", print)
+                with pytest.raises(tenure.Lost):
+                    client.reserve(name)
+                with pytest.raises(tenure.Lost):
+                    client.lock(name).acquire()
+            return "sent"
+
+        seat, other = (
+            client.reserve(name, ttl=LONG),
+            client.lock(f"{name}-2", session=shared).acquire(),
+        )
+        with client.lock(name, ttl=LONG) as own:
+            client.once(name, work, ttl=LONG)
+
+    client.create_pool(name, 1)
+    id = client.enqueue(name, "", max_attempts=1)
+    with working(name, handle, False, job_timeout=SOON, visibility=LONG):
+        thread, *leased = until(lambda: held, "the work")
+        skip(SOON + _queue.ABANDON_AFTER)
+        await_state(client, id, "dead")
+        assert not any(one._lease.needs_renewal() for one in leased)
+        assert shared._lease.needs_renewal()
+        assert available(client, name) == 0 and client.get_leader(name)
+        may_end.set()
+        thread.join()
+        assert client.once(name, print).result == "sent"
+        await_state(client, id, "dead" if checks else "done")
+    assert read_job(client, id)["attempt"] == 1
