@@ -22,6 +22,11 @@ type handlerRun struct {
 	stop        context.CancelCauseFunc // ends the handler's context
 	isAbandoned atomic.Bool
 	failedCheck atomic.Bool // a Check has reported the loss of the job, or the abandonment
+	contextUse
+}
+
+// contextUse records how a handler, or the work of Once, has used its context.
+type contextUse struct {
 	readErr     atomic.Bool // the context's Err has returned an error
 	isListening atomic.Bool // the handler can notice the end of its context without a trace
 }
@@ -59,34 +64,35 @@ func (h *handlerRun) lateOutcome(cause error) error {
 	return nil
 }
 
-// observedContext is the context that a handler gets.
+// observedContext is the context that a handler, or the work of Once, gets.
 type observedContext struct {
 	context.Context
-	handler *handlerRun
+	use *contextUse
 }
 
 func (o observedContext) Done() <-chan struct{} {
-	o.handler.isListening.Store(true)
+	o.use.isListening.Store(true)
 	return o.Context.Done()
 }
 
 func (o observedContext) Deadline() (time.Time, bool) {
-	o.handler.isListening.Store(true)
+	o.use.isListening.Store(true)
 	return o.Context.Deadline()
 }
 
 func (o observedContext) Err() error {
 	err := o.Context.Err()
 	if err != nil {
-		o.handler.readErr.Store(true)
+		o.use.readErr.Store(true)
 	}
 	return err
 }
 
 // Value detects context.Cause, which may look up the inner context without calling Err.
+// Cancelling a derived context makes the same lookup, but only after a call of Done.
 func (o observedContext) Value(key any) any {
 	value := o.Context.Value(key)
-	if _, isContext := value.(context.Context); isContext && key != (workKey{}) {
+	if _, isContext := value.(context.Context); isContext && key != (workKey{}) && !o.use.isListening.Load() {
 		o.Err()
 	}
 	return value

@@ -51,7 +51,8 @@ func (f *FailedError) Error() string {
 // ErrRetryable or RetryableIfRefused. The next caller then runs it again.
 //
 // The context passed to work ends when ctx ends, or when another process may have restarted the
-// work.
+// work. To give up, return an error. Once the context's Err has reported the end, even nil leaves
+// the outcome unknown, and Once returns the context's error.
 func (c *Client) Once(
 	ctx context.Context, key Key, work func(context.Context, Attempt) (string, error), options ...OnceOption,
 ) (Done[string], error) {
@@ -81,11 +82,20 @@ func OnceJSON[T any](
 	}
 	ran, failure := false, errPanicked
 	defer observeFailure(ctx, &failure)
-	ctx, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
+	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
-	done, failure := runOnce(ctx, c, name, o, func(ctx context.Context, a Attempt) (T, error) {
+	done, failure := runOnce(traced, c, name, o, func(working context.Context, a Attempt) (T, error) {
 		ran = true
-		return work(ctx, a)
+		var use contextUse
+		result, err := work(observedContext{working, &use}, a)
+		if use.isListening.Load() {
+			ctx.Done() // counts for an enclosing handler too
+		}
+		if err == nil && use.readErr.Load() {
+			err = fmt.Errorf("tenure: %s returned after it was asked to stop, and may not have finished: %w",
+				name, working.Err())
+		}
+		return result, err
 	})
 	return done, failure
 }

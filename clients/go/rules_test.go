@@ -98,7 +98,7 @@ func TestAReturnAfterTheGracePeriodFollowsTheSameRule(t *testing.T) {
 		check(t, client.Worker(queue, func(ctx context.Context, _ *Job) error {
 			_, err := client.Once(ctx, queue, func(ctx context.Context, _ Attempt) (string, error) {
 				stop()
-				<-ctx.Done()
+				<-unobserved(ctx).Done()
 				return "", nil
 			})
 			use(ctx)
@@ -252,4 +252,35 @@ func TestARepeatedReservationGivesUpAndLeavesTheFirstAlone(t *testing.T) {
 	keyless, err := client.Reserve(ctx, name, 1)
 	check(t, err)
 	wants(t, keyless.GiveBack(ctx), ErrInvalid)
+}
+
+func TestWorkThatGivesUpInOnceDoesNotCompleteItsJob(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for _, c := range []struct {
+		use    func(context.Context)
+		state  string
+		repeat error
+	}{
+		{func(ctx context.Context) { ctx.Err() }, "ready", ErrNeedsReconcile},
+		{func(ctx context.Context) { ctx.Done() }, "dead", nil},
+	} {
+		queue := unique()
+		id, err := client.Enqueue(t.Context(), queue, nil)
+		check(t, err)
+		running, stop := context.WithCancel(t.Context())
+		check(t, client.Worker(queue, func(ctx context.Context, _ *Job) error {
+			_, err := client.Once(ctx, queue, func(ctx context.Context, _ Attempt) (string, error) {
+				stop()
+				<-unobserved(ctx).Done()
+				c.use(ctx)
+				return "half", nil
+			})
+			return err
+		}, Grace(0)).Run(running))
+		awaitState(t, client, id, c.state)
+		if _, err := client.Once(t.Context(), queue, returning(""), Forever); !errors.Is(err, c.repeat) {
+			t.Error(c.state, err)
+		}
+	}
 }

@@ -100,7 +100,7 @@ func (s *Session) ID() uint64 { return s.id }
 // Context ends with the session. Its cause is ErrLost with the reason.
 func (s *Session) Context() context.Context {
 	if s.handler != nil {
-		return observedContext{s.ctx, s.handler}
+		return observedContext{s.ctx, &s.handler.contextUse}
 	}
 	return s.ctx
 }

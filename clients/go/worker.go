@@ -129,7 +129,8 @@ func (p *PanicError) Unwrap() error {
 // If it returns nil after its context has ended, it may have given up. The first match decides:
 //   - The job's Check has failed: the job is retried.
 //   - It has used the context's Done or Deadline, as most libraries do: the job becomes a dead
-//     letter that is marked as unconfirmed. Calls of this client and the work of Once do not count.
+//     letter that is marked as unconfirmed. This includes the work of Once. Calls of this client
+//     count only if they get a derived context.
 //   - The context's Err or a call of this client has reported the end: the job is retried.
 //   - Otherwise, the job is done.
 func (c *Client) Worker(
@@ -420,7 +421,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	}
 	returned := make(chan handlerResult, 1)
 	go func() {
-		err := recovering(func() error { return w.handle(observedContext{ctx, job.handler}, job) })
+		err := recovering(func() error { return w.handle(observedContext{ctx, &job.handler.contextUse}, job) })
 		// A socket with the same deadline may time out just before the context does.
 		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
 			<-ctx.Done()
