@@ -212,6 +212,7 @@ func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
 	call, body := "idempotency:"+call, a.ref.with(outcome)
 	report := func(ctx context.Context) error { return a.client.Change(ctx, call, body, nil) }
 	a.users.Add(1)
+	a.lease.isReporting.Store(true)
 	err := a.client.deliver(ctx, call, a.ref["key"], report, a.release)
 	if isRecordGone(err) { // an error would make the caller repeat the work
 		a.client.log.Warn("tenure: an outcome is not stored, because its record was removed", "key", a.ref["key"])

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -49,7 +50,8 @@ func (l *lease) renewed(sent, ttl, now time.Duration) {
 // even after its deadline: a server that was down has not expired it, and the work is still
 // running.
 type workLease struct {
-	handler *handlerRun // renewals end when it is abandoned
+	handler     *handlerRun // renewals end when it is abandoned, unless isReporting
+	isReporting atomic.Bool // the result is on its way
 
 	mu    sync.Mutex
 	ttl   time.Duration
@@ -96,7 +98,7 @@ func (l *workLease) keep(
 	}
 	// Most work ends before the first renewal, and needs no goroutine.
 	first := time.AfterFunc(sent+ttl/3-bootTime(), func() {
-		for ctx.Err() == nil && !l.handler.abandoned() {
+		for ctx.Err() == nil && (l.isReporting.Load() || !l.handler.abandoned()) {
 			sent, pause := bootTime(), ttl/30
 			granted, err := renew(beforeDeadline(ttl / 6))
 			if errors.Is(err, ErrFenced) {

@@ -179,6 +179,7 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 		return nil
 	}
 	r.isConfirming.Store(true)
+	r.lease.isReporting.Store(true)
 	c := r.client
 	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()

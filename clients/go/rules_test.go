@@ -216,16 +216,20 @@ func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 		return isResult && !isOpen.Load()
 	}
 	name, _ := newPool(t, direct)
-	hold, err := c.Reserve(t.Context(), name, 1, TTL(renewedTTL))
+	handler := new(handlerRun)
+	handling := context.WithValue(t.Context(), handlerKey{}, handler)
+	hold, err := c.Reserve(handling, name, 1, TTL(renewedTTL))
 	check(t, err)
 	confirmed := make(chan error, 1)
 	go func() { confirmed <- hold.Confirm(t.Context()) }()
-	ctx, cancel := context.WithCancel(t.Context())
+	ctx, cancel := context.WithCancel(handling)
 	_, err = c.Once(ctx, name, func(context.Context, Attempt) (string, error) {
 		cancel()
 		return "", nil
 	}, TTL(renewedTTL))
 	wants(t, err, ErrUnknown)
+	eventually(t, "Confirm has begun", hold.lease.isReporting.Load)
+	handler.isAbandoned.Store(true)
 	outlast(t, direct, renewedTTL)
 	check(t, hold.Release(ctx)) // does nothing, because the units may have been paid for
 	_, err = direct.Once(t.Context(), name, returning(""))
@@ -283,4 +287,21 @@ func TestWorkThatGivesUpInOnceDoesNotCompleteItsJob(t *testing.T) {
 			t.Error(c.state, err)
 		}
 	}
+}
+
+func TestWhatAStoppedHandlerLeavesBehindIsAbandoned(t *testing.T) {
+	t.Parallel()
+	client, name := connect(t), unique()
+	_, err := client.Enqueue(t.Context(), name, nil)
+	check(t, err)
+	var lock *Lock
+	running, stop := context.WithCancel(t.Context())
+	check(t, client.Worker(name, func(ctx context.Context, _ *Job) error {
+		lock, err = client.Lock(ctx, name, TTL(time.Hour))
+		stop()
+		<-ctx.Done()
+		return ctx.Err()
+	}, Grace(0)).Run(running))
+	check(t, err)
+	wants(t, lock.Check(), errAbandoned)
 }

@@ -79,6 +79,7 @@ func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace 
 // worker takes the next job. The handler's leases are no longer renewed, each Check returns
 // ErrLost, and so do Once, Reserve, Lock and Session with its context. Go cannot stop a goroutine,
 // so the handler may overlap the next attempt. If it returns nil after all, that still counts.
+// The goroutines that a stopped handler leaves behind are abandoned too.
 func JobTimeout(limit time.Duration) WorkerOption {
 	return func(w *Worker) { w.jobTimeout = limit }
 }
@@ -429,6 +430,9 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		stopped := context.Cause(ctx)
 		if err == nil && stopped != nil {
 			err = job.handler.lateOutcome(stopped)
+		}
+		if err != nil && stopped != nil {
+			job.handler.isAbandoned.Store(true) // it may have left goroutines behind
 		}
 		returned <- handlerResult{err, stopped}
 	}()
