@@ -35,7 +35,8 @@ func newJob(payload []byte, options []JobOption) (Fields, error) {
 }
 
 // Enqueue adds a job to a queue and returns its id. If the queue does not exist, it is created.
-// With IdempotencyKey or MergeKey, the id may be that of an earlier job.
+// With IdempotencyKey or MergeKey, the id may be that of an earlier job. If that job is dead or
+// cancelled, nothing will run, and a warning is logged.
 func (c *Client) Enqueue(
 	ctx context.Context, queue string, payload []byte, options ...JobOption,
 ) (id string, err error) {
@@ -47,10 +48,15 @@ func (c *Client) Enqueue(
 	ctx, endSpan := c.tracer.StartSend(unobserved(ctx), queue)
 	defer func() { endSpan(id, err) }()
 	job = c.traceContext(ctx).addToJob(job)
-	var reply struct{ Jobs []struct{ ID string } }
+	var reply struct{ Jobs []struct{ ID, State string } }
 	err = c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": []Fields{job}}, &reply)
 	if err != nil || len(reply.Jobs) == 0 {
 		return "", err
 	}
-	return reply.Jobs[0].ID, nil
+	added := reply.Jobs[0]
+	if added.State == "dead" || added.State == "cancelled" {
+		c.log.Warn("tenure: nothing was enqueued, because the key belongs to a job that will not run",
+			"queue", queue, "job", added.ID, "state", added.State)
+	}
+	return added.ID, nil
 }

@@ -5,6 +5,7 @@ package tenure
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net/http"
 	"reflect"
 	"runtime"
@@ -304,4 +305,19 @@ func TestWhatAStoppedHandlerLeavesBehindIsAbandoned(t *testing.T) {
 	}, Grace(0)).Run(running))
 	check(t, err)
 	wants(t, lock.Check(), errAbandoned)
+}
+
+func TestARepeatThatGetsADeadJobIsLogged(t *testing.T) {
+	t.Parallel()
+	ctx, client, queue, log := t.Context(), connect(t), unique(), new(strings.Builder)
+	client.log = slog.New(slog.NewTextHandler(log, nil))
+	started(t, connect(t).Worker(queue, func(context.Context, *Job) error { return Reject(nil) }))
+	for _, isRepeat := range []bool{false, true} {
+		id, err := client.Enqueue(ctx, queue, nil, IdempotencyKey(7))
+		check(t, err)
+		awaitState(t, client, id, "dead")
+		if strings.Contains(log.String(), "state=dead") != isRepeat {
+			t.Error(isRepeat, log)
+		}
+	}
 }
