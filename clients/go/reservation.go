@@ -181,9 +181,6 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 	r.isConfirming.Store(true)
 	r.lease.isReporting.Store(true)
 	c := r.client
-	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	defer cancel()
-	defer context.AfterFunc(unobserved(ctx), func() { time.AfterFunc(c.timeout, cancel) })()
 	// All tries share an id, which the server remembers for longer than a confirmed hold.
 	id, done := c.changeIDs.begin()
 	confirm := func(ctx context.Context) error {
@@ -193,10 +190,20 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 		}
 		return err
 	}
-	return c.deliver(waiting, "confirm", r.pool, confirm, func() {
+	return r.deliver(ctx, "confirm", confirm, func() {
 		done()
 		r.stopRenewals()
 	})
+}
+
+// deliver is [Client.deliver], but waits for the client's Timeout after the end of ctx.
+func (r *Reservation) deliver(
+	ctx context.Context, call string, report func(context.Context) error, finished func(),
+) error {
+	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(unobserved(ctx), func() { time.AfterFunc(r.client.timeout, cancel) })()
+	return r.client.deliver(waiting, call, r.pool, report, finished)
 }
 
 // Release returns the units to the pool, even after ctx has ended. After Confirm it does nothing,
@@ -215,7 +222,7 @@ func (r *Reservation) Release(ctx context.Context) error {
 
 // GiveBack returns confirmed units to the pool, as after a refund, even after ctx has ended. A
 // repeat changes nothing. Before Confirm, it is Release. It returns ErrInvalid without an
-// IdempotencyKey, and ErrNotFound if the confirmation has not arrived.
+// IdempotencyKey, and ErrNotFound if the confirmation has not arrived. It retries like Confirm.
 func (r *Reservation) GiveBack(ctx context.Context) error {
 	if r.key == "" {
 		return invalid("GiveBack needs a key: pass tenure.IdempotencyKey to Reserve")
@@ -223,9 +230,9 @@ func (r *Reservation) GiveBack(ctx context.Context) error {
 	if !r.isConfirming.Load() && !r.Confirmed() {
 		return r.Release(ctx)
 	}
-	ctx, cancel := r.client.detachedContext(ctx)
-	defer cancel()
-	return r.client.Change(ctx, "pools:return", Fields{"name": r.pool, "quantity": r.quantity, "key": r.key}, nil)
+	body := Fields{"name": r.pool, "quantity": r.quantity, "key": r.key}
+	giveBack := func(ctx context.Context) error { return r.client.Change(ctx, "pools:return", body, nil) }
+	return r.deliver(ctx, "give back", giveBack, func() {})
 }
 
 func (r *Reservation) ref() Fields { return Fields{"pool": r.pool, "id": r.id, "token": r.token} }

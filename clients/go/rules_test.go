@@ -321,3 +321,20 @@ func TestARepeatThatGetsADeadJobIsLogged(t *testing.T) {
 		}
 	}
 }
+
+func TestUnitsAreGivenBackAfterAnOutage(t *testing.T) {
+	t.Parallel()
+	c, direct := watch(t, nil), connect(t)
+	name, isFree := newPool(t, direct)
+	hold, err := direct.Reserve(t.Context(), name, 1, IdempotencyKey(7), TTL(time.Hour), Renew(false))
+	check(t, err)
+	check(t, hold.Confirm(t.Context()))
+	var isOpen atomic.Bool
+	c.intercept = func(http.ResponseWriter, string) bool { return !isOpen.Load() }
+	hold.client, c.timeout, c.releaseTimeout = c.Client, 200*time.Millisecond, 0
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	wants(t, hold.GiveBack(ctx), ErrUnknown)
+	isOpen.Store(true)
+	eventually(t, "the unit is back", isFree)
+}
