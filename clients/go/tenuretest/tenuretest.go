@@ -138,8 +138,8 @@ func (r *registry) publish() {
 }
 
 // ExpireAttempt ends the running attempt for a key, as if its process had died. The key is that of
-// Once, or the Idempotency-Key of a request. Call it while the work runs. Unlike a real death, it
-// needs a decision even with Skip.
+// Once, or the Idempotency-Key of a request. Call it while the work runs. With Skip, it takes a
+// second, and the work can no longer store its result.
 func (s *Server) ExpireAttempt(key tenure.Key) {
 	s.t.Helper()
 	text, isText := key.(string)
@@ -148,7 +148,6 @@ func (s *Server) ExpireAttempt(key tenure.Key) {
 		text, err = tenure.KeyText(key)
 		s.check(err)
 	}
-	type record struct{ Scope, Key, Attempt string }
 	var found struct {
 		Record  record
 		Records []record
@@ -164,8 +163,35 @@ func (s *Server) ExpireAttempt(key tenure.Key) {
 		s.t.Fatalf("tenuretest: no attempt is running for the key %q: call ExpireAttempt during the work", text)
 	}
 	for _, r := range attempts {
+		if r.OnUnknown == "SKIP" {
+			s.replaceAndExpire(r)
+			continue
+		}
 		s.check(s.Client.Change(ctx, "idempotency:fail",
 			tenure.Fields{"scope": r.Scope, "key": r.Key, "attempt": r.Attempt, "unknown": true}, nil))
+	}
+}
+
+type record struct {
+	Scope, Key, Attempt, State, Note string
+	OnUnknown                        string `json:"on_unknown"`
+	Retention                        any    `json:"retention_ms"`
+	Fingerprint                      any
+}
+
+// replaceAndExpire replaces an attempt with one that is never renewed, and waits until that has
+// expired. Skip does not cover a reported failure.
+func (s *Server) replaceAndExpire(r record) {
+	s.t.Helper()
+	ctx := context.Background()
+	fail := tenure.Fields{"scope": r.Scope, "key": r.Key, "attempt": r.Attempt, "retryable": true}
+	begin := tenure.Fields{"scope": r.Scope, "key": r.Key, "note": r.Note, "on_unknown": r.OnUnknown,
+		"retention_ms": r.Retention, "fingerprint": r.Fingerprint, "attempt_ttl_ms": 1000}
+	replace := []tenure.Fields{{"idempotency_fail": fail}, {"idempotency_begin": begin}}
+	s.check(s.Client.Change(ctx, "txn:run", tenure.Fields{"then": replace}, nil))
+	for found := (struct{ Record record }{r}); found.Record.State == "running"; {
+		time.Sleep(50 * time.Millisecond)
+		s.check(s.Client.Read(ctx, "idempotency:get", tenure.Fields{"scope": r.Scope, "key": r.Key}, &found))
 	}
 }
 

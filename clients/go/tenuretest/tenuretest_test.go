@@ -131,3 +131,16 @@ func TestAClientReachesAnotherServerOnlyIfThatIsAllowed(t *testing.T) {
 		t.Error("a call that outlives its test:", err)
 	}
 }
+
+func TestAnExpiredAttemptIsSkipped(t *testing.T) {
+	s := Start(t)
+	options := []tenure.OnceOption{tenure.Skip, tenure.Fingerprint(30)}
+	work := func(context.Context, tenure.Attempt) (string, error) {
+		s.ExpireAttempt("mail-7")
+		return "sent", nil
+	}
+	s.Client.Once(t.Context(), "mail-7", work, options...)
+	if done, err := s.Client.Once(t.Context(), "mail-7", work, options...); !done.Unconfirmed {
+		t.Fatal(done, err)
+	}
+}
