@@ -37,7 +37,8 @@ var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o ti
 // unchanged.
 //
 // Use it only for the call that has the work's first effect. If a library retries or follows
-// redirects, its last error says nothing about its earlier requests.
+// redirects, its last error says nothing about its earlier requests. For the same reason, never
+// retry the call inside the work, unless you return the errors of all tries with errors.Join.
 func RetryableIfRefused(err error) error {
 	if showsNoEffect(err, true) {
 		return fmt.Errorf("%w: %w", ErrRetryable, err)
