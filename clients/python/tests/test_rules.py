@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -225,3 +226,32 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
         assert client.once(name, print).result == "sent"
         await_state(client, id, "dead" if checks else "done")
     assert read_job(client, id)["attempt"] == 1
+
+
+def test_the_thread_of_a_cancelled_task_is_abandoned(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    held: List[Any] = []
+
+    def buy() -> None:
+        with client.lock(name, ttl=LONG) as lock, client.reserve(name, ttl=LONG) as seat:
+            held.extend([lock, seat])
+            seat.confirm()
+
+    async def handle(job: tenure.Job) -> None:
+        await asyncio.wrap_future(threads.submit(contextvars.copy_context().run, buy))
+
+    client.create_pool(name, 1)
+    drop(network, "confirm")
+    id = client.enqueue(name, "", max_attempts=1)
+    worker = working(name, handle, True, job_timeout=SOON, visibility=LONG)
+    with ThreadPoolExecutor(1) as threads, worker:
+        try:
+            until(lambda: network.calls("reservations:confirm"), "the confirmation")
+            skip(SOON)
+            await_state(client, id, "dead")
+            lock, seat = held
+            assert lock.lost and not lock._session._lease.needs_renewal()
+            assert seat._lease.needs_renewal()
+        finally:
+            drop(network)

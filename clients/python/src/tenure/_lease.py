@@ -58,6 +58,8 @@ class Lease:
         self.scope = scope
         self.ends_with_handler = False
         """No block will end the lease, so its renewals stop when its handler ends."""
+        self.is_reporting = False
+        """Its result is on its way, so it is renewed whatever becomes of its handler."""
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
         self._pid = os.getpid()
@@ -93,7 +95,8 @@ class Lease:
 
     def needs_renewal(self) -> bool:
         is_forgotten = self.ends_with_handler and self.scope.has_ended
-        return not (self.has_ended() or self.scope.is_abandoned or is_forgotten)
+        is_in_use = self.is_reporting or not (self.scope.is_abandoned or is_forgotten)
+        return is_in_use and not self.has_ended()
 
     def check(self) -> None:
         self.scope.check()

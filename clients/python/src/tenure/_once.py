@@ -183,6 +183,7 @@ def unknown(reason: str) -> Json:
 def abandon(attempt: Attempt, reason: str) -> None:
     """Reports an unknown outcome in the background."""
     body = {**attempt._name, **unknown(reason)}
+    attempt._lease.is_reporting = True
     attempt._core.deliver_later("/v1/idempotency:fail", body, ends=attempt._lease)
 
 
@@ -190,6 +191,7 @@ def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Ste
     """Reports the outcome of an attempt. If no server responds, retries continue in the background:
     the report is accepted until another attempt starts."""
     body = {**attempt._name, **outcome}
+    attempt._lease.is_reporting = True
     try:
         yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for, attempt._lease)
     except Fenced as error:

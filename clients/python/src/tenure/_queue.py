@@ -676,7 +676,12 @@ def _disown(task: asyncio.Task[None]) -> None:
 
 
 class AsyncWorker(WorkerBase):
-    """Runs the jobs of a queue in tasks. See `AsyncClient.worker`."""
+    """Runs the jobs of a queue in tasks. See `AsyncClient.worker`.
+
+    Cancelling a handler does not stop a thread that it awaits, as with `asyncio.to_thread`. The
+    thread is abandoned, and the job runs again even if the thread finishes. So call `once` inside
+    the thread, or use `Client.worker` for blocking work.
+    """
 
     _database_check: Optional[asyncio.Future[None]] = None
 
@@ -719,6 +724,9 @@ class AsyncWorker(WorkerBase):
         if not task.done():
             _disown(task)
             _abandon(job)
+        if job._scope.saw_cancellation:
+            # Cancelling a task does not stop the thread of `asyncio.to_thread`.
+            job._scope.is_abandoned = True
         try:
             await task
         except asyncio.CancelledError as error:

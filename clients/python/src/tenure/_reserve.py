@@ -83,7 +83,7 @@ def confirm(hold: HoldBase) -> Steps[None]:
     was cancelled. The units may be paid for by now, so this waits until a server responds. If it
     is interrupted, retries continue in the background."""
     core, lease = hold._core, hold._lease
-    hold._is_confirming, lease.ends_with_handler = True, False
+    hold._is_confirming = lease.is_reporting = True
     # All tries share a request id, because the server remembers that longer than an ended hold.
     request = core.change_ids.request()
     try:
