@@ -170,3 +170,16 @@ def test_the_record_keeps_the_error(client: tenure.Client, name: str) -> None:
     with pytest.raises(tenure.NeedsReconcile) as raised:
         client.once(name, lambda _: None)
     assert raised.value.facts["reason"].startswith("ValueError: bad ?é")
+
+
+@pytest.mark.parametrize("first", [TimeoutError, ConnectionRefusedError])
+def test_a_refused_retry_does_not_hide_the_first_try(
+    client: tenure.Client, name: str, first: Any
+) -> None:
+    def work() -> None:
+        try:
+            throw_wrapped(first())
+        except Exception:
+            throw_wrapped(ConnectionRefusedError())
+
+    assert is_unknown(client, name, work) == (first is TimeoutError)

@@ -32,6 +32,8 @@ _CONNECT_ERRORS = re.compile(
 )
 # The attribute that records when an error last ended the work of a key.
 _ENDED_WORK_AT = "_tenure_ended_work_at"
+# The attribute for the error that was being handled when `retryable_if_refused` began.
+_EARLIER_ERROR = "_tenure_earlier_error"
 
 
 @contextlib.contextmanager
@@ -44,6 +46,8 @@ def retryable_if_refused() -> Iterator[None]:
     A refusal is a connection that was never made, HTTP status 429, or a 4xx reply with which
     `smtplib` fails before the mail is accepted. Other errors pass unchanged. Wrap only the call
     that has the effect, and only if the work has had no effect before it. The block may `await`.
+
+    Never retry the block inside the work: a refusal says nothing about an earlier try.
     """
     began, outer = now(), sys.exc_info()[1]
     try:
@@ -52,7 +56,9 @@ def retryable_if_refused() -> Iterator[None]:
         raise
     except Exception as error:
         if _shows_nothing_done(error, began, outer, needs_marker=False):
-            raise Retryable(describe(error)) from error
+            marker = Retryable(describe(error))
+            vars(marker)[_EARLIER_ERROR] = outer
+            raise marker from error
         raise
 
 
@@ -79,6 +85,9 @@ def _shows_nothing_done(
         if vars(one).get(_ENDED_WORK_AT, -1) >= began:
             return False
         if isinstance(one, Retryable):
+            earlier = vars(one).get(_EARLIER_ERROR)
+            if earlier is not None and earlier is not outer:
+                pending.append((earlier, False))  # It may come from a try that was sent.
             continue
         # A failed call to Tenure says nothing about the effect.
         if isinstance(one, Error):
