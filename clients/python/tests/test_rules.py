@@ -255,3 +255,12 @@ def test_the_thread_of_a_cancelled_task_is_abandoned(
             assert seat._lease.needs_renewal()
         finally:
             drop(network)
+
+
+def test_a_repeat_that_gets_a_dead_job_is_logged(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with working(name, lambda job: 1 / 0, False, visibility=LONG):
+        for is_repeat in (False, True):
+            await_state(client, client.enqueue(name, "", key=7, max_attempts=1), "dead")
+            assert ("has this key, and is dead" in caplog.text) == is_repeat

@@ -90,7 +90,7 @@ def enqueue(
     delay: how many seconds to wait before the job may run.
     key: an idempotency key, such as the order's id. A repeat returns the id of the first job, even
     after that has ended. Another body raises `Mismatch`. As in `once`, a key that looks like a
-    mistake raises `Invalid`.
+    mistake raises `Invalid`. If the first job is dead or cancelled, a warning is logged.
     key_retention: how many seconds the key stays used after the job has ended: at least 60, or
     `math.inf`. The default is 7 days.
     merge_key: for work that recurs, instead of `key`. While a job with this merge key has not
@@ -116,6 +116,8 @@ def enqueue(
         response = yield from on._core.change("/v1/queues:enqueue", request)
         id = str(response["jobs"][0]["id"])
         span.set("messaging.message.id", id)
+    if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
+        log.warning("nothing was added to `%s`: job %s has this key, and is %s", queue, id, state)
     return id
 
 
