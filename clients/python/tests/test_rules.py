@@ -264,3 +264,11 @@ def test_a_repeat_that_gets_a_dead_job_is_logged(
         for is_repeat in (False, True):
             await_state(client, client.enqueue(name, "", key=7, max_attempts=1), "dead")
             assert ("has this key, and is dead" in caplog.text) == is_repeat
+
+
+@pytest.mark.parametrize("options", [{"key": 7, "key_retention": math.inf}, {"merge_key": 7}])
+def test_a_transaction_enqueues_one_job_for_a_key(
+    client: tenure.Client, name: str, options: Any
+) -> None:
+    (reply,) = client.run(tenure.Txn().enqueue(name, "30", **options)).replies
+    assert client.enqueue(name, "30", **options) == reply["job_enqueue"]["jobs"][0]["id"]

@@ -7,9 +7,9 @@ from typing import Any, List, Mapping, Optional, Sequence, Union
 
 from ._core import Json, named, payload, read_payload
 from ._errors import Invalid, NotFound, Unavailable, Unknown
-from ._keys import with_checked_keys
+from ._keys import Id, with_checked_keys
 from ._locks import GrantBase
-from ._queue import job_payload
+from ._queue import job_keys, job_payload
 from ._session import SessionBase
 from ._steps import HasCore, Steps
 from ._traces import with_current_context
@@ -209,8 +209,19 @@ class Txn:
     ) -> Txn:
         return self.then({"counter_add": _add(counter, by, min, max)})
 
-    def enqueue(self, queue: str, body: object) -> Txn:
-        return self.then({"job_enqueue": {"queue": queue, "jobs": [job_payload(body)]}})
+    def enqueue(
+        self,
+        queue: str,
+        body: object,
+        *,
+        key: Optional[Id] = None,
+        key_retention: Optional[float] = None,
+        merge_key: Optional[Id] = None,
+    ) -> Txn:
+        """Adds a job, with the key options of `Client.enqueue`. A repeat adds no job, but the
+        other operations still run."""
+        job = {**job_payload(body), **job_keys(key, key_retention, merge_key)}
+        return self.then({"job_enqueue": {"queue": queue, "jobs": [job]}})
 
 
 @dataclass(frozen=True)

@@ -100,15 +100,11 @@ def enqueue(
     """
     job = {
         **job_payload(body),
-        **key_fields(key, key_retention),
+        **job_keys(key, key_retention, merge_key),
         "delay_ms": milliseconds(delay, "delay"),
         "priority": priority,
         "headers": headers or {},
     }
-    if merge_key is not None:
-        if key is not None:
-            raise Invalid("use key or merge_key, not both")
-        job.update(merge_key=id_text(merge_key), merge_scope="UNTIL_STARTED")
     given = {"group": group, "max_attempts": max_attempts}
     job.update({name: value for name, value in given.items() if value is not None})
     with _traces.send_span(queue) as span:
@@ -119,6 +115,16 @@ def enqueue(
     if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
         log.warning("nothing was added to `%s`: job %s has this key, and is %s", queue, id, state)
     return id
+
+
+def job_keys(key: Optional[Id], key_retention: Optional[float], merge_key: Optional[Id]) -> Json:
+    """The key options of a job as fields of the API."""
+    fields = key_fields(key, key_retention)
+    if merge_key is not None:
+        if key is not None:
+            raise Invalid("use key or merge_key, not both")
+        fields.update(merge_key=id_text(merge_key), merge_scope="UNTIL_STARTED")
+    return fields
 
 
 def job_payload(body: object) -> Json:
