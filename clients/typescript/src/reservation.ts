@@ -7,11 +7,11 @@ import type { Body, CallOptions, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
-import { InFlightError, InvalidError, isTemporary, RefusedError, UnknownError } from "./errors.js";
+import { FencedError, InFlightError, InvalidError, isTemporary, RefusedError, UnknownError } from "./errors.js";
 import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
-import { alive, isStopping, sleep } from "./signals.js";
+import { alive, isStopping, onAbort, sleep } from "./signals.js";
 
 export interface ReserveOptions extends CallOptions {
   /** How many units to reserve. Default: 1. */
@@ -68,6 +68,8 @@ export class Reservation {
   readonly #scope = HandlerScope.current();
   readonly #lease: Lease;
   #state: "held" | "confirmed" | "cancelled";
+  /** Set from the first call of `confirm` on, because the units may have been paid for. */
+  #confirmation: Promise<void> | undefined;
 
   /** @internal `sent` is when the first try of the reserve call was sent. */
   constructor(calls: Calls, hold: Hold, key: string | undefined, sent: number, renew: boolean) {
@@ -109,31 +111,39 @@ export class Reservation {
   /**
    * Makes the reservation permanent. Throws a `FencedError` if it has already ended. In an outage,
    * it retries until a server responds, or throws an `UnknownError` if the process is stopping.
+   * `signal` only ends the wait for the response.
    */
   async confirm({ signal }: CallOptions = {}): Promise<void> {
+    if (this.confirmed) return;
+    this.#confirmation = this.#confirmation?.catch(() => this.#confirm()) ?? this.#confirm();
+    await waitFor(this.#confirmation, signal);
+  }
+
+  async #confirm(): Promise<void> {
     const id = this.#calls.changeId();
     try {
       while (!this.confirmed) {
         try {
-          await this.#calls.repeat("/v1/reservations:confirm", { ...this.#hold, request: id.meta }, { signal });
+          await this.#calls.repeat("/v1/reservations:confirm", { ...this.#hold, request: id.meta });
           this.#state = "confirmed";
         } catch (cause) {
           if (!isTemporary(cause)) throw cause;
           const isLast = this.#calls.closed.aborted || isStopping();
           if (isLast) throw new UnknownError("confirm", (cause as Error).message, { cause });
-          await sleep(RETRY_MS, signal);
+          await sleep(RETRY_MS);
         }
       }
     } finally {
       id.close();
+      this.#lease.stopRenewing();
     }
-    this.#lease.stopRenewing();
   }
 
-  /** Returns the units to the pool. Does nothing if they are confirmed. */
+  /** Returns the units to the pool. Does nothing after `confirm`, even if that has failed. */
   async cancel(options?: CallOptions): Promise<void> {
     if (this.confirmed) return;
     this.#state = "cancelled";
+    if (this.#confirmation) return;
     this.#lease.end("it was cancelled");
     if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
     else await this.#calls.release("/v1/reservations:cancel", this.#hold);
@@ -145,6 +155,12 @@ export class Reservation {
    */
   async giveBack(options?: CallOptions): Promise<void> {
     const key = this.#requireKey("giveBack");
+    try {
+      // An interrupted confirmation may still arrive, so find out how it ends.
+      if (this.#confirmation) await this.confirm(options);
+    } catch (error) {
+      if (!(error instanceof FencedError)) throw error;
+    }
     if (!this.confirmed) return this.cancel(options);
     await this.#calls.change("/v1/pools:return", { name: this.#hold.pool, quantity: this.quantity, key }, options);
   }
@@ -167,7 +183,7 @@ export class Reservation {
       await this.cancel().catch(() => {});
       throw error;
     }
-    if (this.#state === "held") await this.confirm().finally(() => this.#lease.stopRenewing());
+    if (this.#state === "held") await this.confirm();
     return result;
   }
 
@@ -178,6 +194,14 @@ export class Reservation {
 }
 
 brand({ Reservation });
+
+/** Waits for a call until `signal` is aborted. The call continues after that. */
+function waitFor(call: Promise<void>, signal: AbortSignal | undefined): Promise<void> {
+  return new Promise((resolve, reject) => {
+    const forget = onAbort(signal, () => reject(signal?.reason));
+    void call.then(resolve, reject).finally(forget);
+  });
+}
 
 export async function reserve(calls: Calls, pool: string, options: ReserveOptions): Promise<Reservation> {
   const { quantity = 1, renew = true, signal } = options;

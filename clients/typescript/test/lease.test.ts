@@ -123,3 +123,10 @@ test("a key takes units once, and gives them back once", async () => {
     InvalidError,
   );
 });
+
+test("an interrupted confirmation still arrives", async () => {
+  const options = { key: "paid", ttl: LONG };
+  const buying = client.reserve("seats", options, (seat) => seat.confirm({ signal: AbortSignal.abort() }));
+  await assert.rejects(buying, { name: "AbortError" });
+  assert(await client.reserve("seats", options, (seat) => seat.confirmed));
+});
