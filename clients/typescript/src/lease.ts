@@ -1,12 +1,12 @@
 // Leases: how long a client may use what a server granted to it.
 //
 // The deadline is 99 % of the TTL after the last successful renewal was sent, less a margin. The
-// server counts from a later time, so its own deadline is never earlier. A lost lease stays lost,
-// even if a late response arrives.
+// server counts from a later time, so its own deadline is never earlier.
 //
 // Trusting a lease and renewing it are separate. After an outage, the server may still have a lease
 // whose deadline has passed here. So attempts, jobs and reservations are renewed until the server
-// refuses, and no other process repeats their work. A session ends at its deadline.
+// refuses, and no other process repeats their work. After a renewal their checks succeed again, but
+// their signals stay aborted. A session ends at its deadline, even if a late response arrives.
 //
 // Every check reads the clock, so a process that was frozen detects the loss at its next check. But
 // any time can pass between a check and the effect that follows it. Only a check of the token where
@@ -114,6 +114,7 @@ export class Lease {
     if (sent < this.#sent) return;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
+    if (this.#isRenewing) this.#lostReason = undefined;
   }
 
   /**

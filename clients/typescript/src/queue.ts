@@ -235,12 +235,12 @@ export class Job {
    * returning does not complete the job.
    */
   get isCancelled(): boolean {
-    return this.#reveal(this.isLeaseLost || this.#stop.signal.aborted);
+    return this.#reveal(this.wasLeaseLost || this.#stop.signal.aborted);
   }
 
   /** Like `isCancelled`, but only true if another worker may have received the job. */
   get isLost(): boolean {
-    return this.#reveal(this.isLeaseLost);
+    return this.#reveal(this.#lease.lostReason() !== undefined);
   }
 
   /** Throws a `LostError` if `isLost` is true. */
@@ -261,9 +261,9 @@ export class Job {
     return { id: this.id, token: this.token };
   }
 
-  /** @internal Unlike `isLost`, this does not count as a check by the handler. */
-  get isLeaseLost(): boolean {
-    return this.#lease.lostReason() !== undefined;
+  /** @internal Unlike `isLost`, this stays true, and does not count as a check by the handler. */
+  get wasLeaseLost(): boolean {
+    return this.#lease.lostReason() !== undefined || this.#lease.signal.aborted;
   }
 
   /** @internal Why `signal` is aborted, if it is. */
@@ -548,7 +548,7 @@ class Worker {
       const { completion } = job;
       if (completion === "gave-up") throw job.stopReason;
       if (completion === "unconfirmed") return { error: await this.#publishUnconfirmed(job), isUnconfirmed: true };
-      if (job.isLeaseLost) this.#rememberLate(job);
+      if (job.wasLeaseLost) this.#rememberLate(job);
       return "done";
     } catch (error) {
       if (job.scope.isAbandoned && error !== timeout) return "left";
@@ -563,7 +563,7 @@ class Worker {
         return { error: reported, isTimeout: true };
       }
       // A handler that was asked to stop, and did, has not failed.
-      const hasObeyed = job.stopReason && !job.isLeaseLost && causes.includes(job.stopReason);
+      const hasObeyed = job.stopReason && !job.wasLeaseLost && causes.includes(job.stopReason);
       if (!hasObeyed) await this.#publishError(error, job);
       return { error };
     }

@@ -25,15 +25,19 @@ async function sentAfter(ms: number, proxy: TestProxy, ...texts: string[]): Prom
   await until(texts.join(), () => texts.every((text, at) => proxy.count(text) > (before[at] ?? 0)));
 }
 
-test("work is warned at its deadline, but its leases are still renewed", async () => {
+test("work is warned at its deadline, and may continue after a renewal", async () => {
   const [[proxy, worker], stop] = [await proxied(), new AbortController()];
   await client.enqueue("outage", "");
   const stats = await worker.worker("outage", { visibility: LONG, grace: LONG, signal: stop.signal }, async () => {
     stop.abort();
     await worker.once("outage", { ttl: LONG }, (attempt) =>
       worker.reserve("seats", { ttl: LONG }, async (seat) => {
-        await sentAfter(LONG_MS, proxy, ...RENEWALS);
+        const renewed = sentAfter(LONG_MS, proxy, ...RENEWALS);
         for (const held of [attempt, seat]) assert.throws(() => held.check(), LostError);
+        await renewed;
+        await until("the attempt recovers", () => !attempt.isLost);
+        await seat.extend(LONG);
+        seat.check();
       }),
     );
   });
