@@ -224,6 +224,7 @@ export class Attempt {
    */
   async #report(verb: string, how: Body, shouldWait = () => false): Promise<void> {
     const [calls, path, body] = [this.#calls, `/v1/idempotency:${verb}`, Object.assign(how, this.#name)];
+    this.#lease.outliveHandler();
     try {
       await calls.deliver(path, body, shouldWait);
       this.#leave();

@@ -99,6 +99,11 @@ export class Lease {
     this.#lose(reason);
   }
 
+  /** Keeps renewing even if the handler is abandoned, because a result is on its way. */
+  outliveHandler(): void {
+    this.#scope?.onAbandon.delete(this.#abandon);
+  }
+
   /** Lets the lease expire at its deadline. */
   stopRenewing(): void {
     this.#isRenewing = false;

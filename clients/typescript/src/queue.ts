@@ -299,6 +299,12 @@ export class Job {
     this.#lease.end("it was settled");
   }
 
+  /** @internal Abandons what a stopped handler has left running, as with `Promise.race`. */
+  abandonLeftovers(): void {
+    this.#lease.outliveHandler();
+    this.scope.abandon();
+  }
+
   #reveal(isCancelled: boolean): boolean {
     this.scope.hasSeenCancellation ||= isCancelled;
     return isCancelled;
@@ -508,6 +514,8 @@ class Worker {
     const outcome = await this.#runInSpan(job);
     this.#running.delete(job);
     if (outcome === "done") return true;
+    const abandoned = job.scope.isAbandoned;
+    if (job.stopReason && !abandoned) job.abandonLeftovers();
     const isStopped = this.stopping.signal.aborted && job.stopReason && !job.isCancelRequested;
     if (outcome === "left") {
       // The handler is still running, so another worker must not get the job at once.
@@ -520,7 +528,7 @@ class Worker {
       await this.#settle(job, "nack", failure(job, outcome.error));
     } else if (outcome.isTimeout) {
       // A timeout uses up an attempt, even if the worker is stopping.
-      await this.#settle(job, "nack", { ...failure(job, this.#timeoutReason), abandoned: job.scope.isAbandoned });
+      await this.#settle(job, "nack", { ...failure(job, this.#timeoutReason), abandoned });
     } else if (isStopped) {
       await this.#settle(job, "release", { stopping: true });
     } else {

@@ -120,6 +120,7 @@ export class Reservation {
   }
 
   async #confirm(): Promise<void> {
+    this.#lease.outliveHandler();
     const id = this.#calls.changeId();
     try {
       while (!this.confirmed) {

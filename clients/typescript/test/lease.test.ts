@@ -134,3 +134,24 @@ test("an interrupted confirmation still arrives", async () => {
   await assert.rejects(buying, { name: "AbortError" });
   assert(await client.reserve("seats", options, (seat) => seat.confirmed));
 });
+
+test("what a stopped handler leaves behind is abandoned, unless its result is on its way", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const [[proxy, worker], stop] = [await proxied(), new AbortController()];
+  proxy.drops = (request) => request.includes("reservations:confirm");
+  await client.enqueue("race", "");
+  let [check, buying] = [() => {}, Promise.resolve()];
+  await worker.worker("race", { visibility: LONG, grace: "1ms", signal: stop.signal }, async (job) => {
+    const lock = await worker.lock("race", { ttl: LONG });
+    check = () => lock.check();
+    buying = worker.reserve("seats", { ttl: LONG }, () => {});
+    await until("the confirmation", () => proxy.count("reservations:confirm"));
+    stop.abort();
+    await until("the cancellation", () => job.isCancelled);
+  });
+  assert.throws(check, /abandoned/);
+  await sentAfter(RENEWAL_MS, proxy, "reservations:extend");
+  proxy.drops = () => false;
+  proxy.cut();
+  await buying;
+});
