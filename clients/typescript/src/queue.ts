@@ -21,7 +21,7 @@ import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import { type Duration, millis, millisOr, retentionMillis } from "./duration.js";
-import { FencedError, InvalidError, LostError, named, RefusedError, UnavailableError } from "./errors.js";
+import { FencedError, InvalidError, LostError, named, RefusedError, UnavailableError, warn } from "./errors.js";
 import { HandlerScope } from "./handler.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
@@ -39,7 +39,8 @@ export interface EnqueueOptions extends CallOptions {
   /**
    * An idempotency key, such as an order id. A repeat gets the first job's id, even after that job
    * has ended. Another payload throws a `MismatchError`. As in `once`, a key that looks like a
-   * mistake is refused, and so is `key: undefined`.
+   * mistake is refused, and so is `key: undefined`. If the first job is dead or cancelled, nothing
+   * will run, and a process warning says so.
    */
   key?: Id;
   /** How long `key` outlives its job: at least a minute, or `Infinity`. Default: 7 days. */
@@ -334,7 +335,7 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
     max_attempts: maxAttempts,
     headers,
   };
-  type EnqueueResponse = { jobs: { id: string }[] };
+  type EnqueueResponse = { jobs: { id: string; state: string }[] };
   const span = messagingSpan("send", queue);
   return span.endAfter(async () => {
     const jobs = [
@@ -344,7 +345,10 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
       ),
     ];
     const added = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs }, { signal });
-    const id = added.jobs[0]?.id ?? "";
+    const { id = "", state } = added.jobs[0] ?? {};
+    if (state === "dead" || state === "cancelled") {
+      warn(`nothing was added to \`${queue}\`: job ${id} has this key, and is ${state}`);
+    }
     span.set("messaging.message.id", id);
     return id;
   });

@@ -155,3 +155,13 @@ test("what a stopped handler leaves behind is abandoned, unless its result is on
   proxy.cut();
   await buying;
 });
+
+test("a repeat that gets a dead job emits a warning", async (t) => {
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  await client.enqueue("dead", "", { key: 7 });
+  const [{ id, token }] = (await client.change<any>("queues:receive", { queues: ["dead"], visibility_ms: LONG_MS }))
+    .jobs;
+  await client.change("queues:nack", { id, token, dead: true });
+  assert.equal(await client.enqueue("dead", "", { key: 7 }), id);
+  assert.match(`${warnings.calls[0]?.arguments[0]}`, /has this key, and is dead/);
+});
