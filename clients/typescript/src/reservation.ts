@@ -152,7 +152,7 @@ export class Reservation {
 
   /**
    * Returns confirmed units to the pool, once for each key, or cancels an unconfirmed reservation.
-   * Throws an `InvalidError` without a `key`.
+   * Throws an `InvalidError` without a `key`. In an outage, it retries like `confirm`.
    */
   async giveBack(options?: CallOptions): Promise<void> {
     const key = this.#requireKey("giveBack");
@@ -163,7 +163,8 @@ export class Reservation {
       if (!(error instanceof FencedError)) throw error;
     }
     if (!this.confirmed) return this.cancel(options);
-    await this.#calls.change("/v1/pools:return", { name: this.#hold.pool, quantity: this.quantity, key }, options);
+    const body = { name: this.#hold.pool, quantity: this.quantity, key };
+    await waitFor(this.#calls.deliverEventually("/v1/pools:return", body, this.#calls.closed), options?.signal);
   }
 
   /** Extends the reservation to `ttl` from now. Does nothing if it is confirmed. */

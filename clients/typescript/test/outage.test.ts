@@ -167,3 +167,15 @@ test("a late grant is confirmed before the work starts", async (t) => {
   await assert.rejects(late.once("unconfirmed", { ttl }, never), UnavailableError);
   await until("the key is free", async () => (await stateOf("unconfirmed")) === "NOT_FOUND");
 });
+
+test("units are given back after a long outage", async (t) => {
+  const refusals = ["NO_QUORUM", "NO_QUORUM"];
+  const endpoints = await relay(t, async (path, body) => {
+    const code = path.endsWith(":return") && refusals.shift();
+    return code ? slowRefusal(code) : forward(path, body);
+  });
+  await client.pool("seats").create(1);
+  const seat = await new Client({ endpoints }).reserve("seats", { key: 7, ttl: "1h" }, (it) => it);
+  await seat.giveBack();
+  assert.deepEqual([refusals, await client.pool("seats").available()], [[], 1]);
+});
