@@ -30,7 +30,8 @@ const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() }
  * means that no connection was made, or that the error has the HTTP status 429 or an SMTP 4xx of
  * Nodemailer. Other errors pass unchanged.
  *
- * Turn off the library's own retries and redirects, because they hide earlier requests.
+ * Turn off the library's own retries and redirects, because they hide earlier requests. For the
+ * same reason, never retry this call inside the work.
  */
 export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>): Promise<T> {
   const run = nextRun();
