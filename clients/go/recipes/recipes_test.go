@@ -377,16 +377,13 @@ func TestLastSeat(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	check(t, client.CreatePool(t.Context(), "concert", 1))
+	start(t, directory, "last-seat", "declined").end(t)
 	first := startPaused(t, directory, "last-seat", "ann")
 	begun(t, directory, "charges.log")
+	first.kill(t)
 	other := start(t, directory, "last-seat", "bob")
 	other.end(t)
 	repeats := []*program{start(t, directory, "last-seat", "ann"), start(t, directory, "last-seat", "ann")}
-	first.kill(t)
-	var pool struct{ Holds []struct{ ID, Token string } }
-	check(t, client.Read(t.Context(), "pools:get", tenure.Fields{"name": "concert"}, &pool))
-	hold := tenure.Fields{"pool": "concert", "id": pool.Holds[0].ID, "token": pool.Holds[0].Token}
-	check(t, client.Change(t.Context(), "reservations:cancel", hold, nil)) // as its expiry would
 	for _, repeat := range repeats {
 		if repeat.end(t); repeat.says() != "sold\n" {
 			t.Error(repeat.says())
@@ -439,7 +436,9 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 				count++
 			}
 		}
-		longer := map[string]int{"charge-once": 27, "charge-once-http": 29, "last-seat": 20, "cron-once-postgres": 20}
+		longer := map[string]int{
+			"charge-once": 27, "charge-once-http": 29, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 17,
+		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)
 		}

@@ -30,5 +30,8 @@ func main() {
 			day, world.Sales(), attempt.Token, issuer)
 		return "", errors.Join(early, late)
 	}
-	log.Println(client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Retry, tenure.Forever))
+	_, err = client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Retry, tenure.Forever)
+	if err != nil {
+		log.Fatal(err)
+	}
 }

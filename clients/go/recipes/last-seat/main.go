@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -20,13 +21,14 @@ func main() {
 	if err != nil {
 		log.Fatal("no seat: ", err)
 	}
-	if !seat.Confirmed() {
-		if err := world.ChargeIdempotently(ctx, seat.EffectKey(), order); err != nil {
-			log.Fatal("the payment's outcome is unknown, so repeat the order: ", err)
-		}
-		if err := seat.Confirm(ctx); err != nil {
-			log.Fatal("paid, but not confirmed, so repeat the order: ", err)
-		}
+	// Confirm first, so that no other customer gets the seat while a payment's outcome is unknown.
+	if err = seat.Confirm(ctx); err == nil {
+		err = world.ChargeIdempotently(ctx, seat.EffectKey(), order)
+	}
+	if errors.Is(err, world.ErrDeclined) {
+		log.Fatal(errors.Join(err, seat.GiveBack(ctx)))
+	} else if err != nil {
+		log.Fatal("the outcome is unknown, so repeat the order: ", err)
 	}
 	fmt.Println("sold")
 }

@@ -24,5 +24,7 @@ func main() {
 		world.Think()
 		return errors.Join(stored, enqueued)
 	})
-	log.Println("ordered:", err == nil, err)
+	if err != nil {
+		log.Fatal(err)
+	}
 }

@@ -4,6 +4,7 @@ package world
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -16,9 +17,15 @@ func Charge(key, order string) (receipt string, err error) {
 	return "receipt for order " + order, write("charges.log", "order "+order+" under key "+key)
 }
 
+// ErrDeclined is the result of ChargeIdempotently for the order "declined".
+var ErrDeclined = errors.New("the card was declined")
+
 // ChargeIdempotently is a payment provider that supports idempotency keys: it charges once for each
 // key.
 func ChargeIdempotently(_ context.Context, key, order string) error {
+	if order == "declined" {
+		return ErrDeclined
+	}
 	receipt, err := FindCharge(key)
 	if receipt == "" && err == nil {
 		_, err = Charge(key, order)
