@@ -214,7 +214,7 @@ describe("recipes", { concurrency: true }, () => {
   test("enqueue on commit: only the committed transaction makes a job", async (t) => {
     const program = process.env.TENURE_RELAY ?? join(dirname(process.env.TENURE as string), "tenure-relay");
     assert(existsSync(program), "this test needs tenure-relay: build it, or set TENURE_RELAY");
-    await ask("create table account (email text)");
+    await ask("create table account (email text primary key)");
     const database = `postgres://postgres@localhost/postgres?host=${process.env.PGHOST}`;
     const relay = own(spawn(program, ["--database", database, "--endpoints", address], { stdio: "ignore" }));
     t.after(() => relay.kill("SIGKILL"));
