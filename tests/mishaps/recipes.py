@@ -1,0 +1,148 @@
+"""How to install and start each recipe, and why the others are left out."""
+
+import dataclasses
+import json
+import pathlib
+import re
+import shutil
+import subprocess
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+WORLD = ROOT / "tests/mishaps/world"
+SOURCES = {
+    "python": "clients/python/recipes/*.py",
+    "typescript": "clients/typescript/recipes/*.js",
+    "go": "clients/go/recipes/*/main.go",
+    "shell": "docs/recipes/*.md",
+}
+
+
+@dataclasses.dataclass
+class Recipe:
+    # LANGUAGE/RECIPE, with `:VARIANT` for the second recipe of a page.
+    name: str
+    # The arguments of the program. For the shell, a command that is printed on the page,
+    # where `...` is any text.
+    command: str = ""
+    # Whether the recipe assumes a provider that has one effect for each idempotency key.
+    has_keys: bool = False
+    # The queue of a worker, or the path of a web service. Other recipes run once for each request.
+    queue: str = ""
+    path: str = ""
+    # The pool whose last seat the recipe sells.
+    pool: str = ""
+    # Where to count the effects, if not at the provider: in PostgreSQL, in SQLite or in Tenure.
+    table: str = ""
+    sqlite_table: str = ""
+    counter: str = ""
+    # The script of a page that simulates the provider.
+    script: str = ""
+    # A pattern for the mishaps that cannot happen, and the reason.
+    without: tuple = ()
+
+    def __post_init__(self):
+        self.language, self.stem = re.split("[/:]", self.name)[:2]
+        self.source = ROOT / SOURCES[self.language].replace("*", self.stem)
+        readme = ROOT / f"clients/{self.language}/recipes/README.md"
+        self.page = (self.source if self.language == "shell" else readme).read_text()
+        self.schema = ";".join(re.findall(r"create table \w+ \([^)]*\)", self.page))
+
+    def install(self, directory):
+        """Puts the unchanged recipe beside our world, and returns the command that starts it."""
+        directory.mkdir(parents=True)
+        if self.language == "python":
+            for file in self.source, WORLD / "shop.py":
+                shutil.copy(file, directory)
+            if self.path:
+                return f'"$PYTHON" -m flask --app {self.stem} run --port $PORT'
+            return f'"$PYTHON" {self.source.name} {self.command}'
+        if self.language == "typescript":
+            client = self.source.parents[1]
+            for file in self.source, WORLD / "provider.js", client / "package.json":
+                shutil.copy(file, directory)
+            for name in "build", "node_modules":
+                (directory / name).symlink_to(client / name)
+            return f"node {self.source.name} {self.command}"
+        if self.language == "go":
+            overlay, program = directory / "overlay.json", directory.with_suffix(".bin")
+            replace = {str(self.source.parents[1] / "world/world.go"): str(WORLD / "world.go")}
+            overlay.write_text(json.dumps({"Replace": replace}))
+            build = ["go", "build", "-buildvcs=false", "-ldflags=-s", "-overlay", overlay, "-o", program]
+            subprocess.run(build, cwd=self.source.parent, check=True)
+            return f"{program} {self.command}"
+        for name, text in re.findall(r"^cat > (\S+) <<'EOF'\n(.*?)^EOF$", self.page, re.M | re.S):
+            if name == self.script:
+                key = re.search(r"\$TENURE_\w*KEY|\$1|$", text)[0]
+                text = f'exec curl -fsS -X POST "$PROVIDER/effect?{key}"'
+            (directory / name).write_text(text)
+        printed = re.search(re.escape(self.command).replace(r"\.\.\.", ".*"), self.page)
+        assert printed, f"{self.source} does not print `{self.command}`"
+        return printed[0].replace("http://127.0.0.1:8000", "$PROVIDER").replace(":8080", ":$PORT")
+
+
+OUTBOX = {"table": "tenure_outbox", "without": ("restart|restore", "only the relay calls Tenure")}
+RECIPES = [
+    Recipe("python/charge_once", "ann", has_keys=True),
+    Recipe("python/charge_settled", "ann"),
+    Recipe("python/charge_web", path="orders/1/charge"),
+    Recipe("python/charge_queue", queue="charges", has_keys=True),
+    Recipe("python/cron_once", has_keys=True),
+    Recipe("python/cron_once_postgres", table="report"),
+    Recipe("python/enqueue_on_commit", "ann", **OUTBOX),
+    Recipe("python/last_seat", "ann", pool="finale", has_keys=True),
+    Recipe(
+        "python/welcome_once",
+        queue="customers",
+        sqlite_table="credit",
+        without=("(?!repeat-later|restore)", "SQLite runs inside the recipe, where no call can be intercepted"),
+    ),
+    Recipe("python/worker_pool", queue="mails"),
+    Recipe("typescript/charge-once", path="charges"),
+    Recipe("typescript/charge-order", "ann"),
+    Recipe("typescript/charge-queue", queue="charges", has_keys=True),
+    Recipe("typescript/cron-once", has_keys=True),
+    Recipe("typescript/cron-once-postgres", table="report"),
+    Recipe("typescript/enqueue-on-commit", "ann", **OUTBOX),
+    Recipe("typescript/last-seat", "ann", pool="concert", has_keys=True),
+    Recipe("typescript/welcome-once", queue="customers", table="credit"),
+    Recipe("typescript/worker-pool", queue="mails"),
+    Recipe("go/charge-once", "ann"),
+    Recipe("go/charge-once-http", "127.0.0.1:$PORT", path="orders/1"),
+    Recipe("go/charge-queue", queue="charges", has_keys=True),
+    Recipe("go/cron-once", "monday", has_keys=True),
+    Recipe("go/cron-once-postgres", "monday", table="report"),
+    Recipe("go/last-seat", "ann", pool="concert", has_keys=True),
+    Recipe("go/outbox-postgres", "ann", **OUTBOX),
+    Recipe(
+        "go/welcome-once",
+        queue="customers",
+        counter="credit/",
+        without=("refusal|error-after|kill-before", "its only call comes after the effect, and cannot fail"),
+    ),
+    Recipe("go/worker-pool", queue="mails"),
+    Recipe("shell/charge-once", "tenure once order-51 sh charge.sh 51", script="charge.sh"),
+    Recipe("shell/charge-once:keys", "tenure once order-53 --wait ...", has_keys=True, script="pay.sh"),
+    Recipe("shell/charge-once-http", "tenure gate ...:8080", path="effect"),
+    Recipe(
+        "shell/charge-queue", "tenure queue work charges sh pay.sh", has_keys=True, queue="charges", script="pay.sh"
+    ),
+    Recipe("shell/cron-once", 'tenure once "report=...', has_keys=True, script="report.sh"),
+    Recipe("shell/last-seat", "sh buy.sh ann", pool="finale", has_keys=True, script="pay.sh"),
+    Recipe("shell/welcome-once", "tenure queue work customers sh welcome.sh", queue="customers", table="credit"),
+    Recipe("shell/worker-pool", "tenure queue work news sh send.sh", queue="news", script="mail.sh"),
+]
+EXCLUDED = {
+    "python/shop|typescript/provider|shell/README": "is not a recipe",
+    ".*/live.settings": "only reads",
+    ".*/(one.leader|lead.safely|nightly-job)": "promises one holder at a time, and is meant to run again",
+    ".*/wiki.page": "writes only to Tenure, and a repeat is a new edit",
+    "shell/cron-once-postgres": "overwrites one row, so there is nothing to count",
+}
+
+
+def check_that_all_are_known():
+    for language, pattern in SOURCES.items():
+        for file in ROOT.glob(pattern):
+            name = f"{language}/{file.parent.name if language == 'go' else file.stem}"
+            is_known = any(re.fullmatch(it, name) for it in [*EXCLUDED, *(it.name for it in RECIPES)])
+            assert is_known, f"add {name} to RECIPES or EXCLUDED in {__file__}"

@@ -1,0 +1,45 @@
+// Package world replaces the package of the Go recipes with calls to the provider.
+package world
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"os"
+)
+
+var ErrDeclined = errors.New("the card was declined")
+
+func Charge(key, _ string) (string, error)  { return call(context.Background(), "effect?"+key) }
+func FindCharge(key string) (string, error) { return call(context.Background(), "find?"+key) }
+func Report(key, day string) error          { return ChargeIdempotently(context.Background(), key, day) }
+func Mail(string) error                     { return Report("", "") }
+func Think()                                { Report("", "") }
+func Sales() int                            { return 1 }
+
+func ChargeIdempotently(ctx context.Context, key, _ string) error {
+	_, err := call(ctx, "effect?"+key)
+	return err
+}
+
+type statusError struct{ StatusCode int }
+
+func (e statusError) Error() string { return http.StatusText(e.StatusCode) }
+
+func call(ctx context.Context, path string) (string, error) {
+	request, err := http.NewRequestWithContext(ctx, "POST", os.Getenv("PROVIDER")+"/"+path, nil)
+	if err != nil {
+		return "", err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return "", err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return "", statusError{response.StatusCode}
+	}
+	body, err := io.ReadAll(response.Body)
+	return string(body), err
+}
