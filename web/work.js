@@ -484,12 +484,12 @@ function jobActions(jobs, selection, queue, selected) {
           ids,
         }),
         past: "deleted",
-        skipped: "changed in the meantime, or their keys still prevent duplicates",
+        skipped: "changed in the meantime",
       }),
   ];
 }
 
-/** Payloads may be secret, so lists only show those of dead jobs, which a user has to tell apart. */
+/** Payloads may be secret, so lists only show those of dead jobs, which a user must tell apart. */
 function payloadStart({ payload_start: start, payload_size: bytes }) {
   if (!start) return size(bytes);
   return h("code", { class: "excerpt" }, start, valueSize(start) < bytes ? "…" : "");
@@ -534,7 +534,8 @@ const job = {
         ["Token", Number(job.token) ? copyButton(job.token) : ""],
         ["Group", job.group],
         ["Tenant", job.tenant],
-        ["Key", job.dedup_key],
+        ["Key", job.key],
+        ["Merge key", job.merge_key],
         effectKey(job),
         ["Payload", Number(job.payload_size) ? secret(job.payload, job.payload_bytes, "payload") : "empty"],
         ...Object.entries(job.headers),

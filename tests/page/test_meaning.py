@@ -247,10 +247,10 @@ def test_back_while_a_dialog_is_open(cluster, person):
 
 
 def test_a_newer_job_has_the_key(cluster, person):
-    (old,) = enqueue(cluster, "keyed", {"payload": "old", "dedup_key": "order-7"})
+    (old,) = enqueue(cluster, "keyed", {"payload": "old", "merge_key": "order-7"})
     job = cluster.call("queues:receive", queues=["keyed"], worker="w")["jobs"][0]
     cluster.call("queues:nack", id=old, token=job["token"], reason="broken", dead=True)
-    (newer,) = enqueue(cluster, "keyed", {"payload": "new", "dedup_key": "order-7"})
+    (newer,) = enqueue(cluster, "keyed", {"payload": "new", "merge_key": "order-7"})
     assert newer != old
     page = person.at(cluster.url, details_url("work", "job", old))
     page.get_by_role("button", name="Retry", exact=True).click()

@@ -313,7 +313,8 @@ def test_problems_are_sorted_by_severity(member, browser):
     expect(sentence).to_have_text("1 problem needs attention.")
     expect(needs).to_have_text([re.compile("Namespace shop.*1 service down")])
     # This record needs no decision: the work counts as done if its worker dies.
-    traffic.unknown(member, "type=welcome,user=1", on_unknown="SKIP")
+    member.call("idempotency:begin", key="type=welcome,user=1", on_unknown="SKIP", attempt_ttl_ms=1000)
+    assert member.call("idempotency:begin", key="type=welcome,user=1", wait_ms=60_000)["replay"]["unconfirmed"]
     enqueue(member, "mails", {"payload": "a"})
     expect(sentence).to_have_text("2 problems need attention.")
     expect(needs.last).to_contain_text("1 job and no worker")

@@ -5,9 +5,9 @@
 //! `TENURE_ENDPOINTS` contains the addresses of the members.
 
 use std::collections::HashMap;
+use std::env;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{env, io};
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode, request::Parts};
@@ -21,8 +21,8 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Decision, Error, LeaseState, LockGuard, OnUnknown, Reservation,
-    RunError, Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, v1,
+    Attempt, Check, Client, ClientOptions, Config, Decision, Error, Fingerprint, LeaseState, LockGuard, NewJob,
+    OnUnknown, Reservation, RunError, Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, v1,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -193,6 +193,15 @@ impl Driver {
             "once" => {
                 let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_unknown(on_unknown(args));
                 let records = records.retention(time("retention_ms"));
+                let records = match &args["fingerprint"] {
+                    Value::Null => records,
+                    Value::String(text) => records.fingerprint(Fingerprint::of(text)),
+                    other => {
+                        let mut sorted = other.clone();
+                        sorted.sort_all_objects();
+                        records.fingerprint(Fingerprint::of(sorted.to_string()))
+                    }
+                };
                 let effect = |_| async {
                     sleep(time("work_ms")).await;
                     if args["unknown"] == true {
@@ -212,15 +221,20 @@ impl Driver {
                 };
                 let effect = async |attempt| {
                     if args["declined"] == true {
-                        return Err(tenure_client::Failure::retryable("the card was declined"));
+                        return Err(tenure_client::Failure::retryable("nothing was sent"));
                     }
-                    let error = match charge(args, &attempt).await.map_err(io::Error::other)? {
+                    let classify: fn(Failure) -> _ = if args["if_refused"] == true {
+                        tenure_client::Failure::retryable_if_refused
+                    } else {
+                        tenure_client::Failure::of
+                    };
+                    let error = match charge(args, &attempt).await.map_err(classify)? {
                         // These are ureq's words.
                         (status, _) if !status.is_success() => format!("http status: {}", status.as_u16()),
                         _ if args["after"] == "raise" => "the receipt is unreadable".to_owned(),
                         (_, receipt) => return Ok(StoredResult::new(receipt)),
                     };
-                    Err(io::Error::other(error).into())
+                    Err(classify(error.into()))
                 };
                 let ran = records.run(text("key"), effect).await?;
                 Ok(json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}))
@@ -233,7 +247,9 @@ impl Driver {
             "enqueue" => {
                 let trace = HashMap::from([("traceparent".to_owned(), text("traceparent"))]);
                 let (queue, context) = (client.queue(text("queue")), TraceContextPropagator::new().extract(&trace));
-                Ok(json!({"id": queue.enqueue(text("body")).with_context(context).await?.id}))
+                let job = args["key"].as_str().into_iter().fold(NewJob::new(text("body")), NewJob::key);
+                let job = args["merge_key"].as_str().into_iter().fold(job, NewJob::merge_key);
+                Ok(json!({"id": queue.enqueue(job).with_context(context).await?.id}))
             }
             "work" => {
                 self.keep(call, Handle::Work(work(&client, args)));
@@ -274,19 +290,25 @@ impl Driver {
                 Ok(json!({}))
             }
             "reserve" => {
-                let held = client.reserve(text("pool"), number("amount")).hold(time("ttl_ms")).await?;
-                let token = held.token();
+                let reserve =
+                    client.reserve(text("pool"), number("amount")).hold(time("ttl_ms")).renew(args["renew"] != false);
+                let held = args["key"].as_str().into_iter().fold(reserve, |it, key| it.key(key)).await?;
+                let reply =
+                    json!({"token": held.token(), "confirmed": held.is_confirmed(), "effect_key": held.effect_key()});
                 self.keep(call, Handle::Reservation(held));
-                Ok(json!({"token": token}))
+                Ok(reply)
             }
-            "reserve.confirm" | "reserve.release" => {
-                let Handle::Reservation(held) = self.take(call)? else { return Err("it is not a reservation".into()) };
-                if call["call"] == "reserve.confirm" {
-                    held.confirm().await?
-                } else {
-                    held.cancel().await?
+            verb @ ("reserve.confirm" | "reserve.release" | "reserve.give_back") => {
+                let Handle::Reservation(mut held) = self.take(call)? else {
+                    return Err("it is not a reservation".into());
                 };
-                Ok(json!({}))
+                let outcome = match verb {
+                    "reserve.confirm" => held.confirm().await,
+                    "reserve.release" => held.cancel().await,
+                    _ => held.give_back().await,
+                };
+                self.keep(&json!({"as": call["on"]}), Handle::Reservation(held));
+                Ok(outcome.map(|()| json!({}))?)
             }
             _ => Err(UNSUPPORTED.into()),
         }
@@ -325,17 +347,30 @@ fn name(value: &Value) -> &str {
 /// Runs a worker until it is stopped, and records the body of each job whose handler has finished.
 fn work(client: &Client, args: &Value) -> Worker {
     let [bodies, traces] = [(); 2].map(|()| Arc::new(Mutex::new(Vec::new())));
-    let shared = (Arc::clone(&bodies), Arc::clone(&traces), args.clone());
+    let shared = (Arc::clone(&bodies), Arc::clone(&traces), args.clone(), client.clone());
     let mut work = client.queue(name(&args["queue"])).work(move |job| {
-        let (bodies, traces, args) = shared.clone();
+        let (bodies, traces, args, client) = shared.clone();
         async move {
             let trace = opentelemetry::Context::current().span().span_context().trace_id();
             traces.lock().expect("no panic").push(trace.to_string());
             let body = job.payload_str().unwrap_or_default();
             let work_ms = args["work_ms"].as_u64().filter(|_| args["slow"].as_str().is_none_or(|slow| slow == body));
             let time = Duration::from_millis(work_ms.unwrap_or_default());
-            if args["ignores_cancel"] == true {
-                tokio::task::block_in_place(|| std::thread::sleep(time));
+            let block = |time| tokio::task::block_in_place(|| std::thread::sleep(time));
+            if args["gives_up"] == true {
+                while !job.must_stop() && job.check().is_ok() {
+                    block(Duration::from_millis(20));
+                }
+                return Ok(());
+            } else if let Some(key) = args["once"].as_str() {
+                let ttl = Duration::from_millis(args["visibility_ms"].as_u64().unwrap_or_default());
+                let send = |_| async {
+                    block(time);
+                    Ok(StoredResult::new("sent"))
+                };
+                client.idempotent("").attempt_ttl(ttl).run(key, send).await?;
+            } else if args["ignores_cancel"] == true {
+                block(time);
             } else {
                 sleep(time).await;
             }

@@ -1,4 +1,4 @@
-//! Decides from an error and its sources whether failed work has certainly done nothing.
+//! Decides from an error and its sources whether one failed call has certainly done nothing.
 //!
 //! The list is short on purpose: no connection was made, or the response was 429. A wrong entry
 //! would run work twice, whereas a missing one only leaves an outcome unknown.
@@ -79,9 +79,16 @@ mod tests {
             [|error| error, |error| ChargeError(error).into(), |error| io::Error::other(error).into()];
         for wrap in wrappers {
             for (error, expected) in examples() {
-                let failure = Failure::of(wrap(error));
+                let failure = Failure::retryable_if_refused(wrap(error));
                 assert_eq!(matches!(failure, Failure::Retryable(_)), expected, "{failure:?}");
             }
+        }
+    }
+
+    #[test]
+    fn without_the_wrapper_every_error_is_an_unknown_outcome() {
+        for (error, _) in examples() {
+            assert!(matches!(Failure::from(ChargeError(error)), Failure::Unknown(_)));
         }
     }
 

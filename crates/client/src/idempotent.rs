@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::abandoned::{undo, undo_if_lost, undo_persistently};
+use crate::abandoned::{finish_if_dropped, undo, undo_if_lost, undo_persistently};
 use crate::causes::{chain, describe, did_nothing};
 use crate::client::{CallPlan, Client, retry_until_response, wrong_response_type};
 use crate::clock::{BootTime, millis};
@@ -38,6 +38,7 @@ use crate::lease::{LeaseTiming, LostReason};
 use crate::once_key::check_once_key;
 use crate::requests::{RequestId, random_name};
 use crate::trace::Span;
+use crate::worker::Abandonment;
 
 /// The largest body that is stored. For a larger body, a replay has only the size and a digest.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
@@ -346,16 +347,22 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Classifies an error, as `?` does. Call this for a boxed error or an `anyhow::Error`.
-    ///
-    /// The outcome is [unknown](Failure::Unknown), unless the error or one of its sources shows
-    /// that nothing was done: no connection was made, or reqwest or ureq got status 429. If you
-    /// know that for another error, write `.map_err(Failure::retryable)?`. Put only one effect into
-    /// each key's work, because an error of the second one says nothing about the first.
+    /// Reports an [unknown](Failure::Unknown) outcome, as `?` does. Call this for a boxed error or
+    /// an `anyhow::Error`.
     ///
     /// If the other system accepts idempotency keys, an unknown outcome needs no person: send it
     /// the [effect key](Attempt::effect_key), and set [`OnUnknown::Retry`].
     pub fn of(error: impl Into<BoxError>) -> Self {
+        Self::Unknown(error.into())
+    }
+
+    /// Declares that nothing was done if the error or one of its sources shows that no connection
+    /// was made, or that reqwest or ureq got status 429. Any other error is an unknown outcome.
+    ///
+    /// Put it on the one call that has the effect:
+    /// `charge().await.map_err(Failure::retryable_if_refused)?`. The refusal of a later call says
+    /// nothing about the charge.
+    pub fn retryable_if_refused(error: impl Into<BoxError>) -> Self {
         let error = error.into();
         // Nested work only knows that its own effect did not happen.
         let is_nested = chain(&*error).any(|source| source.is::<RunError>());
@@ -538,6 +545,7 @@ impl Idempotent {
     /// [`Code::Mismatch`], [`Code::NeedsReconcile`], [`Code::ResultNotRetained`], [`Code::Quota`],
     /// [`Code::Invalid`].
     pub async fn begin(&self, key: &str) -> Result<BeginOutcome, Error> {
+        Abandonment::current().check()?;
         let mut settle = self.settle.as_ref();
         if settle.is_some() && self.request.on_unknown() != OnUnknown::Ask {
             return Err(Error::Invalid("`settle` is only called if `on_unknown` is `Ask`".to_owned()));
@@ -697,12 +705,13 @@ impl Idempotent {
             effect_key: String::new(),
             checkpoints: Vec::new(),
             state: watch::Sender::default(),
+            abandonment: Abandonment::current(),
         }
     }
 
     /// Runs `work`, unless it is done: begins the key, keeps the attempt alive, and stores the
     /// result. If another attempt replaces this one, `work` is cancelled. After an error or a
-    /// panic, the outcome is usually [unknown](Failure::of).
+    /// panic, the outcome is [unknown](Failure::of).
     ///
     /// The key is text, an integer, a UUID, or any other id that implements `Display`. Keys that
     /// were made by mistake are refused ([`check_once_key`]).
@@ -779,7 +788,10 @@ impl Idempotent {
         if result.body.len() > BODY_BYTES_MAX {
             tracing::warn!(key, size = result.body.len(), "a result is too large to store: later callers get an error");
         }
-        match attempt.deliver(&result, failed).await {
+        // The work is done, so its result must arrive even if the caller is dropped.
+        let stored = result.clone();
+        let delivering = async move { attempt.deliver(&stored, failed).await };
+        match finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await {
             Err(Error::Refused(problem)) if problem.code == Code::Fenced && !problem.is_superseded() => {
                 tracing::warn!(key, "the work is done, but its record is gone: a later call would repeat it");
             }
@@ -888,6 +900,7 @@ struct AttemptInner {
     effect_key: String,
     checkpoints: Vec<Checkpoint>,
     state: watch::Sender<AttemptState>,
+    abandonment: Abandonment,
 }
 
 #[derive(Debug, Default)]
@@ -978,8 +991,10 @@ impl Attempt {
     /// Call this before each effect on another system.
     ///
     /// # Errors
-    /// [`Code::Fenced`], and [`Error::Lost`] after the [deadline](Attempt::deadline).
+    /// [`Code::Fenced`], and [`Error::Lost`] after the [deadline](Attempt::deadline), or if a
+    /// worker has abandoned the handler that began the attempt.
     pub fn check(&self) -> Result<(), Error> {
+        self.inner.abandonment.check()?;
         if let Some(problem) = &self.inner.state.borrow().fenced {
             return Err(Error::Refused(Box::new(problem.clone())));
         }
@@ -1129,6 +1144,9 @@ impl AttemptInner {
 async fn keep_alive(inner: Arc<AttemptInner>, mut ttl: Duration) {
     loop {
         sleep(ttl.max(TTL_MIN) / 3).await;
+        if inner.abandonment.check().is_err() {
+            return;
+        }
         match inner.heartbeat(None, None).boxed().await {
             Ok(granted) => ttl = granted,
             Err(Error::Refused(problem)) if problem.code == Code::Fenced => {

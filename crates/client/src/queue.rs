@@ -28,11 +28,15 @@ use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::Error;
 use crate::lease::{Lease, LeaseTiming};
+use crate::once_key::check_once_key;
 use crate::requests::random_name;
 use crate::trace::{self, Span};
+use crate::worker::Abandonment;
 
 /// The maximum time that one receive call waits for a job.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
+/// The default retention of the key of a job or a reservation.
+pub(crate) const KEY_RETENTION_MS: u64 = 7 * 86_400_000;
 
 impl Client {
     /// Returns the queue with this name. If it does not exist, its first job creates it.
@@ -73,8 +77,8 @@ impl Queue {
     /// Adds a job.
     ///
     /// # Errors
-    /// DUPLICATE or IN_FLIGHT, depending on `on_duplicate` of the job, QUOTA, TOO_LARGE, and the
-    /// errors of every change.
+    /// MISMATCH if its key was used for another payload, DUPLICATE or IN_FLIGHT, depending on
+    /// `on_duplicate` of the job, QUOTA, TOO_LARGE, and the errors of every change.
     pub async fn enqueue(&self, job: impl Into<NewJob>) -> Result<v1::EnqueuedJob, Error> {
         self.enqueue_all([job.into()]).await?.pop().ok_or_else(|| wrong_response_type("enqueue"))
     }
@@ -85,6 +89,9 @@ impl Queue {
     /// The errors of [`Queue::enqueue`].
     pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = NewJob>) -> Result<Vec<v1::EnqueuedJob>, Error> {
         let mut jobs: Vec<_> = jobs.into_iter().map(|job| job.0).collect();
+        jobs.iter()
+            .filter(|job| !job.key.is_empty() || job.key_retention_ms.is_some())
+            .try_for_each(|job| check_once_key(&job.key))?;
         let span = Span::send(&self.name);
         let sending = span.around(async {
             jobs.iter_mut().for_each(trace::propagate);
@@ -133,15 +140,23 @@ setters! { impl NewJob;
     /// The FIFO group. Its jobs are delivered in their order, one at a time.
     fn group(it, group: impl Into<String>) { it.0.group = group.into() }
 
-    /// The key for deduplication: while this job is not done, dead or cancelled, no second job with
-    /// this key is accepted.
-    fn key(it, key: impl Into<String>) { it.0.dedup_key = key.into() }
+    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets
+    /// the first job, even after that has ended. Another payload is refused with MISMATCH.
+    fn key(it, key: impl Into<String>) {
+        it.0.key = key.into();
+        // The retention tells an empty key, which is refused, from none.
+        it.0.key_retention_ms.get_or_insert(KEY_RETENTION_MS);
+    }
 
-    /// Rejects jobs with the same deduplication key for this long after the enqueue, whatever
-    /// happens to this job.
-    fn key_window(it, window: Duration) {
-        it.0.dedup_scope = v1::DedupScope::Window.into();
-        it.0.dedup_window_ms = Some(millis(window));
+    /// How long the key stays used after the job has ended: a minute to 100 years, 7 days by
+    /// default.
+    fn key_retention(it, retention: Duration) { it.0.key_retention_ms = Some(millis(retention)) }
+
+    /// Merges requests for work that recurs, such as rebuilding an index: no second job with this
+    /// merge key is added until the first has started.
+    fn merge_key(it, key: impl Into<String>) {
+        it.0.merge_key = key.into();
+        it.0.merge_scope = v1::MergeScope::UntilStarted.into();
     }
 
     /// The number of attempts before the job becomes a dead letter, 1 to 1,000. Overrides the
@@ -254,20 +269,32 @@ pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::Q
 /// A job that was delivered to this process.
 #[derive(Debug)]
 pub struct Delivery {
-    client: Client,
+    pub(crate) client: Client,
     job: v1::DeliveredJob,
     lease: Mutex<Lease>,
-    cancelled: AtomicBool,
+    pub(crate) cancelled: AtomicBool,
     yielding: AtomicBool,
     pub(crate) stopping: AtomicBool,
+    /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
+    pub(crate) has_seen_stop: AtomicBool,
+    pub(crate) abandonment: Abandonment,
 }
 
 impl Delivery {
     /// Creates a delivery. `began` is when the receive call was sent, plus the time that it waited.
     fn new(client: Client, job: v1::DeliveredJob, began: BootTime) -> Self {
         let lease = Lease::granted(LeaseTiming::of(Duration::from_millis(job.visibility_ms)), began);
-        let [cancelled, yielding, stopping] = [const { AtomicBool::new(false) }; 3];
-        Self { client, job, lease: Mutex::new(lease), cancelled, yielding, stopping }
+        let [cancelled, yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 4];
+        Self {
+            client,
+            job,
+            lease: Mutex::new(lease),
+            cancelled,
+            yielding,
+            stopping,
+            has_seen_stop,
+            abandonment: Abandonment::default(),
+        }
     }
 
     /// The id of the job.
@@ -289,6 +316,12 @@ impl Delivery {
     #[must_use]
     pub fn effect_key(&self) -> &str {
         &self.job.effect_key
+    }
+
+    /// The idempotency key that the job was enqueued with.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        self.job.key.as_deref()
     }
 
     /// The queue.
@@ -367,13 +400,32 @@ impl Delivery {
     /// # Errors
     /// [`Error::Lost`] after the deadline, and after the worker has abandoned the handler.
     pub fn check(&self) -> Result<(), Error> {
-        self.lease().check(BootTime::now()).map_err(Error::Lost)
+        let checked = self.lease().check(BootTime::now()).map_err(Error::Lost);
+        self.note_stop(checked.is_err());
+        checked
+    }
+
+    /// Like [`Delivery::check`], for the worker itself.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.lease().check(BootTime::now()).is_ok()
+    }
+
+    fn note_stop(&self, should_stop: bool) -> bool {
+        self.has_seen_stop.fetch_or(should_stop, Ordering::Relaxed);
+        should_stop
+    }
+
+    /// Declares that the work has run to its end. Without this, a worker does not acknowledge the
+    /// job of a handler that has learned from [`Delivery::check`], [`Delivery::must_stop`] or
+    /// [`Delivery::is_cancel_requested`] that it should stop. Call it last.
+    pub fn mark_finished(&self) {
+        self.has_seen_stop.store(false, Ordering::Relaxed);
     }
 
     /// Whether the job was cancelled, as of the last heartbeat.
     #[must_use]
     pub fn is_cancel_requested(&self) -> bool {
-        self.cancelled.load(Ordering::Relaxed)
+        self.note_stop(self.cancelled.load(Ordering::Relaxed))
     }
 
     /// Whether the handler must stop: the job was cancelled, the attempt has timed out, or the
@@ -381,7 +433,7 @@ impl Delivery {
     /// [`Work::stop_time`](crate::Work::stop_time), the handler is dropped.
     #[must_use]
     pub fn must_stop(&self) -> bool {
-        self.stopping.load(Ordering::Relaxed)
+        self.note_stop(self.stopping.load(Ordering::Relaxed))
     }
 
     /// Whether the queue was paused or has a more urgent job, as of the last heartbeat. If so, the
@@ -410,11 +462,10 @@ impl Delivery {
         v1::JobReceipt { id: self.job.id.clone(), token: self.job.token, ..Default::default() }
     }
 
-    /// Acknowledges that the job is done. This succeeds even after the deadline, unless the job was
-    /// delivered again.
+    /// Acknowledges that the job is done. This succeeds even after the deadline.
     ///
     /// # Errors
-    /// FENCED if another delivery has replaced this one: then the work may be done twice. Also the
+    /// FENCED if the job was cancelled, or another delivery has done it too. Also the
     /// errors of every change.
     pub async fn ack(&self) -> Result<(), Error> {
         self.ack_with(b"").await
@@ -443,16 +494,20 @@ impl Delivery {
     pub async fn nack(&self, failed: impl Into<JobFailure>) -> Result<(), Error> {
         let failed = failed.into();
         let (id, token, reason, action) = (self.job.id.clone(), self.job.token, failed.reason(), failed.action);
+        let (abandoned, unconfirmed) = (self.abandonment.check().is_err(), action == JobAction::Unconfirmed);
         let (delay_ms, dead) = match action {
             JobAction::Retry(delay) => (delay.map(millis), false),
-            JobAction::Reject => (None, true),
+            JobAction::Reject | JobAction::Unconfirmed => (None, true),
             JobAction::Release | JobAction::PutBack => {
                 let stopping = action == JobAction::PutBack;
-                let request = v1::JobReleaseRequest { id, token, stopping, ..Default::default() };
+                let request = v1::JobReleaseRequest { id, token, stopping, abandoned, ..Default::default() };
                 return self.client.change(request).await.map(drop);
             }
         };
-        self.client.change(v1::NackRequest { id, token, delay_ms, reason, dead, ..Default::default() }).await.map(drop)
+        self.client
+            .change(v1::NackRequest { id, token, delay_ms, reason, dead, abandoned, unconfirmed, ..Default::default() })
+            .await
+            .map(drop)
     }
 }
 
@@ -471,6 +526,7 @@ pub(crate) type DynError = dyn std::error::Error + Send + Sync;
 pub(crate) enum JobAction {
     Retry(Option<Duration>),
     Reject,
+    Unconfirmed,
     Release,
     PutBack,
 }
@@ -492,6 +548,13 @@ impl JobFailure {
     #[must_use]
     pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
         Self { error: Some(reason.into().into()), action: JobAction::Reject }
+    }
+
+    /// Makes the job a dead letter, because it is unknown whether its work has run to its end. This
+    /// is accepted even after the delivery has expired.
+    #[must_use]
+    pub fn unconfirmed(reason: impl Into<Box<DynError>>) -> Self {
+        Self { error: Some(reason.into().into()), action: JobAction::Unconfirmed }
     }
 
     /// Releases a job that cannot be done now. It is queued behind the other jobs, after a pause

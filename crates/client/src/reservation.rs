@@ -3,24 +3,37 @@
 //! A [`Reservation`] exists only for a hold that the service has confirmed. If a caller stops
 //! waiting, because its future is dropped, it leaves the queue, and a hold that came first is
 //! cancelled. A guard that is dropped without a confirmation cancels its hold, too. If that message
-//! is lost, the hold expires a little later.
+//! is lost, the hold expires a little later. Until then, the guard renews its hold.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::reserve_request::Wait;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::abandoned::{undo, undo_if_lost};
-use crate::client::Client;
+use crate::abandoned::{finish_if_dropped, undo, undo_if_lost};
+use crate::client::{Client, retry_until_response};
 use crate::clock::{BootTime, millis};
 use crate::declare::{awaitable, setters};
-use crate::error::{Code, Error};
+use crate::error::{Code, Error, Problem};
+use crate::lease::LostReason;
+use crate::once_key::check_once_key;
+use crate::queue::KEY_RETENTION_MS;
 use crate::session::Session;
+use crate::worker::Abandonment;
 
 /// The longest wait that the service accepts.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
+const HOLD_DEFAULT_MS: u64 = 60_000;
+/// The longest interval between renewals, which bounds how long a cancellation goes unnoticed.
+const RENEW_EVERY: Duration = Duration::from_secs(10);
+/// How often a repeat asks whether the first reservation with its key has ended.
+const REPEAT_EVERY: Duration = Duration::from_millis(500);
+/// How much longer than a hold a repeat waits, so that the hold of a dead process can expire.
+const REPEAT_MARGIN: Duration = Duration::from_secs(5);
 
 impl Client {
     /// Reserves units of a pool. Without [`Reserve::wait`], this is refused at once if there are
@@ -29,21 +42,18 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// use std::time::Duration;
-    /// # async fn pay() -> Result<(), tenure_client::Error> { Ok(()) }
-    /// let seats = client.reserve("concert/row-1", 2).hold(Duration::from_secs(120)).wait(Duration::from_secs(10)).await?;
-    /// match pay().await {
-    ///     Ok(()) => seats.confirm().await,
-    ///     Err(error) => {
-    ///         seats.cancel().await?; // the next waiter gets them in the same commit
-    ///         Err(error)
-    ///     }
+    /// # async fn pay(_: &str) -> Result<bool, tenure_client::Error> { Ok(true) }
+    /// let mut seats = client.reserve("concert/row-1", 2).key("order-7").wait(Duration::from_secs(10)).await?;
+    /// seats.confirm().await?; // first, so that a crash cannot free seats that are paid for
+    /// if !pay(seats.effect_key()).await? {
+    ///     seats.give_back().await?; // the card was declined, and the next one needs a new key
     /// }
-    /// # }
+    /// # Ok(()) }
     /// ```
     #[must_use = "nothing is reserved before .await"]
     pub fn reserve(&self, pool: impl Into<String>, quantity: u64) -> Reserve<'_> {
         let request = v1::ReserveRequest { pool: pool.into(), quantity, ..Default::default() };
-        Reserve { client: self, request, wait: Duration::ZERO }
+        Reserve { client: self, request, wait: Duration::ZERO, renew: true }
     }
 }
 
@@ -53,12 +63,31 @@ pub struct Reserve<'a> {
     client: &'a Client,
     request: v1::ReserveRequest,
     wait: Duration,
+    renew: bool,
 }
 
 setters! { impl Reserve<'_>;
-    /// How long the hold lasts if it is not confirmed or extended: 1 s to 7 days, a minute by
+    /// How long the hold lasts after its last renewal: 1 s to 7 days, a minute by
     /// default.
     fn hold(it, hold: Duration) { it.request.hold_ms = Some(millis(hold)) }
+
+    /// Whether the guard renews the hold, which is the default. Without that, the hold has a fixed
+    /// time, as for a shopping cart.
+    fn renew(it, renew: bool) { it.renew = renew }
+
+    /// An idempotency key of at most 512 bytes, such as an order id. After a confirmation, a repeat
+    /// takes no units, and [is confirmed](Reservation::is_confirmed) already. After an expiry or a
+    /// cancellation, it reserves again. While the first is in progress, it waits for up to `wait`
+    /// plus `hold`, and then fails with [`Code::InFlight`]. It gets [`Code::Conflict`] if the units
+    /// were given back, and [`Code::Mismatch`] for another quantity.
+    fn key(it, key: impl Into<String>) {
+        it.request.key = key.into();
+        it.request.key_retention_ms.get_or_insert(KEY_RETENTION_MS);
+    }
+
+    /// How long the key stays used after the confirmation: a minute to 100 years, 7 days by
+    /// default.
+    fn key_retention(it, retention: Duration) { it.request.key_retention_ms = Some(millis(retention)) }
 
     /// Waits in the pool's queue for at most `wait`, up to a day.
     fn wait(it, wait: Duration) {
@@ -79,7 +108,25 @@ impl<'a> Reserve<'a> {
     }
 
     async fn run(self) -> Result<Reservation, Error> {
-        let Self { client, mut request, wait } = self;
+        Abandonment::current().check()?;
+        if self.request.key_retention_ms.is_some() {
+            check_once_key(&self.request.key)?;
+        }
+        let hold = Duration::from_millis(self.request.hold_ms.unwrap_or(HOLD_DEFAULT_MS));
+        let (began, limit) = (Instant::now(), self.wait + hold + REPEAT_MARGIN);
+        loop {
+            match self.clone().try_once().await {
+                Err(error) if error.code() == Some(Code::InFlight) && began.elapsed() < limit => {
+                    sleep(REPEAT_EVERY).await
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn try_once(self) -> Result<Reservation, Error> {
+        let Self { client, mut request, wait, renew } = self;
+        let key = request.key.clone();
         let (id, plan) = match wait.is_zero() {
             true => (client.request_id()?, client.plan::<v1::ReserveRequest>()),
             false => (client.wait_id()?, client.waiting_plan::<v1::ReserveRequest>(wait)),
@@ -97,7 +144,10 @@ impl<'a> Reserve<'a> {
         let grant = undo_if_lost(client, reserving, undo).await?;
         // The server started the hold no earlier than the send time plus the wait.
         let deadline = first_sent.plus(Duration::from_millis(grant.waited_ms + grant.hold_ms));
-        Ok(Reservation { client: client.clone(), grant, deadline, resolved: false })
+        let (state, resolved) = (Mutex::new(HoldState { deadline, refusal: None }), grant.confirmed);
+        let hold = Arc::new(Hold { client: client.clone(), grant, state, abandonment: Abandonment::current() });
+        let renewals = (renew && !resolved).then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
+        Ok(Reservation { hold, key, resolved, is_confirmed: resolved, renewals })
     }
 }
 
@@ -113,9 +163,9 @@ async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Err
     // The reserve request was granted or refused, or has not reached the server yet. Repeat it
     // under the same id to get its response, and cancel the hold if it was granted.
     let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await {
-        // `HELD` and `TIMEOUT_WAITING` are retryable, but they mean that there is no hold to
-        // cancel.
-        Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => return Ok(()),
+        // These are retryable, but they mean that there is no hold to cancel.
+        Err(error) if matches!(error.code(), Some(Code::Held | Code::InFlight | Code::TimeoutWaiting)) => return Ok(()),
+        Ok(grant) if grant.confirmed => return Ok(()),
         grant => grant?,
     };
     client.change(cancellation(&grant)).await.map(drop)
@@ -130,19 +180,66 @@ fn cancellation(grant: &v1::ReserveReply) -> v1::ReservationCancelRequest {
 /// If it is dropped, the hold is cancelled in the background. Use [`Reservation::cancel`] to be
 /// certain.
 pub struct Reservation {
+    hold: Arc<Hold>,
+    key: String,
+    is_confirmed: bool,
+    /// Whether dropping the guard leaves the hold alone.
+    resolved: bool,
+    renewals: Option<AbortOnDropHandle<()>>,
+}
+
+/// What a guard shares with the task that renews it.
+struct Hold {
     client: Client,
     grant: v1::ReserveReply,
+    state: Mutex<HoldState>,
+    abandonment: Abandonment,
+}
+
+struct HoldState {
     deadline: BootTime,
-    resolved: bool,
+    refusal: Option<Box<Problem>>,
+}
+
+impl Hold {
+    fn state(&self) -> MutexGuard<'_, HoldState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn extend(&self, hold: Duration) -> Result<(), Error> {
+        let (sent, pool, hold_ms) = (BootTime::now(), self.grant.pool.clone(), Some(millis(hold)));
+        let (id, token) = (self.grant.id, self.grant.token);
+        self.client.change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() }).await?;
+        let mut state = self.state();
+        state.deadline = state.deadline.max(sent.plus(hold));
+        Ok(())
+    }
+}
+
+/// Renews a hold until the server refuses that.
+async fn keep_alive(hold: Arc<Hold>) {
+    let length = Duration::from_millis(hold.grant.hold_ms);
+    loop {
+        sleep((length / 3).min(RENEW_EVERY)).await;
+        if hold.abandonment.check().is_err() {
+            return;
+        }
+        if let Err(Error::Refused(problem)) = hold.extend(length).await
+            && matches!(problem.code, Code::Fenced | Code::NotFound)
+        {
+            hold.state().refusal = Some(problem);
+            return;
+        }
+    }
 }
 
 impl fmt::Debug for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reservation")
-            .field("pool", &self.grant.pool)
-            .field("id", &self.grant.id)
-            .field("token", &self.grant.token)
-            .field("quantity", &self.grant.quantity)
+            .field("pool", &self.hold.grant.pool)
+            .field("id", &self.hold.grant.id)
+            .field("token", &self.hold.grant.token)
+            .field("quantity", &self.hold.grant.quantity)
             .finish_non_exhaustive()
     }
 }
@@ -151,63 +248,117 @@ impl Reservation {
     /// The pool's name.
     #[must_use]
     pub fn pool(&self) -> &str {
-        &self.grant.pool
+        &self.hold.grant.pool
     }
 
     /// The id of the hold in its pool.
     #[must_use]
     pub fn id(&self) -> u64 {
-        self.grant.id
+        self.hold.grant.id
     }
 
     /// The hold's token. Calls on the hold need both the token and the id.
     #[must_use]
     pub fn token(&self) -> u64 {
-        self.grant.token
+        self.hold.grant.token
     }
 
     /// The number of units.
     #[must_use]
     pub fn quantity(&self) -> u64 {
-        self.grant.quantity
+        self.hold.grant.quantity
     }
 
     /// How long the caller waited, as measured by the service.
     #[must_use]
     pub fn waited(&self) -> Duration {
-        Duration::from_millis(self.grant.waited_ms)
+        Duration::from_millis(self.hold.grant.waited_ms)
     }
 
     /// The hold lasts at least until this moment, unless it is cancelled or its session ends.
     #[must_use]
     pub fn deadline(&self) -> BootTime {
-        self.deadline
+        self.hold.state().deadline
     }
 
     /// Extends the hold, which then lasts at least `hold` from now on.
     ///
     /// # Errors
     /// [`Code::Fenced`] if the hold has ended.
-    pub async fn extend(&mut self, hold: Duration) -> Result<(), Error> {
-        let (sent, pool, hold_ms) = (BootTime::now(), self.grant.pool.clone(), Some(millis(hold)));
-        let (id, token) = (self.grant.id, self.grant.token);
-        self.client.change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() }).await?;
-        self.deadline = self.deadline.max(sent.plus(hold));
-        Ok(())
+    pub async fn extend(&self, hold: Duration) -> Result<(), Error> {
+        if self.is_confirmed() { Ok(()) } else { self.hold.extend(hold).await }
     }
 
-    /// Confirms the hold, so that it does not expire. If the outcome is unknown, the hold is not
-    /// cancelled: repeat this with [`v1::ReservationConfirmRequest`].
+    /// Whether the units are confirmed, now or by an earlier call with the same key. Confirming and
+    /// cancelling then do nothing.
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed
+    }
+
+    /// The idempotency key to pass to other systems, such as a payment provider. It is the same for
+    /// every hold with this pool and [key](Reserve::key), and empty without a key.
+    #[must_use]
+    pub fn effect_key(&self) -> &str {
+        &self.hold.grant.effect_key
+    }
+
+    /// Checks that the units still belong to this caller, by the clock of this machine.
+    ///
+    /// # Errors
+    /// [`Code::Fenced`] if a renewal was refused. [`Error::Lost`] after the deadline, or if a
+    /// worker has abandoned the handler that took the hold.
+    pub fn check(&self) -> Result<(), Error> {
+        self.hold.abandonment.check()?;
+        let (state, now) = (self.hold.state(), BootTime::now());
+        match &state.refusal {
+            _ if self.is_confirmed => Ok(()),
+            Some(problem) => Err(Error::Refused(problem.clone())),
+            None if now < state.deadline => Ok(()),
+            None => {
+                let after = now.since(state.deadline) + Duration::from_millis(self.hold.grant.hold_ms);
+                Err(Error::Lost(LostReason::DeadlinePassed { after }))
+            }
+        }
+    }
+
+    /// Confirms the hold, so that it does not expire. Retries until a member responds, even if the
+    /// caller is dropped, because the units may be paid for by now.
     ///
     /// # Errors
     /// [`Code::Fenced`] if the hold has ended. Other callers may have taken its units.
-    pub async fn confirm(mut self) -> Result<(), Error> {
+    pub async fn confirm(&mut self) -> Result<(), Error> {
         self.resolved = true;
-        self.client.change(self.confirmation()).await.map(drop)
+        if !self.is_confirmed() {
+            let (client, request, renewals) = (self.hold.client.clone(), self.confirmation(), self.renewals.take());
+            let confirming = async move {
+                let _renewals = renewals;
+                retry_until_response(|| client.change(request.clone())).await
+            };
+            finish_if_dropped(&self.hold.client, confirming, |rest| async { drop(rest.await) }).await?;
+        }
+        self.is_confirmed = true;
+        Ok(())
+    }
+
+    /// Makes confirmed units available again, once for the key. An unconfirmed hold is cancelled.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] without a key, and [`Code::NotFound`] after its retention.
+    pub async fn give_back(&mut self) -> Result<(), Error> {
+        if !self.is_confirmed {
+            return self.cancel().await;
+        }
+        if self.key.is_empty() {
+            return Err(Error::Invalid("only a reservation with a key can be given back".to_owned()));
+        }
+        let (name, key, quantity) = (self.hold.grant.pool.clone(), self.key.clone(), self.hold.grant.quantity);
+        let request = v1::PoolReturnRequest { name, key, quantity, ..Default::default() };
+        retry_until_response(|| self.hold.client.change(request.clone())).await.map(drop)
     }
 
     pub(crate) fn confirmation(&self) -> v1::ReservationConfirmRequest {
-        let (pool, id, token) = (self.grant.pool.clone(), self.grant.id, self.grant.token);
+        let (pool, id, token) = (self.hold.grant.pool.clone(), self.hold.grant.id, self.hold.grant.token);
         v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }
     }
 
@@ -215,9 +366,12 @@ impl Reservation {
     ///
     /// # Errors
     /// If the outcome is unknown. The hold then expires.
-    pub async fn cancel(mut self) -> Result<(), Error> {
-        self.resolved = true;
-        self.client.change(cancellation(&self.grant)).await.map(drop)
+    pub async fn cancel(&mut self) -> Result<(), Error> {
+        (self.resolved, self.renewals) = (true, None);
+        if self.is_confirmed {
+            return Ok(());
+        }
+        self.hold.client.change(cancellation(&self.hold.grant)).await.map(drop)
     }
 
     /// Drops the guard without cancelling the hold, which then expires.
@@ -228,11 +382,12 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.resolved || BootTime::now() >= self.deadline {
+        if self.resolved {
             return;
         }
-        let (client, open, request) = (self.client.clone(), self.client.returning(), cancellation(&self.grant));
-        self.client.spawn(async move {
+        let (client, open, request) =
+            (self.hold.client.clone(), self.hold.client.returning(), cancellation(&self.hold.grant));
+        self.hold.client.spawn(async move {
             if let Err(error) = client.change(request).await {
                 tracing::debug!(%error, "could not cancel a hold: it will expire");
             }

@@ -102,14 +102,21 @@ impl TestServer {
         let running = self.client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await;
         let mut found = false;
         for record in running.expect("the server responds") {
-            let records = self.client.idempotent(record.scope);
+            let records = self.client.idempotent(&record.scope);
             // Let the server compare the keys, because their fields may be in any order.
             if records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
-                records
-                    .attempt(&key, record.attempt)
-                    .abandon("a test has expired the attempt")
-                    .await
-                    .expect("the attempt is still running");
+                let attempt = records.attempt(&key, record.attempt);
+                if record.on_unknown() == v1::OnUnknown::Skip {
+                    // This policy does not cover a reported error, so the lease must really expire.
+                    attempt.heartbeat(Some(Duration::from_secs(1)), None).await.expect("the attempt is still running");
+                    let expiry = records.clone().wait(Duration::from_secs(60)).begin(&key).await;
+                    assert!(
+                        matches!(expiry, Ok(crate::BeginOutcome::Replay(_))),
+                        "the attempt has not expired: {expiry:?}"
+                    );
+                } else {
+                    attempt.abandon("a test has expired the attempt").await.expect("the attempt is still running");
+                }
                 found = true;
             }
         }

@@ -288,7 +288,8 @@ impl Step {
         Op::IdempotencyCheckpoint(attempt.checkpoint_at(name.into(), data.into())).into()
     }
 
-    /// Confirms a reservation. After the commit, drop its guard with [`Reservation::forget`].
+    /// Confirms a reservation that is not [confirmed](Reservation::is_confirmed) yet. After the
+    /// commit, drop its guard with [`Reservation::forget`].
     #[must_use]
     pub fn confirm(hold: &Reservation) -> Self {
         Op::ReservationConfirm(hold.confirmation()).into()

@@ -2,9 +2,8 @@
 //!
 //! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost,
 //!   the job is cancelled or the attempt times out.
-//! - It retries its report until a member responds. It acknowledges a job that succeeded even if
-//!   the delivery is lost, because the server still accepts that unless the job was delivered
-//!   again.
+//! - It retries its report until a member responds, and extends the delivery meanwhile. It
+//!   acknowledges a job that succeeded late, unless the handler has learned that it should stop.
 //! - It logs errors and panics of the handler, and the start and end of an outage, with `tracing`.
 //! - To stop, it takes no new jobs, waits for the running ones, and then returns.
 
@@ -14,11 +13,11 @@ use std::future::{Future, IntoFuture as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tenure_wire::tenure::v1;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -145,14 +144,15 @@ setters! { impl Work;
     /// The time limit of each attempt: 30 minutes by default. With `None` or zero, only the
     /// server's limit of 12 hours applies.
     ///
-    /// When it has passed, the handler is dropped, and the attempt fails, even if the handler still
-    /// returns `Ok`. That does not prove that nothing was done, so pass
-    /// [`Delivery::effect_key`] to other systems.
+    /// When it has passed, the handler is dropped, and the attempt fails. That does not prove that
+    /// nothing was done, so pass [`Delivery::effect_key`] to other systems.
     ///
     /// A handler that blocks its thread cannot be dropped. The worker abandons it after five more
     /// seconds, and takes the next job; this needs a runtime with a free thread. Such a handler may
     /// overlap the next attempt, and so may tasks that a handler has spawned. [`Delivery::check`]
-    /// fails for them.
+    /// fails for them. The handler's own attempts and holds expire, but not its sessions, which
+    /// other work may share. If it returns `Ok` after all, the job is
+    /// [done](Delivery::mark_finished).
     fn job_timeout(it, limit: impl Into<Option<Duration>>) { it.job_timeout = limit.into().filter(|it| !it.is_zero()) }
 
     /// How long running jobs may continue after the worker was stopped: 30 s by default. Then they
@@ -234,7 +234,13 @@ impl Work {
                 Some(job) => receive.clone().ack(job),
                 None => receive.clone(),
             };
-            let jobs = match self.next(call, &receive.request.receiver, &mut stopped).await {
+            let received = tokio::select! {
+                biased;
+                received = self.next(call, &receive.request.receiver, &mut stopped) => received,
+                // The call may hang on a silent connection, with the ack in it.
+                Some(never) = OptionFuture::from(finished.as_deref().map(keep_alive)) => never,
+            };
+            let jobs = match received {
                 Ok(jobs) => jobs,
                 Err(error) => {
                     tracing::debug!(queue = self.queue.name, %error, "a call of a worker has failed");
@@ -394,17 +400,18 @@ impl Work {
     async fn run_job(&self, job: &Arc<Delivery>, span: &Span, stopped: &mut StopSignal) -> JobOutcome {
         let (give_up, given_up) = oneshot::channel();
         let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
+        let handling = ABANDONMENT.scope(job.abandonment.clone(), handling);
         let mut running = AbortOnDropHandle::new(tokio::spawn(span.around(handling)));
+        let mut time_limit = pin!(self.time_limit());
         let outcome = tokio::select! {
             biased;
             ended = &mut running => return JobOutcome::of(ended),
             outcome = heartbeat_loop(job) => outcome,
-            outcome = self.time_limit() => outcome,
+            outcome = &mut time_limit => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
-        // After the deadline, a handler with a `stop_time` allowance may still succeed: the ack is
-        // accepted unless the job was delivered again.
-        if matches!(outcome, JobOutcome::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
+        // After the deadline, a handler with a `stop_time` allowance may still succeed.
+        if matches!(outcome, JobOutcome::Lost) && (job.is_valid() || self.stop_time.is_zero()) {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
             // runtime notice that first.
             sleep(Duration::from_millis(1)).await;
@@ -414,7 +421,12 @@ impl Work {
                 ended = &mut running => if matches!(ended, Ok(Ok(()))) {
                     return JobOutcome::Done;
                 },
-                () = out_of_time(stopped) => {}
+                () = out_of_time(stopped) => abandon(job, running),
+                outcome = time_limit => {
+                    abandon(job, running);
+                    return outcome;
+                }
+                never = keep_alive(job) => never,
             }
             tracing::warn!(queue = job.queue(), job = job.id(), "a delivery was lost while its handler ran");
             return outcome;
@@ -426,8 +438,7 @@ impl Work {
             never = keep_alive(job) => never,
         };
         match stopping {
-            // A handler that noticed its timeout may have returned without doing its work.
-            Ok(Ok(Ok(()))) if !is_timeout => return JobOutcome::Done,
+            Ok(Ok(Ok(()))) => return JobOutcome::Done,
             // Respect the handler's explicit decision, even though it had to stop.
             Ok(Ok(Err(failed))) if failed.is_explicit() => return JobOutcome::Failed(failed),
             Ok(_) => return outcome,
@@ -442,15 +453,13 @@ impl Work {
             never = keep_alive(job), if is_timeout => never,
         };
         match ended {
-            Ok(Err(error)) if error.is_cancelled() => outcome,
+            Ok(Ok(Ok(()))) => JobOutcome::Done,
             Ok(Ok(Err(failed))) if failed.is_explicit() => JobOutcome::Failed(failed),
-            Ok(_) if is_timeout => outcome,
-            Ok(ended) => JobOutcome::of(ended),
-            Err(_) if is_timeout => {
-                tracing::warn!(queue = job.queue(), job = job.id(), "a handler that timed out is still running");
-                outcome
+            Ok(_) => outcome,
+            Err(_) => {
+                abandon(job, running);
+                if is_timeout { outcome } else { JobOutcome::Lost }
             }
-            Err(_) => JobOutcome::Lost,
         }
     }
 }
@@ -470,6 +479,9 @@ async fn handle(
     let failed = tokio::select! {
         biased;
         ended = running => match ended {
+            Ok(Ok(())) if job.has_seen_stop.load(Ordering::Relaxed) => {
+                return Err(JobFailure::retry("the handler returned after it was asked to stop"));
+            }
             Ok(Ok(())) => return Ok(()),
             Ok(Err(failed)) => failed,
             Err(panic) => JobFailure::retry(format!("the handler panicked: {}", message(&*panic))),
@@ -545,7 +557,7 @@ fn is_permanent(error: &Error) -> bool {
 /// was deleted. No other worker can have finished the job while this delivery is valid.
 fn was_acked(error: &Error, job: &Delivery) -> bool {
     let is_gone = |problem: &Problem| problem.facts.get("state").is_some_and(|state| state == "gone");
-    error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.check().is_ok()
+    error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.is_valid()
 }
 
 enum JobOutcome {
@@ -567,28 +579,73 @@ impl JobOutcome {
     }
 }
 
-/// Extends a delivery as long as possible, even if the job was cancelled.
+/// Extends a delivery until the server refuses that. It continues after the local deadline, because
+/// the server's leases stand still during an outage.
 async fn keep_alive<T>(job: &Delivery) -> T {
-    while matches!(heartbeat_loop(job).await, JobOutcome::Cancelled) {}
+    while renew(job).await {}
     std::future::pending().await
 }
 
-/// Extends a delivery until it is lost or cancelled.
+/// Extends a delivery until the handler must stop, because it is lost or cancelled.
 async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
     loop {
-        let timing = job.lease().timing();
-        // Sleep for a third of the visibility timeout, which leaves time for two more attempts.
-        // Never sleep past the deadline, which must be checked.
         let left = job.deadline().since(BootTime::now());
-        sleep(timing.renew_every(jitter()).min(left)).await;
-        if job.check().is_err() {
+        if timeout(left, renew(job)).await == Ok(false) || !job.is_valid() {
             return JobOutcome::Lost;
         }
-        match timeout(timing.try_timeout().max(Duration::from_millis(300)), job.heartbeat("")).await {
-            Ok(Ok(())) if job.is_cancel_requested() => return JobOutcome::Cancelled,
-            Ok(Err(error)) if error.code() == Some(Code::Fenced) => return JobOutcome::Lost,
-            // Retry the heartbeat later. The deadline stays the same.
-            Ok(_) | Err(_) => {}
+        if job.cancelled.load(Ordering::Relaxed) {
+            return JobOutcome::Cancelled;
         }
     }
+}
+
+/// Sends the next heartbeat when it is due. Returns false if the server has refused it.
+async fn renew(job: &Delivery) -> bool {
+    let lease = job.lease().clone();
+    let timing = lease.timing();
+    // A third of the visibility timeout leaves time for further tries.
+    let due = lease.renewed_at().plus(timing.renew_every(jitter())).since(BootTime::now());
+    sleep(due.max(timing.ttl() / 15)).await;
+    let sent = Instant::now();
+    match timeout(timing.try_timeout().max(Duration::from_millis(300)), job.heartbeat("")).await {
+        Ok(Err(error)) if error.code() == Some(Code::Fenced) => return false,
+        Ok(_) => {}
+        Err(_) => job.client.suspect(sent),
+    }
+    true
+}
+
+tokio::task_local! {
+    static ABANDONMENT: Abandonment;
+}
+
+/// Whether a worker has abandoned a handler. The attempts and holds that the handler has begun are
+/// then left to expire: it may still be running, so they must not be released.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Abandonment(Arc<AtomicBool>);
+
+impl Abandonment {
+    /// That of the handler which runs in this task. Outside of a handler, it never happens.
+    pub(crate) fn current() -> Self {
+        ABANDONMENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if self.0.load(Ordering::Relaxed) { Err(Error::Lost(LostReason::TimedOut)) } else { Ok(()) }
+    }
+}
+
+/// Stops waiting for a handler that blocks its thread. If it succeeds after all, the job is done.
+fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure>>) {
+    tracing::warn!(queue = job.queue(), job = job.id(), "a handler that had to stop is still running");
+    job.abandonment.0.store(true, Ordering::Relaxed);
+    job.lease().end(LostReason::TimedOut);
+    let job = job.clone();
+    tokio::spawn(async move {
+        if let Ok(Ok(())) = running.await
+            && let Err(error) = retry_until_response(|| job.ack()).await
+        {
+            tracing::warn!(queue = job.queue(), job = job.id(), %error, "the late success of a job was refused");
+        }
+    });
 }

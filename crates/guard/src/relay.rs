@@ -3,8 +3,8 @@
 //! A program changes its data, and writes a message about it into the table `tenure_outbox` in the
 //! same transaction. After the commit, this relay enqueues the message and then deletes the row.
 //!
-//! Each row has a random key, and a queue accepts a key once within 7 days. So a relay may be
-//! killed at any time, and several may run at once: a row that is sent again does not create a
+//! Each row has a random key, and a queue remembers a key for 7 days after its job. So a relay may
+//! be killed at any time, and several may run at once: a row that is sent again does not create a
 //! second job.
 //!
 //! - The relay reads all committed rows. It never reads only "ids above the last one", because
@@ -34,8 +34,6 @@ use crate::tx::{self, Tx};
 const IDLE: Duration = Duration::from_millis(200);
 /// The longest pause after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The maximum time for which a queue remembers a deduplication key.
-const KEY_WINDOW: Duration = Duration::from_secs(7 * 86_400);
 
 /// Why a relay stopped.
 #[derive(Debug, thiserror::Error)]
@@ -216,7 +214,7 @@ impl<DB: Dialect> Relay<DB> {
             sending.spawn(async move {
                 let outcome = match message.payload {
                     Some(payload) => {
-                        let job = NewJob::new(payload).key(&message.key).key_window(KEY_WINDOW);
+                        let job = NewJob::new(payload).key(&message.key);
                         outcome(queue.enqueue(job).await.map(|_| ()))
                     }
                     None => Outcome::Refused("the payload is not UTF-8".to_owned()),

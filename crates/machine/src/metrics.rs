@@ -40,12 +40,21 @@ pub struct MachineMetrics {
     pub lock_waits: WaitHistogram,
 }
 
+/// Whether the facts of a stale receipt say that its own delivery has done the job.
+fn is_done_by_caller(facts: &[(impl AsRef<str>, impl AsRef<str>)]) -> bool {
+    let fact = |wanted| facts.iter().find(|(name, _)| name.as_ref() == wanted).map(|(_, value)| value.as_ref());
+    fact("state") == Some("done") && fact("newest") == fact("presented")
+}
+
 impl MachineMetrics {
     /// Counts a refused call. `token_kind` is the kind of object that the call's tokens belong to.
     pub(crate) fn record_rejection(&mut self, token_kind: &'static str, rejection: &Rejection) {
         match rejection.cause() {
             Rejection::Fenced { .. } => self.record_fenced(token_kind),
             Rejection::Refused(refusal) => match (refusal.code, token_kind) {
+                // A worker sends heartbeats until the response to its ack, which may wait for a
+                // job.
+                (RuleErrorCode::Fenced, "job") if is_done_by_caller(&refusal.facts) => {}
                 (RuleErrorCode::Fenced, _) => self.record_fenced(token_kind),
                 (RuleErrorCode::Mismatch, "attempt") => self.begins[3] += 1,
                 (RuleErrorCode::NeedsReconcile, "attempt") => self.begins[4] += 1,

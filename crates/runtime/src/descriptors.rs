@@ -250,7 +250,8 @@ pub fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
 /// a key into the namespace `default`.
 pub fn is_never_empty(field: &FieldDescriptor) -> bool {
     match field.parent_message().name() {
-        "NewJob" => matches!(field.name(), "dedup_key" | "group" | "tenant"),
+        "NewJob" => matches!(field.name(), "key" | "merge_key" | "group" | "tenant"),
+        "ReserveRequest" | "PoolReturnRequest" if field.name() == "key" => true,
         "RedriveRequest" if matches!(field.name(), "group" | "to") => true,
         kind if kind.ends_with("Request") => matches!(field.name(), "namespace" | "owner_id"),
         _ => false,

@@ -299,7 +299,7 @@ mod tests {
             ..Default::default()
         };
         check(begin.encode_to_vec(), b"\x0a\x01s\x12\x01k(\xac\x02@\x01");
-        let job = NewJob { payload: text("p"), delay_ms: 5, dedup_key: text("d"), ..Default::default() };
+        let job = NewJob { payload: text("p"), delay_ms: 5, merge_key: text("d"), ..Default::default() };
         let enqueue = EnqueueRequest { queue: text("q"), jobs: vec![job], ..Default::default() };
         check(enqueue.encode_to_vec(), b"\x0a\x01q\x12\x08\x0a\x01p\x18\x05B\x01d");
         let receive = ReceiveRequest { queues: vec![text("q")], max: Some(2), wait_ms: 300, ..Default::default() };

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use jiff::Timestamp;
+use serde_json::json;
 use tenure_client::{
     BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnUnknown,
     Replay, StoredResult, check_once_key,
@@ -35,7 +37,9 @@ use crate::common::{
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional, print_failure};
 use crate::output::waiting::{WaitStatus, with_wait_status};
-use crate::output::{ListArgs, format_duration_ms, preview, print_table, show};
+use crate::output::{
+    ListArgs, OutputFormat, format_duration_ms, output_format, preview, print_name, print_table, show, show_json,
+};
 use crate::supervise::{self, LeaseStatus, Signals};
 
 const WAIT_HINT: &str = "--wait 30s waits for its result";
@@ -55,7 +59,7 @@ const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, REMAINING, CHECKP
     group = ArgGroup::new("options").multiple(true).requires("work").args([
         "retention", "wait", "quiet", "on_unknown", "by", "ttl", "retry_failures", "any_command",
     ]),
-    override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once get|list|reconcile|delete ...",
+    override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once get|list|reconcile|reconcile-all|delete ...",
     after_help = format!("Examples:
   tenure once order-42 ./charge.sh           a second run prints the same output
   tenure once type=welcome,user=42 ./send-welcome.sh
@@ -172,6 +176,21 @@ enum OnceCommand {
         #[command(flatten)]
         result: ResultArgs,
     },
+    /// Decide many unknown outcomes, as after a provider's outage
+    ///
+    /// Without --yes, it only lists them. Times are when the attempt began: a duration ago, such as
+    /// 2h, or a time, such as 2026-12-24T09:00Z.
+    ReconcileAll {
+        /// What is known of their work
+        decision: DecisionArg,
+        #[command(flatten)]
+        filter: UnknownFilter,
+        /// Decide them
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        result: ResultArgs,
+    },
     /// Forget a key, so that its work can run again, under a new key for other systems
     #[command(visible_aliases = ["del", "rm"])]
     Delete {
@@ -185,6 +204,42 @@ enum OnceCommand {
         #[arg(long, value_name = "N")]
         token: Option<u64>,
     },
+}
+
+#[derive(Debug, Args)]
+struct UnknownFilter {
+    /// Only if the reason for the unknown outcome contains this text
+    #[arg(long, value_name = "TEXT")]
+    contains: Option<String>,
+    /// Only attempts since this time
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    since: Option<u64>,
+    /// Only attempts up to this time
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    until: Option<u64>,
+    /// Only keys of this scope; '' is for keys without one [default: all scopes]
+    #[arg(long, value_name = "TEXT", add = ZeroIsAValue)]
+    scope: Option<String>,
+}
+
+impl UnknownFilter {
+    fn matches(&self, record: &v1::IdempotencyRecord) -> bool {
+        (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&record.began_unix_ms())
+            && self.contains.as_ref().is_none_or(|text| unknown_reason(record).contains(text))
+            && self.scope.as_ref().is_none_or(|scope| *scope == record.scope)
+    }
+}
+
+/// Parses a time, or a duration before now, into milliseconds since 1970.
+fn past_time(text: &str) -> Result<u64, String> {
+    let ago = || Timestamp::now().checked_sub(duration(text).ok()?).ok();
+    let time =
+        text.parse().ok().or_else(ago).ok_or("expected a duration such as 2h, or a time such as 2026-12-24T09:00Z")?;
+    Ok(time.as_millisecond().try_into().unwrap_or(0))
+}
+
+fn began(record: &v1::IdempotencyRecord) -> Timestamp {
+    Timestamp::from_millisecond(record.began_unix_ms().cast_signed()).unwrap_or_default()
 }
 
 #[derive(Debug, Args)]
@@ -239,7 +294,7 @@ fn on_unknown() -> impl TypedValueParser<Value = OnUnknown> {
     one_of([
         ("ask", "nothing: someone must decide", OnUnknown::Ask),
         ("retry", "it runs the command again, perhaps for the second time", OnUnknown::Retry),
-        ("skip", "it treats the work as done, though it may never have been", OnUnknown::Skip),
+        ("skip", "after a crash, it treats the work as done, though it may never have been", OnUnknown::Skip),
     ])
 }
 
@@ -295,6 +350,9 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             let location = if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
         }
+        OnceCommand::ReconcileAll { decision, filter, yes, result } => {
+            reconcile_all(&client, decision.with(result)?, &filter, yes).await
+        }
         OnceCommand::Delete { key, scope, reason, token } => {
             let (name, scope) = (key.clone(), scope.scope);
             if token.is_none()
@@ -310,6 +368,53 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
         }
     }
+}
+
+async fn reconcile_all(client: &Client, decision: Decision, filter: &UnknownFilter, yes: bool) -> CommandResult {
+    if filter.since.zip(filter.until).is_some_and(|(since, until)| since > until) {
+        return Err(Failure::usage("--since must be earlier than --until"));
+    }
+    let records = find_records(client, "needs-reconcile", |record| filter.matches(record)).await?;
+    let mut decided = 0;
+    for record in records.iter().filter(|_| yes) {
+        // With the token, a newer attempt is left alone.
+        match client.idempotent(&record.scope).reconcile(&record.key, record.attempt, decision.clone()).await {
+            Ok(()) => decided += 1,
+            Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
+            Err(error) => {
+                return Err(
+                    Failure::from(error).hint(format!("{decided} were decided; repeat the command for the rest"))
+                );
+            }
+        }
+    }
+    let listed = records
+        .iter()
+        .map(|it| json!({"key": it.key, "scope": it.scope, "effect_key": it.effect_key, "reason": unknown_reason(it)}));
+    match output_format() {
+        OutputFormat::Name => records.iter().for_each(|it| print_name(it.key.as_bytes())),
+        OutputFormat::Table => {
+            let rows = records.iter().map(|it| row![it.key, it.scope, format!("{:.0}", began(it)), unknown_reason(it)]);
+            print_table("KEY, SCOPE, BEGAN, REASON", rows);
+            out!("decided {decided} of {}", records.len());
+        }
+        _ => _ = show_json(&json!({"records": listed.collect::<Vec<_>>(), "decided": decided}))?,
+    }
+    match yes {
+        _ if decided == records.len() => Ok(ExitCode::SUCCESS),
+        true => Ok(ExitCode::from(exit::FAILURE)),
+        false => {
+            let newest = records.iter().map(began).max().unwrap_or_default();
+            let hint = format!(
+                "check the list, then repeat the command with --until {newest} --yes; `-o json` shows the effect keys"
+            );
+            Err(Failure::usage("nothing was decided").hint(hint))
+        }
+    }
+}
+
+fn unknown_reason(record: &v1::IdempotencyRecord) -> &str {
+    if record.reason.is_empty() { "its process died or lost contact" } else { &record.reason }
 }
 
 /// The scope in which to reconcile a key. An operator usually knows the key of a request, but not
@@ -378,10 +483,7 @@ async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
 fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
     if ["needs-reconcile", "abandoned", "skipped"].contains(&&*record.state) {
-        out!(
-            "outcome unknown: {}",
-            if record.reason.is_empty() { "its process died or lost contact" } else { &record.reason }
-        );
+        out!("outcome unknown: {}", unknown_reason(record));
     }
     for point in &record.checkpoints {
         out!("checkpoint {}: {}", point.name, preview(text_or_bytes(&point.data, &point.data_bytes)));
@@ -613,8 +715,7 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
         supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon(&reason).await).await?;
         let hint = match args.on_unknown {
             OnUnknown::Retry => "the next run does it again, because of --on-unknown retry".to_owned(),
-            OnUnknown::Skip => "it counts as done, because of --on-unknown skip".to_owned(),
-            OnUnknown::Ask => reconcile_hint(key, scope),
+            OnUnknown::Ask | OnUnknown::Skip => reconcile_hint(key, scope),
         };
         print_failure(&format!("{reason}; it is unknown whether its work was done"), Some(&hint));
         return if ended.stopped.is_some() { Ok(ExitCode::from(exit::LOST)) } else { ended.exit_result() };

@@ -1,4 +1,5 @@
-//! `tenure pool`: creates, shows and changes pools of reservable units. `tenure reserve` holds them.
+//! `tenure pool`: creates, shows and changes pools of reservable units. `tenure reserve` holds
+//! them.
 
 use clap::Subcommand;
 use tenure_client::{Client, Code};
@@ -41,7 +42,13 @@ pub(crate) enum PoolCommand {
     /// Add to the capacity of a pool
     Restock { pool: String, units: u64 },
     /// Make confirmed units available again
-    Return { pool: String, units: u64 },
+    Return {
+        pool: String,
+        units: u64,
+        /// The key of their reservation, so that they return only once
+        #[arg(long, value_name = "KEY")]
+        key: Option<String>,
+    },
     /// Delete a pool that has no holds and no waiters
     Delete { pool: String },
 }
@@ -70,8 +77,9 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
         PoolCommand::Restock { pool: name, units } => {
             client.change(v1::PoolRestockRequest { name, quantity: units, ..Default::default() }).await?
         }
-        PoolCommand::Return { pool: name, units } => {
-            client.change(v1::PoolReturnRequest { name, quantity: units, ..Default::default() }).await?
+        PoolCommand::Return { pool: name, units, key } => {
+            let key = key.unwrap_or_default();
+            client.change(v1::PoolReturnRequest { name, key, quantity: units, ..Default::default() }).await?
         }
     };
     let pool = changed.pool.unwrap_or_default();

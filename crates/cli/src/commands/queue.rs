@@ -121,20 +121,20 @@ pub(crate) struct EnqueueArgs {
     queue: String,
     /// The payload; `-` reads standard input
     payload: OsString,
-    /// Add no second job with this key until this one is done, dead or cancelled
-    #[arg(long, value_name = "KEY")]
+    /// Idempotency key: a repeat gets the first job, even after that is done
+    #[arg(long, value_name = "KEY", group = "keys")]
     key: Option<String>,
-    /// With --key: only for this long, whatever happens to the job
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms, requires = "key", conflicts_with = "until_started")]
-    window: Option<u64>,
-    /// With --key: only until it is delivered for the first time
-    #[arg(long, requires = "key")]
-    until_started: bool,
-    /// With --key: replace the payload of the existing job, unless it was delivered
-    #[arg(long, requires = "key", conflicts_with = "unique")]
+    /// How long the key stays used after the job has ended [default: 7d]
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms, requires = "key")]
+    key_retention: Option<u64>,
+    /// Add no second job with this merge key until the first has started
+    #[arg(long, value_name = "KEY", group = "keys")]
+    merge_key: Option<String>,
+    /// With --merge-key: replace the payload of the waiting job
+    #[arg(long, requires = "merge_key", conflicts_with_all = ["unique", "key"])]
     replace: bool,
-    /// With --key: fail if there is such a job (exit code 10)
-    #[arg(long, requires = "key")]
+    /// With either key: fail if there is such a job (exit code 10)
+    #[arg(long, requires = "keys")]
     unique: bool,
     /// Ready at this time, such as 2026-12-24T09:00+01:00
     #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = parse_timestamp)]
@@ -235,7 +235,8 @@ the command cannot be started, the job is released, and the worker ends with 127
 
 On Ctrl-C or SIGTERM, the worker stops taking jobs and finishes the running ones. It stops and \
 releases them on a second Ctrl-C, when --grace has passed after SIGTERM, or at once on SIGHUP \
-(the terminal was closed).
+(the terminal was closed). A command that was stopped and still exits with 0 may have finished, so its \
+job becomes a dead letter.
 
 The command gets the variables TENURE_QUEUE, TENURE_JOB, TENURE_JOB_KEY, TENURE_JOB_TOKEN, \
 TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
@@ -290,7 +291,7 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
         QueueCommand::Purge { queue, state } => {
             let purged = purge(&client, &queue, state, false).await?;
-            show::<v1::SweepReply>(queue, || out!("purged {}, skipped {}", purged.count, purged.skipped))
+            show::<v1::SweepReply>(queue, || out!("purged {}", purged.count))
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
         QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
@@ -334,9 +335,7 @@ async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -
     loop {
         let part = client.change(request.clone()).await?;
         count += part.count;
-        // Each call starts with the jobs that the previous call skipped, so stop when a call purges
-        // nothing.
-        if part.next.is_empty() || part.count == 0 {
+        if part.next.is_empty() {
             let all = v1::SweepReply { count, ..part };
             replace_response(&all);
             return Ok(all);
@@ -353,11 +352,6 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
         return Err(failure.hint("stop its workers first, or add --force"));
     }
     let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
-    if purged.skipped > 0 {
-        let reason =
-            format!("cannot delete queue `{name}`: some finished jobs keep their keys until their --window ends");
-        return Err(Failure::new(exit::CONFLICT, reason).hint("its other jobs were deleted; try again after that time"));
-    }
     show::<v1::SweepReply>(name, || match purged.count {
         0 => print_deleted(true),
         1 => out!("deleted the queue and 1 job"),
@@ -371,16 +365,13 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         (_, true) => v1::OnDuplicate::Error,
         _ => v1::OnDuplicate::ReturnExisting,
     };
-    let dedup_scope = match (args.window, args.until_started) {
-        (Some(_), _) => v1::DedupScope::Window,
-        (_, true) => v1::DedupScope::UntilStarted,
-        _ => v1::DedupScope::UntilDone,
-    };
+    args.key.as_deref().map(tenure_client::check_once_key).transpose()?;
     let job = v1::NewJob {
         run_at_unix_ms: args.at.map_or(0, |at| u64::try_from(at.as_millisecond()).unwrap_or(0).max(1)),
-        dedup_key: args.key.unwrap_or_default(),
-        dedup_scope: dedup_scope.into(),
-        dedup_window_ms: args.window,
+        merge_key: args.merge_key.unwrap_or_default(),
+        merge_scope: v1::MergeScope::UntilStarted.into(),
+        key: args.key.unwrap_or_default(),
+        key_retention_ms: args.key_retention,
         on_duplicate: on_duplicate.into(),
         // A job that a traced command enqueues belongs to the same trace.
         traceparent: std::env::var("TRACEPARENT").unwrap_or_default(),
@@ -388,6 +379,9 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
     };
     let request = v1::EnqueueRequest { queue: args.queue, jobs: vec![job], ..Default::default() };
     let job = client.change(request).await?.jobs.pop().unwrap_or_default();
+    if ["dead", "cancelled"].contains(&job.state()) {
+        err!("warning: job {} has this key, but is {}, so nothing will run", job.id, job.state());
+    }
     show::<v1::EnqueueReply>(&job.id, || out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" }))
 }
 
@@ -452,11 +446,11 @@ pub(crate) struct SchedulePutArgs {
     #[arg(long, alias = "grace", value_name = "DURATION", value_parser = duration_ms)]
     max_late: Option<u64>,
     /// A tick adds no job while the previous one is not done
-    #[arg(long, conflicts_with = "key")]
+    #[arg(long, conflicts_with = "merge_key")]
     no_overlap: bool,
-    /// A tick adds no job while one with this key is not done
+    /// A tick adds no job while one with this merge key is not done
     #[arg(long, value_name = "KEY")]
-    key: Option<String>,
+    merge_key: Option<String>,
     #[command(flatten)]
     job: JobArgs,
     /// Only if the schedule does not exist (exit code 10)
@@ -531,7 +525,7 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
         calendar: args.calendar,
         time_zone: args.zone.clone(),
         queue: args.queue.clone(),
-        job: Some(v1::NewJob { dedup_key: args.key.unwrap_or_default(), ..args.job.job(args.payload)? }),
+        job: Some(v1::NewJob { merge_key: args.merge_key.unwrap_or_default(), ..args.job.job(args.payload)? }),
         missed: missed.into(),
         no_overlap: args.no_overlap,
         expect: expect.map(|fact| v1::ScheduleExpect { fact: Some(fact) }),
@@ -669,12 +663,21 @@ impl JobRunner {
             Err(JobFailure::retry(if output.is_empty() { reason.to_string() } else { format!("{reason}: {output}") }))
         };
         Ok(match (&ended.stopped, ended.status.code()) {
+            // It may have ignored the signal and finished, or have handled it and given up.
+            (Some(reason), Some(0)) if !job.is_cancel_requested() => {
+                let reason = format!("{reason}, but the command then exited with 0");
+                err!("{name} may have finished, and is not repeated: {reason}");
+                Err(JobFailure::unconfirmed(reason))
+            }
             (Some(reason), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
                 err!("{name} was stopped: {reason}");
                 Err(JobFailure::release())
             }
             (Some(reason), _) => failed(reason),
-            (None, Some(0)) => Ok(()),
+            (None, Some(0)) => {
+                job.mark_finished();
+                Ok(())
+            }
             (None, Some(TEMPFAIL)) => Err(JobFailure::release()),
             (None, _) => failed(&ended.status),
         })

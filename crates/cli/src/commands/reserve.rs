@@ -6,8 +6,8 @@
 //!
 //! Without a command, the caller has to confirm the hold before it expires.
 
-use std::convert::Infallible;
 use std::ffi::OsString;
+use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -27,10 +27,6 @@ use crate::output::waiting::{WaitStatus, with_wait_status};
 use crate::supervise::signals::wait_for_termination;
 use crate::supervise::{self, LeaseStatus, Signals};
 
-/// The maximum interval between extensions of a hold (reservation), which bounds how long a
-/// cancellation goes unnoticed.
-const EXTEND_EVERY: Duration = Duration::from_secs(10);
-
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -44,11 +40,13 @@ const EXTEND_EVERY: Duration = Duration::from_secs(10);
 To use a verb as the name of a pool, put the flags first, then `--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 there are not enough units; \
+14 another run with this key holds them; 15 the key was used for another quantity; 10 its units were returned; \
 76 the hold was lost while the command ran; 69 no server; 64 invalid arguments; 126, 127 the \
 command cannot be started.
 
 The command gets the variables TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
-TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS.
+TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS. With --key, it also gets \
+TENURE_RESERVATION_KEY, an idempotency key to pass to other systems.
 
 {}
 
@@ -60,6 +58,14 @@ pub(crate) struct ReserveArgs {
     pool: Option<String>,
     /// Number of units
     quantity: Option<u64>,
+    /// Idempotency key: after a confirmation, a repeat takes no units, and runs no command
+    ///
+    /// A repeat waits while the first run is in progress, for up to --wait plus --ttl.
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    /// How long the key stays used after the confirmation [default: 7d]
+    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "key")]
+    key_retention: Option<Duration>,
     /// How long the hold lasts if it is not confirmed or extended
     #[arg(long, alias = "hold", default_value = "60s", value_name = "DURATION", value_parser = duration)]
     ttl: Duration,
@@ -73,7 +79,7 @@ pub(crate) struct ReserveArgs {
     #[arg(long, alias = "owner", value_name = "NAME")]
     by: Option<String>,
     /// Cancel the hold, even if the command succeeds
-    #[arg(long, requires = "run")]
+    #[arg(long, requires = "run", conflicts_with = "key")]
     give_back: bool,
     /// A command to run while the units are held, and its arguments, including all flags after it
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
@@ -133,7 +139,10 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
     };
     let reserve =
         client.reserve(pool, quantity).hold(take.ttl).owner(take.by.clone().unwrap_or_else(default_holder_name));
-    let reserve = reserve.with(take.wait, |it, wait| it.wait(wait));
+    let reserve = reserve
+        .with(take.wait, |it, wait| it.wait(wait))
+        .with(take.key.as_ref(), |it, key| it.key(key))
+        .with(take.key_retention, |it, time| it.key_retention(time));
     let label = format!("{quantity} of `{pool}`");
     let hold = async {
         let hold = with_wait_status(&label, async { reserve.await }, || wait_status(client, pool)).await;
@@ -144,9 +153,13 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
             hold = hold => hold?,
             code = wait_for_termination() => return Err(cancel_wait(common, client, Failure::new(code, "")).await),
         };
-        let (id, token) = (hold.id(), hold.token());
+        let (id, token, is_confirmed) = (hold.id(), hold.token(), hold.is_confirmed());
         hold.forget();
         return show::<v1::ReserveReply>(id, || {
+            if is_confirmed {
+                out!("{quantity} of {pool} already confirmed under this key");
+                return;
+            }
             out!("{quantity} of {pool} held: id {id}, token {token}");
             out!("confirm with: {}", confirm_command(pool, id, token));
         });
@@ -204,25 +217,29 @@ async fn run_under(
     common: &CommonArgs,
     client: &Client,
     take: &ReserveArgs,
-    mut hold: Reservation,
+    hold: Reservation,
     signals: &mut Signals,
 ) -> CommandResult {
-    let lease = Arc::new(Mutex::new(LeaseStatus::Until(hold.deadline())));
-    let shared_lease = Arc::clone(&lease);
+    if hold.is_confirmed() {
+        err!("already confirmed under this key, so the command was not run");
+        return Ok(ExitCode::SUCCESS);
+    }
     let command = supervise::Command::new(common, &take.run)
+        .without_env(|name| name == "TENURE_RESERVATION_KEY")
         .env("TENURE_POOL", hold.pool())
         .env("TENURE_RESERVATION", hold.id().to_string())
         .token(supervise::Grant::Reservation, hold.token(), client)
         .env("TENURE_QUANTITY", hold.quantity().to_string())
-        .finishing_leftovers()
-        .with_lease(move || locked(&shared_lease).clone());
-    let ended = signals.forward_during(async {
-        tokio::select! {
-            ended = command.run() => ended,
-            never = extend(&mut hold, take.ttl, &lease) => match never {},
-        }
+        .with(take.key.as_ref(), |it, _| it.env("TENURE_RESERVATION_KEY", hold.effect_key()))
+        .finishing_leftovers();
+    let shared = Arc::new(Mutex::new(Some(hold)));
+    let checked = Arc::clone(&shared);
+    let command = command.with_lease(move || {
+        locked(&checked).as_ref().map_or(LeaseStatus::Unlimited, |hold| LeaseStatus::of(hold.check(), hold.deadline()))
     });
-    let ended = match ended.await {
+    let ended = signals.forward_during(command.run()).await;
+    let hold = locked(&shared).take().expect("only this takes it");
+    let ended = match ended {
         Ok(ended) => ended,
         Err(failure) => {
             cancel_hold(hold).await;
@@ -240,12 +257,13 @@ async fn run_under(
         cancel_hold(hold).await;
         return ended.exit_result();
     }
-    hold.forget();
     let consequence =
         format!("the command has run; confirm its hold before it ends: `{}`", confirm_command(&pool, id, token));
     let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
     let confirm = async || client.change(request.clone()).await;
-    supervise::report_with_retries(signals, &consequence, confirm).await.map_err(|failure| match failure.exit {
+    let confirmed = supervise::report_with_retries(signals, &consequence, confirm).await;
+    hold.forget();
+    confirmed.map_err(|failure| match failure.exit {
         exit::FENCED => Failure { exit: exit::LOST, ..failure }
             .hint("the command has run, but its hold ended before it was confirmed: others may have its units"),
         _ => failure,
@@ -253,26 +271,8 @@ async fn run_under(
     ended.exit_result()
 }
 
-async fn cancel_hold(hold: Reservation) {
+async fn cancel_hold(mut hold: Reservation) {
     if let Err(error) = hold.cancel().await {
         err!("warning: the hold was not cancelled ({error}); it will expire after its TTL");
-    }
-}
-
-/// Extends the hold periodically until the future is dropped, and stores the new deadline in
-/// `lease`.
-async fn extend(hold: &mut Reservation, length: Duration, lease: &Mutex<LeaseStatus>) -> Infallible {
-    loop {
-        tokio::time::sleep((length / 3).min(EXTEND_EVERY)).await;
-        match hold.extend(length).await {
-            Ok(()) => *locked(lease) = LeaseStatus::Until(hold.deadline()),
-            Err(error) if matches!(error.code(), Some(Code::Fenced | Code::NotFound)) => {
-                *locked(lease) = LeaseStatus::Lost(error.to_string());
-                return std::future::pending().await;
-            }
-            // After any other error, the hold may still be valid. Keep trying to extend it until
-            // its deadline.
-            Err(_) => {}
-        }
     }
 }

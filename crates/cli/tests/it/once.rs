@@ -25,6 +25,34 @@ fn post(server: &Server, verb: &str, body: &Value) -> (u16, Value) {
 // ---- On the command line ----
 
 #[test]
+fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
+    let server = Server::start(&[]);
+    for (scope, key, reason) in [("", "a", "refused"), ("shop", "b", "connection refused"), ("", "c", "timed out")] {
+        let attempt = &post(&server, "begin", &json!({"scope": scope, "key": key})).1["granted"]["attempt"];
+        post(
+            &server,
+            "fail",
+            &json!({"scope": scope, "key": key, "attempt": attempt, "unknown": true, "reason": reason}),
+        );
+    }
+    let decide = |flags: &[&str]| {
+        let output = tenure(&server.address, &[&["once", "reconcile-all", "release", "-o", "name"], flags].concat());
+        format!("{} {}", output.code, output.out.split_whitespace().collect::<String>())
+    };
+    assert_eq!(decide(&["--contains", "refused"]), "64 ab");
+    assert_eq!(decide(&["--until", "1h", "--yes"]), "0 ");
+    assert_eq!(decide(&["--until", "2020-01-01T00:00Z", "--yes"]), "0 ");
+    assert_eq!(decide(&["--since", "1m", "--until", "1h", "--yes"]), "64 ");
+    assert_eq!(decide(&["--scope", "shop"]), "64 b");
+    assert_eq!(decide(&["--contains", "refused", "--since", "1h", "--yes"]), "0 ab");
+    assert_eq!(decide(&[]), "64 c");
+    let hint = tenure(&server.address, &["once", "reconcile-all", "release"]).err;
+    let flags = hint.split_once("command with ").unwrap().1.split_once(';').unwrap().0;
+    assert_eq!(decide(&flags.split(' ').collect::<Vec<_>>()), "0 c");
+    assert_eq!(once(&server, "a", &[], "echo ran").out, "ran\n");
+}
+
+#[test]
 fn a_repeat_prints_the_stored_output_and_ends_with_the_stored_exit_code() {
     let server = Server::start(&[]);
     let file = server.directory.path().join("effects");
@@ -78,11 +106,12 @@ fn reconcile_finds_the_scope_of_a_key_but_never_guesses() {
 #[test]
 fn with_on_unknown_skip_the_work_of_a_dead_run_counts_as_done() {
     let server = Server::start(&[]);
-    let died = once(&server, "report", &["--on-unknown", "skip", "--by", "me"], "kill -9 $$");
-    assert!(died.code == 137 && died.err.contains("--on-unknown skip"), "{died:?}");
-    let later = once(&server, "report", &["--any-command"], "echo again");
+    let [failed, repeated] = [(); 2].map(|()| once(&server, "mail", &["--on-unknown", "skip"], "kill -9 $$"));
+    assert_eq!([failed.code, repeated.code], [137, 16], "a reported failure needs a decision");
+    post(&server, "begin", &json!({"key": "report", "on_unknown": "SKIP", "note": "me", "attempt_ttl_ms": 1_000}));
+    let later = once(&server, "report", &["--any-command", "--wait", "1h"], "echo again");
     assert_eq!((later.code, &*later.out), (0, ""));
-    assert!(later.err.starts_with("may already be done: it was started by `me` "), "{later:?}");
+    assert!(later.err.contains("may already be done: it was started by `me` "), "{later:?}");
     let quiet = once(&server, "report", &["--any-command", "--quiet"], "echo again");
     assert!(quiet.code == 0 && quiet.err.starts_with("may already be done"), "{quiet:?}");
 }

@@ -22,8 +22,9 @@ fn jobs_from_a_shell() {
     let at = &server.address;
     let id = ok(at, &["queue", "put", "mail", "hello", "--key", "k", "--header", "a=b"]);
     let id = id.trim();
-    assert_eq!(ok(at, &["queue", "put", "mail", "again", "--key", "k"]), format!("{id} duplicate\n"));
-    assert_eq!(tenure(at, &["queue", "put", "mail", "again", "--key", "k", "--unique"]).code, 10);
+    assert_eq!(tenure(at, &["queue", "put", "mail", "other", "--key", "k"]).code, 15);
+    assert_eq!(ok(at, &["queue", "put", "mail", "hello", "--key", "k"]), format!("{id} duplicate\n"));
+    assert_eq!(tenure(at, &["queue", "put", "mail", "hello", "--key", "k", "--unique"]).code, 10);
     let job = &receive(at, "mail", 1)[0];
     assert_eq!((job["id"].as_str(), job["payload"].as_str()), (Some(id), Some("hello")));
     assert_eq!(job["headers"]["a"].as_str(), Some("b"));
@@ -219,7 +220,7 @@ fn a_job_that_cannot_be_passed_to_a_command_is_refused() {
         (r#"{"headers":{"user-id":"1","user_id":"2"}}"#, "headers"),
         (r#"{"group":"g\u0000"}"#, "group"),
         (r#"{"tenant":"\u0000"}"#, "tenant"),
-        (r#"{"dedup_key":"k\u0000k"}"#, "dedup_key"),
+        (r#"{"merge_key":"k\u0000k"}"#, "merge_key"),
         (r#"{"traceparent":"\u0000"}"#, "traceparent"),
     ] {
         let schedule = format!(r#"{{"name":"s","calendar":"@daily","queue":"q","job":{job}}}"#);
@@ -282,6 +283,20 @@ fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     assert!(reason.contains("--timeout") && reason.contains("still here"), "{reason}");
     works.signal(Signal::TERM);
     assert_eq!(works.wait(), Some(0));
+}
+
+#[test]
+fn a_stopped_command_that_exits_with_0_is_neither_done_nor_repeated() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["queue", "put", "q", "one"]);
+    let script = "trap 'exit 0' TERM; echo up; while :; do sleep 0.05; done";
+    let mut works = worker(at, &["--visibility", "1h", "--", "sh", "-c", script]);
+    wait_for("the command", || works.stdout() == "up\n");
+    works.signal(Signal::HUP);
+    works.wait();
+    let dead = &json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"][0];
+    assert_eq!((&dead["attempt"], &dead["attempts"][0]["how"]), (&1.into(), &"unconfirmed".into()), "{dead}");
 }
 
 /// The worker is frozen while its command succeeds, and wakes up after the job has become dead.

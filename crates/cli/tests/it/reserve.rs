@@ -172,3 +172,23 @@ fn a_command_does_not_outlive_a_hold_that_cannot_be_extended() {
     server.kill();
     assert_eq!(run.wait(), Some(76));
 }
+
+#[test]
+fn a_key_runs_its_command_until_it_is_confirmed_and_returns_its_units_once() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["pool", "create", "p", "5"]);
+    let buy = |code: &str| {
+        let script = format!("printf %s $TENURE_RESERVATION_KEY; exit {code}");
+        tenure(at, &["reserve", "p", "2", "--key", "order-7", "--ttl", "1h", "sh", "-c", &script])
+    };
+    let [failed, paid, repeated] = ["3", "0", "3"].map(buy);
+    assert_eq!([failed.code, paid.code, repeated.code], [3, 0, 0], "{failed:?}");
+    assert!(failed.out.len() == 64 && failed.out == paid.out && repeated.out.is_empty());
+    ok(at, &["reserve", "p", "2", "--ttl", "1h", "true"]);
+    for _ in 0..2 {
+        ok(at, &["pool", "return", "p", "2", "--key", "order-7"]);
+    }
+    assert_eq!(pool(at, "p")["pool"]["available"], "3");
+    assert_eq!(buy("0").code, 10);
+}

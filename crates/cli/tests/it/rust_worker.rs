@@ -105,9 +105,8 @@ async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
     let outage = async {
         let delivery = within_limit(taken.recv()).await.unwrap();
         server.stop();
-        until("the delivery is lost", async || delivery.check().is_err()).await;
+        until("the delivery is lost", async || delivery.deadline() < tenure_client::BootTime::now()).await;
         server.start_again(&[]);
-        until("the visibility is over", async || job(&client, &id).await.state == "dead").await;
         drop(finish);
         until("the job is done", async || job(&client, &id).await.state == "done").await;
     };

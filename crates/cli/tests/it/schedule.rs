@@ -53,7 +53,7 @@ fn schedules_from_a_shell() {
     assert!(bad.err.contains("field 3, the day of the month (1 to 31), is `0`: Number out of bounds"), "{}", bad.err);
     let bad = tenure(at, &["schedule", "put", "nightly", "@daily", "reports", "--zone", "Berlin"]);
     assert!(bad.code == 64 && bad.err.contains("`Berlin` is not the name of a time zone"), "{}", bad.err);
-    assert_eq!(tenure(at, &["schedule", "put", "n", "@daily", "q", "--no-overlap", "--key", "k"]).code, 64);
+    assert_eq!(tenure(at, &["schedule", "put", "n", "@daily", "q", "--no-overlap", "--merge-key", "k"]).code, 64);
     let missing = tenure(at, &["call", "schedules:get", r#"{"name":"none"}"#]);
     assert_eq!((missing.code, missing.err.as_str()), (19, "error: schedule `none` does not exist\n"));
     for was_there in [true, false] {

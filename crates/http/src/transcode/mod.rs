@@ -51,8 +51,11 @@ static FIELD_HEADERS: [HeaderName; 4] = [IDEMPOTENCY_KEY, LAST_EVENT_ID, header:
 
 /// The requests that assign a piece of work to one of several callers, each with the field that
 /// names the work.
-const WORK_ASSIGNING_CALLS: &[(&str, &str)] =
-    &[("tenure.v1.IdempotencyBeginRequest", "key"), ("tenure.v1.IdempotencyOnceRequest", "key")];
+const WORK_ASSIGNING_CALLS: &[(&str, &str)] = &[
+    ("tenure.v1.IdempotencyBeginRequest", "key"),
+    ("tenure.v1.IdempotencyOnceRequest", "key"),
+    ("tenure.v1.ReserveRequest", "key"),
+];
 
 /// An older prefix for `/v3` that etcd still accepts.
 const BETA: &str = "/v3beta/";

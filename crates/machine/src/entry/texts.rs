@@ -46,6 +46,7 @@ frozen! {
     PERMITS = " permits";
     PREDICTABLE_KEY = "the key is short or regular: use a random one, such as a uuid";
     NO_REASON = "no reason given";
+    JOB_UNCONFIRMED = "it may have finished: check before you retry it";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -137,6 +138,6 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "42c1b1eab7cc3a0f", "add a new text, and use it from a new cluster version");
+        assert_eq!(&digest[..16], "bed60156f28c7dcb", "add a new text, and use it from a new cluster version");
     }
 }

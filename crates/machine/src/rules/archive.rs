@@ -34,12 +34,13 @@ use crate::entry::codec::{self, Reader};
 use crate::entry::command::{Limit, Op, RecordName, Txn};
 use crate::entry::reply::{OpReply, Reply};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::objects;
 use crate::tables::record_index::{file_bytes, file_id, file_key, short_hash};
 use crate::tables::schema::{
     ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
-    Stored as _,
+    Stored as _, WorkKey,
 };
 use crate::types::*;
 
@@ -209,6 +210,12 @@ impl Machine {
                 | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => {
                     self.idempotency_record(namespace, &RecordName::new(scope, key)).is_none()
                 }
+                Call::JobEnqueue(it) => it
+                    .jobs
+                    .iter()
+                    .filter_map(|job| WorkKey::of_job(&it.queue, job))
+                    .any(|key| self.is_new_key(namespace, &key)),
+                Call::Reserve(it) => WorkKey::of_reservation(it).is_some_and(|key| self.is_new_key(namespace, &key)),
                 _ => false,
             },
             _ => false,
@@ -369,9 +376,12 @@ impl RecordFile {
         self.slot(name).map_or(0, RecordSlot::disk_bytes)
     }
 
-    /// Whether all records have expired, and only wait to be removed.
-    pub(crate) fn has_expired(&self, now: LogTime) -> bool {
-        self.slots.iter().all(|slot| slot.as_of(now).is_none())
+    /// Whether the file still has a record that callers can list and delete.
+    pub(crate) fn has_listed_records(&self, now: LogTime) -> bool {
+        let is_listed = |slot: RecordSlot| {
+            !self.algorithms.get(usize::from(slot.algorithm)).is_some_and(|it| is_work_key(it.as_bytes()))
+        };
+        self.slots.iter().filter_map(|slot| slot.as_of(now)).any(is_listed)
     }
 
     /// How many of the file's records are not among `records`, which must be distinct. With `only`,

@@ -23,8 +23,9 @@
 //! When the lease of an attempt expires, or its worker reports `unknown` with a reason, the work
 //! may have been done. The attempt's `on_unknown` decides: `ASK` refuses later callers until the
 //! record is reconciled, `RETRY` gives the next caller that also sets `RETRY` a new attempt with
-//! the checkpoints, and `SKIP` counts the work as done. Until a new attempt or a result replaces
-//! the old attempt, it can still complete, or report that nothing ran.
+//! the checkpoints, and `SKIP` counts the work as done, unless its worker has reported an error:
+//! that needs a decision too. Until a new attempt or a result replaces the old attempt, it can
+//! still complete, or report that nothing ran.
 //!
 //! # Corrections
 //!
@@ -81,6 +82,7 @@ use crate::rules::archive::FinishedRecord;
 use crate::rules::calls::Rule;
 use crate::rules::pages::{PAGE_BYTES, page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
+use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
@@ -106,7 +108,7 @@ const CHECKPOINT_BYTES: usize = 16 << 10;
 const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=60 * 60 * 1_000;
 const LEASE_DEFAULT_MS: u64 = 60_000;
 /// The allowed retention of a record: from a minute to a hundred years.
-const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
+pub(super) const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
 const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 const REASON_BYTES: usize = 1_024;
 /// The names of the states that [`IdempotencyRecord::state_at`] returns.
@@ -609,6 +611,7 @@ impl Read for v1::IdempotencyListRequest {
         }
         let prefix = name_prefix(self);
         let found = view.visible::<IdempotencyRecord>(&prefix, &read_page_token(&self.after)?);
+        let found = found.filter(|(key, _)| !is_work_key(key.name()));
         let (records, mut next) = page(found.map(|(key, record)| view.listed(self, key, record)), max);
         if next.is_empty() && matches!(&*self.state, "" | "completed" | "failed") {
             next = view.token_after_file(0);
@@ -667,6 +670,7 @@ impl QueryContext<'_> {
             let scope = key.name().split(|byte| *byte == 0).next().unwrap_or_default();
             key.is_among(IdempotencyRecord::KIND, self.namespace, &prefix)
                 && *key.name() > *after
+                && !is_work_key(key.name())
                 && caller.sees(Kind::Idempotency, scope)
         };
         let mut wanted: Vec<_> = records.iter().filter(|it| is_wanted(&it.key)).collect();
@@ -1021,6 +1025,10 @@ impl IdempotencyRecord {
             checkpoint_count: self.checkpoints().len() as u32,
             note: self.note.to_string(),
             decided_by: self.decided_by.as_deref().map(str::to_owned),
+            began_unix_ms: match &self.state {
+                RecordState::Open(open) if self.state_at(now) == Some("needs-reconcile") => Some(open.began_wall.0),
+                _ => None,
+            },
             reason: self.unknown_reason().unwrap_or_default().to_owned(),
             ..Default::default()
         }
@@ -1188,6 +1196,7 @@ impl Commit<'_> {
             state: RecordState::Open(Box::new(OpenRecord {
                 phase: AttemptPhase::Running,
                 began: now,
+                began_wall: self.m.wall,
                 lease_ms,
                 until: now.plus(lease_ms),
                 on_unknown: begin.on_unknown(),
@@ -1388,6 +1397,7 @@ impl Commit<'_> {
         let phase = match open.on_unknown {
             OnUnknown::Ask => AttemptPhase::NeedsReconcile,
             OnUnknown::Retry => AttemptPhase::Abandoned,
+            OnUnknown::Skip if open.given_up.is_some() => AttemptPhase::NeedsReconcile,
             OnUnknown::Skip => AttemptPhase::Skipped,
         };
         self.stop_attempt(key, record, open, phase)
@@ -1561,7 +1571,7 @@ impl Machine {
     /// A record that has not expired.
     pub fn idempotency_record(&self, ns: NamespaceId, name: &RecordName) -> Option<Cow<'_, IdempotencyRecord>> {
         let record = self.record(&ObjectKey::of::<IdempotencyRecord>(ns, &name.object_name()));
-        record.filter(|record| record.state_at(self.stamp).is_some())
+        record.filter(|record| record.state_at(self.stamp).is_some() && !is_work_key(name.scope.as_bytes()))
     }
 
     /// Refuses if the work is done, is running, or may have been done.

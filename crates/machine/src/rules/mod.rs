@@ -27,4 +27,5 @@ pub(crate) mod reservations;
 pub(crate) mod schedules;
 pub(crate) mod sessions;
 pub(crate) mod tree;
+pub(crate) mod work_keys;
 pub(crate) mod znodes;

@@ -13,6 +13,11 @@
 //! Later calls name a hold by its number and its token. The end of a hold is remembered for a
 //! minute, so that a repeated call succeeds again.
 //!
+//! # Keys
+//!
+//! A reservation with an idempotency key takes units once: see `work_keys.rs`. A repeat is refused
+//! while the first call holds or waits, so two callers never share a hold, or cancel each other's.
+//!
 //! # Waiting
 //!
 //! Callers are served in the order in which they asked, and a small request does not overtake a
@@ -37,8 +42,10 @@ use crate::entry::wait::{CanWait, Wait};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit, start_after};
 use crate::rules::reads::{QueryContext, Read};
+use crate::rules::work_keys::{WorkEnd, check_key};
 use crate::state::Machine;
-use crate::tables::schema::{Hold, HoldState, Kind, ObjectKey, Pool, Stored, hold_name, hold_number, pool_of};
+use crate::tables::locks::OwnerKey;
+use crate::tables::schema::{Hold, HoldState, Kind, ObjectKey, Pool, Stored, WorkKey, hold_name, hold_number, pool_of};
 use crate::tables::waits::Waiter;
 use crate::types::*;
 
@@ -51,6 +58,11 @@ const HOLD_MS_MAX: u64 = 7 * 86_400_000;
 const HOLD_MS_DEFAULT: u64 = 60_000;
 /// How long the end of a hold is remembered.
 const KEPT_MS: u64 = 60_000;
+/// When a repeat should ask again whether the first call has ended.
+const REPEAT_AFTER_MS: u64 = 500;
+/// The values of `WorkEnd::state`.
+const CONFIRMED: u32 = 1;
+const RETURNED: u32 = 2;
 
 impl Pool {
     /// The number of units that can be reserved now, ignoring waiters.
@@ -156,11 +168,22 @@ impl Rule for v1::PoolReturnRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
+        check_key(&self.key, None)?;
         check_quantity(self.quantity)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
         let (key, pool) = commit.pool(&self.name)?;
+        let Self { name, key: text, quantity, .. } = self.clone();
+        let reserve = v1::ReserveRequest { pool: name, key: text, quantity, ..Default::default() };
+        if let Some(work_key) = WorkKey::of_reservation(&reserve) {
+            let end = commit.m.ended_work(key.namespace(), &work_key, pool.created)?;
+            let end = end.ok_or_else(|| RuleError::not_found("confirmed reservation", &self.key))?;
+            if end.state == RETURNED {
+                return Ok(pool.reply(&self.name));
+            }
+            commit.end_work(key.namespace(), &work_key, WorkEnd { state: RETURNED, ..end }, 0);
+        }
         let Some(confirmed) = pool.confirmed.checked_sub(self.quantity) else {
             let reason = format!("only {} of `{}` are confirmed", pool.confirmed, self.name);
             return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
@@ -195,6 +218,7 @@ impl Rule for v1::ReserveRequest {
         check_pool("pool", &self.pool)?;
         check_quantity(self.quantity)?;
         check_hold_ms(self.hold_ms)?;
+        check_key(&self.key, self.key_retention_ms)?;
         session_id("session", self.session)?;
         ensure(self.owner_id.len() <= OWNER_BYTES_MAX, "owner_id", "an owner id can have at most 1,024 bytes")?;
         self.check_wait()?;
@@ -220,6 +244,12 @@ impl Rule for v1::ReserveRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReserveReply, Rejection> {
         let (key, mut pool) = commit.pool(&self.pool)?;
+        let work_key = WorkKey::of_reservation(self);
+        if let Some(work_key) = &work_key
+            && let Some(reply) = commit.repeat_reservation(&key, pool, self, work_key)?
+        {
+            return Ok(reply);
+        }
         let session = SessionId(self.session);
         if session != SessionId(0) && commit.live_session(session)?.is_native() {
             commit.check_session_limit(session, 1)?;
@@ -254,7 +284,8 @@ impl Rule for v1::ReserveRequest {
             on: vec![key],
             rank: 0,
             session,
-            owner: self.owner_id.as_bytes().into(),
+            // Waits are indexed by owner, so a repeat finds this one without a scan.
+            owner: work_key.as_ref().map_or(&*self.owner_id, |key| &key.name).as_bytes().into(),
             deadline: self.waits().deadline(commit.m.stamp),
             target: Call::Reserve(self.clone()).into(),
         });
@@ -282,6 +313,9 @@ impl Rule for v1::ReservationConfirmRequest {
         let hold = Hold { state: HoldState::Confirmed, until: commit.m.stamp.plus(KEPT_MS), ..hold };
         commit.put_object(&key, hold.clone());
         commit.put_object(&pool_of(&key), pool);
+        if let Some(work_key) = &hold.key {
+            commit.end_work(key.namespace(), work_key, WorkEnd { revision: hold.token, index: 0, state: CONFIRMED }, 0);
+        }
         Ok(commit.hold_reply(at, &hold, pool))
     }
 }
@@ -390,6 +424,40 @@ impl Commit<'_> {
         pool.map(|pool| (key, pool)).ok_or_else(|| RuleError::not_found("pool", name))
     }
 
+    /// The reply to a call whose key is in use. `None` if the key is free.
+    fn repeat_reservation(
+        &self,
+        key: &ObjectKey,
+        pool: Pool,
+        reserve: &v1::ReserveRequest,
+        work_key: &WorkKey,
+    ) -> Result<Option<v1::ReserveReply>, RuleError> {
+        let refuse = |code, state: &str, cause: &str| {
+            let reason = format!("the reservation `{}` of `{}` {cause}", reserve.key, reserve.pool);
+            pool.refuse(code, &reserve.pool, reason).fact("state", state)
+        };
+        let is_waiting =
+            !self.m.waits.of_owner_in(key, &OwnerKey::new(work_key.name.as_bytes(), SessionId(0))).is_empty();
+        if is_waiting || self.m.open_work(key.namespace(), work_key)?.is_some() {
+            let state = if is_waiting { "waiting" } else { "held" };
+            return Err(refuse(RuleErrorCode::InFlight, state, "is in progress").retry_after(REPEAT_AFTER_MS));
+        }
+        // The keys of a deleted pool with the same name say nothing about these units.
+        let Some(end) = self.m.ended_work(key.namespace(), work_key, pool.created)? else { return Ok(None) };
+        if end.state == RETURNED {
+            return Err(refuse(RuleErrorCode::Conflict, "returned", "was given back: a new one needs a new key"));
+        }
+        Ok(Some(v1::ReserveReply {
+            pool: reserve.pool.clone(),
+            token: end.revision.0,
+            quantity: reserve.quantity,
+            available: pool.available(),
+            confirmed: true,
+            effect_key: work_key.effect_key(self.m, key.namespace()),
+            ..Default::default()
+        }))
+    }
+
     /// Changes the capacity. Refuses waiters who want more than the new capacity: they could never
     /// be served, and would block all others.
     fn resize_pool(&mut self, name: &str, capacity: u64) -> Result<v1::PoolReply, Rejection> {
@@ -446,7 +514,9 @@ impl Commit<'_> {
             since: self.m.stamp,
             state: HoldState::Held,
             until: self.m.stamp.plus(hold_ms),
+            key: WorkKey::of_reservation(reserve).map(Box::new),
         };
+        let effect_key = hold.key.as_ref().map(|it| it.effect_key(self.m, key.namespace())).unwrap_or_default();
         self.put_object(&ObjectKey::of::<Hold>(key.namespace(), &hold_name(&reserve.pool, pool.granted)), hold);
         v1::ReserveReply {
             header: None,
@@ -457,6 +527,8 @@ impl Commit<'_> {
             hold_ms,
             waited_ms,
             available: pool.available(),
+            confirmed: false,
+            effect_key,
         }
     }
 

@@ -33,10 +33,10 @@ use crate::rules::calls::Rule;
 use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::schema::{ObjectKey, Schedule, TickFailure};
+use crate::tables::schema::{ObjectKey, Schedule, TickFailure, WorkKey};
 use crate::types::*;
 
-/// The byte limit for a schedule's name, which is part of the deduplication key that keeps its jobs
+/// The byte limit for a schedule's name, which is part of the merge key that keeps its jobs
 /// from overlapping.
 const NAME_MAX: usize = 240;
 /// The limit in bytes for a calendar, and for the name of a time zone.
@@ -77,8 +77,9 @@ impl Rule for v1::SchedulePutRequest {
         ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", reason)?;
         let returns = job.on_duplicate == v1::OnDuplicate::ReturnExisting as i32;
         ensure(returns, "job.on_duplicate", "a schedule always uses RETURN_EXISTING")?;
-        let has_one = !self.no_overlap || job.dedup_key.is_empty();
-        ensure(has_one, "job.dedup_key", "it cannot be used with `no_overlap`, which sets a key")?;
+        ensure(job.key.is_empty(), "job.key", "only the first tick would run: use `no_overlap` or `merge_key`")?;
+        let has_one = !self.no_overlap || job.merge_key.is_empty();
+        ensure(has_one, "job.merge_key", "it cannot be used with `no_overlap`, which sets a key")?;
         let is_own = [SCHEDULE_HEADER, TICK_HEADER].iter().any(|name| job.headers.contains_key(*name));
         ensure(!is_own, "job.headers", "`tenure-schedule` and `tenure-tick-ms` are set by each tick")?;
         check_job(&job_of(&plan_from_request(self), &self.name, Some(u64::MAX)))?;
@@ -169,7 +170,7 @@ impl Rule for v1::ScheduleRunRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ScheduleRunReply, Rejection> {
         let (key, schedule) = commit.schedule(&self.name)?;
-        let job = commit.enqueue_job(&schedule.plan.queue, &job_of(&schedule.plan, &self.name, None))?;
+        let job = commit.enqueue_job(&schedule.plan.queue, &job_of(&schedule.plan, &self.name, None), None)?;
         commit.put_object(&key, schedule.with_job(&job));
         Ok(v1::ScheduleRunReply { job: Some(job), ..Default::default() })
     }
@@ -202,7 +203,7 @@ impl Commit<'_> {
         let moved = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
         let moved = if tick.run {
             let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
-            match self.enqueue_job(&schedule.plan.queue, &job) {
+            match self.enqueue_job(&schedule.plan.queue, &job, WorkKey::of_tick(&tick.name, tick.at)) {
                 Ok(job) => Schedule { tick_failure: None, ..moved.with_job(&job) },
                 Err(RuleError { code, reason, .. }) => {
                     // Store the failure only once, even if the tick is proposed repeatedly.
@@ -240,8 +241,8 @@ fn plan_from_request(it: &v1::SchedulePutRequest) -> v1::Schedule {
 fn job_of(plan: &v1::Schedule, name: &str, tick: Option<u64>) -> v1::NewJob {
     let mut job = plan.job.clone().unwrap_or_default();
     if plan.no_overlap {
-        job.dedup_key = format!("schedule:{name}");
-        (job.dedup_scope, job.dedup_window_ms) = (v1::DedupScope::UntilDone.into(), None);
+        job.merge_key = format!("schedule:{name}");
+        job.merge_scope = v1::MergeScope::UntilDone.into();
     }
     job.headers.insert(SCHEDULE_HEADER.to_owned(), name.to_owned());
     job.headers.extend(tick.map(|tick| (TICK_HEADER.to_owned(), tick.to_string())));
@@ -372,9 +373,9 @@ mod tests {
 
     #[test]
     fn no_overlap_deduplicates_until_the_job_is_done() {
-        let job = v1::NewJob { dedup_scope: v1::DedupScope::UntilStarted.into(), ..Default::default() };
+        let job = v1::NewJob { merge_scope: v1::MergeScope::UntilStarted.into(), ..Default::default() };
         let plan = v1::Schedule { job: Some(job), no_overlap: true, ..Default::default() };
         let job = job_of(&plan, "s", None);
-        assert_eq!((&*job.dedup_key, job.dedup_scope()), ("schedule:s", v1::DedupScope::UntilDone));
+        assert_eq!((&*job.merge_key, job.merge_scope()), ("schedule:s", v1::MergeScope::UntilDone));
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct Indexes {
     pub(crate) instances: InstanceIndex,
     pub(crate) jobs: JobIndex,
     pub(crate) lock_events: LockEventIndex,
+    /// The unfinished job or the active hold that has an idempotency key, by the key's record.
+    pub(crate) open_keys: Map<ObjectKey, ObjectKey>,
     pub(crate) recipe_locks: RecipeLocks,
     pub(crate) records: RecordIndex,
     pub(crate) schedules: ScheduleIndex,
@@ -48,6 +50,14 @@ impl Indexes {
         }
         if let Some((node, bytes)) = new.and_then(share_of_node) {
             self.catalog.node_bytes.add(node, bytes);
+        }
+        if let (old, new) = (old.and_then(open_key), new.and_then(open_key))
+            && old != new
+        {
+            if let Some(old) = old {
+                self.open_keys.remove(&old.record_key(key.namespace()));
+            }
+            self.open_keys.extend(new.map(|new| (new.record_key(key.namespace()), key.clone())));
         }
         match key.kind() {
             Access::KIND => self.access.update_settings(new.and_then(Access::of)),
@@ -104,6 +114,14 @@ impl Indexes {
             Schedule::KIND => self.schedules.update(key, both(old, new)),
             _ => {}
         }
+    }
+}
+
+pub(crate) fn open_key(object: &Object) -> Option<&WorkKey> {
+    match object {
+        Object::Job(job) => job.open_key(),
+        Object::Hold(hold) => hold.open_key(),
+        _ => None,
     }
 }
 

@@ -1,5 +1,5 @@
 //! Indexes that are derived from the stored jobs: which job is next, which jobs wait behind it, and
-//! which deduplication keys are in use.
+//! which merge keys are in use.
 //!
 //! Finding the next job of a queue takes logarithmic time, however many jobs are scheduled, held or
 //! capped. Each job is in one ordered index of its queue at a time; a done job is in two.
@@ -25,7 +25,7 @@ pub(crate) struct JobIndex {
     queues: Map<u64, QueueJobs>,
     /// The queues by number.
     names: Map<u64, ObjectKey>,
-    /// The deduplication keys in use, as (queue number, key, job id). A new job with such a key may
+    /// The merge keys in use, as (queue number, key, job id). A new job with such a key may
     /// be rejected as a duplicate.
     unique: Set<(u64, Arc<str>, JobId)>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
@@ -58,8 +58,6 @@ pub(crate) struct QueueJobs {
     /// fail.
     pub(crate) succeeded: u64,
     pub(crate) failed: u64,
-    /// The number of done jobs that may be trimmed, because they have no deduplication window.
-    done_free: u64,
     /// The first ready job for each tenant and priority rank, in delivery order.
     heads: Heads,
     /// Like `heads`, for tenants that have reached their in-flight cap.
@@ -74,7 +72,7 @@ pub(crate) struct QueueJobs {
     others: Set<(u8, JobId)>,
     /// Done jobs by the time when they ended. That order can differ from id order, because a slow
     /// job may end after thousands of later ones.
-    ended: Set<(u8, LogTime, JobId)>,
+    ended: Set<(LogTime, JobId)>,
     groups: Map<Arc<str>, Group>,
 }
 
@@ -113,10 +111,6 @@ impl Heads {
 
 /// The rank of the lowest priority.
 const LAST_RANK: u8 = 15;
-/// The index tag for done jobs that may be trimmed. Those still needed for deduplication are tagged
-/// `DONE_KEPT`.
-const DONE_FREE: u8 = DONE as u8;
-const DONE_KEPT: u8 = 8;
 
 /// One FIFO group.
 #[derive(Default)]
@@ -149,17 +143,13 @@ enum JobSlot {
 fn slot(job: &Job) -> JobSlot {
     match &job.state {
         JobState::Ready(sequence) => JobSlot::Ready(*sequence),
-        JobState::Done(_) if job.window_end().is_some() => JobSlot::Other(DONE_KEPT),
         state => JobSlot::Other(state.index() as u8),
     }
 }
 
 /// A done job's key in the index by end time. `None` if the job is not done.
-fn ended(id: JobId, job: &Job) -> Option<(u8, LogTime, JobId)> {
-    match (&job.state, slot(job)) {
-        (JobState::Done(end), JobSlot::Other(tag)) => Some((tag, end.at, id)),
-        _ => None,
-    }
+fn ended(id: JobId, job: &Job) -> Option<(LogTime, JobId)> {
+    if let JobState::Done(end) = &job.state { Some((end.at, id)) } else { None }
 }
 
 impl JobIndex {
@@ -240,7 +230,7 @@ impl JobIndex {
         self.names.get(&queue)
     }
 
-    /// The jobs that may hold this deduplication key in a queue, the newest first.
+    /// The jobs that may hold this merge key in a queue, the newest first.
     pub(crate) fn with_key(&self, queue: u64, key: &Arc<str>) -> impl Iterator<Item = JobId> {
         let first = JobId { revision: 0, index: 0 };
         let last = JobId { revision: u64::MAX, index: u32::MAX };
@@ -273,9 +263,9 @@ impl JobIndex {
         self.count_open(key.namespace(), old, new);
         if let Some(old) = old {
             if old.is_unique()
-                && let Some(dedup) = old.dedup()
+                && let Some(merge) = old.merge()
             {
-                self.unique.remove(&(old.queue, dedup.key.clone(), id));
+                self.unique.remove(&(old.queue, merge.key.clone(), id));
             }
             subtract(&mut self.counts[old.state.index()], 1);
             if let Some(queued) = self.queues.get_mut(&old.queue) {
@@ -290,9 +280,9 @@ impl JobIndex {
         }
         if let Some(new) = new {
             if new.is_unique()
-                && let Some(dedup) = new.dedup()
+                && let Some(merge) = new.merge()
             {
-                self.unique.insert((new.queue, dedup.key.clone(), id));
+                self.unique.insert((new.queue, merge.key.clone(), id));
             }
             self.counts[new.state.index()] += 1;
             let queued = self.queues.entry(new.queue).or_default();
@@ -391,20 +381,13 @@ impl QueueJobs {
         };
         match state {
             READY => Box::new(self.ready.values().flatten().map(|(_, id)| *id)),
-            DONE => Box::new(of(DONE_FREE).chain(of(DONE_KEPT))),
             state => Box::new(of(state as u8)),
         }
     }
 
-    /// Done jobs to remove if there are more than `max`: the oldest without a deduplication window,
-    /// and the oldest with one. The caller must check whether that window has ended.
-    pub(crate) fn done_beyond(&self, max: u64) -> impl Iterator<Item = JobId> {
-        let kept = self.counts[DONE] - self.done_free;
-        let oldest = |tag: u8, count: u64| {
-            let first = self.ended.range((tag, LogTime(0), JobId { revision: 0, index: 0 })..).next();
-            first.filter(|(of, ..)| count > max && *of == tag).map(|(.., id)| *id)
-        };
-        [oldest(DONE_FREE, self.done_free), oldest(DONE_KEPT, kept)].into_iter().flatten()
+    /// The oldest done job, if there are more than `max`.
+    pub(crate) fn done_beyond(&self, max: u64) -> Option<JobId> {
+        self.ended.first().filter(|_| self.counts[DONE] > max).map(|(_, id)| *id)
     }
 
     /// The job that has probably been ready longest, judging by the id of each tenant's first job.
@@ -430,7 +413,6 @@ impl QueueJobs {
 
     fn take(&mut self, id: JobId, old: &Job, new: Option<&Job>, all: &mut Set<(JobId, u64)>) {
         subtract(&mut self.counts[old.state.index()], 1);
-        subtract(&mut self.done_free, u64::from(slot(old) == JobSlot::Other(DONE_FREE)));
         if let Some(entry) = ended(id, old) {
             self.ended.remove(&entry);
         }
@@ -461,7 +443,6 @@ impl QueueJobs {
 
     fn put(&mut self, id: JobId, new: &Job, old: Option<&Job>, all: &mut Set<(JobId, u64)>) {
         self.counts[new.state.index()] += 1;
-        self.done_free += u64::from(slot(new) == JobSlot::Other(DONE_FREE));
         self.ended.extend(ended(id, new));
         if !same_slot(new, old) {
             match slot(new) {

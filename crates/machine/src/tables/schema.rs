@@ -424,6 +424,14 @@ coded_struct! {
         pub state: HoldState,
         /// When the hold expires or, if it has already ended, when its record is removed.
         pub until: LogTime,
+        pub(crate) key: Option<Box<WorkKey>>,
+    }
+}
+
+impl Hold {
+    /// The idempotency key, while the units are held.
+    pub(crate) fn open_key(&self) -> Option<&WorkKey> {
+        self.key.as_deref().filter(|_| self.state == HoldState::Held)
     }
 }
 
@@ -454,7 +462,7 @@ pub(crate) fn hold_path(hold: &ObjectKey) -> Vec<u8> {
 
 impl Tracked for Hold {
     fn bytes(&self) -> u64 {
-        HOLD_BYTES + self.owner.len() as u64
+        HOLD_BYTES + self.owner.len() as u64 + self.key.as_ref().map_or(0, |key| key.bytes(self.open_key().is_some()))
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -609,6 +617,8 @@ coded_struct! {
         pub(crate) phase: AttemptPhase,
         /// When this attempt began.
         pub(crate) began: LogTime,
+        /// The same moment as a time of day, which operators compare with a provider's outage.
+        pub(crate) began_wall: WallTime,
         /// The lease duration. Zero after a reconciliation has allowed the work to run again.
         pub(crate) lease_ms: u64,
         /// While the attempt is running, the end of its lease. Afterwards, when the record expires.
@@ -766,6 +776,31 @@ impl Tracked for RecordFile {
 
     fn deadline(&self) -> Option<LogTime> {
         Some(self.sweep_at)
+    }
+}
+
+coded_struct! {
+    /// The idempotency key of a job or a hold: see `rules/work_keys.rs`.
+    pub(crate) struct WorkKey as "an idempotency key" {
+        /// The name of its record.
+        pub(crate) name: Arc<str>,
+        /// The hash of the content that a repeat must have too.
+        pub(crate) fingerprint: NameHash,
+        /// How long the key stays used after the work. Zero for a schedule's tick, whose key only
+        /// decides the effect key.
+        pub(crate) retention_ms: u64,
+    }
+}
+
+impl WorkKey {
+    pub(crate) fn record_key(&self, namespace: NamespaceId) -> ObjectKey {
+        ObjectKey::of::<IdempotencyRecord>(namespace, self.name.as_bytes())
+    }
+
+    /// Open work also reserves the memory of the record, because its end is never refused.
+    fn bytes(&self, is_open: bool) -> u64 {
+        let own = 64 + self.name.len() as u64;
+        own + if is_open { OBJECT_BYTES + INDEXED_BYTES + DONE_BYTES as u64 + own } else { 0 }
     }
 }
 
@@ -1102,25 +1137,22 @@ impl Tracked for Queue {
 // ---- Jobs ----
 
 coded_enum! {
-    /// How long a job's deduplication key rejects other jobs with the same key.
+    /// How long a job's merge key absorbs other jobs with the same key.
     #[derive(Copy, Eq)]
-    pub enum DedupScope as "a scope of deduplication" {
+    pub enum MergeScope as "a scope of a merge key" {
         /// Until the job is done, dead or cancelled, however long that takes.
         UntilDone = 1,
-        /// For this many milliseconds after the job was enqueued, unless an operator discards the
-        /// job.
-        Window(u64) = 2,
         /// Until the job is delivered for the first time.
-        UntilStarted = 3,
+        UntilStarted = 2,
     }
 }
 
 coded_struct! {
-    /// A job's deduplication key and scope. Within the scope, another job with a byte-identical key
+    /// A job's merge key and scope. Within the scope, another job with a byte-identical key
     /// is a duplicate.
-    pub struct Dedup as "a deduplication" {
+    pub struct MergeKey as "a merge key" {
         pub key: Arc<str>,
-        pub scope: DedupScope,
+        pub scope: MergeScope,
     }
 }
 
@@ -1132,7 +1164,8 @@ coded_struct! {
         pub tenant: Option<Arc<str>>,
         /// The job's FIFO group. Jobs in one group run in the order in which they were enqueued.
         pub group: Option<Arc<str>>,
-        pub dedup: Option<Dedup>,
+        pub merge: Option<MergeKey>,
+        pub(crate) key: Option<WorkKey>,
         pub max_attempts: u32,
         pub visibility_ms: u64,
         /// How long the record of the finished job is kept.
@@ -1161,6 +1194,19 @@ coded_struct! {
         pub cancel: bool,
         /// The progress that the last heartbeat reported.
         pub progress: Box<str>,
+        /// What the worker of an earlier delivery has reported meanwhile. It finishes the job when
+        /// this delivery ends.
+        pub(crate) late: Option<LateReport>,
+    }
+}
+
+coded_enum! {
+    /// How a handler has ended after its delivery.
+    pub(crate) enum LateReport as "a late report" {
+        /// It has succeeded, with this result.
+        Succeeded(Box<[u8]>) = 1,
+        /// It may have stopped halfway.
+        Unconfirmed = 2,
     }
 }
 
@@ -1255,6 +1301,12 @@ coded_enum! {
         Failed = 2,
         /// The worker released the job, which does not count as an attempt.
         Released = 3,
+        /// The worker stopped waiting for a handler that was still running.
+        Abandoned = 4,
+        /// The delivery expired or was abandoned, and its handler succeeded later.
+        Succeeded = 5,
+        /// The handler returned after it was asked to stop, and may have finished.
+        Unconfirmed = 6,
     }
 }
 
@@ -1264,6 +1316,9 @@ impl DeliveryOutcome {
             Self::Expired => "expired",
             Self::Failed => "failed",
             Self::Released => "released",
+            Self::Abandoned => "abandoned",
+            Self::Succeeded => "succeeded",
+            Self::Unconfirmed => "unconfirmed",
         }
     }
 }
@@ -1340,26 +1395,30 @@ impl Job {
         self.options.as_ref()?.group.as_ref()
     }
 
-    pub(crate) fn dedup(&self) -> Option<&Dedup> {
-        self.options.as_ref()?.dedup.as_ref()
+    pub(crate) fn merge(&self) -> Option<&MergeKey> {
+        self.options.as_ref()?.merge.as_ref()
     }
 
-    /// When the job's deduplication window ends, if it has one.
-    pub(crate) fn window_end(&self) -> Option<LogTime> {
-        match self.dedup()?.scope {
-            DedupScope::Window(ms) => Some(self.enqueued.plus(ms)),
-            _ => None,
-        }
+    pub(crate) fn work_key(&self) -> Option<&WorkKey> {
+        self.options.as_ref()?.key.as_ref()
     }
 
-    /// Whether the job's deduplication key may reject other jobs. Does not check whether a window
-    /// has ended.
+    /// The idempotency key that the producer has set.
+    pub(crate) fn idempotency_key(&self) -> Option<&WorkKey> {
+        self.work_key().filter(|key| key.retention_ms > 0)
+    }
+
+    /// The idempotency key, while the job is unfinished.
+    pub(crate) fn open_key(&self) -> Option<&WorkKey> {
+        self.idempotency_key().filter(|_| self.state.finished().is_none())
+    }
+
+    /// Whether other jobs with its merge key are merged into this one.
     pub(crate) fn is_unique(&self) -> bool {
-        match self.dedup().map(|dedup| dedup.scope) {
+        match self.merge().map(|merge| merge.scope) {
             None => false,
-            Some(DedupScope::Window(_)) => !matches!(self.state, JobState::Cancelled(_)),
-            Some(DedupScope::UntilDone) => self.state.finished().is_none(),
-            Some(DedupScope::UntilStarted) => self.state.is_pending() && self.token.0 == 0,
+            Some(MergeScope::UntilDone) => self.state.finished().is_none(),
+            Some(MergeScope::UntilStarted) => self.state.is_pending() && self.token.0 == 0,
         }
     }
 
@@ -1407,10 +1466,10 @@ const PAYLOAD_BYTES: usize = 112;
 impl JobOptions {
     fn bytes(&self) -> usize {
         let one = |name: &Option<Arc<str>>| name.as_ref().map_or(0, |name| name.len() + INDEX_ENTRY_BYTES);
-        let dedup = self.dedup.as_ref().map_or(0, |dedup| 2 * (dedup.key.len() + INDEX_ENTRY_BYTES));
+        let merge = self.merge.as_ref().map_or(0, |merge| 2 * (merge.key.len() + INDEX_ENTRY_BYTES));
         let headers: usize = self.headers.iter().map(|(k, v)| k.len() + v.len() + INDEX_ENTRY_BYTES).sum();
         let trace = self.traceparent.len() + self.tracestate.len();
-        OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + dedup + headers + trace
+        OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + merge + headers + trace
     }
 }
 
@@ -1420,10 +1479,17 @@ impl Tracked for Job {
         let past: usize =
             self.past.iter().flat_map(|past| past.iter()).map(|it| PAST_BYTES + it.worker.len() + it.error.len()).sum();
         let state = match &self.state {
-            JobState::Leased(lease) => DELIVERY_BYTES + lease.worker.len() + lease.progress.len(),
+            JobState::Leased(lease) => {
+                let result = if let Some(LateReport::Succeeded(result)) = &lease.late { result.len() } else { 0 };
+                DELIVERY_BYTES
+                    + lease.worker.len()
+                    + lease.progress.len()
+                    + result.saturating_sub(JOB_RESULT_RESERVED_BYTES)
+            }
             state => state.finished().map_or(DEAD_RESERVED_BYTES, |end| 64 + end.reason.len() + end.result.len()),
         };
         (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + self.payload.len() + options + past + state) as u64
+            + self.work_key().map_or(0, |key| key.bytes(self.open_key().is_some()))
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1448,10 +1514,9 @@ impl Tracked for Job {
         }
     }
 
-    /// A done or cancelled job can be dropped once its deduplication window has ended.
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
         let (JobState::Done(end) | JobState::Cancelled(end)) = &self.state else { return None };
-        Some((DropRank::Record, self.window_end().map_or(end.at, |window| window.max(end.at))))
+        Some((DropRank::Record, end.at))
     }
 
     /// Hashes only the numeric fields that later state transitions depend on. The other fields are
@@ -1463,7 +1528,9 @@ impl Tracked for Job {
             }
             JobState::Held => 0,
             JobState::Ready(sequence) => *sequence,
-            JobState::Leased(lease) => lease.until.0 << 1 | u64::from(lease.cancel),
+            JobState::Leased(lease) => {
+                lease.until.0 << 2 | u64::from(lease.late.is_some()) << 1 | u64::from(lease.cancel)
+            }
             JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.remove_at.0,
         };
         let number = self.state.index() as u64 + 1;
@@ -1475,7 +1542,7 @@ impl Tracked for Job {
 
 /// An upper bound on the bytes that a new job adds to the state.
 fn job_growth(new: &v1::NewJob) -> u64 {
-    (1024 + prost::Message::encoded_len(new) + new.dedup_key.len() + INDEX_ENTRY_BYTES * new.headers.len()) as u64
+    (1024 + 320 + prost::Message::encoded_len(new) + new.merge_key.len() + INDEX_ENTRY_BYTES * new.headers.len()) as u64
 }
 
 // ---- The events of locks ----

@@ -249,3 +249,83 @@ fn the_file_of_another_cluster_does_not_count() {
     let (file, index) = ours.machine.record_files().next().unwrap();
     assert_eq!([&ours, &theirs].map(|it| index.count_missing(&it.files[&file], None)), [0, 1]);
 }
+
+impl Member {
+    fn call(&mut self, op: impl Into<Op>) -> CallReply {
+        let OpReply::Call(reply) = self.run(op).remove(0).result.unwrap().results.remove(0) else { panic!() };
+        (*reply).clone()
+    }
+
+    /// Does a job and a reservation with a key, a tick, and a manual run. Returns their effect
+    /// keys.
+    fn do_keyed_work(&mut self) -> Vec<String> {
+        let name = || "q".to_owned();
+        self.call(v1::PoolCreateRequest { name: name(), capacity: 1, ..Default::default() });
+        let reserve = v1::ReserveRequest { pool: name(), quantity: 1, key: "7".into(), ..Default::default() };
+        let CallReply::Reserve(hold) = self.call(reserve) else { panic!() };
+        self.call(v1::ReservationConfirmRequest { pool: name(), id: hold.id, token: hold.token, ..Default::default() });
+        let jobs = vec![v1::NewJob { key: "7".into(), ..Default::default() }];
+        self.call(v1::EnqueueRequest { queue: name(), jobs, ..Default::default() });
+        self.call(v1::SchedulePutRequest {
+            name: name(),
+            queue: name(),
+            calendar: "@daily".into(),
+            ..Default::default()
+        });
+        let tick =
+            ScheduleTick { name: "q".into(), changed: self.machine.revision(), seen: 0, at: 7, run: true, next: 8 };
+        self.run(Op::Tick(Box::new(tick)));
+        self.call(v1::ScheduleRunRequest { name: name(), ..Default::default() });
+        let receive = v1::ReceiveRequest { queues: vec![name()], max: Some(3), ..Default::default() };
+        let CallReply::JobReceive(received) = self.call(receive) else { panic!() };
+        let receipts =
+            received.jobs.iter().map(|it| v1::JobReceipt { id: it.id.clone(), token: it.token, ..Default::default() });
+        self.call(v1::AckRequest { receipts: receipts.collect(), ..Default::default() });
+        std::iter::once(hold.effect_key).chain(received.jobs.into_iter().map(|job| job.effect_key)).collect()
+    }
+}
+
+#[test]
+fn the_keys_of_jobs_and_reservations_move_to_files_and_are_not_listed() {
+    for (records_per_file, archived) in [(1, 2), (100, 0)] {
+        let mut member = Member::new(records_per_file);
+        member.do_keyed_work();
+        assert_eq!(member.machine.archived_records(), archived);
+        assert_eq!(
+            member.list(v1::IdempotencyListRequest { all_scopes: true, limit: Some(9), ..Default::default() }),
+            []
+        );
+        assert!(member.machine.idempotency_record(NS, &RecordName::new("\x01qq", "7")).is_none());
+    }
+}
+
+#[test]
+fn keyed_work_that_a_restore_has_lost_gets_its_effect_key_again_but_not_in_a_clone() {
+    let first = Member::new(100).do_keyed_work();
+    assert_eq!(std::collections::BTreeSet::from_iter(&first).len(), 4);
+    for (clone, expected) in [(None, [true, true, true, false]), (Some((4, [8; 16])), [false; 4])] {
+        let mut restored = Member::new(100);
+        restored.machine.restore(Revision(1 << 30), clone).unwrap();
+        let is_same: Vec<_> =
+            restored.do_keyed_work().iter().zip(&first).map(|(again, first)| again == first).collect();
+        assert_eq!(is_same, expected);
+    }
+}
+
+#[test]
+fn the_key_of_a_deleted_pool_does_not_keep_its_namespace() {
+    for records_per_file in [1, 100] {
+        let (mut member, name) = (Member::new(records_per_file), || "a".to_owned());
+        member.call(v1::NamespaceCreateRequest { name: name(), ..Default::default() });
+        let (namespace, token) = (member.machine.namespace("a").unwrap(), member.machine.revision().0 + 2);
+        let ops: [Op; 4] = [
+            v1::PoolCreateRequest { name: name(), capacity: 1, ..Default::default() }.into(),
+            v1::ReserveRequest { pool: name(), quantity: 1, key: name(), ..Default::default() }.into(),
+            v1::ReservationConfirmRequest { pool: name(), id: 1, token, ..Default::default() }.into(),
+            v1::PoolDeleteRequest { name: name(), ..Default::default() }.into(),
+        ];
+        let replies = member.apply(ops.map(|op| Txn { namespace, ..Txn::of(op) }).into());
+        assert!(replies.iter().all(|reply| reply.result.is_ok()), "{replies:?}");
+        member.call(v1::NamespaceDeleteRequest { name: name(), ..Default::default() });
+    }
+}

@@ -154,8 +154,8 @@ fn once(n: u64) -> Op {
     v1::IdempotencyOnceRequest { key: n.to_string(), result: Some(body(700)), ..Default::default() }.into()
 }
 
-fn enqueue(dedup_key: &str) -> Op {
-    let job = v1::NewJob { payload: "p".into(), dedup_key: dedup_key.into(), ..Default::default() };
+fn enqueue(merge_key: &str) -> Op {
+    let job = v1::NewJob { payload: "p".into(), merge_key: merge_key.into(), ..Default::default() };
     v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }.into()
 }
 
@@ -424,5 +424,27 @@ fn refusals_that_quote_long_names_leave_memory_for_sessions() {
             }
         }
         log.run(session(1)).unwrap();
+    }
+}
+
+#[test]
+fn the_end_of_keyed_work_needs_no_memory() {
+    let (mut log, key) = (Log::new(), "k".repeat(512));
+    let job = v1::NewJob { key: key.clone(), ..Default::default() };
+    log.run(v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }).unwrap();
+    let job = log.receive(1).remove(0);
+    log.run(v1::JobReleaseRequest { id: job.id.clone(), token: job.token, ..Default::default() }).unwrap();
+    log.run(v1::PoolCreateRequest { name: "p".into(), capacity: 1, ..Default::default() }).unwrap();
+    log.run(v1::ReserveRequest { pool: "p".into(), quantity: 1, key, ..Default::default() }).unwrap();
+    let confirm = v1::ReservationConfirmRequest {
+        pool: "p".into(),
+        id: 1,
+        token: log.machine.revision().0,
+        ..Default::default()
+    };
+    for end in [Op::from(confirm), v1::JobCancelRequest { id: job.id, ..Default::default() }.into()] {
+        let before = log.used();
+        log.run(end).unwrap();
+        assert!(log.used() <= before, "{before} became {}", log.used());
     }
 }

@@ -560,6 +560,7 @@ pub(crate) fn meta(request: RequestId) -> v1::RequestMeta {
 fn limit(name: &str) -> Limit {
     match name {
         "txn-ops" => Limit::TxnOps,
+        "records-per-file" => Limit::RecordsPerFile,
         "lock-waiters" => Limit::LockWaiters,
         "session-resources" => Limit::SessionResources,
         "session-requests" => Limit::SessionRequests,

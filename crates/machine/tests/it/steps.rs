@@ -447,7 +447,7 @@ fn idempotency(w: &mut World) {
 fn queues(w: &mut World) {
     let queue = "tenants";
     w.call(FEW, enqueue("new", m!(NewJob)));
-    w.call(FEW, enqueue(queue, m!(NewJob, tenant: "new", group: "new", dedup_key: "new")));
+    w.call(FEW, enqueue(queue, m!(NewJob, tenant: "new", group: "new", merge_key: "new")));
     // One of the many receivers waits for this job.
     w.call(FEW, enqueue("idle", m!(NewJob, group: nth(7))));
     w.call(FEW, m!(ReceiveRequest, queues: ["idle".to_owned()], wait_ms: 1_000u64, receiver: "r"));

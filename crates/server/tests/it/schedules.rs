@@ -184,8 +184,8 @@ async fn bad_schedules_are_refused_with_the_field() {
     refused(s, job(v1::NewJob { run_at_unix_ms: 1, ..Default::default() }), "job.run_at_unix_ms").await;
     refused(s, job(v1::NewJob { on_duplicate: 2, ..Default::default() }), "job.on_duplicate").await;
     refused(s, job(v1::NewJob { priority: 8, ..Default::default() }), "priority").await;
-    let keyed = job(v1::NewJob { dedup_key: "k".into(), ..Default::default() });
-    refused(s, v1::SchedulePutRequest { no_overlap: true, ..keyed }, "job.dedup_key").await;
+    let keyed = job(v1::NewJob { merge_key: "k".into(), ..Default::default() });
+    refused(s, v1::SchedulePutRequest { no_overlap: true, ..keyed }, "job.merge_key").await;
     let expect = |fact| v1::SchedulePutRequest { expect: Some(v1::ScheduleExpect { fact }), ..good.clone() };
     refused(s, expect(None), "expect").await;
     refused(s, expect(Some(v1::schedule_expect::Fact::Absent(false))), "expect.absent").await;

@@ -50,7 +50,7 @@ struct JobHistory {
     group: String,
     /// By delivery token: the attempt number, and the call that received the job.
     deliveries: BTreeMap<u64, (u32, u64)>,
-    /// The delivery token with which the job was acknowledged.
+    /// The revision after which an ack has ruled out further deliveries.
     acknowledged: Option<u64>,
 }
 
@@ -142,7 +142,7 @@ impl PrimitiveOracle {
                 self.effect(number, &once.key, reply, at)
             }
             (_, CallReply::JobReceive(received)) => self.received(number, received),
-            (Call::JobAck(ack), CallReply::JobAck(received)) => self.acked(number, ack, received),
+            (Call::JobAck(ack), CallReply::JobAck(received)) => self.acked(number, ack, received, at),
             // An accepted heartbeat implies that its receipt was the job's current one.
             (Call::JobHeartbeat(beat), _) => self.check_job(job_id(&beat.id)),
             (Call::SchedulePause(_) | Call::ScheduleResume(_) | Call::ScheduleDelete(_), _) => {
@@ -386,10 +386,12 @@ impl PrimitiveOracle {
 
     // ---- Queues ----
 
-    fn acked(&mut self, call: u64, ack: &v1::AckRequest, received: &v1::ReceiveReply) -> Result<(), String> {
+    fn acked(&mut self, call: u64, ack: &v1::AckRequest, received: &v1::ReceiveReply, at: u64) -> Result<(), String> {
         for (receipt, settled) in ack.receipts.iter().zip(&received.settled) {
             if settled.error.is_none() {
-                self.acknowledged(job_id(&receipt.id), receipt.token)?;
+                // An ack without `receive` is part of a larger transaction here, so it needs the
+                // newest receipt. One by itself may be late.
+                self.acknowledged(job_id(&receipt.id), if ack.receive.is_some() { at } else { receipt.token })?;
             }
         }
         self.received(call, received)
@@ -413,12 +415,9 @@ impl PrimitiveOracle {
         Ok(())
     }
 
-    fn acknowledged(&mut self, id: JobId, token: u64) -> Result<(), String> {
+    fn acknowledged(&mut self, id: JobId, at: u64) -> Result<(), String> {
         let seen = self.jobs.entry(id).or_default();
-        if seen.acknowledged.is_some_and(|known| known != token) {
-            return Err(format!("job {id:?} was acknowledged under {token} too: {seen:?}"));
-        }
-        seen.acknowledged = Some(token);
+        seen.acknowledged = Some(seen.acknowledged.map_or(at, |known| known.min(at)));
         self.check_job(id)
     }
 
@@ -428,7 +427,7 @@ impl PrimitiveOracle {
         let Some(seen) = self.jobs.get(&id) else { return Ok(()) };
         let attempts: Vec<u32> = seen.deliveries.values().map(|(attempt, _)| *attempt).collect();
         let last = seen.deliveries.last_key_value().map_or(0, |(token, _)| *token);
-        if attempts.is_sorted_by(|a, b| a < b) && seen.acknowledged.is_none_or(|token| last <= token) {
+        if attempts.is_sorted_by(|a, b| a < b) && seen.acknowledged.is_none_or(|at| last <= at) {
             return Ok(());
         }
         Err(format!("job {id:?} was delivered wrongly: {seen:?}"))

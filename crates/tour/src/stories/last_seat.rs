@@ -111,7 +111,7 @@ async fn retry(client: &Client) -> Result<Sale, Error> {
 
 async fn reserve(client: &Client) -> Result<Sale, Error> {
     match client.reserve("concert", 1).await {
-        Ok(seat) => seat.confirm().await.map(|_| Sale { tickets: 1, calls: 2, ..Sale::default() }),
+        Ok(mut seat) => seat.confirm().await.map(|_| Sale { tickets: 1, calls: 2, ..Sale::default() }),
         Err(error) if error.code() == Some(Code::Held) => Ok(Sale { calls: 1, refusals: 1, ..Sale::default() }),
         Err(error) => Err(error),
     }

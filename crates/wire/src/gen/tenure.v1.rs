@@ -147,7 +147,8 @@ pub enum OnUnknown {
     Ask = 0,
     /// The next worker repeats the work, so the work may be done twice.
     Retry = 1,
-    /// The work is treated as done, although it may never have happened.
+    /// If the worker died or lost contact, the work is treated as done, although it may never have
+    /// happened. If the worker reported an error, this is like ASK.
     Skip = 2,
 }
 impl OnUnknown {
@@ -2067,6 +2068,10 @@ pub struct IdempotencyRecord {
     /// instead, because the worker died or lost contact.
     #[prost(string, tag = "18")]
     pub reason: ::prost::alloc::string::String,
+    /// If the record needs a decision: when its attempt began, in milliseconds since 1970 by the
+    /// leader's clock. The ages above leave out the time for which the cluster was down.
+    #[prost(uint64, optional, tag = "19")]
+    pub began_unix_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyGetRequest {
@@ -3752,18 +3757,18 @@ pub struct NewJob {
     /// served round robin.
     #[prost(string, tag = "7")]
     pub tenant: ::prost::alloc::string::String,
-    /// A deduplication key of at most 512 bytes. Another job with the same key in this queue is a
-    /// duplicate. Default: no deduplication.
+    /// Merges requests for work that recurs, such as rebuilding an index: while a job of this queue
+    /// has this merge key, no second one is added. At most 512 bytes. INVALID with `key`.
     #[prost(string, tag = "8")]
-    pub dedup_key: ::prost::alloc::string::String,
-    /// How long `dedup_key` stays taken. Default: UNTIL_DONE.
-    #[prost(enumeration = "DedupScope", tag = "9")]
-    pub dedup_scope: i32,
-    /// How long `dedup_key` stays taken with the scope WINDOW: 1 to 604,800,000 ms (7 days). INVALID
-    /// with other scopes. Default: 600,000 (10 minutes).
+    pub merge_key: ::prost::alloc::string::String,
+    /// How long `merge_key` stays taken. Default: UNTIL_DONE.
+    #[prost(enumeration = "MergeScope", tag = "9")]
+    pub merge_scope: i32,
+    /// How long `key` stays used after the job has ended: a minute to 100 years, in milliseconds.
+    /// Default: 604,800,000 (7 days).
     #[prost(uint64, optional, tag = "10")]
-    pub dedup_window_ms: ::core::option::Option<u64>,
-    /// What happens if `dedup_key` is already taken. Default: RETURN_EXISTING.
+    pub key_retention_ms: ::core::option::Option<u64>,
+    /// What happens if `key` or `merge_key` is already taken. Default: RETURN_EXISTING.
     #[prost(enumeration = "OnDuplicate", tag = "11")]
     pub on_duplicate: i32,
     /// How many attempts the job gets before it becomes dead: 1 to 1,000. Default: the queue's
@@ -3799,6 +3804,11 @@ pub struct NewJob {
     /// The W3C `tracestate` that goes with `traceparent`. It counts towards the size of `headers`.
     #[prost(string, tag = "18")]
     pub tracestate: ::prost::alloc::string::String,
+    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets the
+    /// first job, even after that is done or dead. Another payload is a MISMATCH. Cancelling or
+    /// purging the job frees the key only if the job was never delivered.
+    #[prost(string, tag = "19")]
+    pub key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EnqueueRequest {
@@ -3826,9 +3836,12 @@ pub struct EnqueuedJob {
     /// Identifies the job, for example `1042-1`. For a duplicate, this is the existing job.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// A job with the same `dedup_key` already existed, so nothing was added.
+    /// A job with the same `key` or `merge_key` already existed, so nothing was added.
     #[prost(bool, tag = "2")]
     pub duplicate: bool,
+    /// For a duplicate: the state of the existing job, as named in Job.
+    #[prost(string, optional, tag = "3")]
+    pub state: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveRequest {
@@ -3934,9 +3947,13 @@ pub struct DeliveredJob {
     pub last_error: ::prost::alloc::string::String,
     /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
     /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and no
-    /// other job has it.
+    /// other work has it. A job that a restore has lost gets it again, if it has a `key` or is a
+    /// schedule's tick.
     #[prost(string, tag = "17")]
     pub effect_key: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, optional, tag = "18")]
+    pub key: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettledReceipt {
@@ -3998,6 +4015,13 @@ pub struct NackRequest {
     /// Do not try again: the job becomes dead.
     #[prost(bool, tag = "5")]
     pub dead: bool,
+    /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
+    #[prost(bool, tag = "6")]
+    pub abandoned: bool,
+    /// The handler has returned after it was asked to stop, and may or may not have finished. The job
+    /// becomes dead, so that a person decides. Like Ack, this is accepted late.
+    #[prost(bool, tag = "7")]
+    pub unconfirmed: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4014,6 +4038,9 @@ pub struct JobReleaseRequest {
     /// The worker is stopping, and the job is not the cause: deliver it next, without a pause.
     #[prost(bool, tag = "3")]
     pub stopping: bool,
+    /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
+    #[prost(bool, tag = "4")]
+    pub abandoned: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4144,8 +4171,8 @@ pub struct SweepReply {
     /// How many jobs this call redrove or deleted.
     #[prost(uint64, tag = "2")]
     pub count: u64,
-    /// How many jobs were left unchanged, because another job has their `dedup_key`, because their own
-    /// key must be kept, or because the target queue is full.
+    /// How many jobs were not redriven, because another job has their `merge_key`, or
+    /// because the target queue is full.
     #[prost(uint64, tag = "3")]
     pub skipped: u64,
     /// Empty if no jobs remain. Otherwise call again: for Redrive, pass this as `after`.
@@ -4428,9 +4455,9 @@ pub struct Job {
     /// The customer or team that the job belongs to, or empty.
     #[prost(string, tag = "10")]
     pub tenant: ::prost::alloc::string::String,
-    /// The deduplication key that the job was enqueued with, or empty.
+    /// The merge key that the job was enqueued with, or empty.
     #[prost(string, tag = "11")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub merge_key: ::prost::alloc::string::String,
     /// The names and values that were enqueued with the job.
     #[prost(btree_map = "string, string", tag = "12")]
     pub headers: ::prost::alloc::collections::BTreeMap<
@@ -4486,6 +4513,9 @@ pub struct Job {
     /// For a dead job in a list that leaves the payload out: its first 120 bytes, if they are text.
     #[prost(string, tag = "29")]
     pub payload_start: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, optional, tag = "30")]
+    pub key: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -4504,8 +4534,8 @@ pub struct PastAttempt {
     /// Milliseconds since the attempt ended.
     #[prost(uint64, tag = "5")]
     pub ended_ms: u64,
-    /// How the attempt ended: `failed` (Nack), `expired` (the visibility timeout passed) or `released`
-    /// (Release).
+    /// How the attempt ended: `failed` (Nack), `expired` (the visibility timeout passed), `released`
+    /// (Release) or `abandoned`. After a late report: `succeeded` or `unconfirmed`.
     #[prost(string, tag = "6")]
     pub how: ::prost::alloc::string::String,
     /// The `reason` that was passed to Nack, or a note that the visibility timeout expired.
@@ -4564,19 +4594,16 @@ pub struct JobListReply {
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
-/// How long a job keeps its `dedup_key`, so that another job with this key is a duplicate.
+/// How long a job keeps its `merge_key`, so that another job with this key is a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum DedupScope {
+pub enum MergeScope {
     /// Until the job is done, dead or cancelled.
     UntilDone = 0,
-    /// For `dedup_window_ms` after the enqueue, even if the job is finished before that. The
-    /// key is free earlier only if the job is cancelled or purged before it is done.
-    Window = 1,
     /// Until the first delivery of the job.
-    UntilStarted = 2,
+    UntilStarted = 1,
 }
-impl DedupScope {
+impl MergeScope {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
@@ -4584,7 +4611,6 @@ impl DedupScope {
     pub fn as_str_name(&self) -> &'static str {
         match self {
             Self::UntilDone => "UNTIL_DONE",
-            Self::Window => "WINDOW",
             Self::UntilStarted => "UNTIL_STARTED",
         }
     }
@@ -4592,7 +4618,6 @@ impl DedupScope {
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
             "UNTIL_DONE" => Some(Self::UntilDone),
-            "WINDOW" => Some(Self::Window),
             "UNTIL_STARTED" => Some(Self::UntilStarted),
             _ => None,
         }
@@ -4604,8 +4629,8 @@ impl DedupScope {
 pub enum OnDuplicate {
     /// Returns the existing job, marked as a duplicate.
     ReturnExisting = 0,
-    /// Also replaces the payload of the existing job. Refused once that job has been delivered,
-    /// because its effect key may have been used with the old payload.
+    /// Also replaces the payload of the job that has the `merge_key`. Refused once that job has been
+    /// delivered, because its effect key may have been used with the old payload.
     ReplacePayload = 1,
     /// Refuses the call with DUPLICATE.
     Error = 2,
@@ -4740,6 +4765,10 @@ pub struct PoolReturnRequest {
     /// Required. How many confirmed units to make available again: at least 1.
     #[prost(uint64, tag = "2")]
     pub quantity: u64,
+    /// The `key` of the confirmed reservation. Its units return once: a repeat succeeds, and changes
+    /// nothing. NOT_FOUND if the key is not confirmed or has expired, MISMATCH for another quantity.
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4941,6 +4970,16 @@ pub struct ReserveRequest {
     /// The caller's name, for display: at most 1,024 bytes.
     #[prost(string, tag = "5")]
     pub owner_id: ::prost::alloc::string::String,
+    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this pool is
+    /// IN_FLIGHT while the first call holds or waits for units: ask again, with a new request id.
+    /// After a confirmation, it gets `confirmed`, and after Return, CONFLICT. After an expiry or a
+    /// cancellation, it reserves again. Another quantity is a MISMATCH.
+    #[prost(string, tag = "8")]
+    pub key: ::prost::alloc::string::String,
+    /// How long `key` stays used after the confirmation: a minute to 100 years, in milliseconds.
+    /// Default: 604,800,000 (7 days).
+    #[prost(uint64, optional, tag = "9")]
+    pub key_retention_ms: ::core::option::Option<u64>,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// Recommended for calls that wait: a retry with the same id finds the same waiter or hold.
@@ -4991,6 +5030,13 @@ pub struct ReserveReply {
     /// The units that are still available in the pool.
     #[prost(uint64, tag = "8")]
     pub available: u64,
+    /// The `key` was confirmed before. No units were taken, and there is no hold: `id` is 0.
+    #[prost(bool, tag = "9")]
+    pub confirmed: bool,
+    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
+    /// digits. It is the same for every hold with this pool and `key`, and empty without a key.
+    #[prost(string, tag = "10")]
+    pub effect_key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReservationConfirmRequest {
@@ -5168,13 +5214,14 @@ pub struct SchedulePutRequest {
     #[prost(string, tag = "4")]
     pub queue: ::prost::alloc::string::String,
     /// The job to enqueue at each tick. `run_at_unix_ms` must not be set, and `on_duplicate` must be
-    /// RETURN_EXISTING. Default: a job with an empty payload.
+    /// RETURN_EXISTING. It cannot have a `key`, because each tick is new work. Default: a job with an
+    /// empty payload.
     #[prost(message, optional, tag = "5")]
     pub job: ::core::option::Option<NewJob>,
     /// What happens to ticks that are more than `grace_ms` late. Default: SKIP_MISSED.
     #[prost(enumeration = "MissedTicks", tag = "6")]
     pub missed: i32,
-    /// Skip a tick while the previous job is unfinished. INVALID if the job has a `dedup_key`.
+    /// Skip a tick while the previous job is unfinished. INVALID if the job has a `merge_key`.
     #[prost(bool, tag = "7")]
     pub no_overlap: bool,
     /// Compare-and-set: change the schedule only if it is in this state. Default: no condition.

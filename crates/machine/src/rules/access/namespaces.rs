@@ -18,6 +18,7 @@ use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
+use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::permissions::Namespaces;
 use crate::tables::schema::{Kind, Namespace, Object, ObjectKey, Role};
@@ -164,7 +165,7 @@ impl Machine {
         }
         let first = ObjectKey::from_native(Key::new(Space::Native, namespace, b"").as_bytes());
         let mut all = self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
-        let (key, object) = all.find(|(_, object)| !is_history_only(object, self.stamp))?;
+        let (key, object) = all.find(|(key, object)| !is_history_only(key, object, self.stamp))?;
         let kind =
             if let Object::RecordFile(_) = object { Some(Kind::Idempotency) } else { Kind::of_letter(key.kind()) };
         Some(kind.map_or("objects", Kind::name))
@@ -173,13 +174,14 @@ impl Machine {
 
 /// Whether an object only records past activity. Such an object expires by itself and cannot be
 /// deleted.
-fn is_history_only(object: &Object, now: LogTime) -> bool {
+fn is_history_only(key: &ObjectKey, object: &Object, now: LogTime) -> bool {
     match object {
         // An active reservation hold needs no check here: its pool already makes the namespace
         // non-empty.
         Object::LockEvents(_) | Object::Hold(_) | Object::RecordTombstone(_) => true,
         Object::Service(service) => service.remove_at.is_some(),
-        Object::RecordFile(file) => file.has_expired(now),
+        Object::IdempotencyRecord(_) => is_work_key(key.name()),
+        Object::RecordFile(file) => !file.has_listed_records(now),
         _ => false,
     }
 }

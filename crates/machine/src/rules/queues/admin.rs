@@ -120,7 +120,7 @@ impl Rule for v1::RedriveRequest {
 
 /// Why a dead job was not redriven.
 enum RedriveError {
-    /// The job with this id has the same deduplication key.
+    /// The job with this id has the same merge key.
     DuplicateOf(JobId),
     /// The target queue, or its namespace, is full.
     Full(RuleError),
@@ -179,8 +179,8 @@ impl Commit<'_> {
     fn redrive_job(&mut self, to: &ObjectKey, id: JobId, mut job: Job, delay_ms: u64) -> Result<(), RedriveError> {
         let number = self.check_jobs_max(to).map_err(RedriveError::Full)?;
         self.check_job_quota().map_err(RedriveError::Full)?;
-        if let Some(dedup) = job.dedup()
-            && let Some(other) = self.m.job_with_key(to.namespace(), number, &dedup.key).filter(|other| *other != id)
+        if let Some(merge) = job.merge()
+            && let Some(other) = self.m.job_with_merge_key(number, &merge.key).filter(|other| *other != id)
         {
             return Err(RedriveError::DuplicateOf(other));
         }
@@ -201,17 +201,6 @@ impl Commit<'_> {
         };
         self.put_object(&id.key(to.namespace()), job);
         Ok(())
-    }
-
-    /// Removes a job and frees its deduplication key. Returns false, and keeps the job, if it is
-    /// done and its deduplication window is still open, so that its work is not done again.
-    fn discard_job(&mut self, job_key: &ObjectKey, job: &Job) -> bool {
-        let keeps_key = job.window_end().is_some_and(|end| end > self.m.stamp);
-        let is_kept = keeps_key && matches!(job.state, JobState::Done(_));
-        if !is_kept {
-            self.remove_object(job_key);
-        }
-        !is_kept
     }
 }
 
@@ -261,7 +250,12 @@ impl Rule for v1::PurgeRequest {
             let job_key = id.key(key.namespace());
             let Some(job) = commit.object::<Job>(&job_key).cloned() else { continue };
             groups.extend(job.group().cloned());
-            count += u64::from(commit.discard_job(&job_key, &job));
+            // The record of a finished job is left alone: a newer job may have the key by now.
+            if job.state.finished().is_none() || (job.state.index() == DEAD && job.token == Revision(0)) {
+                commit.end_job_key(&job_key, &job, CANCELLED, 0);
+            }
+            commit.remove_object(&job_key);
+            count += 1;
         }
         commit.serve_groups(&key, groups.iter());
         let next = ids.last().copied().filter(|_| has_more);
@@ -269,6 +263,6 @@ impl Rule for v1::PurgeRequest {
         if self.remove && next.is_none() && is_empty {
             commit.remove_object(&key);
         }
-        Ok(sweep_reply(count, ids.len() as u64 - count, next))
+        Ok(sweep_reply(count, 0, next))
     }
 }

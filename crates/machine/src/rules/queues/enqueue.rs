@@ -10,8 +10,9 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl};
+use crate::rules::work_keys::WorkEnd;
 use crate::state::Machine;
-use crate::tables::schema::{DueTime, Job, JobOptions, JobState, LEASED, ObjectKey};
+use crate::tables::schema::{CANCELLED, DueTime, JOB_STATES, Job, JobOptions, JobState, LEASED, ObjectKey, WorkKey};
 use crate::types::*;
 
 impl Rule for v1::EnqueueRequest {
@@ -24,7 +25,11 @@ impl Rule for v1::EnqueueRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::EnqueueReply, Rejection> {
         let key = commit.queue_for(&self.queue);
         // All jobs are added before the first is delivered, so that one receiver can get several.
-        let jobs = self.jobs.iter().map(|new| commit.add_job(&key, new)).collect::<Result<Vec<_>, _>>()?;
+        let jobs = self
+            .jobs
+            .iter()
+            .map(|new| commit.add_job(&key, new, WorkKey::of_job(&self.queue, new)))
+            .collect::<Result<Vec<_>, _>>()?;
         commit.serve_queue(&key, None);
         for new in self.jobs.iter().filter(|new| !new.group.is_empty()) {
             commit.serve_group(&key, &new.group);
@@ -34,13 +39,9 @@ impl Rule for v1::EnqueueRequest {
 }
 
 impl Machine {
-    /// The job that holds this deduplication key in a queue, if any.
-    pub(super) fn job_with_key(&self, namespace: NamespaceId, number: u64, key: &Arc<str>) -> Option<JobId> {
-        let mut ids = self.objects.indexes.jobs.with_key(number, key);
-        ids.find(|id| {
-            let job = self.objects.get::<Job>(&id.key(namespace));
-            job.is_some_and(|job| job.window_end().is_none_or(|end| end > self.stamp))
-        })
+    /// The job that holds this merge key in a queue, if any.
+    pub(super) fn job_with_merge_key(&self, number: u64, key: &Arc<str>) -> Option<JobId> {
+        self.objects.indexes.jobs.with_key(number, key).next()
     }
 }
 
@@ -59,17 +60,37 @@ impl Commit<'_> {
     }
 
     /// Enqueues a job on behalf of another primitive, such as a schedule.
-    pub(crate) fn enqueue_job(&mut self, queue: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
+    pub(crate) fn enqueue_job(
+        &mut self,
+        queue: &str,
+        new: &v1::NewJob,
+        work_key: Option<WorkKey>,
+    ) -> Result<v1::EnqueuedJob, RuleError> {
         let key = self.queue_for(queue);
-        let enqueued = self.add_job(&key, new)?;
+        let enqueued = self.add_job(&key, new, work_key)?;
         self.serve_queue(&key, Some(&*new.group).filter(|group| !group.is_empty()));
         Ok(enqueued)
     }
 
-    fn add_job(&mut self, key: &ObjectKey, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
-        let (number, options) = (self.queue(key).number, JobOptions::of(new));
-        if let Some(dedup) = options.as_ref().and_then(|options| options.dedup.as_ref())
-            && let Some(id) = self.m.job_with_key(key.namespace(), number, &dedup.key)
+    fn add_job(
+        &mut self,
+        key: &ObjectKey,
+        new: &v1::NewJob,
+        work_key: Option<WorkKey>,
+    ) -> Result<v1::EnqueuedJob, RuleError> {
+        if let Some(work_key) = &work_key {
+            if let Some(first) = self.m.open_work(key.namespace(), work_key)? {
+                return self.duplicate_job(key, JobId::of_key(first), new);
+            }
+            if let Some(WorkEnd { revision, index, state }) =
+                self.m.ended_work(key.namespace(), work_key, Revision(0))?
+            {
+                return duplicate(JobId { revision: revision.0, index }, JOB_STATES[state as usize], new);
+            }
+        }
+        let (number, options) = (self.queue(key).number, JobOptions::of(new, work_key));
+        if let Some(merge) = options.as_ref().and_then(|options| options.merge.as_ref())
+            && let Some(id) = self.m.job_with_merge_key(number, &merge.key)
         {
             return self.duplicate_job(key, id, new);
         }
@@ -102,35 +123,48 @@ impl Commit<'_> {
             self.open_job_state(key, id, &job, false)
         };
         self.put_object(&id.key(key.namespace()), job);
-        Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false })
+        Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false, state: None })
     }
 
     fn duplicate_job(&mut self, queue: &ObjectKey, id: JobId, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
         let key = id.key(queue.namespace());
-        let enqueued = v1::EnqueuedJob { id: id.to_string(), duplicate: true };
-        let Some(job) = self.object::<Job>(&key) else { return Ok(enqueued) };
+        let job = self.object::<Job>(&key).expect("it is indexed");
         let state = job.state.name();
-        let refuse = |code, reason: String| Err(RuleError::new(code, reason).fact("job", id).fact("state", state));
-        match new.on_duplicate() {
-            v1::OnDuplicate::ReturnExisting => Ok(enqueued),
-            v1::OnDuplicate::ReplacePayload if job.state.is_pending() && job.token != Revision(0) => refuse(
-                // A provider may have seen the old payload under the job's effect key.
-                RuleErrorCode::InFlight,
-                format!("job {id} was delivered before, so its payload cannot be replaced"),
-            ),
-            v1::OnDuplicate::ReplacePayload if job.state.is_pending() => {
-                let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
-                let job = Job { payload, ..job.clone() };
-                self.put_object(&key, job);
-                Ok(enqueued)
+        if new.on_duplicate() == v1::OnDuplicate::ReplacePayload {
+            // A provider may have seen the old payload under the job's effect key.
+            if job.token != Revision(0) {
+                let cause = if job.state.is_pending() { "was delivered before" } else { "is being worked on" };
+                let reason = format!("job {id} {cause}, so its payload cannot be replaced");
+                return Err(RuleError::new(RuleErrorCode::InFlight, reason).fact("job", id).fact("state", state));
             }
-            v1::OnDuplicate::ReplacePayload if matches!(job.state, JobState::Leased(_)) => refuse(
-                RuleErrorCode::InFlight,
-                format!("job {id} is being worked on, so its payload cannot be replaced"),
-            ),
-            v1::OnDuplicate::ReplacePayload | v1::OnDuplicate::Error => {
-                refuse(RuleErrorCode::Duplicate, format!("job {id} has the same key and is {state}"))
-            }
+            let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
+            self.put_object(&key, Job { payload, ..job.clone() });
+        }
+        duplicate(id, state, new)
+    }
+
+    /// Passes the idempotency key of a job that ends in `state` on to a record. A dead job can be
+    /// redriven for `dead_ms`, and no second job may take its key meanwhile.
+    pub(super) fn end_job_key(&mut self, job_key: &ObjectKey, job: &Job, state: usize, dead_ms: u64) {
+        let Some(key) = job.idempotency_key() else { return };
+        let (namespace, JobId { revision, index }) = (job_key.namespace(), JobId::of_key(job_key));
+        if state == CANCELLED && job.token == Revision(0) {
+            self.set_record(&key.record_key(namespace), None);
+        } else {
+            self.end_work(
+                namespace,
+                key,
+                WorkEnd { revision: Revision(revision), index, state: state as u32 },
+                dead_ms,
+            );
         }
     }
+}
+
+fn duplicate(id: JobId, state: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
+    if new.on_duplicate() == v1::OnDuplicate::Error {
+        let reason = format!("job {id} has the same key and is {state}");
+        return Err(RuleError::new(RuleErrorCode::Duplicate, reason).fact("job", id).fact("state", state));
+    }
+    Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: true, state: Some(state.to_owned()) })
 }

@@ -19,8 +19,8 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    CANCELLED, DEAD, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job, JobEnd, JobLease, JobState,
-    ObjectKey, PAST_BYTES, PastDelivery, Queue,
+    CANCELLED, DEAD, DONE, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job, JobEnd, JobLease, JobState,
+    LEASED, LateReport, ObjectKey, PAST_BYTES, PastDelivery, Queue,
 };
 use crate::types::*;
 
@@ -51,6 +51,8 @@ struct DeliveryEnd<'a> {
     /// The delay before the next delivery. If `None`, the backoff determines it.
     delay_ms: Option<u64>,
     dead: bool,
+    /// Whether the handler is still running.
+    abandoned: bool,
 }
 
 /// How a job is finished.
@@ -160,7 +162,14 @@ impl Rule for v1::NackRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
         let (error, delay_ms, dead) = (truncate(&self.reason), self.delay_ms, self.dead);
-        commit.end_delivery(&receipt, DeliveryEnd { how: DeliveryOutcome::Failed, error, delay_ms, dead })
+        if self.unconfirmed
+            && let Some(job) = commit.report_late(&receipt, LateReport::Unconfirmed)
+        {
+            commit.serve_queue(&commit.queue_of(&job), job.group().map(|group| &**group));
+            return Ok(move_reply(if job.state.index() == LEASED { LEASED } else { DEAD }, 0, job.attempt));
+        }
+        let how = if self.unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Failed };
+        commit.end_delivery(&receipt, DeliveryEnd { how, error, delay_ms, dead, abandoned: self.abandoned })
     }
 }
 
@@ -176,7 +185,10 @@ impl Rule for v1::JobReleaseRequest {
         // If the worker released the job because it is shutting down, the job is not at fault, so
         // redeliver it next, without a delay.
         let delay_ms = self.stopping.then_some(0);
-        commit.end_delivery(&receipt, DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms, dead: false })
+        commit.end_delivery(
+            &receipt,
+            DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms, dead: false, abandoned: self.abandoned },
+        )
     }
 }
 
@@ -255,6 +267,18 @@ impl Commit<'_> {
         if known.is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token) {
             return Ok(true);
         }
+        if self.alone && known.and_then(|job| job.outcome_of(receipt.token)) == Some(DeliveryOutcome::Succeeded) {
+            return Ok(true);
+        }
+        if known.is_some_and(|job| !job.awaits_ack(receipt.token)) {
+            let fits = self.m.has_capacity(self.txn.namespace, Tier::Data, result.len() as u64);
+            let report = LateReport::Succeeded(if fits { result.into() } else { Box::default() });
+            if let Some(job) = self.report_late(&receipt, report) {
+                touched.push((self.queue_of(&job), job.group().cloned()));
+                return Ok(false);
+            }
+        }
+        let known = self.object::<Job>(&receipt.id.key(self.txn.namespace));
         // A commit issues at most one fencing token per job, so a job cannot be acknowledged in the
         // commit that delivered it.
         let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
@@ -282,6 +306,43 @@ impl Commit<'_> {
         Ok(false)
     }
 
+    /// Accepts the end of a handler whose delivery has expired or was abandoned. Returns the job as
+    /// it was before, or `None` if the receipt has no such right.
+    fn report_late(&mut self, receipt: &Receipt, report: LateReport) -> Option<Job> {
+        let job_key = receipt.id.key(self.txn.namespace);
+        let before = self.object::<Job>(&job_key)?;
+        let is_awaited =
+            matches!(before.outcome_of(receipt.token)?, DeliveryOutcome::Expired | DeliveryOutcome::Abandoned);
+        if !self.alone || !is_awaited || matches!(before.state, JobState::Done(_) | JobState::Cancelled(_)) {
+            return None;
+        }
+        let (before, mut job) = (before.clone(), before.clone());
+        let past = Arc::make_mut(job.past.as_mut()?).iter_mut().find(|past| past.token == receipt.token)?;
+        past.outcome =
+            if report == LateReport::Unconfirmed { DeliveryOutcome::Unconfirmed } else { DeliveryOutcome::Succeeded };
+        if let JobState::Leased(lease) = &mut job.state {
+            if !matches!(lease.late, Some(LateReport::Succeeded(_))) {
+                Arc::make_mut(lease).late = Some(report);
+            }
+            self.put_object(&job_key, job);
+        } else {
+            self.finish_as_reported(&self.queue_of(&job), receipt.id, job, &report);
+        }
+        Some(before)
+    }
+
+    /// Returns the job's new state, as a position in `JOB_STATES`.
+    fn finish_as_reported(&mut self, key: &ObjectKey, id: JobId, job: Job, report: &LateReport) -> usize {
+        let LateReport::Succeeded(result) = report else {
+            self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_UNCONFIRMED));
+            return DEAD;
+        };
+        self.ended_attempts.push((job.queue, true));
+        self.finish_job(key, id, job, JobOutcome::Done(result));
+        self.trim_done(key);
+        DONE
+    }
+
     /// Finishes a job, and lets the next one of its group run.
     pub(super) fn finish_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job, outcome: JobOutcome<'_>) {
         let settings = &self.queue(key).settings;
@@ -290,14 +351,7 @@ impl Commit<'_> {
             JobOutcome::Dead(_) => settings.dead_retention_ms(),
             _ => job.options.as_ref().and_then(|options| options.retention_ms).unwrap_or(settings.retention_ms()),
         };
-        let remove_at = match outcome {
-            JobOutcome::Cancelled(_) => at.plus(retention_ms),
-            // Keep the finished job until its deduplication window ends, or its deduplication key
-            // would be freed too early.
-            JobOutcome::Done(_) | JobOutcome::DoneWithoutResult | JobOutcome::Dead(_) => {
-                at.plus(retention_ms).max(job.window_end().unwrap_or(at))
-            }
-        };
+        let remove_at = at.plus(retention_ms);
         let end = |reason: &str, result: &[u8]| {
             Arc::new(JobEnd { at, remove_at, reason: reason.into(), result: result.into() })
         };
@@ -312,6 +366,8 @@ impl Commit<'_> {
         }
         let group = job.group().cloned();
         let job_key = id.key(key.namespace());
+        let state = job.state.index();
+        self.end_job_key(&job_key, &job, state, if state == DEAD { retention_ms } else { 0 });
         if remove_at > at {
             self.put_object(&job_key, job);
         } else {
@@ -328,12 +384,7 @@ impl Commit<'_> {
         for _ in 0..2 {
             let queue = self.queue(key);
             let (queued, max) = (self.jobs_of_queue(queue.number), queue.settings.done_max());
-            // A job must stay while its deduplication window is open.
-            let may_go = |id: &JobId| {
-                let job = self.object::<Job>(&id.key(key.namespace()));
-                job.is_some_and(|job| job.window_end().is_none_or(|end| end <= self.m.stamp))
-            };
-            let Some(id) = queued.and_then(|queued| queued.done_beyond(max).find(may_go)) else { return };
+            let Some(id) = queued.and_then(|queued| queued.done_beyond(max)) else { return };
             self.remove_object(&id.key(key.namespace()));
         }
     }
@@ -351,18 +402,20 @@ impl Commit<'_> {
     fn requeue_or_finish(&mut self, key: &ObjectKey, id: JobId, mut job: Job, end: DeliveryEnd<'_>) -> v1::MoveReply {
         let JobState::Leased(lease) = &job.state else { return move_reply(job.state.index(), 0, job.attempt) };
         let (is_cancelled, is_released) = (lease.cancel, end.how == DeliveryOutcome::Released);
+        let report =
+            lease.late.clone().or((end.how == DeliveryOutcome::Unconfirmed).then_some(LateReport::Unconfirmed));
         let past = PastDelivery {
             attempt: job.attempt,
             token: job.token,
             worker: lease.worker.clone(),
             since: lease.since,
             ended: self.m.stamp,
-            outcome: end.how,
+            outcome: if end.abandoned { DeliveryOutcome::Abandoned } else { end.how },
             error: end.error.into(),
         };
-        // The history of deliveries is left out if it does not fit. An expiry has a later tier, as
-        // a late acknowledgement depends on its record.
-        let tier = if end.how == DeliveryOutcome::Expired { Tier::Request } else { Tier::Data };
+        // The history of deliveries is left out if it does not fit. An expired or abandoned one has
+        // a later tier, as a late acknowledgement depends on its record.
+        let tier = if end.how == DeliveryOutcome::Expired || end.abandoned { Tier::Request } else { Tier::Data };
         if self.m.has_capacity(key.namespace(), tier, (PAST_BYTES + past.worker.len() + past.error.len()) as u64) {
             record_delivery(&mut job, past);
         }
@@ -381,9 +434,12 @@ impl Commit<'_> {
         let is_spent = job.attempt >= max_attempts(&job, &queue.settings) && queue.tripped.is_none();
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),
-            DeliveryOutcome::Expired | DeliveryOutcome::Failed => backoff_ms(&queue.settings, id, job.attempt),
+            _ => backoff_ms(&queue.settings, id, job.attempt),
         });
         let attempt = job.attempt;
+        if let Some(report) = report.filter(|report| !is_cancelled || *report != LateReport::Unconfirmed) {
+            return move_reply(self.finish_as_reported(key, id, job, &report), 0, attempt);
+        }
         if is_cancelled {
             self.finish_job(key, id, job, JobOutcome::Cancelled(texts::JOB_INTERRUPTED));
             return move_reply(CANCELLED, 0, attempt);
@@ -433,7 +489,13 @@ impl Commit<'_> {
                     &key,
                     id,
                     job,
-                    DeliveryEnd { how: DeliveryOutcome::Expired, error, delay_ms: Some(0), dead: false },
+                    DeliveryEnd {
+                        how: DeliveryOutcome::Expired,
+                        error,
+                        delay_ms: Some(0),
+                        dead: false,
+                        abandoned: false,
+                    },
                 );
             }
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
@@ -453,14 +515,18 @@ impl Commit<'_> {
 }
 
 impl Job {
+    /// How the delivery with this token has ended, if the job remembers it.
+    fn outcome_of(&self, token: Revision) -> Option<DeliveryOutcome> {
+        self.past.as_ref()?.iter().find(|past| past.token == token).map(|past| past.outcome)
+    }
+
     /// The newest delivery, if its visibility timeout ended before the worker reported back.
     fn expired_delivery(&self) -> Option<&PastDelivery> {
         let past = self.past.as_ref()?.last()?;
         (past.token == self.token && past.outcome == DeliveryOutcome::Expired).then_some(past)
     }
 
-    /// Whether the delivery with this token can still be acknowledged. A late ack is allowed unless
-    /// the worker has already ended the delivery, or the job was redelivered or cancelled.
+    /// Whether this is the token of the newest delivery, which is running or has only expired.
     fn awaits_ack(&self, token: Revision) -> bool {
         self.token == token
             && match self.state {

@@ -9,9 +9,10 @@ use tenure_wire::tenure::v1;
 use crate::entry::codec::hex;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
+use crate::rules::work_keys::check_key;
 use crate::state::Machine;
 use crate::tables::queue_settings::KEY_MAX;
-use crate::tables::schema::{Dedup, DedupScope, JOB_STATES, Job, JobOptions, ObjectKey, Queue};
+use crate::tables::schema::{JOB_STATES, Job, JobOptions, MergeKey, MergeScope, ObjectKey, Queue, WorkKey};
 
 /// The maximum number of jobs in one call.
 pub(super) const JOBS_PER_CALL: usize = 100;
@@ -19,24 +20,23 @@ const PAYLOAD_MAX: usize = 256 << 10;
 const HEADERS_MAX: usize = 64;
 /// The byte limit for header names, header values and the trace context together.
 const HEADER_BYTES_MAX: usize = 8 << 10;
-const WINDOW_DEFAULT_MS: u64 = 600_000;
 const DAY_MS: u64 = 86_400_000;
 /// The longest delay.
 pub(super) const DELAY_MAX_MS: u64 = 366 * DAY_MS;
 
 impl JobOptions {
     /// Extracts the options of a new job. Returns `None` if the job sets no options.
-    pub(super) fn of(new: &v1::NewJob) -> Option<Arc<Self>> {
+    pub(super) fn of(new: &v1::NewJob, key: Option<WorkKey>) -> Option<Arc<Self>> {
         let name = |text: &str| (!text.is_empty()).then(|| text.into());
-        let scope = match new.dedup_scope() {
-            v1::DedupScope::UntilDone => DedupScope::UntilDone,
-            v1::DedupScope::UntilStarted => DedupScope::UntilStarted,
-            v1::DedupScope::Window => DedupScope::Window(new.dedup_window_ms.unwrap_or(WINDOW_DEFAULT_MS)),
+        let scope = match new.merge_scope() {
+            v1::MergeScope::UntilDone => MergeScope::UntilDone,
+            v1::MergeScope::UntilStarted => MergeScope::UntilStarted,
         };
         let options = Self {
             tenant: name(&new.tenant),
             group: name(&new.group),
-            dedup: name(&new.dedup_key).map(|key| Dedup { key, scope }),
+            merge: name(&new.merge_key).map(|key| MergeKey { key, scope }),
+            key,
             max_attempts: new.max_attempts(),
             visibility_ms: new.visibility_ms(),
             retention_ms: new.retention_ms,
@@ -64,9 +64,13 @@ impl JobOptions {
 impl Job {
     /// The idempotency key that all attempts pass to other systems.
     ///
-    /// The id alone would not do: machines that return to an old disk image issue ids again. The
-    /// queue is left out, because a redrive can change it.
+    /// For a job without a key, the id alone would not do: machines that return to an old disk
+    /// image issue ids again. The queue is left out, because a redrive can change it.
     pub(super) fn effect_key(&self, id: JobId, machine: &Machine) -> String {
+        if let Some(key) = self.work_key() {
+            let queue = machine.objects.indexes.jobs.name(self.queue).expect("a queue lasts as long as its jobs");
+            return key.effect_key(machine, queue.namespace());
+        }
         let mut hash = Sha256::new_with_prefix(b"job").chain_update(machine.issuer);
         for number in [id.revision, u64::from(id.index), self.enqueued_wall.0] {
             hash.update(number.to_be_bytes());
@@ -86,15 +90,15 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
     ensure(new.delay_ms <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
     let has_one = new.delay_ms == 0 || new.run_at_unix_ms == 0;
     ensure(has_one, "run_at_unix_ms", "specify `delay_ms` or `run_at_unix_ms`, not both")?;
-    for (field, text) in [("tenant", &new.tenant), ("group", &new.group), ("dedup_key", &new.dedup_key)] {
+    for (field, text) in [("tenant", &new.tenant), ("group", &new.group), ("merge_key", &new.merge_key)] {
         ensure(text.len() <= KEY_MAX, field, "it can have at most 512 bytes")?;
     }
     ensure(v1::OnDuplicate::is_valid(new.on_duplicate), "on_duplicate", "unknown `on_duplicate`")?;
-    ensure(v1::DedupScope::is_valid(new.dedup_scope), "dedup_scope", "unknown `dedup_scope`")?;
-    let has_window = new.dedup_window_ms.is_none() || new.dedup_scope() == v1::DedupScope::Window;
-    ensure(has_window, "dedup_window_ms", "only the scope WINDOW has a window")?;
-    let is_window = new.dedup_window_ms.is_none_or(|ms| (1..=7 * DAY_MS).contains(&ms));
-    ensure(is_window, "dedup_window_ms", "a window must be 1 ms to 7 days")?;
+    ensure(v1::MergeScope::is_valid(new.merge_scope), "merge_scope", "unknown `merge_scope`")?;
+    check_key(&new.key, new.key_retention_ms)?;
+    ensure(new.key.is_empty() || new.merge_key.is_empty(), "merge_key", "specify `key` or `merge_key`, not both")?;
+    let keeps_payload = new.key.is_empty() || new.on_duplicate() != v1::OnDuplicate::ReplacePayload;
+    ensure(keeps_payload, "on_duplicate", "the payload of a `key` cannot change: use `merge_key`")?;
     let is_count = new.max_attempts.is_none_or(|attempts| (1..=1_000).contains(&attempts));
     ensure(is_count, "max_attempts", "a job must have 1 to 1,000 attempts")?;
     check_visibility("visibility_ms", new.visibility_ms)?;
@@ -126,7 +130,7 @@ pub(super) fn check_visibility(field: &str, ms: Option<u64>) -> Result<(), RuleE
 /// in capitals, with `_` for everything but letters and digits.
 fn check_variables(new: &v1::NewJob) -> Result<(), RuleError> {
     const REASON: &str = "it cannot contain a zero byte, because workers may get it in an environment variable";
-    let texts = [("tenant", &new.tenant), ("group", &new.group), ("dedup_key", &new.dedup_key)];
+    let texts = [("tenant", &new.tenant), ("group", &new.group), ("merge_key", &new.merge_key)];
     let traces = [("traceparent", &new.traceparent), ("tracestate", &new.tracestate)];
     for (field, text) in texts.into_iter().chain(traces) {
         ensure(!text.contains('\0'), field, REASON)?;

@@ -10,11 +10,12 @@
 //! happens at the first entry whose log time reaches the timeout. An attempt is counted at
 //! delivery, so a job that crashes its workers ends as a dead letter.
 //!
-//! A late acknowledgement is accepted until the job is delivered again or cancelled, even if the
-//! job is dead by then: otherwise a job that succeeds slowly would run until it has no attempts
-//! left. Late heartbeats, failures and releases are refused. A transaction cannot use a late
-//! receipt once the group of the job has moved on, because its other operations would take effect
-//! out of order.
+//! A delivery that has expired or was abandoned can still be acknowledged, even if the job is dead
+//! by then: otherwise a job that succeeds slowly would run until it has no attempts left. If
+//! another worker has the job, it is done when that delivery ends, so that its group never has two
+//! jobs running. Late heartbeats, failures and releases are refused. A transaction needs the newest
+//! receipt, and cannot use it once the group has moved on, because its other operations would take
+//! effect out of order.
 //!
 //! # Order
 //!
@@ -27,8 +28,8 @@
 //!
 //! # Duplicates
 //!
-//! A job with the same deduplication key as another is a duplicate within that key's scope. Keys
-//! are compared byte by byte.
+//! An idempotency key stays used after its job has ended: see `work_keys.rs`. A merge key only
+//! lasts until its job starts or ends. Both are compared byte by byte.
 //!
 //! # Limits
 //!

@@ -114,6 +114,7 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
         payload,
         payload_bytes,
         payload_size: job.payload.len() as u64,
+        key: job.idempotency_key().map(|key| key.text().to_owned()),
         effect_key: job.effect_key(id, machine),
         payload_start: if is_dead && job.payload.len() > payload_max {
             payload_start(&job.payload)
@@ -132,7 +133,7 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
     if let Some(options) = job.options.as_deref() {
         message.group = options.group();
         message.tenant = options.tenant();
-        message.dedup_key = options.dedup.as_ref().map_or_else(String::new, |dedup| dedup.key.to_string());
+        message.merge_key = options.merge.as_ref().map_or_else(String::new, |merge| merge.key.to_string());
         message.headers = options.headers();
         message.traceparent = options.traceparent.to_string();
         message.tracestate = options.tracestate.to_string();

@@ -247,6 +247,7 @@ impl Commit<'_> {
             visibility_ms,
             cancel: false,
             progress: "".into(),
+            late: None,
         };
         assert!(matches!(job.state, JobState::Ready(_)), "job {id} is {}, and cannot be delivered", job.state.name());
         assert!(job.token < self.at, "token {} of job {id} is not newer than {}", self.at, job.token);
@@ -267,6 +268,7 @@ impl Commit<'_> {
             age_ms: self.m.age().0.saturating_sub(job.enqueued_age.0),
             priority: job.priority(),
             last_error: job.last_error().to_owned(),
+            key: job.idempotency_key().map(|key| key.text().to_owned()),
             effect_key: job.effect_key(id, self.m),
             ..Default::default()
         };

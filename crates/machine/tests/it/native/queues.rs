@@ -31,7 +31,18 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         "nack" => {
             let delay_ms = line.option("delay").map(|_| line.ms("delay"));
             let (reason, dead) = (text("reason"), line.has("dead"));
-            v1::NackRequest { id: id(), token: token(), delay_ms, reason, dead, ..Default::default() }.into()
+            let (abandoned, unconfirmed) = (line.has("abandoned"), line.has("unconfirmed"));
+            v1::NackRequest {
+                id: id(),
+                token: token(),
+                delay_ms,
+                reason,
+                dead,
+                abandoned,
+                unconfirmed,
+                ..Default::default()
+            }
+            .into()
         }
         "hand-back" => {
             let stopping = line.has("stopping");
@@ -75,11 +86,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
 
 fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
     let text = |name: &str| line.option(name).unwrap_or_default().to_owned();
-    let (scope, window) = match line.option("scope") {
-        None | Some("done") => (v1::DedupScope::UntilDone, None),
-        Some("started") => (v1::DedupScope::UntilStarted, None),
-        Some(window) => (v1::DedupScope::Window, Some(crate::script::millis(window))),
-    };
+    let scope =
+        if line.option("scope") == Some("started") { v1::MergeScope::UntilStarted } else { v1::MergeScope::UntilDone };
     let on_duplicate = match line.option("duplicate") {
         None => v1::OnDuplicate::ReturnExisting,
         Some("replace") => v1::OnDuplicate::ReplacePayload,
@@ -95,9 +103,10 @@ fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
         priority: line.option("priority").map_or(0, |n| n.parse().unwrap()),
         tenant: text("tenant"),
         group: text("group"),
-        dedup_key: text("key"),
-        dedup_scope: scope.into(),
-        dedup_window_ms: window,
+        key: text("key"),
+        merge_key: text("merge"),
+        merge_scope: scope.into(),
+        key_retention_ms: line.optional_ms("key-retention"),
         on_duplicate: on_duplicate.into(),
         max_attempts: line.optional("attempts"),
         visibility_ms: line.optional_ms("visibility"),
@@ -162,7 +171,13 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
     Some(match reply {
         CallReply::JobEnqueue(reply) => {
             let jobs = reply.jobs.iter();
-            let jobs = jobs.map(|job| format!(" {}{}", job.id, if job.duplicate { " (duplicate)" } else { "" }));
+            let jobs = jobs.map(|job| {
+                format!(
+                    " {}{}",
+                    job.id,
+                    if job.duplicate { format!(" (duplicate, {})", job.state()) } else { String::new() }
+                )
+            });
             format!("enqueued{}", jobs.collect::<String>())
         }
         CallReply::JobReceive(received) | CallReply::JobAck(received) => {

@@ -11,12 +11,15 @@ use tenure_machine::*;
 pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let name = || line.plain(0).unwrap().to_owned();
     let number = |n: usize| line.plain(n).unwrap().parse().unwrap();
+    let key = || line.option("key").unwrap_or_default().to_owned();
     let hold = || (name(), number(1), number(2));
     Some(match line.verb {
         "pool-create" => v1::PoolCreateRequest { name: name(), capacity: number(1), ..Default::default() }.into(),
         "pool-resize" => v1::PoolResizeRequest { name: name(), capacity: Some(number(1)), ..Default::default() }.into(),
         "pool-restock" => v1::PoolRestockRequest { name: name(), quantity: number(1), ..Default::default() }.into(),
-        "pool-return" => v1::PoolReturnRequest { name: name(), quantity: number(1), ..Default::default() }.into(),
+        "pool-return" => {
+            v1::PoolReturnRequest { name: name(), quantity: number(1), key: key(), ..Default::default() }.into()
+        }
         "pool-delete" => v1::PoolDeleteRequest { name: name(), ..Default::default() }.into(),
         "reserve" => {
             let wait = match line.option("wait") {
@@ -30,6 +33,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 session: line.number("session"),
                 owner_id: line.option("owner").unwrap_or_default().into(),
                 wait: Some(wait),
+                key: key(),
                 ..Default::default()
             };
             request.into()

@@ -1,0 +1,149 @@
+//! The idempotency keys of jobs and reservations: the same key means the same work.
+//!
+//! While the work is open, the job or the hold has the key itself. When it ends, it leaves a
+//! finished idempotency record, which expires and moves to disk like any other. So the retention
+//! counts from the end, however long a job has waited, and no finished job has to stay in memory.
+//!
+//! A repeat needs only what a record's stub has, so it never reads a file. The record's name begins
+//! with a control character, which callers cannot write: no call on records lists or changes it.
+
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::codec::hex;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::rules::idempotency::RETENTION_MS;
+use crate::state::Machine;
+use crate::tables::indexes::open_key;
+use crate::tables::queue_settings::KEY_MAX;
+use crate::tables::record_index::short_hash;
+use crate::tables::schema::{DoneRecord, IdempotencyRecord, ObjectKey, RecordState, WorkKey};
+use crate::types::*;
+
+const RETENTION_DEFAULT_MS: u64 = 7 * 86_400_000;
+const MARK: char = '\x01';
+
+/// How keyed work has ended.
+#[derive(Clone, Copy)]
+pub(super) struct WorkEnd {
+    /// The revision in a job's id, or the token of a hold.
+    pub(super) revision: Revision,
+    /// The index in a job's id.
+    pub(super) index: u32,
+    /// The last state, as the primitive numbers it.
+    pub(super) state: u32,
+}
+
+/// Whether a record belongs to a job or a reservation, by its name or its fingerprint's algorithm.
+pub(super) fn is_work_key(name: &[u8]) -> bool {
+    name.first() == Some(&(MARK as u8))
+}
+
+pub(super) fn check_key(key: &str, retention_ms: Option<u64>) -> Result<(), RuleError> {
+    ensure(key.len() <= KEY_MAX && !key.contains('\0'), "key", "a key can have at most 512 bytes, and no zero byte")?;
+    let Some(ms) = retention_ms else { return Ok(()) };
+    ensure(RETENTION_MS.contains(&ms), "key_retention_ms", "a key can be remembered for a minute to 100 years")?;
+    ensure(!key.is_empty(), "key_retention_ms", "a retention needs a `key`")
+}
+
+impl WorkKey {
+    pub(super) fn of_job(queue: &str, job: &v1::NewJob) -> Option<Self> {
+        let payload = if job.payload.is_empty() { &job.payload_bytes[..] } else { job.payload.as_bytes() };
+        Self::new('q', queue, &job.key, payload, job.key_retention_ms)
+    }
+
+    pub(super) fn of_tick(schedule: &str, unix_ms: u64) -> Option<Self> {
+        Self::new('s', schedule, &unix_ms.to_string(), b"", Some(0))
+    }
+
+    pub(super) fn of_reservation(it: &v1::ReserveRequest) -> Option<Self> {
+        Self::new('p', &it.pool, &it.key, &it.quantity.to_be_bytes(), it.key_retention_ms)
+    }
+
+    fn new(kind: char, scope: &str, key: &str, content: &[u8], retention_ms: Option<u64>) -> Option<Self> {
+        (!key.is_empty()).then(|| Self {
+            name: format!("{MARK}{kind}{scope}\0{key}").into(),
+            fingerprint: short_hash(content),
+            retention_ms: retention_ms.unwrap_or(RETENTION_DEFAULT_MS),
+        })
+    }
+
+    /// The key as the caller has written it.
+    pub(super) fn text(&self) -> &str {
+        self.name.split_once('\0').map_or("", |(_, key)| key)
+    }
+
+    /// It follows from names alone, so work that a restore has lost gets the same one again.
+    pub(super) fn effect_key(&self, machine: &Machine, namespace: NamespaceId) -> String {
+        let namespace = machine.namespace_name(namespace);
+        hex(&Sha256::digest([&b"key"[..], &machine.issuer, namespace.as_bytes(), self.name.as_bytes()].concat()))
+    }
+
+    fn check_content(&self, is_same: bool) -> Result<(), RuleError> {
+        if is_same {
+            return Ok(());
+        }
+        let content = if self.name[1..].starts_with('p') { "quantity" } else { "payload" };
+        let reason =
+            format!("the key `{}` was first used with another {content}: new work needs a new key", self.text());
+        Err(RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", self.text()))
+    }
+}
+
+impl Machine {
+    /// Whether work with this key would leave a new record.
+    pub(super) fn is_new_key(&self, namespace: NamespaceId, key: &WorkKey) -> bool {
+        let record = key.record_key(namespace);
+        !self.objects.indexes.open_keys.contains_key(&record) && self.record(&record).is_none()
+    }
+
+    /// The unfinished job or the active hold that has the key. Refuses other content.
+    pub(super) fn open_work(&self, namespace: NamespaceId, key: &WorkKey) -> Result<Option<&ObjectKey>, RuleError> {
+        let found = self.objects.indexes.open_keys.get(&key.record_key(namespace));
+        let first = found.and_then(|found| open_key(self.objects.any(found)?));
+        key.check_content(first.is_none_or(|first| first.fingerprint == key.fingerprint))?;
+        Ok(found)
+    }
+
+    /// How the key's work has ended, unless it began before `since`. Refuses other content.
+    pub(super) fn ended_work(
+        &self,
+        namespace: NamespaceId,
+        key: &WorkKey,
+        since: Revision,
+    ) -> Result<Option<WorkEnd>, RuleError> {
+        let record = self.record(&key.record_key(namespace));
+        let record = record.as_deref().filter(|it| it.attempt >= since && it.state_at(self.stamp).is_some());
+        let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else { return Ok(None) };
+        let expected = if record.archived().is_some() { short_hash(&key.fingerprint) } else { key.fingerprint };
+        key.check_content(record.fingerprint().is_some_and(|it| *it.digest == expected))?;
+        Ok(Some(WorkEnd { revision: record.attempt, index: done.stored_result().status, state: record.number }))
+    }
+}
+
+impl Commit<'_> {
+    /// Remembers the end of the key's work for its retention, plus `extra_ms`. An earlier record of
+    /// the key is replaced, but never by one that expires sooner.
+    pub(super) fn end_work(&mut self, namespace: NamespaceId, key: &WorkKey, end: WorkEnd, extra_ms: u64) {
+        let (record_key, now) = (key.record_key(namespace), self.m.stamp);
+        let remaining_ms = self.m.record(&record_key).map_or(0, |earlier| earlier.remaining_ms(now));
+        let fingerprint = v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
+        let result = v1::IdempotencyResult { status: end.index, ..Default::default() }.encode_to_vec().into();
+        let record = IdempotencyRecord {
+            attempt: end.revision,
+            number: end.state,
+            first: now,
+            generation: Revision(0),
+            began_with_fingerprint: false,
+            retention_ms: remaining_ms.max(key.retention_ms + extra_ms),
+            key_retention_ms: 0,
+            note: Box::default(),
+            fingerprint: fingerprint.encode_to_vec().into(),
+            decided_by: None,
+            state: RecordState::Done(DoneRecord { at: now, failed: false, result, archived: None }),
+        };
+        self.set_record(&record_key, Some(record));
+    }
+}
