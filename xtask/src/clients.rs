@@ -57,8 +57,15 @@ pub(crate) const TYPESCRIPT_CLIENT: Suite = suite("own-clients/typescript", &[NO
     with_member(t, "clients/typescript")?.run("npm", "test --", args)
 });
 
+/// Runs every recipe under every mishap. `--sample` runs a few, and does not wait for leases.
+pub(crate) const MISHAPS: Suite = suite("own-clients/mishaps", &[PYTHON, NODE, GO, POSTGRESQL, CURL], "", |t, args| {
+    build_typescript(t)?;
+    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/mishaps/run.py", args)
+});
+
 /// Each client's own tests, and the scenarios that all clients must pass.
-pub(crate) const OWN: &[Suite] = &[PYTHON_CLIENT, PYTHON_FRAMEWORKS, TYPESCRIPT_CLIENT, GO_CLIENT, CONFORMANCE];
+pub(crate) const OWN: &[Suite] =
+    &[PYTHON_CLIENT, PYTHON_FRAMEWORKS, TYPESCRIPT_CLIENT, GO_CLIENT, CONFORMANCE, MISHAPS];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
     // pytest cuts the reason of a failure to the width of the terminal.
@@ -69,9 +76,13 @@ fn conformance(t: &Runner, args: &[&str]) -> Result {
     let program = build_go(t, "tests", "./conformance", "conformance")?;
     build_go(t, "clients/go/cmd/conformance", ".", "go-conformance")?;
     tools::own_python(t)?;
-    tools::node_modules(t, "clients/typescript")?;
-    once("TypeScript driver", || t.in_directory("clients/typescript").run("npm", "run --silent build", &[]))?;
+    build_typescript(t)?;
     with_member(t, "tests")?.run(&program, "", args)
+}
+
+fn build_typescript(t: &Runner) -> Result {
+    tools::node_modules(t, "clients/typescript")?;
+    once("TypeScript build", || t.in_directory("clients/typescript").run("npm", "run --silent build", &[]))
 }
 
 /// A runner for suites that find the server program in the variable `TENURE`.

@@ -61,6 +61,7 @@ impl Tier {
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
             clients::CONFORMANCE.with_args("-table ../docs/guides/clients.md"),
+            clients::MISHAPS.with_args("--sample"),
             rust::SIM.with_args("all --tier first"),
             etcd::CLUSTER.with_args("-duration 20s"),
             etcd::GO_CLIENT,
@@ -74,7 +75,7 @@ impl Tier {
     fn second() -> Self {
         let groups = [
             &[rust::TESTS.with_more_args("", SLOW_RUST_TESTS), rust::SIM.with_args("all --tier second")][..],
-            &[clients::PYTHON_FRAMEWORKS, clients::CONFORMANCE.with_args("-selfcheck")],
+            &[clients::PYTHON_FRAMEWORKS, clients::CONFORMANCE.with_args("-selfcheck"), clients::MISHAPS],
             &[zookeeper::KAZOO.with_args("-n 6 kazoo.tests.test_client kazoo.tests.test_watchers")],
             &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
             etcd::OTHER_CLIENTS,
