@@ -353,6 +353,9 @@ async fn a_wrong_checksum_ends_the_chain() {
         server.start_again(&[NO_FSYNC]);
         let work = async {
             until(async || location.chains().await.iter().filter(|it| !it.bases.is_empty()).count() == chains).await;
+            // A later verification would notice the payment's checksum, and take a new base. The
+            // member would then start from that snapshot, and never replay the payment.
+            until(async || ok(&server.address, &["status"]).contains("; verified")).await;
             pay(&server, &format!("key-{chains}"), "paid");
             let index = json(&server.address, &["status"])[0]["applied_index"].as_str().unwrap().parse().unwrap();
             until(async || put(&server).await > 0 && location.chains().await.last().unwrap().last_index > index).await;
