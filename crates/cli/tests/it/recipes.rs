@@ -122,12 +122,15 @@ fn the_operating_guides_work_one_after_the_other() {
     let computer = Computer::new();
     let mut operator = Operator::new(&computer);
     operator.follow("operating/start.md", "## Three members", 0..2);
-    // The worker keeps its connection, and each round of the loop opens new ones.
+    // The worker keeps its connection, and each round of the loop opens new ones. The lock
+    // `billing/idle` has a holder and a waiter, which must both outlast the test.
     operator.run("tenure certs client invoices --data-dir /var/lib/tenure && touch done failures");
     operator.run(
         "(export TENURE_CERT=invoices.crt TENURE_CERT_KEY=invoices.key TENURE_CONTEXTS=none
         { tenure queue work invoices -- sh -c 'echo >> done' 2> worker.log; echo ended | cat worker.log - >> failures; } &
-        for n in 1 2; do { tenure lock --ttl 10m billing/idle sleep 1h 2> lock.log; cat lock.log >> failures; } & done
+        for n in 1 2; do
+          { tenure lock --ttl 10m --wait 1h billing/idle sleep 1h 2> lock.log; cat lock.log >> failures; } &
+        done
         while sleep 0.3; do
           tenure lock --ttl 10m billing/run tenure queue put invoices x > last 2>&1 || cat last >> failures
         done &) < /dev/null > /dev/null",
