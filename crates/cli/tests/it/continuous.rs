@@ -254,6 +254,9 @@ async fn an_idle_cluster_writes_nothing_unless_the_store_is_emptied() {
     let work = async {
         location.reach(put(&server).await).await;
         until(async || ok(&server.address, &["status"]).contains("; verified")).await;
+        // The log before the base is deleted after that report. A name begins with its last index.
+        let base = format!("{:016x}", location.chains().await[0].bases[0].index);
+        until(async || location.objects().iter().all(|path| path.file_name() > Some(base.as_ref()))).await;
         let (objects, index) = (location.objects(), number("applied_index"));
         // These entries are the backup's own reports.
         until(async || number("applied_index") > index + 5).await;
