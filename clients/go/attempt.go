@@ -65,6 +65,9 @@ type beginResponse struct {
 		Number  int    `json:"attempt_no"`
 		TTL     int64  `json:"attempt_ttl_ms,string"`
 		Key     string `json:"effect_key"`
+
+		MayHaveRun   bool  `json:"may_have_run"`
+		SinceRestore int64 `json:"since_restore_ms,string"`
 	}
 	InFlight struct {
 		Running    int64 `json:"running_ms,string"`
@@ -82,6 +85,10 @@ func (c *Client) begin(
 	if o.retention > 0 {
 		body["retention_ms"] = o.retention.Milliseconds()
 	}
+	if o.settle != nil {
+		body["has_settle"] = true
+	}
+	hasAsked := false
 	for end := time.Now().Add(o.wait); ; {
 		if err := handlerOf(ctx).check(); err != nil {
 			return nil, nil, err
@@ -90,14 +97,17 @@ func (c *Client) begin(
 		reply, err := c.sendBegin(ctx, key, body)
 		var refused *RefusedError
 		if o.settle != nil && errors.As(err, &refused) && refused.Code == ErrNeedsReconcile {
-			hasChanged, err := c.settle(waiting, key, refused.Facts["attempt"], o)
-			if err != nil {
-				c.log.Warn("tenure: could not settle an unknown outcome", "key", key["key"], "error", err)
+			if !hasAsked {
+				hasAsked = true
+				hasChanged, err := c.settle(waiting, key, refused.Facts["attempt"], o)
+				if err != nil {
+					c.log.Warn("tenure: could not settle an unknown outcome", "key", key["key"], "error", err)
+				}
+				if hasChanged {
+					continue
+				}
 			}
-			if hasChanged {
-				o.settle = nil
-				continue
-			}
+			refused.markUndecided()
 		}
 		if err != nil {
 			return nil, nil, err
@@ -121,6 +131,15 @@ func (c *Client) begin(
 			if stopped != nil || waiting.Err() == context.DeadlineExceeded {
 				a.end(waiting, "fail", Fields{"nothing_ran": true})
 				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", cmp.Or(stopped, waiting.Err()))
+			}
+			if granted.MayHaveRun && o.settle != nil {
+				wasDone, err := a.settleRestored(waiting, millis(granted.SinceRestore), o)
+				if err != nil {
+					return nil, nil, err
+				}
+				if wasDone {
+					continue // to get the replay
+				}
 			}
 			return a, nil, nil
 		}

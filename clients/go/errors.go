@@ -84,7 +84,19 @@ type RefusedError struct {
 func (r *RefusedError) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }
 
 // Is makes errors.Is(err, ErrHeld) true for a refusal with that code.
-func (r *RefusedError) Is(target error) bool { return target == r.Code }
+func (r *RefusedError) Is(target error) bool {
+	return target == r.Code || target == errUndecided && r.Facts["undecided"] == "true"
+}
+
+// errUndecided matches a refusal that lasts only until a Settle function has decided.
+var errUndecided = errors.New("undecided")
+
+func (r *RefusedError) markUndecided() {
+	if r.Facts == nil {
+		r.Facts = map[string]string{}
+	}
+	r.Facts["undecided"] = "true"
+}
 
 // UnmarshalJSON decodes application/problem+json.
 func (r *RefusedError) UnmarshalJSON(text []byte) error {

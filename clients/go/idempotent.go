@@ -426,7 +426,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	o := m.optionsFor(r, copied.bytes)
 	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, o)
 	if err != nil {
-		refusal := refusalOf(err, m.settle != nil)
+		refusal := refusalOf(err)
 		if refusal.status == 503 { // log the details, which contain internal addresses
 			m.client.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
 		}
@@ -754,8 +754,11 @@ func (r *refusal) write(w http.ResponseWriter) {
 }
 
 // refusalOf returns the response for an error of begin.
-func refusalOf(err error, hasSettle bool) *refusal {
+func refusalOf(err error) *refusal {
 	switch {
+	case errors.Is(err, ErrInFlight) && errors.Is(err, errUndecided):
+		return refuse(409, "in-flight", "same-key",
+			"it is not known yet whether a request with this key has run: retry later").after(undecidedPause)
 	case errors.Is(err, ErrInFlight):
 		return refuse(409, "in-flight", "same-key",
 			"a request with this key is still running: retry later").after(time.Second)
@@ -763,7 +766,7 @@ func refusalOf(err error, hasSettle bool) *refusal {
 		return refuse(422, "mismatch", "ask",
 			"the key was first used for another request. Use a new key for a new request. If this is a "+
 				"retry, something in it has changed: with a new key, the work may be done twice")
-	case errors.Is(err, ErrNeedsReconcile) && hasSettle:
+	case errors.Is(err, ErrNeedsReconcile) && errors.Is(err, errUndecided):
 		return refuse(409, "needs-reconcile", "same-key",
 			"an earlier request with this key may have done its work: retry later to find out").after(30 * time.Second)
 	case errors.Is(err, ErrNeedsReconcile):

@@ -4,15 +4,21 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"net/http"
 	"time"
 )
 
+// undecidedPause is when a caller should retry work that may have run before a restore.
+const undecidedPause = 5 * time.Second
+
 // Settle decides an unknown outcome without a person, by asking the provider or a ledger. Once and
-// Idempotent call it if they find such an outcome, at most once for each call or request. An error
-// or a panic is logged, and leaves the outcome undecided. Settle cannot be combined with Retry,
-// Skip or Webhook.
+// Idempotent call it if they find such an outcome. An error or a panic is logged, and leaves the
+// outcome undecided. Settle cannot be combined with Retry, Skip or Webhook.
+//
+// For a day after the cluster was restored from a backup, Settle is also called before the work of
+// a new key, because the restore may have lost its record.
 //
 // A request that has timed out may still be under way at the provider. Return NotDone only if Age
 // is longer than that can take.
@@ -21,6 +27,15 @@ type Settle func(context.Context, UnknownAttempt) (Verdict, error)
 func (s Settle) apply(o *options) error {
 	o.settle = s
 	return nil
+}
+
+func (s Settle) ask(ctx context.Context, unknown UnknownAttempt) (_ Verdict, err error) {
+	defer func() {
+		if value := recover(); value != nil {
+			err = fmt.Errorf("panic: %v", value)
+		}
+	}()
+	return s(ctx, unknown)
 }
 
 func (Settle) forOnce()       {}
@@ -32,7 +47,7 @@ type UnknownAttempt struct {
 	EffectKey string        // what the work got from Attempt.Key or EffectKey
 	Number    int           // 1 for the first attempt
 	Reason    string        // its error or status; empty if its process died or lost contact
-	Age       time.Duration // the time since it began
+	Age       time.Duration // the time since it began, or since a later restore
 	Request   *http.Request // with Idempotent, the retry of its request
 }
 
@@ -49,7 +64,9 @@ func WasDone(result any) Verdict { return Verdict{isDecided: true, wasDone: true
 // NotDone lets the work run again.
 func NotDone() Verdict { return Verdict{isDecided: true} }
 
-// Undecided leaves the outcome unknown, so the caller gets ErrNeedsReconcile, or the status 409.
+// Undecided leaves the outcome unknown. The caller gets ErrNeedsReconcile, or ErrInFlight if the
+// reason is a restore, and a request gets 409. If the handler of a Worker returns that error, its
+// job is retried without losing an attempt.
 func Undecided() Verdict { return Verdict{} }
 
 // Response is what the retries of a settled request get.
@@ -62,11 +79,6 @@ type Response struct {
 // settle asks the Settle function about the attempt with this token, and stores its verdict. It
 // reports whether the record has changed, which another process may have done too.
 func (c *Client) settle(ctx context.Context, key Fields, token string, o options) (hasChanged bool, err error) {
-	defer func() {
-		if value := recover(); value != nil {
-			err = fmt.Errorf("panic: %v", value)
-		}
-	}()
 	var reply struct {
 		Record struct {
 			Key, State, Attempt, Reason string
@@ -82,7 +94,7 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 	if r.Attempt != token || r.State != "needs-reconcile" && r.State != "abandoned" {
 		return true, nil
 	}
-	verdict, err := o.settle(ctx, UnknownAttempt{
+	verdict, err := o.settle.ask(ctx, UnknownAttempt{
 		Key: r.Key, EffectKey: r.EffectKey, Number: r.Number, Reason: r.Reason, Age: millis(r.Age),
 	})
 	if err != nil || !verdict.isDecided {
@@ -99,6 +111,52 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 		return false, err
 	}
 	return true, nil
+}
+
+// settleRestored asks the Settle function about work whose record a restore may have lost. The
+// attempt stays open only if the work was not done, and may start now.
+func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o options) (wasDone bool, _ error) {
+	asking, returned := a.start(ctx, false)
+	defer returned()
+	defer a.release()
+	isDecided := false
+	defer func() {
+		if !isDecided { // any other end would count as a decision
+			ctx, cancel := context.WithTimeout(ctx, a.client.timeout)
+			defer cancel()
+			a.end(ctx, "fail", Fields{"nothing_ran": true})
+		}
+	}()
+
+	key := fmt.Sprint(a.ref["key"])
+	verdict, err := o.settle.ask(asking, UnknownAttempt{
+		Key: key, EffectKey: a.EffectKey, Number: a.Number, Age: age,
+		Reason: "the cluster was restored from a backup",
+	})
+	var result Fields
+	if err == nil && verdict.wasDone {
+		result, err = o.encodeSettled(verdict.result)
+	}
+	switch {
+	case err != nil || !verdict.isDecided:
+	case verdict.wasDone:
+		err = a.end(ctx, "complete", Fields{"result": result})
+		isDecided = err == nil || isTemporary(err) // the backlog delivers it
+	default:
+		err = cmp.Or(a.Check(), ctx.Err())
+		isDecided = err == nil
+	}
+	if isDecided {
+		return verdict.wasDone, err
+	}
+	if err != nil {
+		a.client.log.Warn("tenure: could not settle an unknown outcome", "key", key, "error", err)
+	}
+	refused := &RefusedError{Code: ErrInFlight, Retryable: true, RetryAfter: undecidedPause,
+		Detail: "`" + key + "` may have run before the cluster was restored, " +
+			"and Settle has not decided yet: try again later"}
+	refused.markUndecided()
+	return false, errors.Join(refused, ctx.Err())
 }
 
 // encodeSettledResult returns the stored form of the argument of WasDone, for Once.

@@ -4,9 +4,15 @@ import (
 	"context"
 	"io"
 	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"testing"
+	"time"
+
+	"tenure/internal/member"
 )
 
 func deciding(verdict Verdict, err error) Settle {
@@ -90,5 +96,41 @@ func TestASettledStatusIsTreatedLikeARealOne(t *testing.T) {
 				t.Fatal(key, i, status, retry)
 			}
 		}
+	}
+}
+
+// restored returns the address of a server that was just restored from a backup.
+func restored(t *testing.T) string {
+	binary, file, data := os.Getenv("TENURE"), filepath.Join(t.TempDir(), "backup"), filepath.Join(t.TempDir(), "data")
+	empty, stop, err := member.Start()
+	check(t, err)
+	defer stop()
+	check(t, exec.Command(binary, "backup", "save", file, "--endpoints", empty).Run())
+	check(t, exec.Command(binary, "restore", file, "--data-dir", data, "--name", "n0", "--replace").Run())
+	at := member.Reserve()
+	server := exec.CommandContext(t.Context(), binary, "serve", "--data-dir", data, "--name", "n0", "--listen", at)
+	check(t, server.Start())
+	t.Cleanup(func() { server.Wait() })
+	return at
+}
+
+func TestAfterARestoreOnlyAVerdictInTimeStartsTheWork(t *testing.T) {
+	t.Parallel()
+	client := connect(t, restored(t))
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	for _, settle := range []Settle{deciding(NotDone(), io.EOF), deciding(WasDone(7), nil),
+		func(context.Context, UnknownAttempt) (Verdict, error) { panic("no ledger") },
+		func(context.Context, UnknownAttempt) (Verdict, error) { cancel(); return NotDone(), nil }} {
+		_, err := client.Once(ctx, "lost", failing(io.EOF), settle, TTL(time.Hour))
+		wants(t, err, errUndecided)
+		if refusal := refusalOf(err); refusal.kind != "in-flight" || refusal.retryAfter != 5*time.Second {
+			t.Fatal(refusal)
+		}
+	}
+	done, err := client.Once(t.Context(), "lost", failing(io.EOF), Forever,
+		Settle(func(_ context.Context, attempt UnknownAttempt) (Verdict, error) { return WasDone(attempt.Reason), nil }))
+	if err != nil || done != (Done[string]{Result: "the cluster was restored from a backup"}) {
+		t.Fatal(done, err)
 	}
 }

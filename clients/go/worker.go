@@ -412,6 +412,11 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 
 	result, late := w.runHandler(working, job)
 	err, stopped := result.err, result.stopped
+	if stopped == nil && errors.Is(err, errUndecided) && !errors.As(err, new(verdict)) {
+		w.client.log.Warn("tenure: a job returns to its queue until Settle has decided",
+			"queue", w.queue, "job", job.ID, "error", err)
+		err = ErrNotNow
+	}
 	// Report the handler's explicit decision even if the worker is stopping. The server uses the
 	// token to check whether another worker has the job.
 	isVerdict := errors.As(err, new(verdict)) || errors.Is(err, ErrNotNow)

@@ -100,7 +100,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   },
   work: async ({ queue, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
     startTracing();
-    const { work_ms, fail, ignores_cancel, gives_up, once, slow, url } = handler;
+    const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle } = handler;
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
     const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
@@ -112,8 +112,11 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       }
       const signal = ignores_cancel ? undefined : job.signal;
       const work = () => sleep(work_ms, "sent", { signal });
-      if (once !== undefined) await client.once(once, { ttl: ms(visibility_ms) }, work);
-      else if (slow === undefined || slow === job.text) await work();
+      if (once !== undefined) {
+        await client.once(once, { ttl: ms(visibility_ms), settle: settleAt(settle, String) }, work).catch((cause) => {
+          throw new WorkError("the mail failed", { cause });
+        });
+      } else if (slow === undefined || slow === job.text) await work();
       if (url !== undefined) {
         const { status } = await charge(url, signal, job.effectKey);
         if (status >= 300) throw new Error(`the provider responded with ${status}`);

@@ -20,7 +20,7 @@ import {
 } from "./errors.js";
 import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease } from "./lease.js";
-import { settle, type SettleHook } from "./settle.js";
+import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 
@@ -43,6 +43,8 @@ interface Granted {
   attempt_no: number;
   attempt_ttl_ms: string;
   effect_key: string;
+  may_have_run: boolean;
+  since_restore_ms: string;
 }
 
 /** The result of an earlier attempt. */
@@ -61,7 +63,7 @@ type BeginResponse =
 
 /**
  * Starts an attempt for a key, or returns the stored result. While another caller does the work, it
- * waits for up to `waitMs`, and then throws an `InFlightError`. `hook` is asked at most once.
+ * waits for up to `waitMs`, and then throws an `InFlightError`.
  */
 export async function begin(
   calls: Calls,
@@ -73,6 +75,8 @@ export async function begin(
 ): Promise<Attempt | Replay> {
   calls = calls.active;
   const until = waitMs > 0 ? bootTime() + waitMs : 0;
+  if (hook) settings = { ...settings, has_settle: true };
+  let hasAsked = false;
   for (;;) {
     refuseIfAbandoned();
     const sent = notAfterNow();
@@ -81,14 +85,18 @@ export async function begin(
       begun = await beginOnce(calls, name, settings, signal);
     } catch (error) {
       if (!hook || !(error instanceof NeedsReconcileError)) throw error;
-      if (!(await settle(calls, name, error, hook, signal))) throw error;
-      hook = undefined;
+      if (hasAsked || !(await settle(calls, name, error, hook, signal))) throw markUndecided(error);
+      hasAsked = true;
       continue;
     }
     if ("granted" in begun) {
       const attempt = await accept(calls, name, begun.granted, sent, signal);
       refuseIfAbandoned(() => attempt.fail({ nothing_ran: true }));
-      return attempt;
+      if (!hook || !begun.granted.may_have_run) return attempt;
+      const ageMs = Number(begun.granted.since_restore_ms);
+      if ((await settleRestored(attempt, name.key, ageMs, hook, signal)) === "not-done") return attempt;
+      // The next begin returns the replay.
+      continue;
     }
     if ("replay" in begun) return begun.replay;
     const { attempt, attempt_no, retry_after_ms } = begun.in_flight;

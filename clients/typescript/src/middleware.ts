@@ -52,7 +52,7 @@ import {
 import { isReplaceable, record, type Recorder } from "./record.js";
 import { type FixedResponse, replayOf, respond } from "./respond.js";
 import { watchExpress, watchFastify } from "./route-errors.js";
-import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
+import { isUndecided, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 
 export interface IdempotentOptions<Request = any> {
   /**
@@ -265,7 +265,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
   // This function is not `async`, because Fastify rejects an async hook that takes a callback.
   const middleware: Middleware<Request> = (request, reply, next) => {
     void admit(request, reply, next)
-      .catch((error: unknown) => problemOf(refusalOf(error, maxBody, settle !== undefined)))
+      .catch((error: unknown) => problemOf(refusalOf(error, maxBody)))
       .then((decision) => {
         if (decision === "run") return void runRoute(request, next);
         // Drain the body, or it would block the next request on this connection.
@@ -391,9 +391,11 @@ function problemOf({ status, type, detail, retry, retryAfterMs }: RefusalDetails
   return { status, headers, body: Buffer.from(JSON.stringify(problem)) };
 }
 
-function refusalOf(error: unknown, maxBody: number, canSettle: boolean): RefusalDetails {
+function refusalOf(error: unknown, maxBody: number): RefusalDetails {
   if (error instanceof InFlightError) {
-    const detail = "a request with this key is still running: retry later";
+    const detail = isUndecided(error)
+      ? "it is not known yet whether a request with this key has run: retry later"
+      : "a request with this key is still running: retry later";
     return { status: 409, type: "in-flight", detail, retry: "same-key", retryAfterMs: error.retryAfterMs };
   }
   if (error instanceof MismatchError) {
@@ -404,7 +406,7 @@ function refusalOf(error: unknown, maxBody: number, canSettle: boolean): Refusal
   }
   if (error instanceof NeedsReconcileError) {
     // The error's own message has the reason, which the caller must not see.
-    if (canSettle) {
+    if (isUndecided(error)) {
       const detail = "an earlier request with this key may have done its work: retry later, to have it checked again";
       return { status: 409, type: "needs-reconcile", detail, retry: "same-key", retryAfterMs: SETTLE_AGAIN_MS };
     }

@@ -41,7 +41,8 @@ export interface OnceOptions<T = any> {
   onUnknown?: "ask" | "retry" | "skip" | undefined;
   /**
    * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
-   * ledger. Requires `onUnknown: "ask"`.
+   * ledger. For a day after a restore, it is also asked before the work of a new key. Requires
+   * `onUnknown: "ask"`.
    */
   settle?: ((attempt: UnknownAttempt) => Settlement<T> | Promise<Settlement<T>>) | undefined;
   /**

@@ -26,7 +26,8 @@ import { HandlerScope } from "./handler.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
-import { isError } from "./outcome.js";
+import { describeError, isError } from "./outcome.js";
+import { isUndecided } from "./settle.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 import { clearTimeout, setTimeout, type Timer } from "./timers.js";
 import { messagingSpan, type TraceFields, traceFields } from "./tracing.js";
@@ -100,7 +101,7 @@ export interface WorkStats {
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
   lost: number;
-  /** Jobs that the worker returned to the queue when it stopped. */
+  /** Jobs that the worker returned to the queue when it stopped, or until `settle` decides. */
   released: number;
 }
 
@@ -362,7 +363,7 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
 type Handler = (job: Job) => unknown;
 
 /** The result of an attempt. `left` means that the worker has stopped without its handler. */
-type Outcome = "done" | "left" | { error: unknown; isTimeout?: boolean; isUnconfirmed?: boolean };
+type Outcome = "done" | "undecided" | "left" | { error: unknown; isTimeout?: boolean; isUnconfirmed?: boolean };
 
 /** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
 export async function work(calls: Calls, queue: string, options: WorkerOptions, handler: Handler): Promise<WorkStats> {
@@ -542,6 +543,8 @@ class Worker {
     if (outcome === "left") {
       // The handler is still running, so another worker must not get the job at once.
       this.count.lost += 1;
+    } else if (outcome === "undecided") {
+      await this.#settle(job, "release", {});
     } else if (outcome.isUnconfirmed) {
       await this.#settle(job, "nack", unconfirmed(job));
     } else if (outcome.error instanceof JobError) {
@@ -565,7 +568,7 @@ class Worker {
     return span.endAfter(async () => {
       const outcome = await span.run(() => this.#handle(job));
       if (outcome === "left") span.fail(job.stopReason);
-      else if (outcome !== "done") span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
+      else if (typeof outcome === "object") span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
       return outcome;
     });
   }
@@ -591,6 +594,10 @@ class Worker {
           : Object.assign(new DOMException(timeout.message, timeout.name), { cause: error });
         await this.#publishError(reported, job);
         return { error: reported, isTimeout: true };
+      }
+      if (!job.stopReason && !(error instanceof JobError) && isUndecided(error)) {
+        log(`job ${job.id} returns to \`${job.queue}\` until settle has decided: ${describeError(error)}`);
+        return "undecided";
       }
       // A handler that was asked to stop, and did, has not failed.
       const hasObeyed = job.stopReason && !job.wasLeaseLost && causes.includes(job.stopReason);

@@ -3,11 +3,14 @@
 // The decision names the attempt that was checked, so it cannot affect a later one. Only an
 // explicit `not-done` lets the work run again: a function that throws or forgets to return has not
 // decided.
+//
+// A restore may have lost the record of any key. So for a period after it, the function is also
+// asked before new work, under the attempt that would do that work.
 
-import type { RecordName } from "./attempt.js";
+import type { Attempt, RecordName } from "./attempt.js";
 import type { Body, Calls } from "./calls.js";
-import { InvalidError, type NeedsReconcileError, RefusedError, warn } from "./errors.js";
-import { describeError } from "./outcome.js";
+import { InvalidError, isTemporary, type NeedsReconcileError, refused, RefusedError, warn } from "./errors.js";
+import { describeError, isError } from "./outcome.js";
 import { alive } from "./signals.js";
 
 /** An attempt whose outcome is unknown. */
@@ -19,7 +22,7 @@ export interface UnknownAttempt {
   number: number;
   /** Its error or its response's status. Empty if its process died or lost contact. */
   reason: string;
-  /** The time since the attempt began. */
+  /** The time since the attempt began, or since a later restore of the cluster. */
   ageMs: number;
 }
 
@@ -45,6 +48,10 @@ interface WireRecord {
 }
 
 const DECIDED_ELSEWHERE = ["CONFLICT", "FENCED", "NOT_FOUND", "IN_FLIGHT"];
+/** When a caller should retry work that may have run before a restore. */
+const UNDECIDED_PAUSE_MS = 5000;
+/** Ends the search in a cycle of causes. */
+const CAUSES_MAX = 100;
 
 /** Validates the options for unknown outcomes, and returns the API's `on_unknown`. */
 export function unknownPolicy(options: { onUnknown?: string | undefined; settle?: unknown }): string {
@@ -69,7 +76,8 @@ export async function settle(
     const { record } = await calls.read<{ record: WireRecord }>("/v1/idempotency:get", { ...name }, { signal });
     // An attempt that allowed a retry is `abandoned`, but this caller has not allowed one.
     if (record.attempt !== attempt || !["needs-reconcile", "abandoned"].includes(record.state)) return true;
-    const decision = await decide(hook, name.key, record);
+    const { effect_key: effectKey, attempt_no: number, reason, since_ms } = record;
+    const decision = await decide(hook, { key: name.key, effectKey, number, reason, ageMs: Number(since_ms) });
     if (decision === undefined) return false;
     await calls.change("/v1/idempotency:reconcile", { ...name, attempt, ...decision }, { signal });
     return true;
@@ -81,16 +89,73 @@ export async function settle(
   }
 }
 
-async function decide(hook: SettleHook, key: string, record: WireRecord): Promise<Body | undefined> {
-  const { effect_key: effectKey, attempt_no: number, reason, since_ms } = record;
+/**
+ * Asks the hook about work whose record a restore may have lost. The attempt stays open only after
+ * `not-done`. Without a decision, this throws an `InFlightError`.
+ */
+export async function settleRestored(
+  attempt: Attempt,
+  key: string,
+  ageMs: number,
+  hook: SettleHook,
+  signal: AbortSignal | undefined,
+): Promise<"done" | "not-done"> {
+  const { effectKey, number } = attempt;
+  const reason = "the cluster was restored from a backup";
+  const decision = await decide(hook, { key, effectKey, number, reason, ageMs });
+  const isWanted = () => !attempt.isLost && !signal?.aborted;
+  if (decision?.release && isWanted()) return "not-done";
+  if (decision?.complete) {
+    try {
+      await attempt.complete(decision.complete, isWanted);
+      return "done";
+    } catch (error) {
+      // The backlog delivers the result.
+      if (isTemporary(error)) throw error;
+      warn(`\`${key}\` could not be settled: ${describeError(error)}`);
+    }
+  }
+  // Any other end would count as a decision.
+  await attempt.fail({ nothing_ran: true }, isWanted).catch(() => {});
+  signal?.throwIfAborted();
+  const detail = `\`${key}\` may have run before the cluster was restored, and settle has not decided: try again later`;
+  const retry = { retryable: true, retry_after_ms: `${UNDECIDED_PAUSE_MS}` };
+  throw markUndecided(refused({ code: "IN_FLIGHT", detail, facts: { name: key }, outcome: "none", ...retry }));
+}
+
+/** Marks a refusal that lasts only until a `settle` function has decided. */
+export function markUndecided(error: RefusedError): RefusedError {
+  Object.assign(error.facts, { undecided: "true" });
+  return error;
+}
+
+/** Whether an error or one of its causes has that mark. */
+export function isUndecided(thrown: unknown): boolean {
+  const errors = [thrown];
   try {
-    const found = await alive(() => hook.ask({ key, effectKey, number, reason, ageMs: Number(since_ms) }));
+    for (const error of errors) {
+      if (error instanceof RefusedError && error.facts.undecided === "true") return true;
+      if (!isError(error) || errors.length > CAUSES_MAX) continue;
+      errors.push(...[error.cause, (error as AggregateError).errors].flat());
+    }
+  } catch {
+    // Anything can be thrown, even a value whose getters throw.
+  }
+  return false;
+}
+
+async function decide(
+  hook: SettleHook,
+  unknown: UnknownAttempt,
+): Promise<{ complete?: Body; release?: true } | undefined> {
+  try {
+    const found = await alive(() => hook.ask(unknown));
     if (found?.outcome === "done") return { complete: hook.encode(found.result) };
     if (found?.outcome === "not-done") return { release: true };
     if (found?.outcome === "undecided") return undefined;
     throw new InvalidError('return an object whose `outcome` is "done", "not-done" or "undecided"');
   } catch (error) {
-    warn(`the settle function failed for \`${key}\`: ${describeError(error)}`);
+    warn(`the settle function failed for \`${unknown.key}\`: ${describeError(error)}`);
     return undefined;
   }
 }

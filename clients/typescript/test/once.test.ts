@@ -11,7 +11,7 @@ import { inspect } from "node:util";
 import { Client, FailedError, InvalidError, NeedsReconcileError, NotRetainedError } from "tenure-client";
 import type { UnknownAttempt } from "tenure-client";
 
-import { nowhere, serve } from "./server.js";
+import { nowhere, serve, serveRestored } from "./server.js";
 
 const { client, address } = await serve();
 const twice = () => assert.fail("the work runs twice");
@@ -148,6 +148,22 @@ test("a slow settle cannot release a later attempt", async (t) => {
   });
   await assert.rejects(client.once("overtaken", { settle }, twice), NeedsReconcileError);
   assert.equal(settle.mock.callCount(), 1);
+});
+
+test("after a restore, only a not-done in time starts the work", async () => {
+  const { client } = await serveRestored(address);
+  const stop = new AbortController();
+  const call = (settle: any, signal?: AbortSignal) => client.once("lost", { settle, signal, ttl: "1h" }, twice);
+  for (const settle of [() => {}, () => Promise.reject("down")]) {
+    await assert.rejects(call(settle), { code: "IN_FLIGHT", retryAfterMs: 5000 });
+  }
+  const late = () => {
+    stop.abort();
+    return { outcome: "not-done" };
+  };
+  await assert.rejects(call(late, stop.signal), { name: "AbortError" });
+  const { ran, result } = await call(({ reason }: UnknownAttempt) => ({ outcome: "done", result: reason }));
+  assert.deepEqual([ran, result], [false, "the cluster was restored from a backup"]);
 });
 
 test("options that would be ignored are refused", async () => {

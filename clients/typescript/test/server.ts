@@ -1,7 +1,7 @@
 // A real server for tests, and a proxy that simulates network problems.
 
 import assert from "node:assert/strict";
-import { type ChildProcess, spawn } from "node:child_process";
+import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import net from "node:net";
@@ -87,8 +87,22 @@ export class Program {
 }
 
 /** Starts a server. It ends after the tests of this file. */
-export async function serve(...flags: string[]): Promise<Server> {
+export function serve(...flags: string[]): Promise<Server> {
+  return serveIn(mkdtempSync(join(tmpdir(), "tenure-node-")), flags);
+}
+
+/** Starts a server that was restored from a backup of another one. */
+export function serveRestored(address: string): Promise<Server> {
   const directory = mkdtempSync(join(tmpdir(), "tenure-node-"));
+  const file = `${directory}.backup`;
+  const tenure = (...words: string[]) => execFileSync(binary as string, words, { stdio: "pipe" });
+  tenure("backup", "save", file, "--endpoints", address);
+  tenure("restore", file, "--data-dir", directory, "--name", "n0", "--replace");
+  rmSync(file);
+  return serveIn(directory, ["--name", "n0"]);
+}
+
+async function serveIn(directory: string, flags: string[]): Promise<Server> {
   const options = ["--data-dir", directory, "--listen", "127.0.0.1:0", ...flags];
   const server = own(spawn(binary as string, ["serve", ...options]));
   let log = "";

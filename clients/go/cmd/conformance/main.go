@@ -534,8 +534,8 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) err
 			time.Sleep(a.Work.duration())
 			return "sent", nil
 		}
-		if _, err := w.client.Once(ctx, a.Once, work, tenure.TTL(a.Visibility.duration())); err != nil {
-			return err
+		if _, err := w.client.Once(ctx, a.Once, work, tenure.TTL(a.Visibility.duration()), settleAt(a.Settle)); err != nil {
+			return workError{err}
 		}
 	} else if a.Slow == nil || text(a.Slow) == string(job.Payload) {
 		select {
