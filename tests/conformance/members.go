@@ -20,6 +20,7 @@ import (
 
 // cluster is the members of one scenario.
 type cluster struct {
+	binary  string
 	members launch.Cluster
 	direct  *http.Client
 	login   []string // environment variables for the login of a driver, if it needs one
@@ -32,6 +33,7 @@ func startCluster(binary, directory string, s scenario) (*cluster, error) {
 		command += " " + guardFlags
 	}
 	c := &cluster{
+		binary:  binary,
 		members: launch.New(command, filepath.Join(directory, "data"), max(s.Members, 1)),
 		direct:  &http.Client{Timeout: 2 * launch.Timeout, Transport: &http.Transport{MaxIdleConnsPerHost: 4}},
 	}
@@ -123,7 +125,7 @@ func (c *cluster) leader() (leader int, err error) {
 	return leader, err
 }
 
-// do kills, freezes, continues, starts, wipes, splits or restores a member.
+// do runs the verb of a `member` step.
 func (c *cluster) do(verb string, i int) error {
 	m := c.members[i]
 	switch verb {
@@ -146,7 +148,18 @@ func (c *cluster) do(verb string, i int) error {
 			return err
 		}
 		return m.Cluster.Start()
+	case "backup":
+		return c.run("backup", "save", m.Dir+".backup", "--endpoints", m.Addr())
 	case "restore":
+		m.Kill()
+		if err := os.RemoveAll(m.Dir); err != nil {
+			return err
+		}
+		if err := c.run("restore", m.Dir+".backup", "--data-dir", m.Dir, "--name", "n0", "--replace"); err != nil {
+			return err
+		}
+		return m.Cluster.Start()
+	case "unsplit":
 		// Gives a single member the data back that `split` has taken.
 		m.Kill()
 		if err := errors.Join(os.RemoveAll(m.Dir), os.Rename(m.Dir+".lost", m.Dir)); err != nil {
@@ -158,7 +171,14 @@ func (c *cluster) do(verb string, i int) error {
 	case "continue":
 		return m.Resume()
 	}
-	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `wipe`, `split`, `restore`, `freeze` or `continue`", verb)
+	return fmt.Errorf("a member cannot %q: use `kill`, `start`, `wipe`, `split`, `unsplit`, `backup`, `restore`, `freeze` or `continue`", verb)
+}
+
+func (c *cluster) run(args ...string) error {
+	if output, err := exec.Command(c.binary, args...).CombinedOutput(); err != nil {
+		return fmt.Errorf("`tenure %s`: %w: %s", args[0], err, output)
+	}
+	return nil
 }
 
 type response struct {

@@ -50,7 +50,7 @@ type step struct {
 	Await  string `json:"await"`  // waits for a call that was started with `later`
 	Net    string `json:"net"`    // the network between client and members, see setNetwork
 	Driver string `json:"driver"` // freeze, continue, kill or start
-	Member string `json:"member"` // kill, freeze, continue, start, split or restore, and a number or `leader`
+	Member string `json:"member"` // a verb of cluster.do, and a number or `leader`
 	Cut    string `json:"cut"`    // truncate this file to `bytes`
 	WaitMS int    `json:"wait_ms"`
 
