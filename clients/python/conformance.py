@@ -177,7 +177,8 @@ class Work:
                 time.sleep(0.02)
             return
         if "once" in a:
-            client.once(a["once"], lambda attempt: self.work(job), ttl=a["visibility_ms"] / 1000)
+            ttl, settle = a["visibility_ms"] / 1000, settle_at(a.get("settle"))
+            client.once(a["once"], lambda attempt: self.work(job), ttl=ttl, settle=settle)
         else:
             self.work(job)
         if "url" in a:

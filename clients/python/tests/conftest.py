@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -23,7 +24,7 @@ from tenure._steps import ApiRequest, Reply
 HERE = Path(__file__).parent
 
 numbers = itertools.count()
-os.environ["TENURE_BINARY"] = os.environ.get("TENURE", "tenure")
+TENURE = os.environ["TENURE_BINARY"] = os.environ.get("TENURE", "tenure")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -66,7 +67,7 @@ class Server:
         log = self.directory / "log"
         with open(log, "wb") as out:
             self.process = subprocess.Popen(
-                [os.environ.get("TENURE", "tenure"), "serve", "--listen", self.address]
+                [TENURE, "serve", "--listen", self.address]
                 + ["--data-dir", str(self.directory / "data"), *self.flags],
                 stdout=out,
                 stderr=out,
@@ -81,6 +82,15 @@ class Server:
         self.process.kill()
         self.process.wait()
 
+    def restore(self, backup: str) -> None:
+        """Destroys the member, and starts it again from a backup."""
+        self.stop()
+        data = self.directory / "data"
+        shutil.rmtree(data)
+        flags = [f"--data-dir={data}", "--name=n0", "--replace"]
+        subprocess.run([TENURE, "restore", backup, *flags], check=True)
+        self.start()
+
 
 @pytest.fixture(scope="session")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
@@ -88,6 +98,21 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     os.environ["TENURE_ENDPOINTS"] = server.address
     yield server
     server.stop()
+
+
+@pytest.fixture(scope="session")
+def restored_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A member in its settle period."""
+    server = Server(tmp_path_factory.mktemp("restored"))
+    backup = str(server.directory / "backup")
+    try:
+        save = [TENURE, "backup", "save", backup, f"--endpoints={server.address}"]
+        subprocess.run(save, check=True)
+        server.address = "127.0.0.1:0"
+        server.restore(backup)
+        yield server
+    finally:
+        server.stop()
 
 
 @pytest.fixture

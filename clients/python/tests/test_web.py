@@ -345,6 +345,23 @@ def test_settle_decides_an_unknown_outcome(settling: None, pay: Send, shop: Shop
     assert shop.paid == ["bug", "bug"]
 
 
+class TestAfterRestore:
+    @pytest.fixture
+    def server(self, restored_server: Server) -> Server:
+        return restored_server
+
+    def test_settle_decides_first(self, settling: None, pay: Send, shop: Shop) -> None:
+        undecided = pay()
+        assert undecided.status == 409 and b"in-flight" in undecided.body
+        headers = httpx.Headers(undecided.headers)
+        assert (headers["idempotency-retry"], headers["retry-after"]) == ("same-key", "5")
+        for done in (pay(Ledger="paid"), pay()):
+            assert (done.status, done.headers["x-receipt"], is_replay(done)) == (201, "7", True)
+        assert shop.paid == []
+        new = pay(key="k-2", Ledger="unpaid")
+        assert (new.status, is_replay(new), shop.paid) == (201, False, ["card"])
+
+
 def test_only_the_marker_releases_the_key_of_a_handler(pay: Send, shop: Shop) -> None:
     for kind in ["declined", "unreachable"] * 2:
         with contextlib.suppress(tenure.Retryable, ConnectionRefusedError):

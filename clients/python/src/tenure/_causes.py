@@ -19,7 +19,7 @@ import sys
 import traceback
 from typing import Any, Iterable, Iterator, List, Optional
 
-from ._errors import Error, Retryable, describe
+from ._errors import Error, RefusedError, Retryable, describe
 from ._lease import now
 
 # Errors can form cycles. After this many, the outcome is unknown.
@@ -72,6 +72,20 @@ def releases_key(error: BaseException, began: float, outer: Optional[BaseExcepti
     did_nothing = _shows_nothing_done(error, began, outer, needs_marker=True)
     vars(error)[_ENDED_WORK_AT] = now()
     return did_nothing
+
+
+def is_undecided(error: BaseException) -> bool:
+    """Whether the error, or an error that it wraps, says that `settle` has not decided yet."""
+    pending = [error]
+    for _ in range(CAUSES_MAX):
+        if not pending:
+            break
+        one = pending.pop()
+        if isinstance(one, RefusedError) and one.facts.get("undecided") == "true":
+            return True
+        cause = one.__cause__ if one.__suppress_context__ else one.__context__
+        pending += _errors([cause, *one.args])
+    return False
 
 
 def _shows_nothing_done(

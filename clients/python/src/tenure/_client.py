@@ -191,7 +191,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         `run()`.
 
         If the handler returns, the job is done. If it raises, the job is retried later; see `Retry`
-        and `Reject`. The exception is logged with its traceback, to the logger `tenure`.
+        and `Reject`. The exception is logged with its traceback, to the logger `tenure`. While the
+        `settle` of a `once` is undecided, its error does not use an attempt.
 
         concurrency: how many jobs run at the same time.
         visibility: how soon another worker gets the job if this one dies.
@@ -250,7 +251,9 @@ class ClientBase(Redirectable, Generic[L, W]):
         on_unknown: what a retry gets if the outcome is unknown. `ask`, the default: it is refused,
         until someone has checked whether the work was done, and decided. `retry`: it runs.
         settle: with `ask`, finds out what happened. It gets an `UnknownAttempt` and the request,
-        and returns `Done(body, status, headers)`, `NotDone()` or `Undecided()`.
+        and returns `Done(body, status, headers)`, `NotDone()` or `Undecided()`. For a day after a
+        restore, it is also asked about each new key, which gets 409 until it decides. The handler
+        gets the same request afterwards, so do not consume its stream.
         profile: `webhook` is for events that a provider repeats until it gets 2xx. Only a 2xx is
         stored, and otherwise the next delivery runs. The content is not compared, and `caller` is
         optional.

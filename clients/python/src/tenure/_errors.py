@@ -122,7 +122,8 @@ class SessionExpired(RefusedError):
 
 
 class InFlight(RefusedError):
-    """Another caller is doing the same work."""
+    """Another caller is doing the same work. With `facts["undecided"]`, the work may have run
+    before a restore, and `settle` has not decided yet."""
 
 
 class Mismatch(RefusedError):
@@ -131,7 +132,8 @@ class Mismatch(RefusedError):
 
 class NeedsReconcile(RefusedError):
     """An earlier attempt may have done this work. Check whether it did, and decide.
-    `facts["reason"]` has its error, unless its process died or lost contact."""
+    `facts["reason"]` has its error, unless its process died or lost contact. With
+    `facts["undecided"]`, `settle` has not decided yet, and the next call asks it again."""
 
 
 class NotRetained(RefusedError):

@@ -43,14 +43,14 @@ from ._content import (
     service_of_host,
 )
 from ._core import FOREVER_MS, PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
-from ._errors import Error, InFlight, Invalid, NeedsReconcile, Unavailable
+from ._errors import Error, InFlight, Invalid, Unavailable
 from ._exchange import EXCHANGE, OUTCOME, Exchange, current, settled_response
 from ._keys import is_made_by_mistake
 from ._lease import now
 from ._middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
-from ._once import Attempt, begin, end
+from ._once import Attempt, begin, begin_or_settle, undo
 from ._responses import Response, problem, refusal, replay
-from ._settle import UnknownAttempt, check_settle, run_settle
+from ._settle import Settler, UnknownAttempt, check_settle
 from ._steps import Do, HasCore, Pause, Steps
 from ._threads import is_in_greenlet
 from ._web import Adapter, Django, Starlette, adapter_for, install
@@ -381,7 +381,7 @@ class Call:
         try:
             begun = yield from self._begin_or_settle(adapter, exchange, body)
         except Error as error:
-            return refusal(error, has_settle=rule.settle is not None)
+            return refusal(error)
         if not isinstance(begun, Attempt):
             origin, encodings = (
                 request.headers.get(one, "") for one in ("origin", "accept-encoding")
@@ -389,8 +389,7 @@ class Call:
             response, exchange.replay = replay(begun, origin, encodings)
             return response
         if not exchange.adopt(self.core, key, begun):
-            with contextlib.suppress(Error):
-                yield from end(begun, "fail", {"nothing_ran": True})
+            yield from undo(begun)
             return refusal(Unavailable("the request was cancelled before its handler began"))
         return None
 
@@ -402,13 +401,9 @@ class Call:
             function = adapter.off_loop(settle) if self.is_async else settle
             return self._await(exchange, lambda: function(adapter.request))
 
-        try:
-            return (yield from self._begin(adapter, exchange, body))
-        except NeedsReconcile as error:
-            steps = run_settle(self.core, body, error, ask, settled_response)
-            if self.rule.settle is None or not (yield from steps):
-                raise
-        return (yield from self._begin(adapter, exchange, body))
+        settler = None if self.rule.settle is None else Settler(ask, settled_response)
+        begin_waiting = functools.partial(self._begin, adapter, exchange)
+        return begin_or_settle(self.core, body, begin_waiting, settler)
 
     def _begin(
         self, adapter: Adapter, exchange: Exchange, body: Json

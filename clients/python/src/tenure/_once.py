@@ -41,11 +41,13 @@ from ._requests import Request
 from ._results import decode, encode, fingerprint_of
 from ._scope import current_scope
 from ._session import TTL, process
-from ._settle import SettleResult, UnknownAttempt, check_settle, run_settle
+from ._settle import Settler, SettleResult, UnknownAttempt, check_settle
 from ._steps import Do, HasCore, Pause, Steps, has_run
 from ._traces import Span
 
 log = logging.getLogger("tenure")
+
+UNDECIDED_RETRY_AFTER_MS = 5000
 
 
 class Once:
@@ -98,6 +100,10 @@ class Attempt:
         """1 for the first attempt."""
         self.token = int(granted["attempt"])
         """The fencing token, larger than that of every earlier attempt."""
+        self._since_restore: Optional[float] = None
+        """Seconds since a restore that may have lost an earlier attempt."""
+        if granted.get("may_have_run"):
+            self._since_restore = int(granted["since_restore_ms"]) / 1000
         self._core, self._name = core, _name(body, granted)
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         label = f"attempt {self.number} of `{body['key']}`"
@@ -151,15 +157,77 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
         return Attempt(core, body, granted, sent)
     if "in_flight" in begun:
         after = begun["in_flight"]["retry_after_ms"]
-        reason = f"another caller is working on `{body['key']}`"
-        problem = {
-            "code": "IN_FLIGHT",
-            "detail": reason,
-            "retryable": True,
-            "retry_after_ms": after,
-        }
-        raise refused(problem)
+        raise _in_flight(f"another caller is working on `{body['key']}`", after)
     return begun["replay"]  # type: ignore[no-any-return]
+
+
+def _in_flight(detail: str, retry_after_ms: int, **facts: str) -> RefusedError:
+    retry = {"retryable": True, "retry_after_ms": retry_after_ms}
+    return refused({"code": "IN_FLIGHT", "detail": detail, "facts": facts, **retry})
+
+
+def begin_or_settle(
+    core: Core,
+    body: Json,
+    begin_waiting: Callable[[Json], Steps[Union[Attempt, Json]]],
+    settler: Optional[Settler],
+) -> Steps[Union[Attempt, Json]]:
+    """Like `begin_waiting`, but asks `settle` first if the work may have run. Without a decision,
+    the error has the fact `undecided`."""
+    if settler is None:
+        return (yield from begin_waiting(body))
+    body, has_reconciled = {**body, "has_settle": True}, False
+    while True:
+        try:
+            begun = yield from begin_waiting(body)
+        except NeedsReconcile as error:
+            if has_reconciled or not (yield from settler.reconcile(core, body, error)):
+                facts = {**error.facts, "undecided": "true"}
+                raise refused({**error.args[0], "facts": facts}) from None
+            has_reconciled = True
+            continue
+        if not isinstance(begun, Attempt) or (yield from _may_run(begun, settler)):
+            return begun
+
+
+def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
+    """Settles work that a restore may have forgotten. If it was done, this stores its result and
+    returns false, and the next begin gets the replay."""
+    key, age = attempt._name["key"], attempt._since_restore
+    if age is None:
+        return True
+    reason = "the cluster was restored from a backup"
+    try:
+        lost = UnknownAttempt(key, attempt.effect_key, attempt.number, reason, age)
+        decision = yield from settler.decide(lost)
+        if "release" in decision:
+            attempt._lease.scope.check()
+            if not attempt._lease.lost():
+                return True
+    except BaseException:
+        yield from undo(attempt)
+        raise
+    if "complete" in decision:
+        try:
+            yield from end(attempt, "complete", {"result": decision["complete"]})
+            return False
+        except Error as error:
+            if is_temporary(error):
+                raise
+            log.warning("the outcome of `%s` could not be settled: %s", key, error)
+    yield from undo(attempt)
+    detail = (
+        f"`{key}` may have run before the cluster was restored, and settle has not decided yet: "
+        "try again later"
+    )
+    raise _in_flight(detail, UNDECIDED_RETRY_AFTER_MS, undecided="true")
+
+
+def undo(attempt: Attempt) -> Steps[None]:
+    """Ends an attempt whose work never started. Unlike `retryable`, this does not claim that the
+    work never ran before a restore."""
+    with contextlib.suppress(Error):
+        yield from end(attempt, "fail", {"nothing_ran": True})
 
 
 def _undo_begin(core: Core, body: Json, request: Request) -> Steps[None]:
@@ -233,7 +301,8 @@ def once(
     work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps
     never was. After an error, `skip` is like `ask`.
     settle: with `ask`, finds out what happened, for example from the provider. It gets an
-    `UnknownAttempt`, and returns `Done(result)`, `NotDone()` or `Undecided()`.
+    `UnknownAttempt`, and returns `Done(result)`, `NotDone()` or `Undecided()`. For a day after a
+    restore, it is also asked about each new key, and `InFlight` is raised until it decides.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
     days. A later call can extend it, but not shorten it.
     allow_transaction: allows the call inside a Django transaction, although the key stays done
@@ -273,27 +342,24 @@ def _run_or_replay(
     def ask(attempt: UnknownAttempt) -> Steps[object]:
         return has_run((yield Do(lambda: settle and settle(attempt))))
 
-    may_settle = settle is not None
-    while True:
-        try:
-            begun = yield from begin(core, body)
-            break
-        except NeedsReconcile as error:
-            steps = run_settle(core, body, error, ask, lambda done: _encode(body, done.result))
-            if not may_settle or not (yield from steps):
-                raise
-            may_settle = False
-            continue
-        except NotRetained as error:
-            if error.facts.get("failed") == "true":
-                raise Failed(body["key"], error.number("status"), None) from None
-            return Once(missing=error)
-        except InFlight as error:
-            left = until - now()
-            if left <= 0:
-                raise
-            pause = min(max(error.retry_after, 0.1), left)
-        yield Pause(pause)
+    def begin_waiting(body: Json) -> Steps[Union[Attempt, Json]]:
+        while True:
+            try:
+                return (yield from begin(core, body))
+            except InFlight as error:
+                left = until - now()
+                if left <= 0:
+                    raise
+                pause = min(max(error.retry_after, 0.1), left)
+            yield Pause(pause)
+
+    settler = None if settle is None else Settler(ask, lambda done: _encode(body, done.result))
+    try:
+        begun = yield from begin_or_settle(core, body, begin_waiting, settler)
+    except NotRetained as error:
+        if error.facts.get("failed") == "true":
+            raise Failed(body["key"], error.number("status"), None) from None
+        return Once(missing=error)
     if not isinstance(begun, Attempt):
         stored = begun["result"]
         if begun["failed"]:

@@ -32,6 +32,7 @@ import traceback
 from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple
 
 from . import _databases, _traces
+from ._causes import is_undecided
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
 from ._errors import (
     Error,
@@ -486,6 +487,9 @@ class WorkerBase(HasCore):
                 # The worker has stopped the handler, so the attempt does not count.
                 self._core.deliver_later(*_put_back(job))
                 return False
+            if _waits_for_settle(error, job):
+                yield from self._report(job, "/v1/queues:release", receipt)
+                return False
             reason = "cancelled" if job._cancel_requested else _describe(error)
             nack: Json = {**receipt, "reason": reason, "dead": isinstance(error, Reject)}
             if isinstance(error, Retry) and error._delay_ms is not None:
@@ -548,6 +552,10 @@ class WorkerBase(HasCore):
         is_requested = job._is_interrupted or job._cancel_requested
         if is_requested and isinstance(error, Lost) and not isinstance(error, JobTimeout):
             return  # The handler stopped on request, which is not a failure.
+        if _waits_for_settle(error, job):
+            message = "job %s of `%s` will run again without using an attempt: %s"
+            log.warning(message, job.id, job.queue, describe(error))
+            return
         _log_failure(error, job)
         hook = self._on_error
         if hook is not None:
@@ -595,6 +603,11 @@ def _ack(job: Job) -> Tuple[str, Json]:
 def _put_back(job: Job) -> Tuple[str, Json]:
     """The call that returns a job to the queue without counting the attempt."""
     return "/v1/queues:release", {**_receipt(job), "stopping": True}
+
+
+def _waits_for_settle(error: Exception, job: Job) -> bool:
+    is_final = job._cancel_requested or isinstance(error, (Reject, JobTimeout))
+    return not is_final and is_undecided(error)
 
 
 def _abandon(job: Job) -> NoReturn:

@@ -138,8 +138,13 @@ def superseded(head: Response) -> Response:
     return restore(problem(409, "superseded", "same-key", detail, 1), Response(409, cors))
 
 
-def refusal(error: Error, has_settle: bool = False) -> Response:
+def refusal(error: Error) -> Response:
     """The response to a request whose attempt could not begin."""
+    if isinstance(error, RefusedError) and "undecided" in error.facts:
+        detail = "an earlier request with this key may have done its work: retry later to find out"
+        if isinstance(error, InFlight):
+            return problem(409, "in-flight", "same-key", detail, error.retry_after)
+        return problem(409, "needs-reconcile", "same-key", detail, 30)
     if isinstance(error, InFlight):
         detail = "a request with this key is still running: retry later"
         return problem(409, "in-flight", "same-key", detail, error.retry_after)
@@ -149,9 +154,6 @@ def refusal(error: Error, has_settle: bool = False) -> Response:
             "is a retry, something in it has changed: with a new key, the work may be done twice"
         )
         return problem(422, "mismatch", "ask", detail)
-    if isinstance(error, NeedsReconcile) and has_settle:
-        detail = "an earlier request with this key may have done its work: retry later to find out"
-        return problem(409, "needs-reconcile", "same-key", detail, 30)
     if isinstance(error, NeedsReconcile):
         detail = (
             "an earlier request with this key may have done its work: "

@@ -2,6 +2,9 @@
 
 Only an explicit `NotDone` lets the work run again, so a forgotten `return` cannot charge twice. The
 decision names the attempt that was checked, so it has no effect if someone else decided first.
+
+A restore loses the newest records. For a while, each grant therefore says that its work may have
+run, and the same function is asked before the work starts: see `begin_or_settle` in `_once.py`.
 """
 
 from __future__ import annotations
@@ -26,9 +29,10 @@ class UnknownAttempt:
     number: int
     """1 for the first attempt."""
     reason: str
-    """The error or status that ended the attempt. Empty if its process died or lost contact."""
+    """The error or status that ended the attempt. Empty if its process died or lost contact. If a
+    restore may have lost an attempt, it is "the cluster was restored from a backup"."""
     age: float
-    """Seconds since the attempt began."""
+    """Seconds since the attempt began, or since the restore if it began before that."""
 
 
 @dataclass(frozen=True)
@@ -64,39 +68,46 @@ def check_settle(settle: object, on_unknown: str) -> None:
         raise Invalid(f"settle is never called if on_unknown is `{on_unknown}`: use only one")
 
 
-def run_settle(
-    core: Core,
-    begin: Json,
-    refusal: NeedsReconcile,
-    ask: Callable[[UnknownAttempt], Steps[object]],
-    encode: Callable[[Done], Json],
-) -> Steps[bool]:
-    """Asks for a decision and stores it. Returns whether the caller should begin again."""
-    key, token = begin["key"], refusal.number("attempt")
-    name = {"scope": begin.get("scope", ""), "key": key}
-    try:
-        record = (yield from core.read("/v1/idempotency:get", name))["record"]
-        is_unknown = record["state"] in ("needs-reconcile", "abandoned")
-        if int(record["attempt"]) != token or not is_unknown:
-            return True
-        number, age = record["attempt_no"], int(record["since_ms"]) / 1000
-        attempt = UnknownAttempt(key, record["effect_key"], number, record["reason"], age)
+@dataclass
+class Settler:
+    """The program's `settle` function, and how its results are stored."""
+
+    ask: Callable[[UnknownAttempt], Steps[object]]
+    encode: Callable[[Done], Json]
+
+    def decide(self, attempt: UnknownAttempt) -> Steps[Json]:
+        """Returns the decision as the field `complete` or `release`, or no field if undecided."""
         try:
-            decision = yield from ask(attempt)
-            if isinstance(decision, Undecided):
-                return False
-            if not isinstance(decision, (Done, NotDone)):
+            decision = yield from self.ask(attempt)
+            if isinstance(decision, Done):
+                return {"complete": self.encode(decision)}
+            if isinstance(decision, NotDone):
+                return {"release": True}
+            if not isinstance(decision, Undecided):
                 raise Invalid("settle must return Done(result), NotDone() or Undecided()")
-            how = (
-                {"complete": encode(decision)} if isinstance(decision, Done) else {"release": True}
-            )
         except Exception:
-            log.exception("settle has failed, so the outcome of `%s` stays unknown", key)
+            log.exception("settle has failed, so the outcome of `%s` stays unknown", attempt.key)
+        return {}
+
+    def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcile) -> Steps[bool]:
+        """Asks for a decision and stores it. Returns whether the caller should begin again."""
+        key, token = begin["key"], refusal.number("attempt")
+        name = {"scope": begin.get("scope", ""), "key": key}
+        try:
+            record = (yield from core.read("/v1/idempotency:get", name))["record"]
+            is_unknown = record["state"] in ("needs-reconcile", "abandoned")
+            if int(record["attempt"]) != token or not is_unknown:
+                return True
+            number, age = record["attempt_no"], int(record["since_ms"]) / 1000
+            attempt = UnknownAttempt(key, record["effect_key"], number, record["reason"], age)
+            decision = yield from self.decide(attempt)
+            if not decision:
+                return False
+            body = {**name, "attempt": token, **decision}
+            yield from core.change("/v1/idempotency:reconcile", body)
+        except (Conflict, Fenced, NotFound, InFlight):
+            pass  # Someone else has decided.
+        except Error as error:
+            log.warning("the outcome of `%s` could not be settled: %s", key, error)
             return False
-        yield from core.change("/v1/idempotency:reconcile", {**name, "attempt": token, **how})
-    except (Conflict, Fenced, NotFound, InFlight):
-        pass  # Someone else has decided.
-    except Error as error:
-        log.warning("the outcome of `%s` could not be settled: %s", key, error)
-        return False
-    return True
+        return True
