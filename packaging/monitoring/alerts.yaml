@@ -155,6 +155,20 @@ groups:
           runbook_url: docs/operating/health.md#alarms
   - name: tenure-backups
     rules:
+      - alert: TenureNotFounded
+        expr: max without (instance, pod) (tenure_health_problems{kind="NOT_FOUNDED"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Members of {{ $labels.job }} have no data, and a backup exists or cannot be read."
+          runbook_url: docs/operating/backup.md#prevent-an-empty-cluster
+      - alert: TenureRestoreWaits
+        expr: max without (instance, pod) (tenure_health_problems{kind="AWAITING_MEMBERS"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} was restored, and refuses writes until more members have started."
+          runbook_url: docs/operating/restore.md#begin-with-one-member
       - alert: TenureBackupStale
         expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_STALE"}) > 0
         for: 5m

@@ -54,6 +54,8 @@ CAUSES = {
     "TenureCertificateExpired": problem("CERT_EXPIRED"),
     "TenureAuditLogFails": problem("AUDIT_LOG"),
     "TenureAlarm": problem("CLOCK_SKEW"),
+    "TenureNotFounded": problem("NOT_FOUNDED"),
+    "TenureRestoreWaits": problem("AWAITING_MEMBERS"),
     "TenureBackupStale": problem("BACKUP_STALE"),
     "TenureBackupFailed": problem("BACKUP_FAILED"),
     "TenureMemoryFilling": problem("MEMORY_FILLING"),
