@@ -50,10 +50,12 @@ resources:
 
 # Where the pods run: nodeSelector, tolerations, affinity, topologySpreadConstraints,
 # priorityClassName, imagePullSecrets. Members run on different nodes if there are enough.
+# The backup gets only tolerations and imagePullSecrets.
 pod: {}
 
 backup:
   # Run `tenure backup run`, which is usually a second behind. See docs/operating/backup.md.
+  # Members with empty volumes found a new cluster only if it runs, and finds no earlier backup.
   enabled: true
   # s3://BUCKET/PREFIX. By default, the backup is in a volume.
   url: ""
@@ -67,7 +69,8 @@ backup:
   # An existing volume claim. By default the chart creates one, and never deletes it.
   claim: ""
   # With `tls`: a secret with tls.crt, tls.key and ca.crt, for the backup's connection to the members.
+  # A new cluster waits for it. `tenure certs client` needs no running cluster.
   certificate: ""
   # If the cluster has users: a secret with `user` and `password` of a user with the permission
-  # `read backups`.
+  # `read backups`. Create the secret before you set this. The user can be added later.
   login: ""

@@ -29,14 +29,20 @@ spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext: {{- include "tenure.user" . | nindent 8 }}
-      {{- with .Values.pod.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- with pick .Values.pod "imagePullSecrets" "tolerations" }}
+      {{- toYaml . | nindent 6 }}
       {{- end }}
       containers:
         - name: backup
           image: {{ include "tenure.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [backup, run, {{ include "tenure.backupUrl" . }}, --retention={{ .Values.backup.retention }}]
+          args:
+            - backup
+            - run
+            - {{ include "tenure.backupUrl" . }}
+            - --retention={{ .Values.backup.retention }}
+            - --listen=0.0.0.0:2381
+          ports: [{name: backup, containerPort: 2381}]
           {{- with .Values.backup.secret }}
           envFrom: [{secretRef: {name: {{ . }}}}]
           {{- end }}
@@ -73,6 +79,32 @@ spec:
         - name: login
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
+---
+# Before empty members found a cluster, they ask here whether a backup exists.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- include "tenure.labels" . | nindent 4 }}
+spec:
+  selector: {{- $selector | nindent 4 }}
+  ports: [{name: backup, port: 2381, targetPort: backup}]
+---
+# Only members may ask.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- include "tenure.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- $selector | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: backup}]
+      from:
+        - podSelector:
+            matchLabels: {{- include "tenure.selector" . | nindent 14 }}
 {{- if not (or .Values.backup.url .Values.backup.claim) }}
 ---
 apiVersion: v1

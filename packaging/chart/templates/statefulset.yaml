@@ -60,6 +60,12 @@ spec:
             - {{ include "tenure.backupUrl" . }}
             - --data-dir=/data/tenure
             - --name={{ $name }}-0
+            {{- with get .Values.settings "cluster-token" }}
+            - {{ printf "--cluster-token=%v" . | quote }}
+            {{- end }}
+            {{- if eq $members 1 }}
+            - --members=1
+            {{- end }}
             {{- range regexSplit " +" (trim .Values.restore) -1 }}
             - {{ quote . }}
             {{- end }}
@@ -91,6 +97,9 @@ spec:
             {{- if gt $members 1 }}
             - --cluster={{ join "," $cluster }}
             - --cluster-secret-file=/secret/secret
+            {{- end }}
+            {{- if and .Values.backup.enabled (not .Values.settings.backup) }}
+            - --backup=http://{{ $name }}-backup.{{ .Release.Namespace }}.svc:2381
             {{- end }}
             {{- if .Values.tls }}
             - --auto-tls
