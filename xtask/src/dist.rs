@@ -67,6 +67,11 @@ pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], ""
     with_member(t, "tests/monitoring")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
 });
 
+/// Destroys and restores a cluster for each way to start one.
+pub(crate) const RESTORE: Suite = suite("restore", &[PYTHON], "-n 5", |t, args| {
+    with_member(t, "tests/restore")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
+});
+
 /// Builds the documentation site in `target/site`.
 pub(crate) const SITE: Suite =
     suite("site", &[PYTHON, GIT], "", |t, args| t.run(&tools::mkdocs(t)?, "site/build.py", args));

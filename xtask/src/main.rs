@@ -52,6 +52,7 @@ Suites:
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
   packages          installs each package into an empty system or project; with paths of binaries, runs all checks on them
   monitoring        the alert rules and the dashboard, with the metrics of real members
+  restore           destroys and restores a cluster for each way to start one
   kill-loop         kill -9 under load by the real Go client: `-rounds 50`
   cluster           three members as real processes, under network, disk and process faults:
                     `-duration 30m`, `-seed N`, `-members 5`, `-faults disk,leader`, `-list`
@@ -111,7 +112,7 @@ fn tests() -> Vec<Suite> {
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
         &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
-        &[etcd::DIFF, dist::MONITORING, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
+        &[etcd::DIFF, dist::MONITORING, dist::RESTORE, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
     ];
     groups.concat()
 }

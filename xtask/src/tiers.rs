@@ -52,7 +52,7 @@ const SLOW_RUST_TESTS: &[&str] = &[
 ];
 
 /// The Python client's tests of the second tier. They start many processes.
-const SLOW_PYTHON_TESTS: &[&str] = &["test_recipes.py", "test_web_servers.py", "test_gevent.py"];
+const SLOW_PYTHON_TESTS: &[&str] = &["test_recipes.py", "test_web_servers.py", "test_gevent.py", "test_disaster.py"];
 
 /// The page's tests of the first tier.
 const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_lists.py"];
@@ -97,7 +97,7 @@ impl Tier {
             &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py")],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
-            &[etcd::DIFF, dist::MONITORING, etcd::KILL_LOOP, rust::TOOL_TESTS],
+            &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];
         Self { suites: groups.concat(), page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE) }
     }
