@@ -499,11 +499,19 @@ func retryUntilResponse(ctx context.Context, call func() error) error {
 		if err == nil || !isRetryable(err) {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !sleep(ctx, pauseMax) {
 			return err
-		case <-time.After(pauseMax):
 		}
+	}
+}
+
+// sleep waits, and returns false if ctx ends first.
+func sleep(ctx context.Context, pause time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(pause):
+		return true
 	}
 }
 

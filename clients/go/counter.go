@@ -1,6 +1,9 @@
 package tenure
 
-import "context"
+import (
+	"context"
+	"errors"
+)
 
 // Counter is a number that several processes can change.
 type Counter struct {
@@ -41,10 +44,13 @@ func (c Counter) addition(delta int64, bounds []Bound) Fields {
 	return body
 }
 
-// Get reads the counter. If it was never changed, Get returns ErrNotFound.
+// Get reads the counter. If it does not exist, its value is 0.
 func (c Counter) Get(ctx context.Context) (int64, error) {
 	var reply counterReply
 	err := c.client.Read(ctx, "counters:get", Fields{"name": c.name}, &reply)
+	if errors.Is(err, ErrNotFound) {
+		return 0, nil
+	}
 	return reply.Counter.Value, err
 }
 

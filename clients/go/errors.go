@@ -54,26 +54,27 @@ const (
 	ErrDuplicate         Code = "DUPLICATE"           // the object already exists
 	ErrResultNotRetained Code = "RESULT_NOT_RETAINED" // the work was done, but its result is not stored
 	ErrCompacted         Code = "COMPACTED"           // the revision was compacted
-	ErrTooLarge          Code = "TOO_LARGE"
-	ErrQuota             Code = "QUOTA"
-	ErrRateLimited       Code = "RATE_LIMITED"
-	ErrNoQuorum          Code = "NO_QUORUM" // no majority of the members can be reached
-	ErrUnauthenticated   Code = "UNAUTHENTICATED"
-	ErrDenied            Code = "DENIED"
-	ErrNotFound          Code = "NOT_FOUND"
-	ErrInvalid           Code = "INVALID"
+	ErrTooLarge          Code = "TOO_LARGE"           // a value or a request exceeds its size limit
+	ErrQuota             Code = "QUOTA"               // a quota is used up
+	ErrRateLimited       Code = "RATE_LIMITED"        // too many calls: see RetryAfter
+	ErrNoQuorum          Code = "NO_QUORUM"           // no majority of the members can be reached
+	ErrUnauthenticated   Code = "UNAUTHENTICATED"     // the login is missing or wrong
+	ErrDenied            Code = "DENIED"              // the user lacks the permission
+	ErrNotFound          Code = "NOT_FOUND"           // the object does not exist
+	ErrInvalid           Code = "INVALID"             // an argument is invalid
 )
 
+// Error returns the code.
 func (c Code) Error() string { return string(c) }
 
 // RefusedError is returned when the server refuses a call. Nothing has changed.
 type RefusedError struct {
-	Code   Code
+	Code   Code              // the reason, which errors.Is compares
 	Detail string            // one human-readable sentence
 	Facts  map[string]string // machine-readable details, such as holder and token
 	// Retryable means that the same call may succeed after RetryAfter.
 	Retryable  bool
-	RetryAfter time.Duration
+	RetryAfter time.Duration // 0 if the server has no estimate
 	// Current is the current state of the key, after a conflict.
 	Current *Record
 
@@ -81,6 +82,7 @@ type RefusedError struct {
 	cluster uint64
 }
 
+// Error returns the detail and the code.
 func (r *RefusedError) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }
 
 // Is makes errors.Is(err, ErrHeld) true for a refusal with that code.

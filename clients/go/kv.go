@@ -3,11 +3,18 @@ package tenure
 import (
 	"context"
 	"encoding/json"
+	"errors"
+	"math/rand/v2"
+)
+
+const (
+	listTries   = 5
+	updateTries = 100 // a key with more contention needs a lock
 )
 
 // Record is a key with its value.
 type Record struct {
-	Key, Value string
+	Key, Value string // any bytes, not only UTF-8
 	Version    uint64 // 1 when the key is created, incremented by each change
 	Revision   uint64 // revision of the key's last change; it never repeats
 	Session    uint64 // the session whose end deletes the key, or 0
@@ -43,23 +50,61 @@ func (c *Client) Get(ctx context.Context, key string) (Record, error) {
 	return reply.Record, err
 }
 
-// List reads all keys with this prefix, in order.
+// List reads all keys with this prefix, in order, all at the same revision. If that revision is
+// compacted meanwhile, it starts again, and returns ErrCompacted after five tries.
 func (c *Client) List(ctx context.Context, prefix string) ([]Record, error) {
-	var all []Record
-	body := Fields{"prefix": true}.set("key", []byte(prefix))
-	for {
+	all, _, err := c.list(ctx, prefix)
+	return all, err
+}
+
+func (c *Client) list(ctx context.Context, prefix string) (all []Record, revision uint64, err error) {
+	first := Fields{"prefix": true}.set("key", []byte(prefix))
+	for body, tries := first, 1; ; {
 		var page struct {
+			Header  header
 			Records []Record
 			Next    string
 		}
-		if err := c.Read(ctx, "kv:range", body, &page); err != nil {
-			return nil, err
+		err := c.Read(ctx, "kv:range", body, &page)
+		if errors.Is(err, ErrCompacted) && tries < listTries {
+			all, body, tries = nil, first, tries+1
+			continue
+		}
+		if err != nil {
+			return nil, 0, err
+		}
+		if all == nil { // later headers have the current revision, not that of their records
+			revision = page.Header.Revision
 		}
 		all = append(all, page.Records...)
 		if page.Next == "" {
-			return all, nil
+			return all, revision, nil
 		}
-		body["resume"] = page.Next
+		body = first.with(Fields{"resume": page.Next, "revision": revision})
+	}
+}
+
+// Update replaces the value of a key with the result of change, and returns the revision of the
+// write. If the key does not exist, change gets the zero Record. An error of change is returned.
+//
+// If another caller writes the key in the meantime, change runs again, so it must have no side
+// effects. After 100 tries, Update returns ErrConflict. After ErrUnknown, the update was applied
+// once or not at all.
+func (c *Client) Update(ctx context.Context, key string, change func(Record) (string, error)) (uint64, error) {
+	for tries := 1; ; tries++ {
+		before, err := c.Get(ctx, key)
+		if err != nil && !errors.Is(err, ErrNotFound) {
+			return 0, err
+		}
+		value, err := change(before)
+		if err != nil {
+			return 0, err
+		}
+		revision, err := c.Put(ctx, key, value, IfRevision(before.Revision))
+		if !errors.Is(err, ErrConflict) || tries == updateTries {
+			return revision, err
+		}
+		sleep(unobserved(ctx), rand.N(millis(10*int64(tries))))
 	}
 }
 

@@ -69,7 +69,7 @@ func TestADeposedLeaderWritesNothing(t *testing.T) {
 	forceRelease(t, client, lead)
 	_, err = client.Put(ctx, "editor/page", "late", RequireLock(lead))
 	wants(t, err, ErrFenced)
-	_, err = client.Txn().Require(lead).Then(OpPut("editor/page", "late")).Commit(ctx)
+	_, err = client.Transaction().Require(lead).Then(OpPut("editor/page", "late")).Commit(ctx)
 	wants(t, err, ErrFenced)
 	wants(t, lead.Publish(ctx, "late"), ErrFenced)
 	record, err := client.Get(ctx, "editor/page")

@@ -24,7 +24,7 @@ func publish(t *testing.T, client *Client, key, content string) {
 func TestSettingsFollowChangesAndKeepWhatCanBeRead(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	settings := Follow(t.Context(), client, "follow/limits", limits{Rate: 1})
+	settings := FollowSettings(t.Context(), client, "follow/limits", limits{Rate: 1})
 	if settings.Get().Rate != 1 {
 		t.Fatal("without a key the initial settings hold")
 	}
@@ -40,7 +40,7 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	t.Parallel()
 	client, file := connect(t), filepath.Join(t.TempDir(), "limits.json")
 	publish(t, client, "outage/limits", `{"rate": 100}`)
-	if rate := Follow(t.Context(), client, "outage/limits", limits{}, LastKnown(file)).Get().Rate; rate != 100 {
+	if rate := FollowSettings(t.Context(), client, "outage/limits", limits{}, LastKnown(file)).Get().Rate; rate != 100 {
 		t.Fatal(rate)
 	}
 	// Log to a file: unlike a buffer, it is safe to share with goroutines left over from earlier
@@ -54,7 +54,7 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	start := func(key string) int {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		return Follow(ctx, away, key, limits{Rate: 7}, LastKnown(file)).Get().Rate
+		return FollowSettings(ctx, away, key, limits{Rate: 7}, LastKnown(file)).Get().Rate
 	}
 	if rate := start("outage/limits"); rate != 100 {
 		t.Fatalf("the last known settings are not used: %d", rate)
@@ -149,7 +149,7 @@ func TestAnEffectIsItsFieldsInAnyOrder(t *testing.T) {
 	for _, effect := range []Effect{{}, {"type": "welcome", "user": ""}} {
 		_, err = client.Once(t.Context(), effect, twice)
 		wants(t, err, ErrInvalid)
-		_, err = client.Txn().Then(OpOnce(effect, OpPut("effect", "1"))).Commit(t.Context())
+		_, err = client.Transaction().Then(OpOnce(effect, OpPut("effect", "1"))).Commit(t.Context())
 		wants(t, err, ErrInvalid)
 	}
 	if !strings.Contains(err.Error(), `"user" has an empty value`) {
@@ -198,8 +198,6 @@ func TestCountersAndSequences(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
 	seats := client.Counter("seats")
-	_, err := seats.Get(ctx)
-	wants(t, err, ErrNotFound)
 	check(t, seats.Set(ctx, 1))
 	left, err := seats.Add(ctx, -1, Min(0), Max(10))
 	check(t, err)
@@ -220,7 +218,7 @@ func TestCountersAndSequences(t *testing.T) {
 func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
-	check(t, client.CreatePool(ctx, "concert", 2))
+	check(t, client.Pool("concert").Create(ctx, 2))
 	hold, err := client.Reserve(ctx, "concert", 2, TTL(time.Hour))
 	check(t, err)
 	check(t, hold.Check())
@@ -232,11 +230,11 @@ func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	wants(t, err, context.DeadlineExceeded)
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
-	check(t, hold.Release(ended))
+	check(t, hold.Cancel(ended))
 	hold, err = client.Reserve(ctx, "concert", 2, TTL(time.Hour), Wait(time.Minute)) // the caller that gave up is no longer in the queue
 	check(t, err)
 	check(t, hold.Confirm(ended))
-	check(t, hold.Release(ctx)) // as a deferred Release would
+	check(t, hold.Cancel(ctx)) // as a deferred Cancel would
 	_, err = client.Reserve(ctx, "concert", 1, Wait(100*time.Millisecond))
 	wants(t, err, ErrTimeoutWaiting)
 }
@@ -248,7 +246,7 @@ func TestATransactionIsWholeOrNothing(t *testing.T) {
 	check(t, err)
 	sold := client.Counter("txn/sold")
 	buy := func(buyer string) (bool, error) {
-		return client.Txn().Require(lock).
+		return client.Transaction().Require(lock).
 			If(KeyAbsent("txn/seat"), CounterWithin(sold, Max(199))).
 			Then(OpPut("txn/seat", buyer), OpAdd(sold, 1), OpEnqueue("txn/tickets", []byte(buyer)), OpOnce(Effect{"txn": buyer}, OpDelete("txn/wish"))).
 			Else(OpPut("txn/late", buyer)).
@@ -262,13 +260,13 @@ func TestATransactionIsWholeOrNothing(t *testing.T) {
 	}
 	record, err := client.Get(ctx, "txn/late")
 	check(t, err)
-	held, err := client.Txn().If(KeyIs("txn/late", "bob"), KeyAt("txn/late", record.Version)).Commit(ctx)
+	held, err := client.Transaction().If(KeyIs("txn/late", "bob"), KeyAt("txn/late", record.Version)).Commit(ctx)
 	if err != nil || !held || record.Value != "bob" {
 		t.Fatal(record, held, err)
 	}
 	var delivered Job
 	started(t, client.Worker("txn/tickets", func(ctx context.Context, job *Job) error {
-		_, err := client.Txn().Then(OpAck(job), OpPut("txn/printed", string(job.Payload))).Commit(ctx)
+		_, err := client.Transaction().Then(OpAck(job), OpPut("txn/printed", string(job.Payload))).Commit(ctx)
 		delivered.ID = job.ID
 		return err
 	}))
@@ -284,7 +282,7 @@ func TestARevisionDetectsAKeyThatWasCreatedAgain(t *testing.T) {
 	old, err := client.Put(ctx, "recreated", "ann", IfRevision(0))
 	check(t, err)
 	check(t, client.Delete(ctx, "recreated", IfRevision(old)))
-	held, err := client.Txn().If(KeyAtRevision("recreated", 0)).Then(OpPut("recreated", "bob")).Commit(ctx)
+	held, err := client.Transaction().If(KeyAtRevision("recreated", 0)).Then(OpPut("recreated", "bob")).Commit(ctx)
 	if err != nil || !held {
 		t.Fatal(held, err)
 	}
@@ -292,7 +290,7 @@ func TestARevisionDetectsAKeyThatWasCreatedAgain(t *testing.T) {
 	record, err := client.Get(ctx, "recreated")
 	check(t, err)
 	for revision, want := range map[uint64]bool{0: false, old: false, record.Revision: true} {
-		if held, err := client.Txn().If(KeyAtRevision("recreated", revision)).Commit(ctx); err != nil || held != want {
+		if held, err := client.Transaction().If(KeyAtRevision("recreated", revision)).Commit(ctx); err != nil || held != want {
 			t.Error(revision, held, err)
 		}
 	}

@@ -26,11 +26,12 @@ type Done[T any] struct {
 // FailedError is the error of work that has failed permanently, such as a command under
 // `tenure once`. It does not run again until its record is deleted.
 type FailedError struct {
-	Key    string
+	Key    string // the key of the work, as text
 	Status int    // such as the exit code
 	Output string // empty if the output was too large to store
 }
 
+// Error names the key and the status, and includes the end of the output.
 func (f *FailedError) Error() string {
 	text := fmt.Sprintf("tenure: %s has failed permanently with status %d", f.Key, f.Status)
 	if output := strings.TrimSpace(f.Output); output != "" {

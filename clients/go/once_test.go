@@ -147,7 +147,7 @@ func TestALongerRetentionExtendsARecord(t *testing.T) {
 			t.Error(c, err, days("retained"))
 		}
 	}
-	_, err := client.Txn().Then(OpOnceFor(RetainForever, "retained-op", OpPut("retained", "1"))).Commit(t.Context())
+	_, err := client.Transaction().Then(OpOnceFor(RetainForever, "retained-op", OpPut("retained", "1"))).Commit(t.Context())
 	if err != nil || days("retained-op") != 36525 {
 		t.Error(err)
 	}

@@ -31,11 +31,15 @@ type (
 		option
 		forReserve()
 	}
-	// JobOption is an option of Enqueue and OpEnqueue. Fields is one too, and sets any field of
-	// the HTTP API's job, such as max_attempts.
+	// JobOption is an option of Enqueue and OpEnqueue, and of the jobs of a Schedule.
 	JobOption interface {
-		option
+		ScheduleOption
 		forJob()
+	}
+	// ScheduleOption is an option of Schedule.Put.
+	ScheduleOption interface {
+		option
+		forSchedule()
 	}
 	// KeyOption is an option of both jobs and reservations.
 	KeyOption interface {
@@ -51,6 +55,7 @@ type options struct {
 	hasTTL       bool
 	wait         time.Duration
 	fields       Fields // extra fields of the request
+	schedule     Fields // fields of a schedule, as opposed to its job
 	isFixed      bool   // the hold is not renewed
 	onUnknown    OnUnknown
 	hasOnUnknown bool
@@ -183,6 +188,9 @@ func (OnUnknown) forOnce() {}
 
 // Retention is how long a result is stored: by default 30 days for Once, and 24 hours for
 // Idempotent. A later call with a longer retention extends it, and no call shortens it.
+//
+// For a job, it is how long the job can be read after it has ended: at most 30 days. The default is
+// the queue's setting, initially one day.
 type Retention time.Duration
 
 // RetainForever is the longest retention, 100 years.
@@ -201,7 +209,9 @@ func (r Retention) check() error {
 	return nil
 }
 
-func (Retention) forOnce() {}
+func (Retention) forOnce()     {}
+func (Retention) forJob()      {}
+func (Retention) forSchedule() {}
 
 // IdempotencyKey identifies a job in its queue, or a reservation in its pool, so that a repeat does
 // not add another. It has at most 512 bytes, and stays used for the KeyRetention. A repeat with
@@ -218,8 +228,9 @@ func (k keyOption) apply(o *options) (err error) {
 	return err
 }
 
-func (keyOption) forJob()     {}
-func (keyOption) forReserve() {}
+func (keyOption) forSchedule() {}
+func (keyOption) forJob()      {}
+func (keyOption) forReserve()  {}
 
 // KeyRetention is how long a key stays used after its job, reservation or request has ended: from a
 // minute to 100 years, by default 7 days. If Idempotent no longer has the response, a retry gets
@@ -232,8 +243,9 @@ func (k KeyRetention) apply(o *options) error {
 	return Retention(k).check()
 }
 
-func (KeyRetention) forJob()     {}
-func (KeyRetention) forReserve() {}
+func (KeyRetention) forSchedule() {}
+func (KeyRetention) forJob()      {}
+func (KeyRetention) forReserve()  {}
 
 // processName is a human-readable name for this process.
 var processName = sync.OnceValue(func() string {

@@ -35,12 +35,32 @@ func (r Renew) apply(o *options) error {
 
 func (Renew) forReserve() {}
 
-// CreatePool creates a pool of equal units. If the name is taken, it returns ErrConflict.
-func (c *Client) CreatePool(ctx context.Context, name string, capacity int) error {
-	return c.Change(ctx, "pools:create", Fields{"name": name, "capacity": capacity}, nil)
+// Pool is a set of equal units that can be reserved, such as seats.
+type Pool struct {
+	client *Client
+	name   string
 }
 
-// Reserve holds units of a pool until Confirm or Release. If too few are left, it returns ErrHeld
+// Pool returns the pool with this name, which need not exist yet.
+func (c *Client) Pool(name string) Pool { return Pool{c, name} }
+
+// Create creates the pool with size units. If the name is taken, it returns ErrConflict.
+func (p Pool) Create(ctx context.Context, size int) error {
+	return p.client.Change(ctx, "pools:create", Fields{"name": p.name, "capacity": size}, nil)
+}
+
+// Available returns how many units are free now, or ErrNotFound if the pool does not exist.
+func (p Pool) Available(ctx context.Context) (int, error) {
+	var reply struct {
+		Pool struct {
+			Available int `json:"available,string"`
+		}
+	}
+	err := p.client.Read(ctx, "pools:get", Fields{"name": p.name}, &reply)
+	return reply.Pool.Available, err
+}
+
+// Reserve holds units of a pool until Confirm or Cancel. If too few are left, it returns ErrHeld
 // at once, or waits as long as Wait allows.
 //
 // The hold is renewed until ctx ends. With the context of a Worker, Once or Idempotent, it is
@@ -51,7 +71,7 @@ func (c *Client) CreatePool(ctx context.Context, name string, capacity int) erro
 //   - While that is open, the repeat waits for up to Wait + TTL + 5 s, and then gets ErrInFlight.
 //   - After Confirm, it takes no units, and gets a Reservation that is already Confirmed.
 //   - After GiveBack, it gets ErrConflict.
-//   - After Release or an expiry, it reserves again.
+//   - After Cancel or an expiry, it reserves again.
 func (c *Client) Reserve(
 	ctx context.Context, pool string, quantity int, options ...ReserveOption,
 ) (_ *Reservation, err error) {
@@ -109,7 +129,7 @@ func (c *Client) reserve(ctx context.Context, pool string, quantity int, o optio
 	r.key, _ = o.fields["key"].(string)
 	r.isConfirmed.Store(reply.Confirmed)
 	if err := handler.check(); err != nil {
-		r.Release(ctx)
+		r.Cancel(ctx)
 		return nil, err
 	}
 	if !reply.Confirmed && !o.isFixed {
@@ -158,7 +178,7 @@ func (r *Reservation) Token() uint64 { return r.token }
 func (r *Reservation) EffectKey() string { return r.effectKey }
 
 // Confirmed reports whether this reservation, or an earlier one with its key, has been confirmed.
-// Check, Confirm and Release then do nothing.
+// Check, Confirm and Cancel then do nothing.
 func (r *Reservation) Confirmed() bool { return r.isConfirmed.Load() }
 
 // Check returns ErrLost if the hold has ended, or may have. It reads the clock.
@@ -206,10 +226,10 @@ func (r *Reservation) deliver(
 	return r.client.deliver(waiting, call, r.pool, report, finished)
 }
 
-// Release returns the units to the pool, even after ctx has ended. After Confirm it does nothing,
+// Cancel returns the units to the pool, even after ctx has ended. After Confirm it does nothing,
 // so it can be deferred. This is true even if Confirm has failed, because the units may have been
 // paid for.
-func (r *Reservation) Release(ctx context.Context) error {
+func (r *Reservation) Cancel(ctx context.Context) error {
 	if r.isConfirming.Load() || r.Confirmed() {
 		return nil
 	}
@@ -221,14 +241,14 @@ func (r *Reservation) Release(ctx context.Context) error {
 }
 
 // GiveBack returns confirmed units to the pool, as after a refund, even after ctx has ended. A
-// repeat changes nothing. Before Confirm, it is Release. It returns ErrInvalid without an
+// repeat changes nothing. Before Confirm, it is Cancel. It returns ErrInvalid without an
 // IdempotencyKey, and ErrNotFound if the confirmation has not arrived. It retries like Confirm.
 func (r *Reservation) GiveBack(ctx context.Context) error {
 	if r.key == "" {
 		return invalid("GiveBack needs a key: pass tenure.IdempotencyKey to Reserve")
 	}
 	if !r.isConfirming.Load() && !r.Confirmed() {
-		return r.Release(ctx)
+		return r.Cancel(ctx)
 	}
 	body := Fields{"name": r.pool, "quantity": r.quantity, "key": r.key}
 	giveBack := func(ctx context.Context) error { return r.client.Change(ctx, "pools:return", body, nil) }

@@ -19,8 +19,8 @@ func TestATransactionEnqueuesOneJobForAKey(t *testing.T) {
 	t.Parallel()
 	ctx, client, queue := t.Context(), connect(t), unique()
 	enqueue := func(key Key) error {
-		op := OpEnqueue(queue, nil, IdempotencyKey(key), KeyRetention(time.Hour), Fields{"max_attempts": 3})
-		_, err := client.Txn().Then(op).Commit(ctx)
+		op := OpEnqueue(queue, nil, IdempotencyKey(key), KeyRetention(time.Hour), MaxAttempts(3))
+		_, err := client.Transaction().Then(op).Commit(ctx)
 		return err
 	}
 	check(t, enqueue(7))
@@ -129,7 +129,7 @@ func TestAnAbandonedHandlerThatMayHaveGivenUpIsReported(t *testing.T) {
 
 func newPool(t *testing.T, client *Client) (name string, isFree func() bool) {
 	name = unique()
-	check(t, client.CreatePool(t.Context(), name, 1))
+	check(t, client.Pool(name).Create(t.Context(), 1))
 	return name, func() bool {
 		var reply struct{ Pool struct{ Available string } }
 		check(t, client.Read(t.Context(), "pools:get", Fields{"name": name}, &reply))
@@ -232,7 +232,7 @@ func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 	eventually(t, "Confirm has begun", hold.lease.isReporting.Load)
 	handler.isAbandoned.Store(true)
 	outlast(t, direct, renewedTTL)
-	check(t, hold.Release(ctx)) // does nothing, because the units may have been paid for
+	check(t, hold.Cancel(ctx)) // does nothing, because the units may have been paid for
 	_, err = direct.Once(t.Context(), name, returning(""))
 	wants(t, err, ErrInFlight)
 	isOpen.Store(true)

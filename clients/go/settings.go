@@ -38,7 +38,7 @@ type configVersion struct {
 	Digest   string `json:"digest"`
 }
 
-// SettingsOption is an option of Follow.
+// SettingsOption is an option of FollowSettings.
 type SettingsOption func(*settingsOptions)
 
 type settingsOptions struct{ file string }
@@ -47,16 +47,17 @@ type settingsOptions struct{ file string }
 // can be reached.
 func LastKnown(file string) SettingsOption { return func(o *settingsOptions) { o.file = file } }
 
-// Follow reads a key of the configuration, and follows it until ctx ends.
+// FollowSettings reads a key of the configuration, and follows it until ctx ends.
 //
-//	limits := tenure.Follow(ctx, client, "app/limits", Limits{Rate: 100}, tenure.LastKnown("limits.json"))
+//	limits := tenure.FollowSettings(ctx, client, "app/limits", Limits{Rate: 100},
+//		tenure.LastKnown("limits.json"))
 //	limits.Get().Rate
 //
 // It starts with the version of the server, or else with the last known version, or else with
 // initial. If no server responds, this takes as long as the Timeout of the client. A version is
 // decoded as JSON, unless T is string. If that fails, the error is logged, and the previous version
 // remains.
-func Follow[T any](ctx context.Context, c *Client, key string, initial T, options ...SettingsOption) *Settings[T] {
+func FollowSettings[T any](ctx context.Context, c *Client, key string, initial T, options ...SettingsOption) *Settings[T] {
 	var o settingsOptions
 	for _, option := range options {
 		option(&o)

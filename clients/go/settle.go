@@ -71,9 +71,9 @@ func Undecided() Verdict { return Verdict{} }
 
 // Response is what the retries of a settled request get.
 type Response struct {
-	Status int // 200 to 599; 0 means 200
-	Header http.Header
-	Body   string
+	Status int         // 200 to 599; 0 means 200
+	Header http.Header // may be nil
+	Body   string      // not stored if it has more than 256 KiB
 }
 
 // settle asks the Settle function about the attempt with this token, and stores its verdict. It

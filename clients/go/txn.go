@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// Txn is a transaction: conditions and changes that are applied in one step, or not at all.
+// Transaction has conditions and changes that are applied in one step, or not at all.
 //
-//	won, err := client.Txn().
+//	won, err := client.Transaction().
 //		If(tenure.KeyAbsent("seat/12")).
 //		Then(tenure.OpPut("seat/12", "ann"), tenure.OpAdd(client.Counter("sold"), 1)).
 //		Commit(ctx)
-type Txn struct {
+type Transaction struct {
 	client *Client
 	body   Fields
 	err    error
@@ -24,15 +24,15 @@ type Condition Fields
 // Op is a change in a transaction.
 type Op Fields
 
-// Txn begins a transaction.
-func (c *Client) Txn() *Txn { return &Txn{client: c, body: Fields{}} }
+// Transaction begins a transaction.
+func (c *Client) Transaction() *Transaction { return &Transaction{client: c, body: Fields{}} }
 
 // If adds conditions. If all of them hold, Then runs, and otherwise Else.
-func (t *Txn) If(all ...Condition) *Txn { return t.add("compares", list(all)) }
+func (t *Transaction) If(all ...Condition) *Transaction { return t.add("compares", list(all)) }
 
 // Require adds locks that this process must hold. Otherwise the whole transaction is refused with
 // ErrFenced, or with ErrLost before it is sent.
-func (t *Txn) Require(locks ...*Lock) *Txn {
+func (t *Transaction) Require(locks ...*Lock) *Transaction {
 	for _, lock := range locks {
 		if err := lock.Check(); err != nil {
 			t.err = err
@@ -43,13 +43,13 @@ func (t *Txn) Require(locks ...*Lock) *Txn {
 }
 
 // Then adds changes.
-func (t *Txn) Then(all ...Op) *Txn { return t.add("then", list(all)) }
+func (t *Transaction) Then(all ...Op) *Transaction { return t.add("then", list(all)) }
 
 // Else adds the changes that run if a condition does not hold.
-func (t *Txn) Else(all ...Op) *Txn { return t.add("otherwise", list(all)) }
+func (t *Transaction) Else(all ...Op) *Transaction { return t.add("otherwise", list(all)) }
 
 // Commit runs the transaction, and returns whether the conditions held.
-func (t *Txn) Commit(ctx context.Context) (held bool, err error) {
+func (t *Transaction) Commit(ctx context.Context) (held bool, err error) {
 	if t.err != nil {
 		return false, t.err
 	}
@@ -58,7 +58,7 @@ func (t *Txn) Commit(ctx context.Context) (held bool, err error) {
 	return reply.Succeeded, withCallName("commit", err)
 }
 
-func (t *Txn) add(name string, more []Fields) *Txn {
+func (t *Transaction) add(name string, more []Fields) *Transaction {
 	known, _ := t.body[name].([]Fields)
 	t.body[name] = append(known, more...)
 	return t

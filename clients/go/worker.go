@@ -53,21 +53,48 @@ type Worker struct {
 }
 
 // WorkerOption is a setting of a Worker.
-type WorkerOption func(*Worker)
+type WorkerOption interface{ configure(*Worker) }
+
+type workerOption func(*Worker)
+
+func (o workerOption) configure(w *Worker) { o(w) }
 
 // Concurrency is how many jobs run at the same time, by default 1.
-func Concurrency(jobs int) WorkerOption { return func(w *Worker) { w.concurrency = jobs } }
-
-// Visibility is how soon another worker gets a job if this one has died. The default is that of the
-// queue, which is 30 s unless it is configured.
-func Visibility(visibility time.Duration) WorkerOption {
-	return func(w *Worker) { w.visibility = visibility }
+func Concurrency(jobs int) WorkerOption {
+	return workerOption(func(w *Worker) { w.concurrency = jobs })
 }
 
-// Grace is how long running jobs may continue after the context of Run has ended, by default 30 s.
-// Then their own context ends, and jobs that do not succeed are returned to the queue without
-// losing an attempt.
-func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace = grace } }
+// Visibility is how soon another worker gets a job if its worker has died, from 1 s to 12 hours. It
+// is an option of both workers and jobs. The default is the queue's setting, initially 30 s.
+type Visibility time.Duration
+
+func (v Visibility) configure(w *Worker) { w.visibility = time.Duration(v) }
+
+func (v Visibility) apply(o *options) error {
+	if v != 0 {
+		o.fields["visibility_ms"] = time.Duration(v).Milliseconds()
+	}
+	return nil
+}
+
+func (Visibility) forJob()      {}
+func (Visibility) forSchedule() {}
+
+// Grace of a Worker is how long running jobs may continue after the context of Run has ended, by
+// default 30 s. Then their own context ends, and jobs that do not succeed are returned to the queue
+// without losing an attempt.
+//
+// Grace of a Schedule is how late a tick may be before it is skipped: at most a day. By default, it
+// runs however late it is.
+type Grace time.Duration
+
+func (g Grace) configure(w *Worker) { w.grace = time.Duration(g) }
+
+func (g Grace) apply(o *options) error {
+	return scheduleOption{"grace_ms": time.Duration(g).Milliseconds()}.apply(o)
+}
+
+func (Grace) forSchedule() {}
 
 // JobTimeout is the time limit of each attempt, by default 30 minutes. With 0, only the server's
 // limit of 12 hours applies.
@@ -84,7 +111,7 @@ func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace 
 // so the handler may overlap the next attempt. If it returns nil after all, that still counts.
 // The goroutines that a stopped handler leaves behind are abandoned too.
 func JobTimeout(limit time.Duration) WorkerOption {
-	return func(w *Worker) { w.jobTimeout = limit }
+	return workerOption(func(w *Worker) { w.jobTimeout = limit })
 }
 
 // ErrJobTimeout means that an attempt has exceeded its JobTimeout. The cause of the handler's
@@ -107,7 +134,7 @@ type jobDeadlineKey struct{}
 // OnError calls report for each error of the handler and for each timeout, for example to send it
 // to an error tracker. After a panic, the error is a *PanicError. A panic of report is only logged.
 func OnError(report func(err error, job *Job)) WorkerOption {
-	return func(w *Worker) { w.onError = report }
+	return workerOption(func(w *Worker) { w.onError = report })
 }
 
 // PanicError is a panic of a handler.
@@ -117,6 +144,7 @@ type PanicError struct {
 	where string
 }
 
+// Error returns the location and the value of the panic.
 func (p *PanicError) Error() string { return fmt.Sprintf("panic%s: %v", p.where, p.Value) }
 
 // Unwrap returns the value of the panic, if that is an error.
@@ -143,7 +171,7 @@ func (c *Client) Worker(
 	w := &Worker{client: c, queue: queue, handle: handle, concurrency: 1, grace: 30 * time.Second,
 		jobTimeout: 30 * time.Minute, abandonAfter: abandonAfter, receiveTimeout: receiveTimeout}
 	for _, option := range options {
-		option(w)
+		option.configure(w)
 	}
 	return w
 }
@@ -607,19 +635,19 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 
 // Job is a job that was delivered to this process.
 type Job struct {
-	ID  string
+	ID  string // what Enqueue has returned
 	Key string // the IdempotencyKey that the job was enqueued with, or empty
 	// EffectKey is the same for all attempts of this job, even after a redrive or a restore, and no
 	// other work has it. If you send it to a provider that supports idempotency keys, the effect
 	// happens once even if the job runs again.
 	EffectKey   string
-	Token       uint64 // fencing token, larger than that of every earlier delivery
-	Queue       string
-	Payload     []byte
-	Attempt     int // 1 for the first attempt
-	MaxAttempts int
-	LastError   string // the error of the previous attempt
-	Headers     map[string]string
+	Token       uint64            // fencing token, larger than that of every earlier delivery
+	Queue       string            // the queue that has delivered the job
+	Payload     []byte            // at most 256 KiB
+	Attempt     int               // 1 for the first attempt
+	MaxAttempts int               // the number of attempts before it becomes a dead letter
+	LastError   string            // the error of the previous attempt
+	Headers     map[string]string // what the producer has set with Headers
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
 

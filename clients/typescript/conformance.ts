@@ -60,6 +60,15 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const entry = await client.get(key);
     return { value: entry?.value ?? null, revision: entry?.revision ?? 0 };
   },
+  list: async ({ prefix }) => ({ keys: (await client.list(prefix)).map(({ key }) => key) }),
+  update: async ({ key, append, timeout_ms }) => ({
+    revision: await within(timeout_ms).update(key, (old = "") => old + append),
+  }),
+  watch: async ({ prefix, existing, from_revision }) => [
+    await client.watch(prefix, { existing, fromRevision: from_revision }),
+    {},
+  ],
+  "watch.next": async (_, watch: tenure.Watch) => (await watch.next()).value,
   "counter.add": async ({ name, by, timeout_ms }) => ({ value: await within(timeout_ms).counter(name).add(by) }),
   txn: async ({ if: conditions, put }) => {
     const compare = ({ key, value }: Args) => ({ key: value === null ? { key, version: 0 } : { key, value } });
@@ -98,6 +107,19 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       id: await context.with(caller, () => client.enqueue(queue, body, { ...keyed(key), mergeKey: merge_key })),
     };
   },
+  "enqueue.options": async (args) => ({
+    id: await client.enqueue(args.queue, args.body, {
+      ...args,
+      at: args.at_unix_ms && new Date(args.at_unix_ms),
+      mergeKey: args.merge_key,
+      mergeUntil: args.merge_until,
+      onDuplicate: args.on_duplicate,
+      maxAttempts: args.max_attempts,
+      visibility: ms(args.visibility_ms),
+      retention: ms(args.retention_ms),
+      expireAfter: ms(args.expire_after_ms),
+    }),
+  }),
   work: async ({ queue, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
     startTracing();
     const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle } = handler;
@@ -133,6 +155,22 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     await done;
     return { bodies };
   },
+
+  "schedule.put": ({ name, calendar, queue, body, time_zone: timeZone, no_overlap: noOverlap, grace_ms, priority }) =>
+    client.schedule(name).put(calendar, queue, body, { timeZone, noOverlap, grace: ms(grace_ms), priority }),
+  "schedule.get": async ({ name }) => (await client.schedule(name).get()) ?? { calendar: null },
+  "schedule.pause": ({ name }) => client.schedule(name).pause(),
+  "schedule.resume": ({ name }) => client.schedule(name).resume(),
+  "schedule.delete": ({ name }) => client.schedule(name).delete(),
+  "schedule.run": async ({ name }) => ({ id: await client.schedule(name).run() }),
+
+  register: async ({ service, instance, address, port, tags, ttl_ms }) => [
+    await client.registry().register(service, address, port, { instance, tags, ttl: ms(ttl_ms) }),
+    {},
+  ],
+  "register.drain": (_, registration: tenure.Registration) => registration.drain(),
+  "register.end": (_, registration: tenure.Registration) => registration.deregister(),
+  find: async ({ service, tags }) => ({ instances: await client.registry().find(service, { tags }) }),
 
   settings: async ({ name, default: otherwise, file }) => {
     const settings = await client.settings(name, { default: otherwise, file });

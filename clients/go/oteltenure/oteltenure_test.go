@@ -162,10 +162,10 @@ func TestAJobWithoutAValidContextStartsANewTrace(t *testing.T) {
 func TestJobsOfATransactionCarryTheContextOfItsCommit(t *testing.T) {
 	f := start(t)
 	op := tenure.OpEnqueue(t.Name(), nil)
-	for _, txn := range []*tenure.Txn{
-		f.client.Txn().Then(op),
-		f.client.Txn().If(tenure.KeyIs("absent", "a")).Else(op),
-		f.client.Txn().Then(tenure.OpOnce(t.Name(), op)),
+	for _, txn := range []*tenure.Transaction{
+		f.client.Transaction().Then(op),
+		f.client.Transaction().If(tenure.KeyIs("absent", "a")).Else(op),
+		f.client.Transaction().Then(tenure.OpOnce(t.Name(), op)),
 	} {
 		_, err := txn.Commit(f.ctx)
 		check(t, err)
@@ -174,7 +174,7 @@ func TestJobsOfATransactionCarryTheContextOfItsCommit(t *testing.T) {
 		}
 	}
 	// In another trace, the repetition is still skipped, and the Op has kept no context.
-	_, err := f.client.Txn().Then(tenure.OpOnce(t.Name(), op), op).Commit(t.Context())
+	_, err := f.client.Transaction().Then(tenure.OpOnce(t.Name(), op), op).Commit(t.Context())
 	check(t, err)
 	if job, _ := f.work(succeed); job.Traceparent != "" {
 		t.Error(job.Traceparent)
@@ -193,8 +193,8 @@ func TestAContextThatDoesNotFitIsLeftOut(t *testing.T) {
 	if job, _ := f.work(succeed); job.Traceparent == "" || job.Tracestate != "" {
 		t.Error(job.Traceparent, job.Tracestate)
 	}
-	headers := tenure.Fields{"a": strings.Repeat("x", 8191)}
-	f.enqueue(f.ctx, tenure.Fields{"headers": headers})
+	headers := map[string]string{"a": strings.Repeat("x", 8191)}
+	f.enqueue(f.ctx, tenure.Headers(headers))
 }
 
 func TestARefusedEnqueueIsAnError(t *testing.T) {

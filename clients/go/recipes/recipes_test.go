@@ -407,7 +407,7 @@ func TestLeadSafely(t *testing.T) {
 func TestLastSeat(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
-	check(t, client.CreatePool(t.Context(), "concert", 1))
+	check(t, client.Pool("concert").Create(t.Context(), 1))
 	start(t, directory, "last-seat", "declined").end(t)
 	first := startPaused(t, directory, "last-seat", "ann")
 	begun(t, directory, "charges.log")

@@ -53,7 +53,7 @@ func TestEachTestHasAnEmptyServerThatIsTheDefault(t *testing.T) {
 					t.Fatal(i, count, err)
 				}
 			}
-			settings := tenure.Follow(t.Context(), early, "limits", "")
+			settings := tenure.FollowSettings(t.Context(), early, "limits", "")
 			changed := settings.Changed()
 			s.check(s.Client.Change(t.Context(), "configs:publish", tenure.Fields{"key": "limits", "content": "7"}, nil))
 			<-changed

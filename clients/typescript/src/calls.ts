@@ -94,6 +94,7 @@ const QUICK = new Set(
     .map((call) => `/v1/${call}`),
 );
 
+/** The options that every call accepts. */
 export interface CallOptions {
   /**
    * When this signal is aborted, the call throws the signal's reason. A change may still happen.

@@ -11,6 +11,7 @@ import {
   content,
   type Entry,
   entry,
+  list,
   type PutOptions,
   type Requirements,
   requirements,
@@ -21,11 +22,14 @@ import { Counter, Pool } from "./numbers.js";
 import { once, type Once, type OnceOptions } from "./once.js";
 import type { IdempotencyKey } from "./once-keys.js";
 import { enqueue, type EnqueueOptions, type Job, work, type WorkerOptions, type WorkStats } from "./queue.js";
+import { Registry } from "./registry.js";
 import { type Reservation, reserve, type ReserveOptions } from "./reservation.js";
+import { Schedule } from "./schedule.js";
 import { Session, type SessionOptions } from "./session.js";
 import { Settings, type SettingsOptions } from "./settings.js";
 import { sleep } from "./signals.js";
 import { type Transaction, type TransactionResult, wire } from "./transaction.js";
+import { type Watch, watch, type WatchOptions } from "./watch.js";
 
 /** How many times `update` tries. A key with more contention needs a lock. */
 const UPDATE_TRIES = 100;
@@ -33,6 +37,9 @@ const UPDATE_TRIES = 100;
 /**
  * A client of Tenure. A process needs only one. It connects when it is first used, does not keep
  * the process alive, and does not have to be closed.
+ *
+ * Any call can throw a `RefusedError` or an `UnavailableError`, and then nothing has changed. A
+ * change can also throw an `UnknownError`, and may then have happened.
  */
 export class Client {
   readonly #ownCalls: Calls;
@@ -109,7 +116,10 @@ export class Client {
     }
   }
 
-  /** Writes a key and returns its revision. */
+  /**
+   * Writes a key and returns its revision. Throws a `ConflictError` if `ifRevision` does not hold,
+   * and a `FencedError` or `LostError` if a required lock is lost.
+   */
   async put(key: string, value: string | Uint8Array, options: PutOptions & CallOptions = {}): Promise<number> {
     const body = { key, ...content("value", value), session: options.session?.id, ...requirements(options) };
     type Put = { header: { revision: string } };
@@ -118,7 +128,11 @@ export class Client {
 
   /**
    * Changes a key depending on its current value. `change` gets the text, or `undefined` if the key
-   * does not exist. It runs again if another caller changed the key in the meantime.
+   * does not exist. It runs again if another caller changed the key in the meantime, so it must
+   * have no side effects. Returns the revision of the write.
+   *
+   * After 100 tries, this throws a `ConflictError`. After an `UnknownError`, the update was applied
+   * once or not at all.
    */
   async update(
     key: string,
@@ -137,24 +151,27 @@ export class Client {
     }
   }
 
-  /** Deletes a key. Returns whether it existed. */
+  /** Deletes a key. Returns whether it existed. Requirements fail as in `put`. */
   async delete(key: string, options: Requirements & CallOptions = {}): Promise<boolean> {
     const body = { key, ...requirements(options) };
     type Deleted = { deleted: string };
     return (await named("delete", this.#calls.change<Deleted>("/v1/kv:delete", body, options))).deleted !== "0";
   }
 
-  /** Reads all keys that begin with `prefix`, in order, all at the same revision. */
+  /**
+   * Reads all keys that begin with `prefix`, in order, all at the same revision. If that revision
+   * is compacted meanwhile, it starts again, and throws a `CompactedError` after five tries.
+   */
   async list(prefix: string, options?: CallOptions): Promise<Entry[]> {
-    type Page = { header: { revision: string }; records: WireRecord[]; next: string };
-    const all: Entry[] = [];
-    let page: Partial<Page> = {};
-    do {
-      const at: Body = page.next ? { resume: page.next, revision: page.header?.revision } : {};
-      page = await this.#calls.read<Page>("/v1/kv:range", { key: prefix, prefix: true, ...at }, options);
-      all.push(...(page.records ?? []).map(entry));
-    } while (page.next);
-    return all;
+    return (await list(this.#calls, prefix, options)).entries;
+  }
+
+  /**
+   * Follows all keys that begin with `prefix`. It reports every change that is made after the
+   * promise has resolved: `for await (const event of await client.watch("prices/"))`.
+   */
+  watch(prefix: string, options: WatchOptions = {}): Promise<Watch> {
+    return named("watch", watch(this.#calls, prefix, options));
   }
 
   /**
@@ -204,6 +221,16 @@ export class Client {
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   settings<T = any>(name: string, options: SettingsOptions<T> = {}): Promise<Settings<T>> {
     return Settings.open(this.#calls, name, options);
+  }
+
+  /** Returns a schedule, which enqueues jobs by a calendar. Its `put` creates it. */
+  schedule(name: string): Schedule {
+    return new Schedule(this.#calls, name);
+  }
+
+  /** Returns the registry, in which services register their instances and find each other. */
+  registry(): Registry {
+    return new Registry(this.#calls);
   }
 
   /** Returns a counter. Its first change creates it. */

@@ -17,6 +17,7 @@ export class TenureError extends Error {
     this.code = code;
   }
 
+  /** The name of the error's class. */
   override get name(): string {
     return this.constructor.name;
   }
@@ -151,10 +152,21 @@ export class NeedsReconcileError extends RefusedError {}
 export class NotRetainedError extends RefusedError {}
 /** The session has ended. */
 export class SessionExpiredError extends RefusedError {}
+/** The wait would never end, because its holder waits for this caller. */
+export class DeadlockError extends RefusedError {}
+/** The login has failed, or the user lacks the permission. */
+export class DeniedError extends RefusedError {}
+/** A limit of rate, size or quota is reached. */
+export class LimitError extends RefusedError {}
+/** The history that the call needs was compacted, or lost in a restore. */
+export class CompactedError extends RefusedError {}
+/** A job with this key or merge key exists, and `onDuplicate` is `error`. */
+export class DuplicateError extends RefusedError {}
 
 brand({ TenureError, InvalidError, UnavailableError, UnknownError, RetryableError, LostError, FailedError });
 brand({ RefusedError, HeldError, NotFoundError, ConflictError, FencedError, MismatchError, InFlightError });
 brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError });
+brand({ DeadlockError, DeniedError, LimitError, CompactedError, DuplicateError });
 
 const KINDS: Record<string, typeof RefusedError> = {
   HELD: HeldError,
@@ -167,6 +179,14 @@ const KINDS: Record<string, typeof RefusedError> = {
   NEEDS_RECONCILE: NeedsReconcileError,
   RESULT_NOT_RETAINED: NotRetainedError,
   SESSION_EXPIRED: SessionExpiredError,
+  DEADLOCK: DeadlockError,
+  DENIED: DeniedError,
+  UNAUTHENTICATED: DeniedError,
+  RATE_LIMITED: LimitError,
+  QUOTA: LimitError,
+  TOO_LARGE: LimitError,
+  COMPACTED: CompactedError,
+  DUPLICATE: DuplicateError,
 };
 
 /** @internal Creates the error for a refusal. */

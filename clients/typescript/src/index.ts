@@ -3,12 +3,17 @@ export type { CallOptions, ClientOptions } from "./calls.js";
 export { Client } from "./client.js";
 export type { Duration, Wait } from "./duration.js";
 export {
+  CompactedError,
   ConflictError,
+  DeadlockError,
+  DeniedError,
+  DuplicateError,
   FailedError,
   FencedError,
   HeldError,
   InFlightError,
   InvalidError,
+  LimitError,
   LostError,
   MismatchError,
   NeedsReconcileError,
@@ -28,11 +33,14 @@ export { Counter, Pool } from "./numbers.js";
 export type { Once, OnceOptions } from "./once.js";
 export type { IdempotencyKey } from "./once-keys.js";
 export { retryableIfRefused } from "./outcome.js";
-export { type EnqueueOptions, Job, JobError, type WorkerOptions, type WorkStats } from "./queue.js";
+export { type EnqueueOptions, Job, JobError, type JobOptions, type WorkerOptions, type WorkStats } from "./queue.js";
+export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./registry.js";
 export { Reservation, type ReserveOptions } from "./reservation.js";
+export type { Schedule, ScheduleInfo, ScheduleOptions } from "./schedule.js";
 export { Session, type SessionOptions } from "./session.js";
 export { Settings, type SettingsOptions } from "./settings.js";
 export type { Settlement, UnknownAttempt } from "./settle.js";
 export { stopSignal } from "./signals.js";
 export type { Change, Condition, Transaction, TransactionResult } from "./transaction.js";
 export type { TlsOptions } from "./transport.js";
+export type { Watch, WatchEvent, WatchOptions } from "./watch.js";

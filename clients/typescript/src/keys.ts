@@ -2,14 +2,18 @@
 
 import { types } from "node:util";
 
-import type { Body } from "./calls.js";
-import { InvalidError } from "./errors.js";
+import type { Body, CallOptions, Calls } from "./calls.js";
+import { CompactedError, InvalidError } from "./errors.js";
 import type { LockGuard } from "./lock.js";
 import type { Session } from "./session.js";
 
+const LIST_TRIES = 5;
+
 /** A key with its value. */
 export interface Entry {
+  /** The whole key, including any prefix. */
   key: string;
+  /** The value, decoded as UTF-8. */
   value: string;
   /** The value as bytes, for values that are not text. */
   bytes: Uint8Array;
@@ -27,6 +31,7 @@ export interface Requirements {
   ifRevision?: number | null | undefined;
 }
 
+/** The options of `put`. */
 export interface PutOptions extends Requirements {
   /** The key is deleted when this session ends. */
   session?: Session | undefined;
@@ -53,6 +58,31 @@ export function entry(wire: WireRecord): Entry {
     revision: Number(wire.mod_revision),
     version: Number(wire.version),
   };
+}
+
+/** Reads all keys with a prefix at one revision. Starts again if that revision is compacted. */
+export async function list(
+  calls: Calls,
+  prefix: string,
+  options?: CallOptions,
+): Promise<{ entries: Entry[]; revision: number }> {
+  type Page = { header: { revision: string }; records: WireRecord[]; next: string };
+  const read = (at?: Body) => calls.read<Page>("/v1/kv:range", { key: prefix, prefix: true, ...at }, options);
+  for (let tries = 1; ; tries++) {
+    try {
+      let page = await read();
+      // Later headers have the current revision, not that of their records.
+      const revision = Number(page.header.revision);
+      const entries = page.records.map(entry);
+      while (page.next) {
+        page = await read({ resume: page.next, revision });
+        entries.push(...page.records.map(entry));
+      }
+      return { entries, revision };
+    } catch (error) {
+      if (!(error instanceof CompactedError) || tries === LIST_TRIES) throw error;
+    }
+  }
 }
 
 /** Encodes a value as the API's field `name` for text, or `name_bytes` for bytes. */

@@ -23,6 +23,7 @@ import { Span } from "./tracing.js";
 /** The pause between two tries to leave a queue or to release a lock. */
 const RETRY_MS = 300;
 
+/** The options of `lock` and `leader`. */
 export interface LockOptions extends SessionOptions {
   /**
    * How long to wait while another caller holds the lock. By default, `lock` does not wait and
@@ -57,6 +58,7 @@ interface Grant {
 
 /** A lock that this process holds. */
 export class LockGuard implements AsyncDisposable {
+  /** The name that was given to `lock` or `leader`. */
   readonly name: string;
   /** The fencing token, larger than that of every earlier holder. Send it with what you write. */
   readonly token: number;
@@ -88,6 +90,7 @@ export class LockGuard implements AsyncDisposable {
     calls: Calls,
     acquire: Acquire,
     grant: Grant,
+    /** The session that holds the lock. */
     readonly session: Session,
     { session: given, signal }: LockOptions,
   ) {

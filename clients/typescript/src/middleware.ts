@@ -54,6 +54,7 @@ import { type FixedResponse, replayOf, respond } from "./respond.js";
 import { watchExpress, watchFastify } from "./route-errors.js";
 import { isUndecided, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 
+/** The options of `idempotent`. Invalid ones throw an `InvalidError` at once. */
 export interface IdempotentOptions<Request = any> {
   /**
    * Returns the id of the user or customer, as authenticated by your own login. Two callers can use
@@ -112,7 +113,9 @@ type Settled = Settlement<SettledResponse>;
 
 /** The response that retries get after `settle` has found that the work was done. */
 export interface SettledResponse {
+  /** From 200 to 599. */
   status: number;
+  /** Default: none, except `content-type` for a JSON body. */
   headers?: Record<string, string | readonly string[]> | undefined;
   /** Anything other than text or bytes is sent as JSON. */
   body?: unknown;

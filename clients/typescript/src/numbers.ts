@@ -11,6 +11,7 @@ export class Counter {
   /** @internal */
   constructor(
     calls: Calls,
+    /** The name that was given to `client.counter`. */
     readonly name: string,
   ) {
     this.#ownCalls = calls;
@@ -62,6 +63,7 @@ export class Pool {
   /** @internal */
   constructor(
     calls: Calls,
+    /** The name that was given to `client.pool`. */
     readonly name: string,
   ) {
     this.#ownCalls = calls;

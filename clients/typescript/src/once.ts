@@ -18,6 +18,7 @@ import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js
 import { alive } from "./signals.js";
 import { Span } from "./tracing.js";
 
+/** The options of `once`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
 export interface OnceOptions<T = any> {
   /**
@@ -54,6 +55,7 @@ export interface OnceOptions<T = any> {
   signal?: AbortSignal | undefined;
 }
 
+/** The outcome of work that runs once. */
 export interface Once<T> {
   /** Whether this call did the work. */
   ran: boolean;

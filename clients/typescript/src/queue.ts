@@ -33,10 +33,14 @@ import { clearTimeout, setTimeout, type Timer } from "./timers.js";
 import { messagingSpan, type TraceFields, traceFields } from "./tracing.js";
 import { NoResponseError } from "./transport.js";
 
-export interface EnqueueOptions extends CallOptions {
-  /** Delivers the job after this delay. */
+/** The options of `enqueue`. */
+export interface EnqueueOptions extends JobOptions, CallOptions {}
+
+/** When and how a job is delivered. */
+export interface JobOptions {
+  /** Delivers the job after this delay: at most 366 days. Default: at once. */
   delay?: Duration | undefined;
-  /** Delivers the job at this time or later. */
+  /** Delivers the job at this time or later. It cannot be combined with `delay`. */
   at?: Date | undefined;
   /**
    * An idempotency key, such as an order id. A repeat gets the first job's id, even after that job
@@ -52,6 +56,14 @@ export interface EnqueueOptions extends CallOptions {
    * merge key has not started. It cannot be combined with `key`.
    */
   mergeKey?: Id | undefined;
+  /** With `done`, `mergeKey` also merges with a job that has started. Default: `started`. */
+  mergeUntil?: "started" | "done" | undefined;
+  /**
+   * What happens if `key` or `mergeKey` is taken. `return`, the default, returns the earlier job's
+   * id. `replace` also gives the new payload to a merged job, and is refused once that has started.
+   * `error` throws a `DuplicateError`.
+   */
+  onDuplicate?: "return" | "replace" | "error" | undefined;
   /** From -8 to 7. Higher priorities are delivered first. Default: 0. */
   priority?: number | undefined;
   /** Jobs of the same group run one after the other, in order. */
@@ -63,9 +75,23 @@ export interface EnqueueOptions extends CallOptions {
    * or 20.
    */
   maxAttempts?: number | undefined;
+  /** The handler gets them as `job.headers`: at most 64, and 8 KiB in total. */
   headers?: Record<string, string> | undefined;
+  /**
+   * How soon another worker gets the job if its worker dies: 1 s to 12 hours. Default: the setting
+   * of the queue, or 30 s.
+   */
+  visibility?: Duration | undefined;
+  /**
+   * How long the job can be read after it has ended: at most 30 days. Default: the setting of the
+   * queue, or one day.
+   */
+  retention?: Duration | undefined;
+  /** The job becomes a dead letter if it is not delivered within this time. Default: no limit. */
+  expireAfter?: Duration | undefined;
 }
 
+/** The options of `worker`. */
 export interface WorkerOptions {
   /** Stops the worker when it is aborted. */
   signal?: AbortSignal | undefined;
@@ -97,7 +123,9 @@ export interface WorkerOptions {
 
 /** The number of jobs that a worker has handled. */
 export interface WorkStats {
+  /** Jobs that were completed. */
   done: number;
+  /** Attempts that failed or timed out. */
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
   lost: number;
@@ -107,6 +135,7 @@ export interface WorkStats {
 
 /** Thrown by a handler to set when the job is retried, or `never` if no attempt can succeed. */
 export class JobError extends Error {
+  /** The pause before the next attempt, or `never` to make the job a dead letter. */
   readonly retry: Duration | "never";
 
   constructor(reason: string, retry: Duration | "never") {
@@ -136,6 +165,7 @@ const REASON_MAX = 1024;
 /** How many jobs a worker remembers that succeeded after their lease had ended. */
 const LATE_MAX = 1000;
 const UNCONFIRMED = "the handler returned after its signal was aborted, so it may not have finished";
+const ON_DUPLICATE = { return: "RETURN_EXISTING", replace: "REPLACE_PAYLOAD", error: "ERROR" };
 const HEARTBEAT = "/v1/queues:heartbeat";
 /** The codes of permanent refusals, which a retry would get again. */
 const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"];
@@ -159,6 +189,7 @@ interface WireJob {
 
 /** A job that this process has received. */
 export class Job {
+  /** The id that `enqueue` has returned. */
   readonly id: string;
   /** The fencing token of this delivery, larger than that of every earlier one. */
   readonly token: number;
@@ -169,10 +200,13 @@ export class Job {
   readonly effectKey: string;
   /** The idempotency key that the job was enqueued with. */
   readonly key: string | undefined;
+  /** The queue that has delivered the job. */
   readonly queue: string;
   /** 1 for the first delivery. */
   readonly attempt: number;
+  /** The number of attempts before the job becomes a dead letter. */
   readonly maxAttempts: number;
+  /** The headers that the job was enqueued with. */
   readonly headers: Readonly<Record<string, string>>;
   /** Why the last attempt failed. */
   readonly lastError: string | undefined;
@@ -320,27 +354,38 @@ export class Job {
 
 brand({ JobError, Job });
 
-/** Adds a job and returns its id. */
-export async function enqueue(calls: Calls, queue: string, payload: unknown, options: EnqueueOptions): Promise<string> {
-  const { delay, at, mergeKey, priority, group, tenant, maxAttempts, headers, signal } = options;
+/** A new job in the JSON of the API. */
+export function newJob(payload: unknown, options: JobOptions): Body {
+  const { delay, at, mergeKey, mergeUntil = "started", onDuplicate } = options;
+  const { priority, group, tenant, maxAttempts, headers } = options;
   const isRaw = typeof payload === "string" || types.isUint8Array(payload);
   const text = isRaw ? payload : JSON.stringify(payload);
   if (text === undefined) throw new InvalidError("payload: give text, bytes, or a value for JSON");
   if (Number.isNaN(at?.getTime())) throw new InvalidError("at: this is not a valid date");
-  const job = {
+  return {
     ...content("payload", text),
     delay_ms: delay === undefined ? undefined : millis(delay, "delay"),
     run_at_unix_ms: at?.getTime(),
-    key: "key" in options ? idText(options.key) : undefined,
+    ...("key" in options && { key: idText(options.key) }),
     key_retention_ms: retentionMillis(options.keyRetention, "keyRetention"),
     merge_key: mergeKey === undefined ? undefined : idText(mergeKey),
-    merge_scope: mergeKey === undefined ? undefined : "UNTIL_STARTED",
+    merge_scope: mergeKey === undefined ? undefined : `UNTIL_${mergeUntil.toUpperCase()}`,
+    on_duplicate: onDuplicate && (ON_DUPLICATE[onDuplicate] ?? onDuplicate),
     priority,
     group,
     tenant,
     max_attempts: maxAttempts,
     headers,
+    visibility_ms: millisOr(options.visibility, "visibility"),
+    retention_ms: millisOr(options.retention, "retention"),
+    ttl_ms: millisOr(options.expireAfter, "expireAfter"),
   };
+}
+
+/** Adds a job and returns its id. */
+export async function enqueue(calls: Calls, queue: string, payload: unknown, options: EnqueueOptions): Promise<string> {
+  const { headers, signal } = options;
+  const job = newJob(payload, options);
   type EnqueueResponse = { jobs: { id: string; state: string }[] };
   const span = messagingSpan("send", queue);
   return span.endAfter(async () => {

@@ -13,6 +13,7 @@ import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
 import { alive, isStopping, onAbort, sleep } from "./signals.js";
 
+/** The options of `reserve`. */
 export interface ReserveOptions extends CallOptions {
   /** How many units to reserve. Default: 1. */
   quantity?: number | undefined;
@@ -60,6 +61,7 @@ type Extended = { remaining_ms: string };
 export class Reservation {
   /** The fencing token. */
   readonly token: number;
+  /** The number of reserved units. */
   readonly quantity: number;
   readonly #calls: Calls;
   readonly #hold: Body;

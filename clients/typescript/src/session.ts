@@ -23,6 +23,7 @@ import { LostError, RefusedError, SessionExpiredError, UnavailableError, Unknown
 import { Lease, PendingLease } from "./lease.js";
 import { idle } from "./signals.js";
 
+/** The options of `session`, and of the session that a lock creates. */
 export interface SessionOptions {
   /** How long the session outlives its last renewal: at least 1 s. Default: 15 s. */
   ttl?: Duration | undefined;
@@ -58,6 +59,7 @@ const RENEW = "/v1/sessions:renew";
 /** @internal The host and pid that identify this process to operators. */
 export const PROCESS = { host: hostname(), pid: `${process.pid}` };
 
+/** Proves that this process is alive. When it ends, its locks and keys are released. */
 export class Session implements AsyncDisposable {
   readonly #calls: Calls;
   readonly #token: string;

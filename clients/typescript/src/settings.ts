@@ -16,6 +16,7 @@ import { brand } from "./copies.js";
 import { NotFoundError, RefusedError, UnavailableError, warn } from "./errors.js";
 import { idle } from "./signals.js";
 
+/** The options of `settings`, for values of the type `T`. */
 export interface SettingsOptions<T> {
   /** The value if nothing is published, or if neither a server nor the file can be read. */
   default?: T | undefined;
@@ -48,6 +49,7 @@ const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 2000];
 /** The second line of the file, after its checksum. */
 const MAGIC = "tenure-config 1";
 
+/** Settings that follow their published versions, and keep their value during an outage. */
 export class Settings<T> implements Disposable {
   readonly #calls: Calls;
   readonly #options: SettingsOptions<T>;
@@ -58,6 +60,7 @@ export class Settings<T> implements Disposable {
 
   private constructor(
     calls: Calls,
+    /** The name under which the settings are published. */
     readonly name: string,
     options: SettingsOptions<T>,
   ) {

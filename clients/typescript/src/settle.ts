@@ -15,6 +15,7 @@ import { alive } from "./signals.js";
 
 /** An attempt whose outcome is unknown. */
 export interface UnknownAttempt {
+  /** The key of `once` as text, or the request's idempotency key. */
   key: string;
   /** The key that the attempt had for other systems. */
   effectKey: string;

@@ -25,6 +25,7 @@ import { requireRealTicks } from "./timers.js";
 export interface TestServer extends AsyncDisposable {
   /** Its address, as `host:port`. */
   readonly endpoint: string;
+  /** A client of this server. */
   readonly client: Client;
   /**
    * Lets clients with these `endpoints` use them for the rest of the test. Call it before the test

@@ -2,36 +2,70 @@
 
 import type { Body } from "./calls.js";
 import type { LockGuard } from "./lock.js";
-import { lockHeld, type WireRecord } from "./keys.js";
-import { withCheckedKeys } from "./once-keys.js";
-import { Job } from "./queue.js";
+import { content, lockHeld, type WireRecord } from "./keys.js";
+import { type IdempotencyKey, withCheckedKeys } from "./once-keys.js";
+import { Job, type JobOptions, newJob } from "./queue.js";
 import { isPlainObject } from "./results.js";
 import { traceFields } from "./tracing.js";
 
 /**
- * One condition, with the names of the HTTP API: `{ key: { key: "a", value: "1" } }` compares the
- * value of a key, and `{ key: { key: "a", version: 0 } }` requires that it does not exist.
- * `{ key: { key: "a", mod_revision: entry.revision } }` requires that it has not changed.
+ * One condition, such as `{ key: { key: "a", value: "1" } }`. Those that are not described here
+ * have the fields of the HTTP API.
  */
 export type Condition = {
+  /**
+   * Compares one fact of a key, by default for equality. `version: 0` requires that it does not
+   * exist, and `mod_revision: entry.revision` that it has not changed.
+   */
+  key?: { key: string; prefix?: boolean; relation?: "EQUAL" | "NOT_EQUAL" | "GREATER" | "LESS" } & (
+    | { value: string }
+    | { version: number }
+    | { mod_revision: number }
+    | { create_revision: number }
+    | { session: string }
+  );
+  /** The counter is within these inclusive bounds. */
+  counter?: { name: string; min?: number; max?: number };
+  /** The work of this key has not been done. */
+  not_done?: { key: IdempotencyKey; scope?: string };
+  /** Reverses the condition. Default: false. */
+  not?: boolean;
+} & {
   [fact in
-    | "key"
     | "session_alive"
     | "lock_held"
-    | "not_done"
     | "receipt_valid"
     | "attempt_valid"
-    | "counter"
     | "config"
     | "registered"
     | "schedule"]?: Body;
-} & { not?: boolean };
+};
 
-/** One change, with the name of its call and its body: `{ put: { key: "a", value: "1" } }`. */
+/**
+ * One change, such as `{ put: { key: "a", value: "1" } }`. Those that are not described here have
+ * the fields of the HTTP API.
+ */
 export type Change = {
+  /** Writes a key. It is deleted when the session with the id `session` ends. */
+  put?: { key: string; value: string | Uint8Array; session?: string };
+  /** Deletes a key or, with `prefix`, all keys that begin with it. */
+  delete?: { key: string; prefix?: boolean };
+  /** Adds to a counter. Beyond `min` or `max`, the whole transaction throws a `ConflictError`. */
+  counter_add?: { name: string; delta: number; min?: number; max?: number };
+  /** Sets a counter. */
+  counter_set?: { name: string; value: number };
+  /** Adds a job, as `client.enqueue` does. */
+  enqueue?: { queue: string; payload: unknown } & JobOptions;
+  /** Completes a job. If another worker has it, the whole transaction throws a `FencedError`. */
+  ack?: Job;
+  /** Makes `ops` only the first time for this key. Default of `retention_ms`: 30 days. */
+  once?: { record: { key: IdempotencyKey; scope?: string; retention_ms?: number }; ops?: readonly Change[] };
+  /** A nested transaction. */
+  txn?: { compares?: readonly Condition[]; then?: readonly Change[]; otherwise?: readonly Change[] };
+} & {
   [call in
-    | `${"put" | "delete" | "range" | "once" | "txn"}`
-    | `counter_${"add" | "set" | "delete"}`
+    | "range"
+    | "counter_delete"
     | `job_${"enqueue" | "ack" | "nack" | "release" | "cancel"}`
     | `idempotency_${"begin" | "complete" | "fail" | "checkpoint" | "delete"}`
     | `reservation_${"confirm" | "cancel" | "extend"}`
@@ -44,15 +78,19 @@ export type Change = {
     | "sequence_next"]?: Body;
 };
 
+/** Conditions and changes that are applied in one step. */
 export interface Transaction {
   /** Unless these locks and jobs are still held, nothing happens (`FencedError`). */
   require?: readonly (LockGuard | Job)[] | undefined;
   /** If all these conditions are true, `then` runs. Otherwise `else` runs. */
   if?: readonly Condition[] | undefined;
+  /** The changes to make, in order. If one is refused, none happens. */
   then?: readonly Change[] | undefined;
+  /** The changes to make if a condition is false. Default: none. */
   else?: readonly Change[] | undefined;
 }
 
+/** What a transaction has done. */
 export interface TransactionResult {
   /** Whether `then` happened. */
   succeeded: boolean;
@@ -64,9 +102,20 @@ export interface TransactionResult {
 
 export function wire(transaction: Transaction): Body {
   const { require = [], if: compares = [], then = [], else: otherwise = [] } = transaction;
-  const copy = withCheckedKeys({ compares, then, otherwise }) as Body;
+  const copy = withCheckedKeys({ compares, then: then.map(wireChange), otherwise: otherwise.map(wireChange) }) as Body;
   addTraceFields(copy);
   return { requires: require.map(required), ...copy };
+}
+
+function wireChange({ enqueue, ack, ...change }: Change): Body {
+  const { put, once, txn } = change;
+  const body: Body = change;
+  if (enqueue) body.job_enqueue = { queue: enqueue.queue, jobs: [newJob(enqueue.payload, enqueue)] };
+  if (ack) body.job_ack = { receipts: [ack.receipt] };
+  if (put) body.put = { ...put, value: undefined, ...content("value", put.value) };
+  if (once) body.once = { ...once, ops: once.ops?.map(wireChange) };
+  if (txn) body.txn = { ...txn, then: txn.then?.map(wireChange), otherwise: txn.otherwise?.map(wireChange) };
+  return body;
 }
 
 /** Adds the current trace context to each new job that has none, even in nested changes. */

@@ -1,4 +1,4 @@
-// The JavaScript in docs/start/testing.md, run as a reader would run it.
+// The documentation: comments on the public API, and the JavaScript in docs/start/testing.md.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
@@ -19,4 +19,30 @@ test("the tests of the payment endpoint pass", async (t) => {
   const program = new Program(["--test-reporter=tap", "shop.test.mjs"], "survives", env, directory);
   assert.equal(await program.ended, 0, program.out);
   assert.match(program.out, /^# pass 2$/m);
+});
+
+test("every public name, method and option has a comment", () => {
+  // The compiler writes declarations in a fixed layout, without internal members.
+  const read = (module: string) => readFileSync(join(import.meta.dirname, `../package/${module}.d.ts`), "utf8");
+  const exported = [...read("index").matchAll(/\{([^}]*)\} from "\.\/(.*)\.js"/g)];
+  assert(exported.length > 10);
+  const missing: string[] = [];
+  for (const [, names, module = ""] of [...exported, ["", undefined, "testing"]]) {
+    let [owner, previous, previousName] = ["", "", ""];
+    for (const line of read(module).split("\n")) {
+      const declared = /^(?:export )?(?:declare )?(?:class|interface|type|function|const) (\w+)/.exec(line)?.[1];
+      const isPublic = line.startsWith("export") && (names?.split(/\W+/).includes(declared ?? "") ?? true);
+      // The comment of a function covers its parameters, and that of a union its variants.
+      if (declared)
+        owner = isPublic && !/ function | type (Duration|Settlement|TestContext)\b/.test(line) ? declared : "";
+      const member = /^ {4}(?:readonly |static |get )*(\w+)[?:(<]/.exec(line)?.[1];
+      const name = declared
+        ? isPublic && declared
+        : owner && member && member !== "constructor" && `${owner}.${member}`;
+      // Overloads share the comment of the first one.
+      if (name && name !== previousName && !previous.endsWith("*/")) missing.push(`${module}: ${name}`);
+      [previous, previousName] = [line, name || previousName];
+    }
+  }
+  assert.deepEqual(missing, []);
 });

@@ -58,7 +58,23 @@ type line struct {
 		IfRevision                             *uint64 `json:"if_revision"`
 		Fail, Unknown, Declined                bool
 		OnUnknown                              string `json:"on_unknown"`
-		If, Put                                []struct {
+
+		Prefix, Append, Calendar, Group, Tenant string
+		Service, Instance, Address              string
+		Port, Priority                          int
+		Tags                                    []string
+		Headers                                 map[string]string
+		Existing                                bool
+		FromRevision                            uint64 `json:"from_revision"`
+		MergeUntil                              string `json:"merge_until"`
+		OnDuplicate                             string `json:"on_duplicate"`
+		At                                      int64  `json:"at_unix_ms"`
+		MaxAttempts                             int    `json:"max_attempts"`
+		ExpireAfter                             ms     `json:"expire_after_ms"`
+		TimeZone                                string `json:"time_zone"`
+		NoOverlap                               bool   `json:"no_overlap"`
+		Grace                                   ms     `json:"grace_ms"`
+		If, Put                                 []struct {
 			Key   string
 			Value *string
 		}
@@ -238,6 +254,70 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			return response{"value": nil, "revision": 0}, nil
 		}
 		return response{"value": record.Value, "revision": record.Revision}, err
+	case "list":
+		all, err := c.List(ctx, a.Prefix)
+		keys := []string{}
+		for _, record := range all {
+			keys = append(keys, record.Key)
+		}
+		return response{"keys": keys}, err
+	case "update":
+		revision, err := c.Update(ctx, a.Key, func(old tenure.Record) (string, error) { return old.Value + a.Append, nil })
+		return response{"revision": revision}, err
+	case "watch":
+		start := addIf(nil, a.Existing, tenure.Existing())
+		watch, err := c.Watch(ctx, a.Prefix, addIf(start, a.FromRevision > 0, tenure.FromRevision(a.FromRevision))...)
+		d.keep(l.As, watch)
+		return nil, err
+	case "watch.next":
+		watch, err := on[*tenure.Watch](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		event, err := watch.Next(ctx)
+		return response{"type": event.Type, "key": event.Key, "value": event.Value, "revision": event.Revision}, err
+	case "schedule.put":
+		options := []tenure.ScheduleOption{
+			tenure.TimeZone(a.TimeZone), tenure.Grace(a.Grace.duration()), tenure.Priority(a.Priority),
+		}
+		options = addIf(options, a.NoOverlap, tenure.NoOverlap())
+		return nil, c.Schedule(a.Name).Put(ctx, a.Calendar, a.Queue, []byte(text(a.Body)), options...)
+	case "schedule.get":
+		info, err := c.Schedule(a.Name).Get(ctx)
+		if errors.Is(err, tenure.ErrNotFound) {
+			return response{"calendar": nil}, nil
+		}
+		return response{"calendar": info.Calendar, "queue": info.Queue, "paused": info.Paused}, err
+	case "schedule.pause":
+		return nil, c.Schedule(a.Name).Pause(ctx)
+	case "schedule.resume":
+		return nil, c.Schedule(a.Name).Resume(ctx)
+	case "schedule.delete":
+		return nil, c.Schedule(a.Name).Delete(ctx)
+	case "schedule.run":
+		id, err := c.Schedule(a.Name).Run(ctx)
+		return response{"id": id}, err
+	case "register":
+		registration, err := c.Registry().Register(ctx, a.Service, a.Address, a.Port,
+			tenure.Instance(a.Instance), tenure.Tags(a.Tags...), tenure.TTL(a.TTL.duration()))
+		d.keep(l.As, registration)
+		return nil, err
+	case "register.drain", "register.end":
+		registration, err := on[*tenure.Registration](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		if l.Call == "register.drain" {
+			return nil, registration.Drain(ctx)
+		}
+		return nil, registration.Deregister(ctx)
+	case "find":
+		all, err := c.Registry().Find(ctx, a.Service, a.Tags...)
+		instances := []response{}
+		for _, one := range all {
+			instances = append(instances, response{"instance": one.Instance, "address": one.Address, "port": one.Port})
+		}
+		return response{"instances": instances}, err
 	case "issuer":
 		issuer, err := c.Issuer(ctx)
 		return response{"issuer": issuer}, err
@@ -245,7 +325,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		value, err := c.Counter(a.Name).Add(ctx, a.By)
 		return response{"value": value}, err
 	case "txn":
-		txn := c.Txn()
+		txn := c.Transaction()
 		for _, one := range a.If {
 			if one.Value == nil {
 				txn.If(tenure.KeyAbsent(one.Key))
@@ -311,16 +391,23 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"result": done.Result, "ran": done.Ran}, err
 	case "idempotent":
 		return d.idempotent(l)
-	case "enqueue":
+	case "enqueue", "enqueue.options":
 		carrier := propagation.MapCarrier{"traceparent": a.Traceparent}
 		ctx = propagation.TraceContext{}.Extract(ctx, carrier)
-		var options []tenure.JobOption
-		if a.Key != "" {
-			options = append(options, tenure.IdempotencyKey(a.Key))
-		}
-		if a.MergeKey != "" {
-			options = append(options, tenure.MergeKey(a.MergeKey))
-		}
+		options := []tenure.JobOption{tenure.Priority(a.Priority),
+			tenure.Headers(a.Headers), tenure.Visibility(a.Visibility.duration())}
+		add := func(isGiven bool, option tenure.JobOption) { options = addIf(options, isGiven, option) }
+		add(a.Key != "", tenure.IdempotencyKey(a.Key))
+		add(a.MergeKey != "", tenure.MergeKey(a.MergeKey))
+		add(a.MergeUntil == "done", tenure.MergeUntilDone())
+		add(a.OnDuplicate == "replace", tenure.OnDuplicateReplace())
+		add(a.OnDuplicate == "error", tenure.OnDuplicateError())
+		add(a.Group != "", tenure.Group(a.Group))
+		add(a.Tenant != "", tenure.Tenant(a.Tenant))
+		add(a.At > 0, tenure.At(time.UnixMilli(a.At)))
+		add(a.MaxAttempts > 0, tenure.MaxAttempts(a.MaxAttempts))
+		add(a.Retention > 0, tenure.Retention(a.Retention.duration()))
+		add(a.ExpireAfter > 0, tenure.ExpireAfter(a.ExpireAfter.duration()))
 		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)), options...)
 		return response{"id": id}, err
 	case "work":
@@ -368,7 +455,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if a.File != "" {
 			options = append(options, tenure.LastKnown(a.File))
 		}
-		settings := tenure.Follow(context.Background(), c, a.Name, a.Default, options...)
+		settings := tenure.FollowSettings(context.Background(), c, a.Name, a.Default, options...)
 		d.keep(l.As, settings)
 		return response{"value": settings.Get()}, nil
 	case "settings.get":
@@ -378,7 +465,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		}
 		return response{"value": settings.Get()}, nil
 	case "pool":
-		return nil, c.CreatePool(ctx, a.Name, a.Size)
+		return nil, c.Pool(a.Name).Create(ctx, a.Size)
 	case "reserve":
 		options := []tenure.ReserveOption{tenure.TTL(a.TTL.duration())}
 		if a.Key != "" {
@@ -405,9 +492,16 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		case "reserve.give_back":
 			return nil, reservation.GiveBack(ctx)
 		}
-		return nil, reservation.Release(ctx)
+		return nil, reservation.Cancel(ctx)
 	}
 	return nil, errUnsupported
+}
+
+func addIf[O any](options []O, isGiven bool, option O) []O {
+	if isGiven {
+		return append(options, option)
+	}
+	return options
 }
 
 func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {

@@ -19,7 +19,7 @@ func main() {
 	leader, err := client.Leader(ctx, "main")
 	for err == nil {
 		fmt.Println(os.Args[1], "publishes its address")
-		_, err = client.Txn().Require(leader).
+		_, err = client.Transaction().Require(leader).
 			Then(tenure.OpPut("address", os.Args[1]+":5432")).Commit(ctx)
 		time.Sleep(100 * time.Millisecond)
 	}

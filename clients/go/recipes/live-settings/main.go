@@ -15,7 +15,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	limits := tenure.Follow(context.Background(), client, "app/limits", Limits{Rate: 10},
+	limits := tenure.FollowSettings(context.Background(), client, "app/limits", Limits{Rate: 10},
 		tenure.LastKnown("limits.json"))
 	for {
 		changed := limits.Changed()
