@@ -400,6 +400,9 @@ func (st *stage) resolve(path string) any {
 	if path == "$directory" {
 		return st.directory
 	}
+	if path == "$large" {
+		return strings.Repeat("x", 600<<10)
+	}
 	names := strings.Split(path[1:], ".")
 	found := st.results[names[0]]
 	for _, name := range names[1:] {
