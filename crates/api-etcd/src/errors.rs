@@ -139,7 +139,7 @@ pub fn from_request_error(failure: &RequestError) -> Status {
         RequestError::Denied(refusal) => return from_denial(refusal),
         RequestError::Refused(refusal) => match refusal {
             AdmissionError::Overloaded => TOO_MANY_REQUESTS,
-            AdmissionError::NoQuorum | AdmissionError::ResultUnavailable => NO_LEADER,
+            AdmissionError::NoQuorum | AdmissionError::AwaitingMembers | AdmissionError::ResultUnavailable => NO_LEADER,
             AdmissionError::Memory(_) | AdmissionError::DiskFull | AdmissionError::DiskFullForRecords => NO_SPACE,
             AdmissionError::TooExpensive(rejection) => return from_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,

@@ -277,6 +277,7 @@ pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::
             AdmissionError::Stopping
             | AdmissionError::NoQuorum
             | AdmissionError::StatesDiffer
+            | AdmissionError::AwaitingMembers
             | AdmissionError::ResultUnavailable,
         ) => ("NO_QUORUM", None),
         RequestError::Refused(AdmissionError::Memory(_)) => ("QUOTA", Some("--memory-hard-limit")),

@@ -53,6 +53,10 @@ async fn follow(context: Context, mut incoming: Incoming, outgoing: Outgoing) ->
     let mut next = v1::SnapshotFollowRequest::decode(message?).map_err(|error| Status::undecodable(&error))?.index;
     // After a linearizable read, an entry that is not applied here is not part of this history.
     let newest = query(&context, Consistency::Linearizable, |view| view.member.status()).await.map_err(into_status)?;
+    // Such a copy may yet be discarded, and its chain would rival that of the real cluster.
+    if newest.alarms.iter().any(|alarm| matches!(alarm, tenure_replica::Alarm::AwaitingMembers { .. })) {
+        return Err(Status::unavailable(tenure_replica::AdmissionError::AwaitingMembers.to_string()));
+    }
     if next > newest.applied {
         return Err(missing_entry(next));
     }

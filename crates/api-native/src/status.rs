@@ -129,6 +129,7 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             revision: machine.revision().0,
             compact_revision: machine.compacted().0,
             version: tenure_machine::release().to_owned(),
+            settle_remaining_ms: machine.settle_remaining_ms(),
             backups: if may_see_stats { machine.backups().to_vec() } else { Vec::new() },
             upgrade: crate::upgrade::describe(&status, machine.cluster_version()),
             cluster_version: u32::from(machine.cluster_version()),

@@ -573,6 +573,7 @@ impl Commit<'_> {
 
     fn member(&mut self, op: &Op) -> Result<OpReply, Rejection> {
         let record = self.m.members.change(op, self.m.cluster_version)?;
+        self.m.count_awaited_voters();
         let mut bytes = Vec::new();
         members::write(&mut bytes, &record);
         self.m.sums.event([sum_event::MEMBER, record.id.0, codec::fold(0, &bytes)]);

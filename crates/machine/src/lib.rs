@@ -47,7 +47,7 @@ pub use entry::wait::{CanWait, Wait};
 pub use import::Import;
 pub use metrics::{BEGIN_OUTCOMES, FENCED_KINDS, MachineMetrics, WAIT_BOUNDS_MS, WaitHistogram};
 pub use query::{Counts, Overload};
-pub use release::{CLUSTER_VERSION, NextChange, pretend_next_release, release, supported_version};
+pub use release::{CLUSTER_VERSION, NextChange, pretend_next_release, release, supported_version, without_build};
 pub use rules::access::checks::{NameSet, PrincipalRef};
 pub use rules::archive::{FILE_RECORDS_MAX, FinishedRecord, RecordRef};
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};

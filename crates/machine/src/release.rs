@@ -39,6 +39,12 @@ pub fn release() -> &'static str {
     if is_next_release() { concat!(env!("CARGO_PKG_VERSION"), "+next") } else { env!("CARGO_PKG_VERSION") }
 }
 
+/// The release that a member reports, without its build. One release has a build for each
+/// architecture, so only a replay that differs makes another build suspect.
+pub fn without_build(release: &str) -> &str {
+    release.split_once(' ').map_or(release, |(version, _)| version)
+}
+
 /// [`CLUSTER_VERSION`], or one more in a process that pretends to be the next release.
 pub fn supported_version() -> u16 {
     CLUSTER_VERSION + u16::from(is_next_release())

@@ -12,6 +12,7 @@
 //! Running attempts and delivered jobs have no session, and keep their leases: a worker that is
 //! still alive can finish, and its work does not run again. Tokens of the lost period match
 //! nothing. The table of members is empty, and the members of the new cluster register again.
+//! `rules/recovery.rs` has the precautions that follow.
 //!
 //! # Tokens and numbers
 //!
@@ -71,6 +72,7 @@ impl Machine {
             return Err(Rejection::invalid("a clone needs its own cluster id, which cannot be zero"));
         }
         self.snapshot_abort();
+        self.begin_recovery();
         // Members go first: Consul's catalog keeps the node of a member whose session ends.
         self.members.clear();
         self.end_sessions_at(revision);
@@ -121,13 +123,14 @@ impl Machine {
     }
 
     /// Advances every counter that issues unique numbers by `gap`, and every index that clients
-    /// poll to the current revision.
+    /// poll to the current revision. Unfinished attempts begin anew.
     fn advance_numbers(&mut self, gap: u64) {
         let now = self.revision;
         self.gap = self.gap.saturating_add(gap);
         self.first_znode_sequence = skip_names(self.first_znode_sequence, gap);
         let numbered = self.objects.table.iter().filter_map(|(key, object)| {
             let after = match object {
+                Object::IdempotencyRecord(it) => it.after_restore(self.stamp)?.into_object(),
                 Object::Sequence(it) => it.after_gap(gap).into_object(),
                 Object::Config(it) => Config::clone(it).after_gap(gap).into_object(),
                 Object::Pool(it) => Pool { granted: it.granted.saturating_add(gap), ..**it }.into_object(),

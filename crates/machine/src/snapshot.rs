@@ -125,6 +125,7 @@ impl Machine {
         b.varint(self.gap);
         if self.gap > 0 {
             (self.restored_at, self.first_znode_sequence).write(&mut b);
+            self.recovery.write(&mut b);
         }
         b.varint(self.waits.next);
         b.varint(self.requests.next_order);
@@ -321,6 +322,7 @@ impl SnapshotLoader {
         m.gap = r.varint(SUBJECT)?;
         if m.gap > 0 {
             (m.restored_at, m.first_znode_sequence) = Coded::read(r, SUBJECT)?;
+            m.recovery = Coded::read(r, SUBJECT)?;
         }
         m.waits.next = r.varint(SUBJECT)?;
         m.requests.next_order = r.varint(SUBJECT)?;

@@ -365,6 +365,7 @@ impl ImportedState {
         let index = machine.position().index.0;
         let member = member_id(name, cluster_token);
         let restore = RestoreOptions {
+            voters: 1,
             member,
             name: name.to_owned(),
             cluster_token: cluster_token.to_owned(),

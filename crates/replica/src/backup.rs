@@ -110,6 +110,8 @@ pub struct RestoreOptions {
     pub identity: Option<(u64, [u8; 16])>,
     /// The random id that identifies the new data directory.
     pub storage: [u8; 16],
+    /// How many voters must start before a restored cluster accepts writes.
+    pub voters: u32,
 }
 
 #[derive(Debug)]
@@ -214,6 +216,7 @@ impl Backup {
             };
             BackupError::Refused { reason }
         })?;
+        machine.await_voters(restore.voters);
         assert_eq!(machine.position(), position, "the log continues where the state ends");
         check_empty(directory)?;
         for (id, _) in machine.record_files() {
@@ -397,6 +400,7 @@ mod tests {
 
     fn restore(revision: u64, identity: Option<(u64, [u8; 16])>) -> RestoreOptions {
         RestoreOptions {
+            voters: 1,
             member: MemberId(2),
             name: "n0".to_owned(),
             cluster_token: "tenure".to_owned(),

@@ -25,6 +25,8 @@ pub struct Config {
     pub bootstrap_with_majority: bool,
     /// Whether this member has set its copy of migrated or restored data aside for a newer one.
     pub had_copy: bool,
+    /// Why this member must not found an empty cluster, such as a backup that it should restore.
+    pub founding_obstacle: Option<String>,
     /// This member's peer port. If the member's address in `peers` is wrong, other members try this
     /// port at the source IP address of its connections. Zero disables that fallback.
     pub peer_port: u16,
@@ -44,6 +46,7 @@ pub struct Config {
     /// The newest cluster version that this release supports. Tests lower it to simulate an older
     /// release.
     pub cluster_version: u16,
+    /// The version, and optionally the build, such as `0.1.0 (build 1a2b3c4d5e6f)`.
     pub release: String,
     #[doc(hidden)]
     #[cfg(debug_assertions)]
@@ -168,6 +171,7 @@ impl Config {
             peers: Vec::new(),
             bootstrap_with_majority: false,
             had_copy: false,
+            founding_obstacle: None,
             peer_port: 0,
             join: None,
             peers_authenticated: true,

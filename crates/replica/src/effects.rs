@@ -82,6 +82,8 @@ pub enum AdmissionError {
     ResultUnavailable,
     /// The states of the voters differ, and none has a majority.
     StatesDiffer,
+    /// The cluster was restored, and fewer voters have started than it waits for.
+    AwaitingMembers,
     TooLarge {
         bytes: usize,
         max: usize,
@@ -99,6 +101,7 @@ impl fmt::Display for AdmissionError {
         match self {
             Self::Overloaded => write!(f, "too many requests are waiting; try again later"),
             Self::NoQuorum => write!(f, "no leader: an election is under way, or this member cannot reach a majority"),
+            Self::AwaitingMembers => write!(f, "this restored cluster waits for more members: see `tenure status`"),
             Self::Memory(overload) => write!(f, "{overload}"),
             Self::TooExpensive(rejection) => write!(f, "{rejection}"),
             Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
@@ -181,6 +184,10 @@ pub enum Alarm {
     StatesDiffer { groups: Vec<Vec<String>> },
     /// This member has an empty log, and waits for the `absent` initial members.
     FirstStart { absent: Vec<String> },
+    /// This member has no data, and founds no cluster for this reason.
+    NotFounded { reason: String },
+    /// The restored cluster accepts no writes until this many more voters have started.
+    AwaitingMembers { missing: u32 },
     /// A peer cannot use its data directory, and cannot rejoin without a person.
     RejoinRefused { member: String, reason: String },
     /// A peer has applied entries that this member's cluster lacks.
@@ -320,6 +327,11 @@ impl fmt::Display for Alarm {
                     groups.iter().map(choice).collect::<Vec<_>>().join(", or ")
                 )
             }
+            Self::NotFounded { reason } => write!(f, "this member is empty, and founds no cluster, because {reason}"),
+            Self::AwaitingMembers { missing } => write!(
+                f,
+                "this restored cluster accepts no writes until {missing} more of its members have started. If you have restored on several machines, keep only one of the copies. Run `tenure member add NAME --peer HOST:PORT` there for each other member, and start these with empty directories. For a smaller cluster, stop all other copies for good, and run `tenure member expect N`"
+            ),
             Self::FirstStart { absent } => write!(
                 f,
                 "this member waits for {0}, because a first start needs all listed members: start {0}. Only if this cluster has never run, --bootstrap-with-majority lets a majority begin",

@@ -107,6 +107,8 @@ problem_kinds! {
     32 SecondCluster "SECOND_CLUSTER" Unavailable "another cluster expects this member"
     33 BackupStale "BACKUP_STALE" Warning "a backup is behind"
     34 BackupFailed "BACKUP_FAILED" Warning "a backup has failed"
+    35 NotFounded "NOT_FOUNDED" Unavailable "the backup keeps {} from founding a cluster"
+    36 AwaitingMembers "AWAITING_MEMBERS" Unavailable "the restored cluster waits for more members"
 }
 
 impl ProblemKind {
@@ -141,6 +143,8 @@ impl Alarm {
             Self::Peer { .. } | Self::UnreadableMessage { .. } => ProblemKind::Peer,
             Self::StatesDiffer { .. } => ProblemKind::StatesDiffer,
             Self::Diverged { .. } => ProblemKind::Diverged,
+            Self::NotFounded { .. } => ProblemKind::NotFounded,
+            Self::AwaitingMembers { .. } => ProblemKind::AwaitingMembers,
             Self::FirstStart { .. } => ProblemKind::FirstStart,
             Self::RejoinRefused { .. } => ProblemKind::RejoinRefused,
             Self::Fork { .. } | Self::OwnFork { .. } => ProblemKind::Forked,
@@ -279,6 +283,8 @@ fn without_majority(voters: &[&MemberView], mut alarms: Vec<Problem>) -> Health 
     let missing = if down.is_empty() { String::new() } else { format!(" (not {})", names.join(", ")) };
     let consequence = if all == 0 {
         "this member has not received the state of the cluster yet".to_owned()
+    } else if voters.iter().any(|it| it.has(ProblemKind::NotFounded)) {
+        "there is no cluster yet".to_owned()
     } else if up < all && voters.iter().any(|it| it.has(ProblemKind::FirstStart)) {
         "a first start needs all of them".to_owned()
     } else if up >= quorum && up < all && voters.iter().any(|it| it.has(ProblemKind::LogIncomplete)) {

@@ -81,6 +81,8 @@ pub struct Hello {
     pub restored_at: u64,
     /// The wall-clock time of the last entry that the sender has applied, to compare copies.
     pub applied_wall_ms: u64,
+    /// How many more voters the sender's restored cluster needs before it serves.
+    pub missing_voters: u64,
 }
 
 const HELLO_VERSION: u64 = 1;
@@ -475,7 +477,7 @@ fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, cluster_version, release, wall_ms,
         join, addresses, port, found_at, skipped_entries, applied, torn_term, dialled, copy_revision,
-        dialled_name, history, restored_at, applied_wall_ms
+        dialled_name, history, restored_at, applied_wall_ms, missing_voters
     }
     RejoinRequest { cluster_token, name, peer, id, cluster_version, release, loss, cluster }
     Join { cluster, secret, peers }
@@ -679,6 +681,7 @@ mod tests {
             history: vec![Epoch { first_index: 1, term: 3, tag: 5 }],
             restored_at: 4,
             applied_wall_ms: 6,
+            missing_voters: 2,
         }
     }
 
@@ -814,7 +817,8 @@ mod tests {
         assert_eq!(
             hex(hello().encode()),
             "010174ac0207026e3009abababababababababababababababab02039003020\
-             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e010103050406"
+             5302e312e3001cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd0203683a3103693a31ac02036a3a310105020308040609016e\
+             01010305040602"
         );
         let all: Vec<String> = messages().iter().map(|m| hex(m.encode())).collect();
         assert_eq!(

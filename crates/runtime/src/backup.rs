@@ -15,7 +15,8 @@ pub use tenure_machine::{Machine, MemberId, Revision};
 pub use tenure_replica::{Backup, BackupError, RecordSource};
 use tenure_replica::{Disk, RestoreOptions, count_lost_results, record_file, revision_at};
 
-use crate::driver::disk_fs::{DirectoryError, FsDisk, read_at_most};
+use crate::config::{Config, RESTORED_FILE};
+use crate::driver::disk_fs::{DirectoryError, FsDisk, read_at_most, replace_file};
 use crate::member_id;
 
 /// The settings of a restore.
@@ -33,6 +34,35 @@ pub struct RestoreConfig {
     pub clone: bool,
     /// The revision at which the restored cluster starts. If `None`, it is derived from the clock.
     pub revision: Option<u64>,
+    /// How many voters must start before the cluster accepts writes, unless its flags list them.
+    pub voters: u32,
+}
+
+/// What a server can know about a restored directory that has never run, without loading it.
+#[derive(Clone, Copy, Debug)]
+pub struct RestoredCopy {
+    /// The time of the backup's last entry, in ms since 1970.
+    pub time_ms: u64,
+    pub voters: usize,
+}
+
+impl RestoredCopy {
+    /// `None` for any other directory.
+    pub fn read(data_dir: &Path) -> Option<Self> {
+        let text = std::fs::read_to_string(data_dir.join(RESTORED_FILE)).ok()?;
+        let (time_ms, voters) = text.split_once(' ')?;
+        Some(Self { time_ms: time_ms.parse().ok()?, voters: voters.parse().ok()? })
+    }
+
+    /// Notes that the directory is no longer such a copy.
+    pub fn forget(data_dir: &Path) -> Result<(), DirectoryError> {
+        let file = data_dir.join(RESTORED_FILE);
+        if !file.exists() {
+            return Ok(());
+        }
+        let removed = std::fs::remove_file(file).and_then(|()| File::open(data_dir)?.sync_all());
+        removed.map_err(|error| DirectoryError::Access(data_dir.to_owned(), error))
+    }
 }
 
 /// Describes the member that a restore has created.
@@ -132,8 +162,12 @@ pub fn restore(
     let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
     let member = member_id(&name, &cluster_token);
     let mut directory = FsDisk::open(&config.data_dir, true)?;
-    let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage };
+    let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage, voters: config.voters };
     let position = Backup::restore(machine, records, &mut directory, &wanted).map_err(RestoreError::Backup)?;
+    let copy = format!("{} {}", lost_from_ms.unwrap_or(config.newest_ms), config.voters);
+    let server = Config { data_dir: config.data_dir.clone(), ..Config::default() };
+    replace_file(&server, RESTORED_FILE, copy.as_bytes())
+        .map_err(|error| DirectoryError::Access(server.data_dir, error))?;
     directory.make_private();
     let (index, lost_until_ms) = (position.index.0, unix_ms(SystemTime::now()));
     Ok(RestoredMember {

@@ -26,10 +26,19 @@ pub const TLS_ONLY_FILE: &str = "tls-only";
 pub const PEERS_FILE: &str = "peers";
 /// The file that holds [`ConsulLan::awaited_voters`], unless that is zero.
 pub const AWAITED_FILE: &str = "awaited-voters";
+/// The file that holds a [`RestoredCopy`](crate::backup::RestoredCopy).
+pub const RESTORED_FILE: &str = "restored";
 /// The file in which `tenure migrate` notes how many members the source had, if it had several.
 pub const SOURCE_MEMBERS_FILE: &str = "source-members";
 /// The prefix of the subdirectories that hold a member's files from before a rejoin.
 pub const SET_ASIDE_PREFIX: &str = "set-aside-";
+
+/// Where the continuous backup of this cluster is, or will be.
+pub trait BackupLocation: std::fmt::Debug + Send + Sync {
+    /// Why no cluster may be founded: the location has a backup, or cannot be read. Returns within
+    /// seconds.
+    fn founding_obstacle(&self) -> futures_util::future::BoxFuture<'_, Option<String>>;
+}
 
 /// All settings of `tenure serve`.
 #[derive(Clone, Debug)]
@@ -74,6 +83,8 @@ pub struct Config {
     pub cluster: Vec<String>,
     /// Whether a majority of `cluster` may found the cluster, instead of all members.
     pub bootstrap_with_majority: bool,
+    /// Only a member without data looks there.
+    pub backup: Option<Arc<dyn BackupLocation>>,
     /// Distinguishes clusters that were started with the same flags.
     pub cluster_token: String,
     /// Additional host names by which browsers may reach this member: `name`, `.domain` or `*`.
@@ -157,6 +168,7 @@ impl Default for Config {
             join: None,
             cluster: Vec::new(),
             bootstrap_with_majority: false,
+            backup: None,
             cluster_token: DEFAULT_CLUSTER_TOKEN.to_owned(),
             allowed_hosts: Vec::new(),
             insecure: false,

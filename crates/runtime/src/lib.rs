@@ -10,6 +10,7 @@ pub mod advertise;
 pub mod audit;
 pub mod auth;
 pub mod backup;
+pub mod build;
 pub mod call;
 pub mod clock;
 pub mod config;

@@ -18,6 +18,10 @@
 //! The founder is the only voter at first, and the others found another cluster if it vanishes. So
 //! a new cluster serves no client until it has had as many voters as `bootstrap_expect` says.
 //!
+//! A server with a restored copy waits in the same way, for at least as many servers as its backup
+//! had voters. The newest copy founds the cluster, and the others are set aside. A copy joins no
+//! other cluster, because that would undo the restore.
+//!
 //! # Who is admitted
 //!
 //! Each request must have a digest of Consul's `encrypt` key. Without a key, anyone can compute
@@ -26,7 +30,9 @@
 //! waiting. To others, a member only responds to `hello`, so that they do not found a cluster
 //! beside it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -45,8 +51,10 @@ use tenure_http::body::{Body, plain};
 use tenure_http::pages::{CheckFuture, Health};
 use tenure_http::server::{HttpApi, HttpServer};
 use tenure_machine::MemberId;
+use tenure_replica::Alarm;
+use tenure_runtime::backup::RestoredCopy;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router};
-use tenure_runtime::config::{AWAITED_FILE, ConsulLan, HttpConfig, PortProtocol};
+use tenure_runtime::config::{AWAITED_FILE, BackupLocation, ConsulLan, HttpConfig, PortProtocol};
 use tenure_runtime::driver::disk_fs::{FsDisk, replace_file};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::listener::ClientInfo;
@@ -57,7 +65,8 @@ use tenure_wire::tenure::v1;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::rejoin::{check_not_dialled, has_had_peers, is_empty, store_peers};
+use crate::founding;
+use crate::rejoin::{check_not_dialled, had_copy, has_had_peers, is_empty, set_copy_aside, store_peers};
 
 const HELLO: &str = "/v1/tenure/hello";
 const JOIN: &str = "/v1/tenure/join";
@@ -110,13 +119,25 @@ impl Acquaintances {
     }
 }
 
+/// What decides which of the waiting servers founds the cluster.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Candidate {
+    id: u64,
+    /// How many servers it waits for. Zero if it may not found a cluster.
+    expect: usize,
+    /// If it has a restored copy, the time of the backup.
+    copy_ms: Option<u64>,
+}
+
 /// The result of greeting a server.
 #[derive(Clone, Debug, PartialEq)]
 enum Greeting {
-    Member,
+    /// `is_restoring` if its cluster was restored, and does not serve yet.
+    Member {
+        is_restoring: bool,
+    },
     Waiting {
-        id: u64,
-        expect: usize,
+        candidate: Candidate,
         known: BTreeSet<SocketAddr>,
     },
     /// It is about to become a member, or has accepted the connection and said nothing.
@@ -127,34 +148,30 @@ enum Greeting {
 
 /// Whether this server may found the cluster. `greeted` has the responses of the last round, and
 /// `contacted` the servers that it has heard from until now.
-fn may_found(
-    own_id: u64,
-    expect: usize,
-    greeted: &BTreeMap<SocketAddr, Greeting>,
-    contacted: &BTreeSet<SocketAddr>,
-) -> bool {
-    let (mut waiting, mut mentioned) = (BTreeMap::from([(own_id, expect)]), contacted.clone());
+fn may_found(own: Candidate, greeted: &BTreeMap<SocketAddr, Greeting>, contacted: &BTreeSet<SocketAddr>) -> bool {
+    let (mut waiting, mut mentioned) = (BTreeMap::from([(own.id, own)]), contacted.clone());
     for greeting in greeted.values() {
         match greeting {
-            Greeting::Member | Greeting::Starting => return false,
-            Greeting::Waiting { id, expect, known } => {
-                waiting.insert(*id, *expect);
+            Greeting::Member { .. } | Greeting::Starting => return false,
+            Greeting::Waiting { candidate, known } => {
+                waiting.insert(candidate.id, *candidate);
                 mentioned.extend(known);
             }
             Greeting::Absent(_) => {}
         }
     }
-    let first = waiting.iter().find(|(_, expect)| **expect > 0).map(|(id, _)| *id);
-    first == Some(own_id)
-        && waiting.values().all(|expect| waiting.len() >= *expect)
+    let first = waiting.values().filter(|it| it.expect > 0).min_by_key(|it| (Reverse(it.copy_ms), it.id));
+    first == Some(&own)
+        && waiting.values().all(|it| waiting.len() >= it.expect)
         && mentioned.iter().all(|address| matches!(greeted.get(address), Some(Greeting::Waiting { .. })))
 }
 
 /// Serves the LAN port and Consul's HTTP ports until there is a member.
 struct Lobby {
     lan: Arc<ConsulLan>,
-    id: u64,
-    expect: usize,
+    own: Candidate,
+    /// Why this server must not found an empty cluster.
+    obstacle: Mutex<Option<String>>,
     known: Mutex<Acquaintances>,
 }
 
@@ -164,11 +181,15 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     let had_peers = has_had_peers(config);
     let awaited = std::fs::read_to_string(config.data_dir.join(AWAITED_FILE)).ok().and_then(|it| it.parse().ok());
     lan.awaited_voters.store(awaited.unwrap_or(0), Ordering::Relaxed);
-    // A former member with the cluster's secret rejoins by itself.
-    if !is_empty(config)? || (had_peers && TrustSource::of(config).is_ok_and(|trust| trust.is_secure())) {
-        return Ok(());
-    }
-    let mut expect = if had_peers { 0 } else { lan.expect };
+    let has_data = !is_empty(config)?;
+    let copy = RestoredCopy::read(&config.data_dir).filter(|_| has_data);
+    let mut expect = match copy {
+        Some(copy) => lan.expect.max(copy.voters),
+        // A former member with the cluster's secret rejoins by itself.
+        None if has_data || (had_peers && TrustSource::of(config).is_ok_and(|it| it.is_secure())) => return Ok(()),
+        None if had_peers || had_copy(&config.data_dir) => 0,
+        None => lan.expect,
+    };
     if expect == 1 && lock(&lan.seeds).is_empty() {
         match check_not_dialled(config).await {
             Err(StartError::Dialled { caller }) => {
@@ -179,7 +200,10 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
         expect = 0;
     }
     let id = getrandom::u64().map_err(StartError::Random)?;
-    let lobby = Arc::new(Lobby { lan, id, expect, known: Mutex::default() });
+    let own = Candidate { id, expect, copy_ms: copy.map(|it| it.time_ms) };
+    let backup = config.backup.clone().filter(|_| copy.is_none());
+    let obstacle = Mutex::new(founding::first_obstacle(config).filter(|_| copy.is_none()));
+    let lobby = Arc::new(Lobby { lan, own, obstacle, known: Mutex::default() });
     let settings =
         HttpConfig { allowed_hosts: advertise::own_names(config, ""), stop_grace: ROUND_PAUSE, ..config.http.clone() };
     let http = HttpServer::new(Router::new(), lobby.clone(), settings);
@@ -196,7 +220,10 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     }
     let waiting = async {
         let _stop = stop;
-        lobby.wait(config).await
+        tokio::select! {
+            found = lobby.wait(config) => found,
+            Some(never) = lobby.watch_backup(backup) => match never {},
+        }
     };
     tokio::join!(waiting, join_all(serving)).0
 }
@@ -217,6 +244,14 @@ fn set_awaited_voters(config: &Config, lan: &ConsulLan, voters: usize) -> Result
 pub(crate) const LAN_FLAG: &str = "ports.serf_lan";
 
 impl Lobby {
+    async fn watch_backup(&self, location: Option<Arc<dyn BackupLocation>>) -> Option<Infallible> {
+        loop {
+            let obstacle = location.as_ref()?.founding_obstacle().await;
+            *lock(&self.obstacle) = obstacle;
+            sleep(founding::CHECK_INTERVAL).await;
+        }
+    }
+
     async fn wait(&self, config: &mut Config) -> Result<(), StartError> {
         let (mut mentioned, mut logged) = (BTreeSet::new(), String::new());
         loop {
@@ -226,15 +261,19 @@ impl Lobby {
             let greet = async |address| (address, self.greet(address).await);
             let greeted: BTreeMap<_, _> = join_all(targets.into_iter().map(greet)).await.into_iter().collect();
             mentioned = BTreeSet::new();
-            let (mut ids, mut problems) = (BTreeSet::from([self.id]), Vec::new());
+            let (mut ids, mut problems) = (BTreeSet::from([self.own.id]), Vec::new());
             for (&address, greeting) in &greeted {
                 match greeting {
-                    Greeting::Member => match self.join(config, address).await? {
+                    Greeting::Member { is_restoring: false } if self.own.copy_ms.is_some() => problems.push(format!(
+                        "{address} already has a cluster. To join it, empty this server's `data_dir`. To continue the \
+                         restore, stop all servers of that cluster, and empty theirs"
+                    )),
+                    Greeting::Member { .. } => match self.join(config, address).await? {
                         Ok(()) => return Ok(()),
                         Err(reason) => problems.push(format!("{address}: {reason}")),
                     },
-                    Greeting::Waiting { id, known, .. } => {
-                        ids.insert(*id);
+                    Greeting::Waiting { candidate, known } => {
+                        ids.insert(candidate.id);
                         mentioned.extend(known);
                     }
                     Greeting::Starting => {}
@@ -243,14 +282,20 @@ impl Lobby {
             }
             if self.decide_to_found(&greeted) {
                 tracing::info!("this server founds the cluster, with {} others waiting", ids.len() - 1);
-                set_awaited_voters(config, &self.lan, self.expect)?;
+                set_awaited_voters(config, &self.lan, self.own.expect)?;
                 return check_not_dialled(config).await;
             }
-            let state = match self.expect {
+            let state = match self.own.expect {
                 0 => "this server may not bootstrap, and waits to join a cluster: see `retry_join` and `consul join`"
                     .to_owned(),
+                expect if self.own.copy_ms.is_some() => format!(
+                    "this server was restored, and {} of the {expect} servers that it waits for have started. For a \
+                     smaller cluster, restore with --members, and set `bootstrap_expect` to match",
+                    ids.len()
+                ),
                 expect => format!("{} of the {expect} servers of `bootstrap_expect` have started", ids.len()),
             };
+            problems.extend(lock(&self.obstacle).clone().map(|reason| Alarm::NotFounded { reason }.to_string()));
             let state = [state].into_iter().chain(problems).collect::<Vec<_>>().join("; ");
             if state != logged {
                 tracing::warn!("{state}");
@@ -269,11 +314,12 @@ impl Lobby {
         self.other_address(&reply["Address"]).into_iter().for_each(|address| lock(&self.known).add(address));
         let number = |field: &str| reply[field].as_u64().unwrap_or(0);
         match reply["State"].as_str() {
-            Some("member") => Greeting::Member,
+            Some("member") => Greeting::Member { is_restoring: reply["Restoring"] == true },
             Some("waiting") => {
                 let known = reply["Known"].as_array().into_iter().flatten().take(KNOWN_MAX);
                 let known = known.filter_map(|address| self.other_address(address)).collect();
-                Greeting::Waiting { id: number("ID"), expect: number("Expect") as usize, known }
+                let (id, expect, copy_ms) = (number("ID"), number("Expect") as usize, reply["Copy"].as_u64());
+                Greeting::Waiting { candidate: Candidate { id, expect, copy_ms }, known }
             }
             _ => Greeting::Starting,
         }
@@ -288,7 +334,7 @@ impl Lobby {
     /// learns of the decision.
     fn decide_to_found(&self, greeted: &BTreeMap<SocketAddr, Greeting>) -> bool {
         let mut known = lock(&self.known);
-        known.is_founding = may_found(self.id, self.expect, greeted, &known.addresses());
+        known.is_founding = lock(&self.obstacle).is_none() && may_found(self.own, greeted, &known.addresses());
         known.is_founding
     }
 
@@ -305,6 +351,10 @@ impl Lobby {
         };
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let Some(name) = text(&reply["Name"]) else { return Ok(Err("its response has no name".to_owned())) };
+        if self.own.copy_ms.is_some() && !is_empty(config)? {
+            set_copy_aside(config, &format!("the server at {member} was restored too"))?;
+            RestoredCopy::forget(&config.data_dir)?;
+        }
         set_awaited_voters(config, &self.lan, reply["Awaited"].as_u64().unwrap_or(0) as usize)?;
         (config.name, config.join) = (name, text(&reply["Token"]));
         if config.join.is_none() {
@@ -340,7 +390,10 @@ impl HttpApi for Lobby {
             address.into_iter().for_each(|address| known.add(address));
             let state = if known.is_founding { "starting" } else { "waiting" };
             let (address, known) = (self.lan.address, known.addresses());
-            respond(&json!({"State": state, "Address": address, "ID": self.id, "Expect": self.expect, "Known": known}))
+            let Candidate { id, expect, copy_ms } = self.own;
+            respond(&json!({
+                "State": state, "Address": address, "ID": id, "Expect": expect, "Copy": copy_ms, "Known": known,
+            }))
         })
     }
 }
@@ -409,9 +462,13 @@ impl HttpApi for LanApi {
                 HELLO => {
                     let (address, cluster) = (self.lan.address, self.context.identity.cluster());
                     let (name, peer) = (&self.name, self.context.settings.peer_urls.first().map(|it| strip_scheme(it)));
-                    respond(
-                        &json!({"State": "member", "Address": address, "Cluster": cluster, "Name": name, "Peer": peer}),
-                    )
+                    let is_restored = |view: &View<'_>| view.machine.restored_at().0 > 0;
+                    let is_restoring = self.lan.awaited_voters.load(Ordering::Relaxed) > 0
+                        && self.context.handle.query(Consistency::Stale, is_restored).await.unwrap_or(false);
+                    respond(&json!({
+                        "State": "member", "Address": address, "Cluster": cluster, "Name": name, "Peer": peer,
+                        "Restoring": is_restoring,
+                    }))
                 }
                 _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
                 JOIN => {
@@ -635,7 +692,22 @@ mod tests {
     }
 
     fn waiting(id: u64, expect: usize, known: &[u64]) -> (SocketAddr, Greeting) {
-        (address(id), Greeting::Waiting { id, expect, known: known.iter().copied().map(address).collect() })
+        (
+            address(id),
+            Greeting::Waiting {
+                candidate: Candidate { id, expect, copy_ms: None },
+                known: known.iter().copied().map(address).collect(),
+            },
+        )
+    }
+
+    #[test]
+    fn only_the_newest_copy_founds_a_restored_cluster() {
+        let all = [(1, None), (2, Some(5)), (3, Some(6)), (4, Some(6))];
+        let all = all.map(|(id, copy_ms)| Candidate { id, expect: 3, copy_ms });
+        let greeted =
+            all.map(|it| (address(it.id), Greeting::Waiting { candidate: it, known: BTreeSet::new() })).into();
+        assert_eq!(all.map(|own| may_found(own, &greeted, &BTreeSet::new())), [false, false, true, false]);
     }
 
     #[test]
@@ -656,11 +728,11 @@ mod tests {
             (1, 1, vec![], vec![2], false),
             (1, 2, vec![waiting(2, 2, &[3])], vec![], false),
             (1, 1, vec![(address(2), Greeting::Starting)], vec![], false),
-            (1, 1, vec![(address(2), Greeting::Member)], vec![], false),
+            (1, 1, vec![(address(2), Greeting::Member { is_restoring: true })], vec![], false),
         ] {
             let (greeted, contacted) = (greeted.into_iter().collect(), contacted.into_iter().map(address).collect());
             assert_eq!(
-                may_found(own, expect, &greeted, &contacted),
+                may_found(Candidate { id: own, expect, copy_ms: None }, &greeted, &contacted),
                 expected,
                 "{own} with {greeted:?} and {contacted:?}"
             );

@@ -73,6 +73,12 @@ async fn read(context: &Context, consistency: Consistency) -> Result<(), String>
     check(context, consistency, |_| true).await.map(drop)
 }
 
+/// Keeps load balancers away from a restored copy that accepts no writes yet.
+async fn has_its_voters(context: &Context) -> Result<(), String> {
+    let is_complete = check(context, Consistency::Stale, |view| view.machine.missing_voters() == 0).await?;
+    if is_complete { Ok(()) } else { Err(tenure_replica::AdmissionError::AwaitingMembers.to_string()) }
+}
+
 /// Fails until the cluster has chosen its cluster version (the version of the state machine's
 /// rules). A new cluster takes a moment to choose, and until then refuses calls that need the
 /// version. This check is part of `linearizable_read`, because the list of checks must match
@@ -114,6 +120,7 @@ impl Health for MemberHealth {
                 "serializable_read" => read(self, Consistency::Stale).await,
                 "linearizable_read" => {
                     read(self, Consistency::Linearizable).await?;
+                    has_its_voters(self).await?;
                     cluster_version(self).await
                 }
                 // The published stats would be a second old, and a rolling replacement is faster.
@@ -138,7 +145,8 @@ impl Health for MemberHealth {
             if counts_space && is_out_of_space(&alarms, &stats.memory) {
                 return Err("ALARM NOSPACE".to_owned());
             }
-            read(self, Consistency::stale_if(serializable)).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
+            read(self, Consistency::stale_if(serializable)).await.map_err(|reason| format!("RANGE ERROR:{reason}"))?;
+            if serializable { Ok(()) } else { has_its_voters(self).await }
         })
     }
 

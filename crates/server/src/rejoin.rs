@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure_certs::authority::MEMBER_NAME;
-use tenure_machine::{MemberId, release, supported_version};
+use tenure_machine::{MemberId, supported_version};
 use tenure_replica::{
     DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
     is_spare_file, is_unused, record_file,
@@ -153,7 +153,7 @@ impl Rejoin {
             peer,
             id: RejoinRequest::new_id(getrandom::u64().map_err(StartError::Random)?),
             cluster_version: supported_version(),
-            release: release().to_owned(),
+            release: tenure_runtime::build::release_and_build(),
             loss: DataLoss::Empty,
             cluster: cluster.unwrap_or(0),
         };

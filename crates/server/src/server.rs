@@ -13,6 +13,7 @@ use tenure_machine::{MemberId, Memory};
 use tenure_replica::{CALLED_FILE, DataLoss, Member, OpenError, Status};
 use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
+use tenure_runtime::backup::RestoredCopy;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
 use tenure_runtime::config::{Config, HttpConfig, MESSAGE_OVERHEAD_BYTES};
 use tenure_runtime::context::{Context, propose_limits, settings};
@@ -36,7 +37,7 @@ use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
 use crate::rejoin::{PeerList, Rejoin, file_names, had_copy, set_copy_aside, store_peers};
 use crate::startup::{check, max_client_connections, member_config, peer_listen_address};
-use crate::{as_etcd, consul_lan};
+use crate::{as_etcd, consul_lan, founding};
 
 /// The delay before retrying a failed proposal of the transaction limits.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -178,6 +179,7 @@ impl Server {
         }
         ports.load_tls(&config, &own_peer, &settings, matches!(trust, PeerSecurity::Join(_)))?;
 
+        let checks_backup = member.is_empty() && founding::first_obstacle(&config).is_some();
         let (ready, is_ready) = oneshot::channel();
         let (peers, (peer_list, wanted)) = (Arc::new(OnceLock::new()), tokio::sync::watch::channel(Vec::new()));
         let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: peer_list };
@@ -197,8 +199,11 @@ impl Server {
             internal.clone(),
         ));
         let mut tasks =
-            start_tasks(&config, &internal, &driver, is_ready, is_alone, may_be_called, port_numbers).await?;
+            start_tasks(&config, &internal, &driver, is_ready, is_alone && !checks_backup, may_be_called, port_numbers)
+                .await?;
         tasks.push(connecting);
+        tasks
+            .extend(checks_backup.then(|| tokio::spawn(founding::watch_backup(config.clone(), driver.handle.clone()))));
 
         let services = http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
@@ -338,6 +343,7 @@ impl OpenMember {
         {
             as_etcd::check_list_for_copy(config)?;
         }
+        RestoredCopy::forget(&config.data_dir)?;
         disk.make_private();
         if peer_listener.is_none() && is_secure && member.machine().restored_at().0 > 0 {
             // Members of the old cluster learn here that it has been replaced.
@@ -427,7 +433,7 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
     let mebibytes =
         (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64 / f64::from(1 << 20);
     let state = if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
-    let version = tenure_machine::release();
+    let version = tenure_runtime::build::release_and_build();
     tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());
 }
 

@@ -20,17 +20,19 @@ use tenure_platform::PLATFORM;
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
+use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::serve::notify_systemd;
 use crate::commands::snapshot::{self, FileCommand};
 use crate::common::read_file;
 use crate::connection::{CommonArgs, dial};
 use crate::error::{CommandResult, Failure, exit};
-use crate::output::{format_timestamp, print_fields, print_table, show, show_all, show_document};
+use crate::output::{format_duration_ms, format_timestamp, print_fields, print_table, show, show_all, show_document};
 
 /// The time between two reports to the cluster.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a member may take to accept a connection, before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const SETTING_RETRY: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a restore waits for a store that fails.
 const RESTORE_PATIENCE: Duration = Duration::from_secs(180);
@@ -74,6 +76,16 @@ pub(crate) enum BackupCommand {
         /// The name in `tenure status`
         name: String,
     },
+    /// Show or set how much longer a restored cluster has `settle` asked before new work
+    ///
+    /// The backup may lack work that has run. For a day after a restore, clients and gates with a
+    /// `settle` function therefore ask it first. End that once no client retries a request, and no
+    /// job waits, from before the restore.
+    SettlePeriod {
+        /// The remaining time, from now; 0s ends the period
+        #[arg(value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+        remaining: Option<Duration>,
+    },
     #[command(flatten)]
     File(FileCommand),
 }
@@ -96,6 +108,11 @@ pub(crate) struct RunArgs {
     /// Time between two uploads of the log, at most 1m
     #[arg(long, default_value = "1s", value_name = "DURATION", value_parser = duration)]
     interval: Duration,
+    /// Address at which members with `--backup http://HOST:PORT` ask whether there is a backup
+    ///
+    /// It needs no login, and reveals only the id of the cluster.
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
     /// Name in the status and the alarms [default: the URL]
     #[arg(long)]
     name: Option<String>,
@@ -178,7 +195,25 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
             }
             show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
         }
+        BackupCommand::SettlePeriod { remaining } => {
+            let client = common.client()?;
+            let ms = match remaining.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)) {
+                Some(ms) => {
+                    let request = v1::RestoreConfigureRequest { settle_remaining_ms: Some(ms), ..Default::default() };
+                    client.change(request).await.map(|_| ms)?
+                }
+                None => client.read(v1::StatusGetRequest::default()).await?.settle_remaining_ms,
+            };
+            show_document(ms, json!({ "settle_remaining_ms": ms.to_string() }), || out!("{}", settle_period(ms)))
+        }
         BackupCommand::File(command) => snapshot::run(common, command).await,
+    }
+}
+
+pub(crate) fn settle_period(remaining_ms: u64) -> String {
+    match remaining_ms {
+        0 => "no settle period: new work runs without asking `settle`".to_owned(),
+        ms => format!("restored: for another {}, `settle` is asked before new work", format_duration_ms(ms)),
     }
 }
 
@@ -259,6 +294,11 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         .with_target(false)
         .log_internal_errors(false)
         .init();
+    if let Some(address) = &args.listen {
+        let listener = tokio::net::TcpListener::bind(address).await;
+        let listener = listener.map_err(|error| Failure::new(exit::FAILURE, format!("--listen {address}: {error}")))?;
+        tokio::spawn(super::backup_owner::serve(listener, store.clone()));
+    }
     let RunArgs { retention, base_interval, interval, .. } = *args;
     let name = args.name.clone().unwrap_or_else(|| store.location().to_owned());
     let options = Options { name, interval, base_interval, retention, report_interval: REPORT_INTERVAL };
@@ -270,8 +310,19 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         terminate.recv().await;
         writer.flushed().await;
     };
+    let writing = async {
+        loop {
+            let error = writer.run().await;
+            if args.listen.is_none() {
+                return error;
+            }
+            // New members wait for the port, and the backup's user may only be added afterwards.
+            tracing::error!("nothing is backed up: {error}; trying again");
+            tokio::time::sleep(SETTING_RETRY).await;
+        }
+    };
     tokio::select! {
-        error = writer.run() => Err(error.into()),
+        error = writing => Err(error.into()),
         () = stop => Ok(ExitCode::SUCCESS),
     }
 }

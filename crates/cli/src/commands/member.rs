@@ -46,6 +46,15 @@ pub(crate) enum MemberCommand {
         #[arg(long)]
         learner: bool,
     },
+    /// Change how many voters a restored cluster waits for before it accepts writes
+    ///
+    /// First make sure that no other copy of the backup will ever serve: both would run the same
+    /// work.
+    Expect {
+        /// Number of voters, including those that have started; 1 lets a member run alone
+        #[arg(value_name = "N")]
+        voters: u32,
+    },
     /// Make a learner a voter as soon as it has caught up
     Promote {
         #[arg(value_name = "ID|NAME")]
@@ -134,6 +143,14 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             // shape for printing.
             replace_response(&v1::MemberUpdateReply { member: Some(member.clone()) });
             show_fields::<v1::MemberUpdateReply>(member.name)
+        }
+        MemberCommand::Expect { voters } => {
+            let request = v1::RestoreConfigureRequest { voters: Some(voters), ..Default::default() };
+            let missing = common.client()?.change(request).await?.missing_voters;
+            show::<v1::RestoreConfigureReply>(missing, || match missing {
+                0 => out!("the cluster waits for no more members"),
+                _ => out!("the cluster waits for {missing} more of its members"),
+            })
         }
         MemberCommand::Promote { member } => {
             let Member { id, name, .. } = find(common, &member).await?;

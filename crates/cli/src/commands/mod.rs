@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub(crate) mod backup;
+pub(crate) mod backup_owner;
 pub(crate) mod call;
 pub(crate) mod certs;
 pub(crate) mod completion;

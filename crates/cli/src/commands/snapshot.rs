@@ -378,6 +378,10 @@ pub(crate) struct RestoreArgs {
     /// Make a copy beside the old cluster, with its own id and its own issuer of tokens
     #[arg(long)]
     clone: bool,
+    /// Accept writes once this many voters have started, unless --cluster lists them; 1 lets the
+    /// member run alone [default: as many as the backup had]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32))]
+    members: Option<u32>,
     /// First revision, if the clock cannot be trusted; it must be above every earlier revision
     /// [default: 2^20 for each second since 2020]
     #[arg(long, value_name = "N")]
@@ -464,8 +468,10 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         cluster_token: cluster_token.clone(),
         clone: args.clone,
         revision: args.revision,
+        voters: 1,
     };
     let (machine, records) = read_source(&args, &mut config).await?;
+    config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
     let (record_count, jobs) = (machine.record_count(), jobs(&machine));
     let members: Vec<String> = machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
     let has_services =
@@ -493,7 +499,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         if args.replace {
             out!("lost: every change after {lost_from}, until now ({lost_until})");
             out!("work from that period can run again: jobs, scheduled ticks, and requests with an idempotency key");
-            out!("a gate sends such a request to its application again: check providers without keys for that period");
+            out!(
+                "for a day, clients and gates ask `settle` first. Without one, check providers without keys for that period"
+            );
         } else {
             out!("this copy lacks every change after {lost_from}: connect no workers or gates to it");
         }
@@ -502,11 +510,15 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
              then only fencing protects its locks",
             made.sessions_ended
         );
-        if members.len() > 1 {
+        if config.voters > 1 {
             out!(
                 "start all members with their usual --cluster, the others restored or empty: they wait for each other"
             );
-            out!("or let this member run alone, but then no other restored member:");
+            out!("servers of `consul agent` do so too, with their usual settings");
+            out!(
+                "otherwise start only this copy, and add empty members. It accepts writes once there are {}:",
+                config.voters
+            );
         }
         args.member.print_next_steps();
         out!("add the other flags that the old members had, such as --listen, TLS, --zookeeper, --consul and limits");

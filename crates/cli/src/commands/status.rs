@@ -218,6 +218,9 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     if !view.upgrade.is_empty() {
         out!("upgrade: {}", view.upgrade);
     }
+    if view.settle_remaining_ms > 0 {
+        out!("{}", super::backup::settle_period(view.settle_remaining_ms));
+    }
     for backup in &view.backups {
         let ago = |ms: u64| format_duration_ms(view.unix_ms.saturating_sub(ms));
         let progress =
@@ -311,8 +314,13 @@ fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
 /// Returns a hint on how to restore the members that are down.
 fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
     // These alarms say what to do.
-    let explained =
-        [ProblemKind::Forked, ProblemKind::StatesDiffer, ProblemKind::FirstStart, ProblemKind::RejoinRefused];
+    let explained = [
+        ProblemKind::Forked,
+        ProblemKind::StatesDiffer,
+        ProblemKind::FirstStart,
+        ProblemKind::NotFounded,
+        ProblemKind::RejoinRefused,
+    ];
     if problems(view).any(|problem| explained.iter().any(|kind| problem.kind == kind.name())) {
         return None;
     }

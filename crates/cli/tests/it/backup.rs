@@ -460,7 +460,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     let file = saved.to_str().unwrap();
     wait_for("the loss to be noticed", || tenure(&second.address, &["snapshot", "save", file]).code == 69);
     ok(&second.address, &["snapshot", "save", file, "--stale"]);
-    let third = restored(&saved, &["--replace"]);
+    let third = restored(&saved, &["--replace", "--members=1"]);
     assert_eq!(ok(&third.address, &["get", "b"]), "2");
     assert!(acquire(&third, "m") > newest);
 }
@@ -524,4 +524,22 @@ fn a_backup_in_the_format_of_etcd_is_restored_like_any_other() {
     assert_eq!(ok(&new.address, &["get", "a"]), "1");
     assert_eq!(post(&new, "/v3/lease/timetolive", &lease)["TTL"], "-1");
     assert!(acquire(&new, "l") > token + 1_000_000);
+}
+
+#[test]
+fn a_copy_that_lacks_members_writes_only_when_told_to_run_alone() {
+    let (mut new, file, _) = saved();
+    new.data.set_file_name("restored");
+    assert_eq!(restore(&file, &new.data, &["--replace", "--members", "3"]).code, 0);
+    for _ in 0..2 {
+        new.kill();
+        new.begin_again(&["--name", "r"]);
+        wait_for("the copy", || tenure(&new.address, &["get", "a"]).code == 0);
+        let refused = new.post("/v1/idempotency:begin", r#"{"key":"k"}"#);
+        assert!(refused.body.contains("waits for more members"), "{}", refused.body);
+        assert_eq!(new.get("/readyz").status, 503);
+    }
+    assert!(tenure(&new.address, &["status"]).out.contains("`tenure member expect N`"));
+    ok(&new.address, &["member", "expect", "1"]);
+    assert_eq!(post(&new, "/v1/idempotency:begin", r#"{"key":"k"}"#)["granted"]["may_have_run"], true);
 }

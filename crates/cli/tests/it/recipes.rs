@@ -412,7 +412,9 @@ impl Computer {
         let mut terminal = self.terminal();
         terminal.paste(commands);
         terminal.read_until("serving on");
-        self.terminal().run(&format!("until curl -fsk {url}/readyz; do sleep 0.1; done"));
+        // A restored member is not ready before the operator has added the others.
+        let is_waiting = format!("curl -sk {url}/health | grep 'waits for more members'");
+        self.terminal().run(&format!("until curl -fsk {url}/readyz || {is_waiting}; do sleep 0.1; done"));
         terminal
     }
 }

@@ -44,7 +44,7 @@ fn a_release_that_replays_differently_changes_nothing() {
     server.begin_again(&[]);
     let (code, log) = server.await_end();
     assert!(code == 1 && log.contains("replays the log differently"), "{code}: {log}");
-    assert!(log.contains(&format!("start this member with release {RELEASE},")), "{log}");
+    assert!(log.contains(&format!("start this member with release {RELEASE} (build ")), "{log}");
     assert!(files(&server.data) == before, "files have changed");
     for next in [None, Some("gated"), None] {
         server.next_release = next;
@@ -62,7 +62,7 @@ fn a_member_that_another_release_outvotes_goes_back_with_its_directory() {
     members[2].server.await_ready();
     await_healthy(&members[0]);
     assert!(begin(&members[0].server, "pay").contains("granted"));
-    let advice = format!("start it with release {RELEASE},");
+    let advice = format!("start it with release {RELEASE} (build ");
     assert!(members[2].server.await_end().1.contains(&advice));
     // A supervisor restarts it, but it must not serve its own state again.
     restart(&mut members[2], Some("ungated-rule"), &flags);
@@ -160,6 +160,10 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
             wait_for("a write", || tenure(members[1].address(), &["put", "k", "old"]).code == 0);
         }
     }
+    // A copy that waits may be a mistaken repair, so the old cluster continues.
+    members[1].server.await_log("`n0` was restored, but `n1` has a directory of the old cluster");
+    ok(members[1].address(), &["put", "k", "old"]);
+    ok(members[0].address(), &["member", "expect", "1"]);
     for old in &mut members[1..] {
         assert!(old.server.await_end().1.contains("this member is retired"));
     }

@@ -106,6 +106,7 @@ macro_rules! list_of_changes {
                 ZnodeDelete(ZnodeDeleteRequest) = 160: itself;
                 BackupReport(BackupReportRequest) = 170: itself;
                 BackupForget(BackupForgetRequest) = 171: itself;
+                RestoreConfigure(RestoreConfigureRequest) = 172: itself;
             }
         }
     };

@@ -571,7 +571,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 reply.not_retained = result.not_retained.is_some();
             }
             Some(Decision::Release(_)) | None => {
-                let open = OpenRecord { lease_ms: 0, waiter: Box::default(), ..open };
+                let open = OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
                 commit.stop_attempt(&key, record, open, AttemptPhase::Released)?;
             }
         }
@@ -850,6 +850,15 @@ impl IdempotencyRecord {
                 AttemptPhase::Released => Some("released"),
             },
         }
+    }
+
+    /// The record after a restore at `now`, unless it is finished. A later attempt may be lost, so
+    /// earlier decisions no longer count, and neither does the age of this attempt.
+    pub(crate) fn after_restore(&self, now: LogTime) -> Option<Self> {
+        let RecordState::Open(open) = &self.state else { return None };
+        let before = open.before.clone().map(|before| PreviousAttempt { was_settled: false, ..before });
+        let open = OpenRecord { began: now, is_settled: false, before, ..(**open).clone() };
+        Some(Self { state: RecordState::Open(Box::new(open)), ..self.clone() })
     }
 
     /// Whether the work is done, is running, or may have been done.
@@ -1167,7 +1176,11 @@ impl Commit<'_> {
         let tombstone = self.object::<RecordTombstone>(&tombstone_key).cloned();
         let generation = before.or(corrects.as_deref()).map(|record| record.generation);
         let generation = generation.or(tombstone.as_ref().map(|it| it.generation)).unwrap_or(Revision(0));
+        let was_settled = before.is_some_and(|it| matches!(&it.state, RecordState::Open(open) if open.is_settled));
+        let since_restore_ms = self.m.since_restore_ms().filter(|_| !was_settled);
         let granted = v1::IdempotencyGranted {
+            may_have_run: since_restore_ms.is_some(),
+            since_restore_ms: since_restore_ms.unwrap_or(0),
             attempt: attempt.0,
             attempt_no: before.map_or(1, |record| record.number.saturating_add(1)),
             attempt_ttl_ms: lease_ms,
@@ -1178,7 +1191,13 @@ impl Commit<'_> {
         let followed = before.and_then(|record| {
             let had_fingerprint = !record.fingerprint.is_empty();
             let given_up = record.unknown_reason().map(Box::from);
-            Some(PreviousAttempt { attempt: record.attempt, phase: record.phase()?, had_fingerprint, given_up })
+            Some(PreviousAttempt {
+                attempt: record.attempt,
+                phase: record.phase()?,
+                had_fingerprint,
+                was_settled,
+                given_up,
+            })
         });
         let default_ms = RETENTION_DEFAULT_MS << u8::from(NextChange::Rule.is_in_force(self.m.cluster_version));
         let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
@@ -1205,6 +1224,7 @@ impl Commit<'_> {
                 waiter: begin.waiter.as_str().into(),
                 before: followed,
                 corrects,
+                is_settled: was_settled || (granted.may_have_run && begin.has_settle),
             })),
         };
         if let Some(RecordTombstone { until, .. }) = tombstone {
@@ -1361,7 +1381,7 @@ impl Commit<'_> {
             record.fingerprint = Box::default();
         }
         open.waiter = Box::default();
-        open.given_up = before.given_up;
+        (open.given_up, open.is_settled) = (before.given_up, before.was_settled);
         open.on_unknown = match before.phase {
             AttemptPhase::Abandoned => OnUnknown::Retry,
             AttemptPhase::Skipped => OnUnknown::Skip,

@@ -22,6 +22,7 @@ pub(crate) mod pages;
 pub(crate) mod queues;
 pub(crate) mod quota;
 pub(crate) mod reads;
+mod recovery;
 pub(crate) mod registry;
 pub(crate) mod reservations;
 pub(crate) mod schedules;

@@ -638,6 +638,20 @@ coded_struct! {
         pub(crate) before: Option<PreviousAttempt>,
         /// The finished record of a different request, which this attempt corrects.
         pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
+        /// Whether a `settle` function or a person has let the work run since the newest restore.
+        pub(crate) is_settled: bool,
+    }
+}
+
+coded_struct! {
+    /// The precautions after the newest restore: see `rules/recovery.rs`.
+    #[derive(Default)]
+    pub(crate) struct Recovery as "the state after a restore" {
+        pub(crate) began: LogTime,
+        /// The end of the settle period.
+        pub(crate) settle_until: LogTime,
+        /// How many voters must start before the cluster accepts writes. Zero once they have.
+        pub(crate) awaited_voters: u32,
     }
 }
 
@@ -656,6 +670,7 @@ coded_struct! {
         pub(crate) attempt: Revision,
         pub(crate) phase: AttemptPhase,
         pub(crate) had_fingerprint: bool,
+        pub(crate) was_settled: bool,
         pub(crate) given_up: Option<Box<str>>,
     }
 }

@@ -265,3 +265,28 @@ fn a_refused_restore_changes_nothing() {
     log.apply(put(1));
     assert_eq!(log.machine.revision(), Revision(8));
 }
+
+#[test]
+fn a_restored_copy_waits_for_started_voters_and_only_once() {
+    let mut log = Log::new();
+    log.apply(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
+    log.machine.restore(Revision(1 << 20), None).unwrap();
+    log.machine.await_voters(4);
+    let expect = |voters| Op::from(v1::RestoreConfigureRequest { voters: Some(voters), ..Default::default() });
+    for (op, missing, of_its_backup) in [
+        (add(1, MemberRole::Voter), 3, 4),
+        (register(1, CLUSTER_VERSION), 3, 4),
+        (expect(3), 2, 3),
+        (add(2, MemberRole::Voter), 2, 3),
+        (register(2, CLUSTER_VERSION), 1, 3),
+        (add(3, MemberRole::Learner), 1, 3),
+        (register(3, CLUSTER_VERSION), 1, 3),
+        (Op::MemberPromote { id: MemberId(3) }, 0, 3),
+        (Op::MemberRemove { id: MemberId(3) }, 0, 2),
+        (expect(5), 0, 2),
+    ] {
+        log.apply(op);
+        log = log.reloaded();
+        assert_eq!((log.machine.missing_voters(), log.machine.voters_to_restore()), (missing, of_its_backup));
+    }
+}

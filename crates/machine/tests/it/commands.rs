@@ -28,7 +28,7 @@ const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete 
     IdempotencyHeartbeat IdempotencyComplete IdempotencyFail IdempotencyReconcile IdempotencyDelete \
     IdempotencyCancelWait JobAck JobNack JobRelease JobHeartbeat JobCancel JobPurge QueueCancelWait \
     ServiceDeregister ServiceHeartbeat ServiceDrain ScheduleDelete SchedulePause ConfigAbort ConfigDelete \
-    LockRelease LockCancelWait LockForceRelease BackupReport BackupForget ZnodeDelete Tree/Delete \
+    LockRelease LockCancelWait LockForceRelease BackupReport BackupForget RestoreConfigure ZnodeDelete Tree/Delete \
     Consul/Key/Unlock Consul/Key/Delete Consul/Key/DeleteCas Consul/Key/DeleteTree Consul/Node/Delete \
     Consul/Service/Delete Consul/Check/Delete Consul/SessionDestroy Consul/SessionsDestroy \
     Consul/Agent/RemoveService Consul/Agent/RemoveCheck Consul/Agent/Probed";
@@ -285,6 +285,7 @@ fn members(w: &mut Walk) {
     w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
     w.run(m!(BackupReportRequest, name: "b"));
     w.run(m!(BackupForgetRequest, name: "b"));
+    w.run(m!(RestoreConfigureRequest, voters: Some(1)));
     w.run(Op::SetLimit { limit: Limit::LockWaiters, value: 100 });
     w.run(Op::SetTokenKey { key: [1; 32].into() });
     w.run(Op::ReclaimMemory { bytes: 1 });

@@ -75,7 +75,9 @@ pub(crate) fn op(line: &ScriptLine<'_>) -> Option<Op> {
 /// The reply to a call, without fields that are not set.
 pub(crate) fn format_reply(reply: &CallReply) -> String {
     let text = queues::format_reply(reply).or_else(|| locks::format_reply(reply));
-    text.unwrap_or_else(|| format!("{reply:?}").replace("header: None, ", ""))
+    text.unwrap_or_else(|| {
+        format!("{reply:?}").replace("header: None, ", "").replace(", may_have_run: false, since_restore_ms: 0", "")
+    })
 }
 
 pub(crate) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {

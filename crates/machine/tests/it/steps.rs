@@ -576,6 +576,7 @@ fn access(w: &mut World) {
     let permission = || m!(Permission, kind: "locks", write: true);
     w.call(FEW, m!(BackupReportRequest, name: "b"));
     w.call(FEW, m!(BackupForgetRequest, name: "b"));
+    w.call(FEW, m!(RestoreConfigureRequest, voters: Some(1)));
     w.call(FEW, m!(RoleAddRequest, name: "new"));
     w.call(FEW, m!(UserAddRequest, name: "new", no_password: true));
     w.call(FEW, m!(UserGrantRequest, name: "new", role: "new"));

@@ -38,7 +38,7 @@ use crate::health::ProblemKind;
 use crate::peer::PeerStats;
 use raft::eraftpb::ConfState;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tenure_machine::{Index, MemberId, Op, Position, Term, Txn};
+use tenure_machine::{Index, MemberId, Op, Position, Term, Txn, without_build};
 
 /// How long a round waits for connected voters that have not reported their checksum.
 const ROUND_MS: u64 = 2_000;
@@ -221,7 +221,9 @@ impl Comparison {
         let outvoted = self.differing.iter().filter(|(_, since)| **since <= self.confirmed);
         stalemate.into_iter().chain(outvoted.map(move |(id, _)| {
             let (own, theirs) = (&view.config().release, view.machine().member(*id).map(|it| &*it.release));
-            let releases = theirs.filter(|it| !it.is_empty() && it != own).map(|it| (it.to_owned(), own.clone()));
+            let releases = theirs
+                .filter(|it| !it.is_empty() && without_build(it) != without_build(own))
+                .map(|it| (it.to_owned(), own.clone()));
             Alarm::Diverged { member: view.name_of(*id), releases }
         }))
     }
@@ -244,7 +246,8 @@ fn loss(view: ClusterView<'_>, round: Round, votes: &Votes, winner: u64) -> Verd
     );
     let has_won = |stats: &PeerStats| stats.checksums.contains(&(index, winner));
     let winners = view.links().iter().filter(|(_, link)| link.stats().is_some_and(has_won));
-    let Some(release) = winners.map(|(_, link)| link.hello().release.clone()).find(|theirs| theirs != own) else {
+    let mut releases = winners.map(|(_, link)| link.hello().release.clone());
+    let Some(release) = releases.find(|theirs| without_build(theirs) != without_build(own)) else {
         return Verdict::Outvoted(format!(
             "{difference}. The cause is faulty memory or a bug. The other members continue. Keep this member's files \
              for a bug report"

@@ -91,6 +91,8 @@ impl DataDirectory {
             return Ok(());
         }
         newest.meta.conf = (index, conf.clone());
+        // The election already waits for all listed members.
+        machine.await_voters(0);
         // The others get their configuration from the snapshot. After a crash, so does this member.
         write_snapshot(disk, machine, newest.meta.clone())?;
         newest.bytes = disk.len(&snapshot::file(index)).during("measure", &snapshot::file(index))?;

@@ -11,6 +11,9 @@
 //! A single member that was given a secret may be a wiped founder too. So it listens for a moment
 //! before it founds a cluster, and rejoins if the members of an existing one dial it.
 //!
+//! If all disks are lost, only the backup knows of the old cluster. While the server reports such
+//! an obstacle, an empty member elects no empty log. It still elects a copy, and follows a leader.
+//!
 //! # Copies
 //!
 //! After a migration or a restore, some initial members start with a copy of the old data, and the
@@ -23,7 +26,7 @@ use crate::disk::Disk;
 use crate::effects::Alarm;
 use crate::peer::{Hello, PeerRefusal, RefusalKind};
 use raft::eraftpb::{Message, MessageType};
-use tenure_machine::MemberId;
+use tenure_machine::{Call, MemberId, Op, Txn};
 
 /// How long after its start a member waits for the others before it names them.
 const PATIENCE_MS: u64 = 1_500;
@@ -34,6 +37,36 @@ const LISTEN_MS: u64 = 2_000;
 /// `Hello` that it got back, unless it has no log and therefore knows no directory.
 fn has_accepted(link: &Link) -> bool {
     link.log_end() == (0, 0) || link.stats().is_some()
+}
+
+/// Whether a message to an empty member furthers the election of an empty member.
+fn elects_empty_log(message: &Message) -> bool {
+    match message.get_msg_type() {
+        MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => message.index == 0,
+        MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => !message.reject,
+        _ => false,
+    }
+}
+
+/// Whether a restored cluster accepts a transaction while it waits for voters: an operator needs it
+/// to log in and add them, or a member to start.
+pub(super) fn allowed_while_awaiting(txn: &Txn) -> bool {
+    txn.then.iter().chain(&txn.otherwise).all(|op| match op {
+        Op::Call(logged) => matches!(logged.call, Call::RestoreConfigure(_)),
+        _ => matches!(
+            op,
+            Op::SetTokenKey { .. }
+                | Op::EndLogin { .. }
+                | Op::SetLimit { .. }
+                | Op::RaiseVersion { .. }
+                | Op::MemberAdd { .. }
+                | Op::MemberPromote { .. }
+                | Op::MemberRemove { .. }
+                | Op::MemberUpdate { .. }
+                | Op::MemberInvite { .. }
+                | Op::MemberRegister { .. }
+        ),
+    })
 }
 
 impl<D: Disk> Member<D> {
@@ -83,9 +116,19 @@ impl<D: Disk> Member<D> {
         Err(PeerRefusal { kind: RefusalKind::Temporary, reason })
     }
 
+    /// Replaces [`Config::founding_obstacle`](crate::Config::founding_obstacle).
+    pub fn set_founding_obstacle(&mut self, obstacle: Option<String>) {
+        self.config.founding_obstacle = obstacle;
+    }
+
+    fn founding_obstacle(&self) -> Option<&String> {
+        self.config.founding_obstacle.as_ref().filter(|_| self.is_empty())
+    }
+
     /// Whether this single member must not found a cluster yet.
     pub(super) fn listens_for_cluster(&self) -> bool {
-        self.config.listens_alone && self.is_empty() && self.raft.is_alone() && self.clock.elapsed < LISTEN_MS
+        let listens = self.config.listens_alone && self.is_empty() && self.clock.elapsed < LISTEN_MS;
+        (listens || self.founding_obstacle().is_some()) && self.raft.is_alone()
     }
 
     /// Refuses a member of another cluster that dials this single member by its name.
@@ -117,6 +160,9 @@ impl<D: Disk> Member<D> {
 
     /// Whether a message may reach the Raft library, which assumes that no directory is ever wiped.
     pub(super) fn admit_at_first_start(&self, message: &Message) -> bool {
+        if self.founding_obstacle().is_some() && elects_empty_log(message) {
+            return false;
+        }
         if !self.is_first_start() {
             return true;
         }
@@ -141,7 +187,14 @@ impl<D: Disk> Member<D> {
     }
 
     pub(super) fn first_start_alarm(&self) -> Option<Alarm> {
-        if !self.is_first_start() || self.clock.elapsed < PATIENCE_MS {
+        if self.clock.elapsed < PATIENCE_MS {
+            return None;
+        }
+        let are_all_empty = || self.links.iter().all(|(_, link)| link.log_end() == (0, 0));
+        if let Some(reason) = self.founding_obstacle().filter(|_| are_all_empty() && !self.config.had_copy) {
+            return Some(Alarm::NotFounded { reason: reason.clone() });
+        }
+        if !self.is_first_start() {
             return None;
         }
         let mut absent: Vec<_> = self.absent_founders().map(|id| view!(self).name_of(id)).collect();

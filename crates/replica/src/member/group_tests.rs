@@ -2185,6 +2185,35 @@ fn a_first_start_waits_for_all_members_and_names_them() {
 }
 
 #[test]
+fn a_backup_keeps_members_from_founding_but_not_from_following_or_restarting() {
+    for (size, with_majority) in [(1, false), (3, false), (3, true)] {
+        let mut group = Group::with(size, |config| {
+            (config.founding_obstacle, config.bootstrap_with_majority) = (Some("it may".to_owned()), with_majority);
+        });
+        group.pass(10_000);
+        for id in 1..=size {
+            assert!(group.member(id).status().term == 0 && group.has_problem(id, ProblemKind::NotFounded));
+        }
+        (1..=size.min(2)).for_each(|id| group.member(id).set_founding_obstacle(None));
+        group.until("all are registered", |g| g.is_registered(size as _));
+        (1..=size).for_each(|id| group.crash(id));
+        (1..=size).for_each(|id| group.start(id));
+        let leader = group.leader();
+        group.done(leader, put("a", b"1"));
+    }
+}
+
+#[test]
+fn another_build_rejoins_after_damage_but_not_after_a_different_replay() {
+    let (mut group, _, followers) = Group::settled(3, |config| config.release = "1 (build a)".to_owned());
+    group.crash(followers[0]);
+    let damaged = RejoinRequest { release: "1 (build b)".to_owned(), ..rejoin_request(followers[0], 9) };
+    let differs = RejoinRequest { loss: DataLoss::OtherRelease, ..damaged.clone() };
+    assert!(matches!(group.request_rejoin(&differs), RejoinResponse::Refused(_)));
+    assert!(matches!(group.request_rejoin(&damaged), RejoinResponse::Granted(_)));
+}
+
+#[test]
 fn a_flag_lets_a_majority_begin_and_a_late_member_needs_none() {
     let mut group = Group::with(5, |config| config.bootstrap_with_majority = config.member.0 <= 3);
     [4, 5].into_iter().for_each(|id| group.crash(id));
@@ -2415,7 +2444,11 @@ fn an_upgrade_does_not_finish_by_itself() {
 fn only_a_trusted_member_of_a_later_restore_retires_a_member() {
     let (mut group, leader, followers) = Group::settled(3, |config| config.peers_authenticated = true);
     let restored = Hello { restored_at: 1 << 40, ..group.member(followers[0]).hello(0) };
-    let harmless = [Hello { cluster: 77, ..restored.clone() }, Hello { copy_revision: Some(5), ..restored.clone() }];
+    let harmless = [
+        Hello { cluster: 77, ..restored.clone() },
+        Hello { copy_revision: Some(5), ..restored.clone() },
+        Hello { missing_voters: 2, ..restored.clone() },
+    ];
     for hello in harmless {
         let _ = group.member(leader).handle_hello(&hello, 0);
         group.pass(100);

@@ -89,6 +89,7 @@ impl<D: Disk> Member<D> {
             torn_term: self.torn_log.as_ref().map(TornLog::term),
             restored_at: self.machine.restored_at().0,
             applied_wall_ms: self.machine.wall().0.0,
+            missing_voters: self.machine.missing_voters().into(),
         }
     }
 
@@ -212,6 +213,15 @@ impl<D: Disk> Member<D> {
             )
         };
         let name = &hello.name;
+        // A restored cluster that does not serve yet may be a mistaken attempt to repair a member.
+        if hello.restored_at > own && hello.missing_voters > 0 {
+            return refusal(keep_one(name, &self.config.name));
+        }
+        if hello.restored_at < own && self.machine.missing_voters() > 0 {
+            let problem = keep_one(&self.config.name, name);
+            self.links.record_problem(hello.member, problem.clone(), false, self.clock.elapsed);
+            return refusal(problem);
+        }
         if hello.restored_at < own {
             if !self.links.contains(hello.member) {
                 let problem = format!("`{name}` belongs to the cluster before the restore, so it has been retired");

@@ -368,6 +368,9 @@ impl<D: Disk> Member<D> {
         if self.comparison.is_in_stalemate(view!(self)) && !allowed_in_stalemate(txn) {
             return Err(AdmissionError::StatesDiffer);
         }
+        if self.machine.missing_voters() > 0 && !first_start::allowed_while_awaiting(txn) {
+            return Err(AdmissionError::AwaitingMembers);
+        }
         if size > self.config.max_request_bytes {
             return Err(AdmissionError::TooLarge { bytes: size, max: self.config.max_request_bytes });
         }
@@ -588,7 +591,10 @@ impl<D: Disk> Member<D> {
                 // member, which is only temporary.
                 Err(AdmissionError::NoQuorum | AdmissionError::NotYet { .. }) => ForwardRefusal::NotLeader,
                 Err(
-                    AdmissionError::Overloaded | AdmissionError::TooLarge { .. } | AdmissionError::ResultUnavailable,
+                    AdmissionError::Overloaded
+                    | AdmissionError::AwaitingMembers
+                    | AdmissionError::TooLarge { .. }
+                    | AdmissionError::ResultUnavailable,
                 ) => ForwardRefusal::Overloaded,
             };
             self.outbox.refuse_forwarded(from, boot, number, reason);

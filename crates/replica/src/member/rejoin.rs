@@ -14,7 +14,7 @@ use crate::disk::Disk;
 use crate::effects::Alarm;
 use crate::fault::Fault;
 use crate::peer::{DataLoss, RejoinRequest, RejoinResponse};
-use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Origin, Txn};
+use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Origin, Txn, without_build};
 
 /// How long a replacement may take to connect, before the leader stops waiting for it.
 const CONNECT_MS: u64 = 5_000;
@@ -148,7 +148,9 @@ impl<D: Disk> Member<D> {
         if has_files && self.forks.is_open(view!(self), old) {
             return Some("it has applied writes that the others lack: save what you need from its directory. To give them up, empty the directory and start it".to_owned());
         }
-        let differing: Vec<_> = others().filter(|it| it.has_registered() && *it.release != *request.release).collect();
+        let version = without_build(&request.release);
+        let differing: Vec<_> =
+            others().filter(|it| it.has_registered() && without_build(&it.release) != version).collect();
         // A release that misreads or misapplies the log would do so again.
         let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
         if is_suspect || request.cluster_version < self.machine.cluster_version() {

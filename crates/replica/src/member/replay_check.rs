@@ -6,7 +6,8 @@
 //! it, and the release. Another release first replays the log in memory, and refuses
 //! to start if its checksum differs.
 //!
-//! The same release is not checked, because a restart must cure a state that was wrong only in
+//! Every other build counts as another release, whatever its version number. The same build is not
+//! checked, because a restart must cure a state that was wrong only in
 //! memory.
 //!
 //! # Outvoted by another release

@@ -13,7 +13,7 @@ use crate::store::all_members;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1};
+use tenure_machine::{Index, Machine, MemberId, MemoryLevel, SessionId, WallTime, v1, without_build};
 
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
 /// itself, or the cluster would never be healthy again.
@@ -126,6 +126,9 @@ impl<D: Disk> Member<D> {
         alarms.extend(self.forks.alarms(view!(self), self.has_majority()));
         alarms.extend(self.registration.caller().map(|name| Alarm::SecondCluster { caller: name.to_owned() }));
         alarms.extend(self.torn_log.as_ref().and_then(|torn| torn.alarm(view!(self))));
+        alarms.extend(
+            Some(self.machine.missing_voters()).filter(|it| *it > 0).map(|missing| Alarm::AwaitingMembers { missing }),
+        );
         alarms.extend(self.first_start_alarm().into_iter().chain(self.rejoin_alarms()));
         alarms.extend(self.scrubber.alarms().chain(self.records.alarm(&self.machine)));
         alarms.extend(self.backup_alarms());
@@ -299,6 +302,7 @@ impl<D: Disk> Member<D> {
                     (record.release, record.cluster_version) =
                         (release.as_str().into(), version.min(r.cluster_version));
                 }
+                record.release = without_build(&record.release).into();
                 PeerStatus {
                     record,
                     is_connected: view!(self).is_connected(r.id),

@@ -26,7 +26,7 @@ use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::{Disk, record_file};
 
 use crate::config::{
-    AWAITED_FILE, Config, PEERS_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
+    AWAITED_FILE, Config, PEERS_FILE, RESTORED_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
 };
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
@@ -39,13 +39,14 @@ const SYNC_BOUNDS: &[f64] =
 /// The file that reserves disk space for this member.
 pub const RESERVE_FILE: &str = "room";
 /// Files that the server owns and the replica must not see. They stay when the member rejoins.
-const SERVER_FILES: [&str; 9] = [
+const SERVER_FILES: [&str; 10] = [
     RESERVE_FILE,
     "applying",
     "cluster-secret",
     "members-without-tls",
     PEERS_FILE,
     AWAITED_FILE,
+    RESTORED_FILE,
     REVOKED_FILE,
     SOURCE_MEMBERS_FILE,
     TLS_ONLY_FILE,

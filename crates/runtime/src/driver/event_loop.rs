@@ -107,6 +107,7 @@ pub enum DriverEvent {
     },
     /// The alarms that the server has found outside of the data directory.
     ServerAlarms(Vec<Alarm>),
+    FoundingObstacle(Option<String>),
     /// Wakes the driver, because the channel of a long read may have capacity again.
     Wake,
     /// The majority is lost: fail all pending writes with an unknown outcome.
@@ -781,6 +782,7 @@ impl DriverLoop {
                 self.add_waiter(ticket, TicketWaiter::Records(reply));
             }
             DriverEvent::ServerAlarms(alarms) => self.member.set_server_alarms(alarms),
+            DriverEvent::FoundingObstacle(obstacle) => self.member.set_founding_obstacle(obstacle),
             DriverEvent::Wake => {}
             DriverEvent::FailPendingWrites => self.fail_pending_writes(),
             DriverEvent::Stop => self.stopping = true,

@@ -671,6 +671,11 @@ impl Handle {
         let _ = self.send_waiting(DriverEvent::ServerAlarms(alarms)).await;
     }
 
+    /// Replaces the reason why this member must not found a cluster.
+    pub async fn set_founding_obstacle(&self, obstacle: Option<String>) {
+        let _ = self.send_waiting(DriverEvent::FoundingObstacle(obstacle)).await;
+    }
+
     /// Returns the member's statistics, which are updated about once a second.
     pub fn stats(&self) -> MemberStats {
         lock(&self.stats).clone()

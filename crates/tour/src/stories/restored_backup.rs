@@ -94,8 +94,16 @@ async fn save(server: &Server, file: &Path) -> Result<()> {
 /// Restores a snapshot, like `tenure restore --replace`.
 fn restore(file: PathBuf, data_dir: PathBuf) -> Result<PathBuf> {
     let Config { name, cluster_token, .. } = Config::default();
-    let config =
-        RestoreConfig { newest_ms: 0, newest_revision: 0, data_dir, name, cluster_token, clone: false, revision: None };
+    let config = RestoreConfig {
+        newest_ms: 0,
+        newest_revision: 0,
+        data_dir,
+        name,
+        cluster_token,
+        clone: false,
+        revision: None,
+        voters: 1,
+    };
     let saved = backup::read(&file)?;
     backup::restore(saved.backup.machine, Some(saved.records), &config)?;
     Ok(config.data_dir)

@@ -1619,6 +1619,10 @@ pub struct IdempotencyBeginRequest {
     /// At most 256 bytes, no control characters.
     #[prost(string, tag = "11")]
     pub note: ::prost::alloc::string::String,
+    /// The caller settles a grant with `may_have_run` before it does the work. Later grants of this
+    /// key then lack that mark, unless the attempt ends with `nothing_ran`.
+    #[prost(bool, tag = "12")]
+    pub has_settle: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1672,6 +1676,15 @@ pub struct IdempotencyGranted {
     /// retention. Delete changes it.
     #[prost(string, tag = "6")]
     pub effect_key: ::prost::alloc::string::String,
+    /// The cluster was restored recently, so an attempt that the backup lacks may have done the work.
+    /// If you can, look for its effect first. Then complete this attempt with what you found, or do
+    /// the work, or fail with `nothing_ran` and try again later.
+    #[prost(bool, tag = "7")]
+    pub may_have_run: bool,
+    /// With `may_have_run`: milliseconds since the restored cluster started. A lost attempt is at
+    /// least this old.
+    #[prost(uint64, tag = "8")]
+    pub since_restore_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyInFlight {
@@ -2028,7 +2041,8 @@ pub struct IdempotencyRecord {
     /// Milliseconds since the first attempt began.
     #[prost(uint64, tag = "6")]
     pub first_seen_ms: u64,
-    /// Milliseconds since the newest attempt began or, if it has a result, since it finished.
+    /// Milliseconds since the newest attempt began or, if it has a result, since it finished. An
+    /// attempt that was restored without a result counts from the restore.
     #[prost(uint64, tag = "7")]
     pub since_ms: u64,
     /// Milliseconds until the lease expires or the record is deleted. 0: the record stays until it is
@@ -6434,6 +6448,27 @@ pub struct BackupForgetReply {
     #[prost(bool, tag = "2")]
     pub existed: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreConfigureRequest {
+    /// For how many more milliseconds grants have `may_have_run`: at most 366 days. 0 ends that.
+    /// Default: unchanged.
+    #[prost(uint64, optional, tag = "1")]
+    pub settle_remaining_ms: ::core::option::Option<u64>,
+    /// How many voters a restored cluster that is still waiting needs before it accepts writes: 1 to
+    /// 32. Default: unchanged.
+    #[prost(uint32, optional, tag = "2")]
+    pub voters: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreConfigureReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// How many more voters must start before the cluster accepts writes.
+    #[prost(uint32, tag = "2")]
+    pub missing_voters: u32,
+}
 method!(SnapshotSaveRequest, "/tenure.v1.Snapshots/Save", SnapshotSaveReply);
 reply!(SnapshotSaveReply, "tenure.v1", "SnapshotSaveReply");
 method!(SnapshotFollowRequest, "/tenure.v1.Snapshots/Follow", SnapshotFollowReply);
@@ -6442,6 +6477,10 @@ method!(BackupReportRequest, "/tenure.v1.Backups/Report", BackupReportReply);
 reply!(BackupReportReply, "tenure.v1", "BackupReportReply", header);
 method!(BackupForgetRequest, "/tenure.v1.Backups/Forget", BackupForgetReply);
 reply!(BackupForgetReply, "tenure.v1", "BackupForgetReply", header);
+method!(
+    RestoreConfigureRequest, "/tenure.v1.Backups/ConfigureRestore", RestoreConfigureReply
+);
+reply!(RestoreConfigureReply, "tenure.v1", "RestoreConfigureReply", header);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusGetRequest {
     /// Respond only when this member has applied everything that was committed before the call. This
@@ -6633,6 +6672,9 @@ pub struct StatusGetReply {
     /// The continuous backups, by name. Empty for callers who may not manage members.
     #[prost(message, repeated, tag = "47")]
     pub backups: ::prost::alloc::vec::Vec<BackupStatus>,
+    /// After a restore: for how many more milliseconds grants have `may_have_run`. Otherwise 0.
+    #[prost(uint64, tag = "49")]
+    pub settle_remaining_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

@@ -38,6 +38,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 pub(crate) use self::log_filter::LogFilter;
 
 use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::backup_owner::Location;
 use crate::commands::serve::temp_data::TempData;
 use crate::common::{duration, quoted};
 use crate::connection;
@@ -54,7 +55,7 @@ pub(crate) struct ServeCommand {
     ///
     /// The data is in a temporary directory. When the server is ready, it prints HOST:PORT on
     /// standard output; `--listen 127.0.0.1:0` chooses a free port. TENURE_CONFIG, TENURE_DATA_DIR,
-    /// TENURE_CLUSTER and TENURE_JOIN are ignored.
+    /// TENURE_CLUSTER, TENURE_JOIN and TENURE_BACKUP are ignored.
     #[arg(long)]
     dev: bool,
     /// Stop when standard input is closed, so that the server ends with the program that started it
@@ -66,7 +67,7 @@ pub(crate) struct ServeCommand {
 
 /// The settings that `--dev` rejects or ignores, because they could point a dev server at a real
 /// server's data.
-const NOT_WITH_DEV: [&str; 4] = ["config", "data_dir", "cluster", "join"];
+const NOT_WITH_DEV: [&str; 5] = ["config", "data_dir", "cluster", "join", "backup"];
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ServeArgs {
@@ -134,6 +135,13 @@ pub(crate) struct ServeArgs {
     /// a second, empty cluster.
     #[arg(long, env = "TENURE_BOOTSTRAP_WITH_MAJORITY")]
     bootstrap_with_majority: bool,
+    /// Location of the continuous backup: found no empty cluster while it has a backup
+    ///
+    /// It is a directory, s3://BUCKET/PREFIX, or http://HOST:PORT of `tenure backup run --listen`.
+    /// If all disks are lost, the members then wait for a restore. A location that cannot be read
+    /// delays only a cluster's first start. This flag makes no backup.
+    #[arg(long, env = "TENURE_BACKUP", value_name = "LOCATION", value_parser = Location::parse)]
+    backup: Option<Location>,
     /// Join a running cluster, with the token that `tenure member add` or `replace` printed
     #[arg(long, env = "TENURE_JOIN", hide_env_values = true, value_name = "TOKEN", conflicts_with = "cluster")]
     join: Option<String>,
@@ -426,8 +434,14 @@ pub(crate) fn run(command: ServeCommand) -> CommandResult {
 
 fn run_dev(args: &ServeArgs) -> CommandResult {
     let data = temp_data(&[Signal::HUP, Signal::QUIT])?;
-    let mut config =
-        Config { data_dir: data.path(), cluster: Vec::new(), join: None, fsync: false, ..config(args.clone())? };
+    let mut config = Config {
+        data_dir: data.path(),
+        cluster: Vec::new(),
+        join: None,
+        backup: None,
+        fsync: false,
+        ..config(args.clone())?
+    };
     // Shut down quickly, so that a worker left running by one test does not delay the next test.
     config.http.stop_grace = Duration::from_millis(20);
     let args = ServeArgs { data_dir: data.path(), ..args.clone() };
@@ -576,11 +590,12 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
     let port =
         |(protocol, address): (_, Option<String>)| Some(PortConfig::new(protocol, address?).insecure_if(args.insecure));
     let ports = ports.into_iter().filter_map(port).collect();
+    let backup = args.backup.map(|location| std::sync::Arc::new(location) as _);
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {
                 $($flag: args.$flag,)*
-                ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks, ..Config::default()
+                backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks, ..Config::default()
             }
         };
     }
@@ -721,6 +736,12 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
              If the restore was a mistake, stop the new cluster first. Then delete the file `retired` in each old data \
              directory, and start the old members",
         ),
+        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. }) if found_name == wanted_name => {
+            Some(
+                "a member joins only with an empty directory. After a restore, start one restored member without --join, \
+             and run `tenure member add` there for each other member: the old tokens are no longer valid",
+            )
+        }
         StartError::CrashLoop(_) => {
             Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
         }
@@ -748,7 +769,9 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         _ => None,
     };
     let own_flag = match &error {
-        StartError::Member(OpenError::OtherMember { found_name, .. }) => Some(("--name", found_name)),
+        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. }) if found_name != wanted_name => {
+            Some(("--name", found_name))
+        }
         StartError::Member(OpenError::OtherCluster { found, .. }) => Some(("--cluster-token", found)),
         _ => None,
     };

@@ -464,3 +464,66 @@ fn stored_bytes() {
     assert_eq!(load(&blocks).memory(), log.machine.memory());
     golden::compare_with_file("native/idempotency.golden", &lines);
 }
+
+impl Log {
+    fn restore(&mut self) {
+        self.index = self.machine.restore(Revision(self.machine.revision().0 + (1 << 20)), None).unwrap().index.0;
+        while self.machine.maintain(100) {}
+        self.machine = load(&snapshot(&mut self.machine, 1 << 20));
+    }
+
+    /// Begins an attempt and ends it. Returns the time since the restore, if its work may have run.
+    fn may_have_run(&mut self, has_settle: bool, how: How) -> Option<u64> {
+        let request = v1::IdempotencyBeginRequest { key: "k".into(), has_settle, ..Default::default() };
+        let BeginResult::Granted(granted) = begun(self.one(request)) else { panic!("not granted") };
+        let (key, attempt) = ("k".into(), granted.attempt);
+        self.one(v1::IdempotencyFailRequest { key, attempt, how: Some(how), ..Default::default() });
+        granted.may_have_run.then_some(granted.since_restore_ms)
+    }
+}
+
+#[test]
+fn after_a_restore_work_may_have_run_until_it_is_settled() {
+    const RELEASED: How = How::Retryable(true);
+    let mut log = Log::new();
+    assert_eq!(log.may_have_run(true, UNDONE), None);
+    // The second restore may have lost an attempt that followed the first decision.
+    for _ in 0..2 {
+        log.restore();
+        log.clock += 7_000;
+        for (has_settle, how) in [(true, UNDONE), (false, RELEASED), (true, UNDONE), (true, RELEASED)] {
+            assert_eq!(log.may_have_run(has_settle, how).map(|ms| ms / 1_000), Some(7));
+        }
+        assert_eq!([UNDONE, RELEASED].map(|how| log.may_have_run(true, how)), [None, None]);
+    }
+}
+
+#[test]
+fn a_restored_attempt_ages_from_the_restore_and_is_decided_once() {
+    let mut log = Log::new();
+    log.may_have_run(true, How::Unknown(true));
+    log.clock += 3_600_000;
+    log.one(v1::RestoreConfigureRequest::default());
+    log.restore();
+    let get = v1::IdempotencyGetRequest { key: "k".into(), ..Default::default() };
+    let reply = Query::IdempotencyGet(get).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
+    let Ok(QueryReply::IdempotencyGet(reply)) = reply else { panic!() };
+    let record = reply.record.unwrap();
+    assert_eq!((record.since_ms, record.first_seen_ms / 1_000), (0, 3_600));
+    let decision = Some(Decision::Release(true));
+    log.one(v1::IdempotencyReconcileRequest { key: "k".into(), decision, ..Default::default() });
+    assert_eq!(log.may_have_run(true, UNDONE), None);
+}
+
+#[test]
+fn the_settle_period_lasts_a_day_unless_an_operator_changes_it() {
+    let mut log = Log::new();
+    log.restore();
+    for (hours, remaining_ms, expected) in
+        [(23, None, true), (2, None, false), (0, Some(60_000), true), (0, Some(0), false)]
+    {
+        log.clock += hours * 3_600_000;
+        log.one(v1::RestoreConfigureRequest { settle_remaining_ms: remaining_ms, ..Default::default() });
+        assert_eq!(log.may_have_run(true, UNDONE).is_some(), expected);
+    }
+}

@@ -1,0 +1,142 @@
+//! Finds out which cluster a backup location belongs to, for `tenure serve --backup`.
+//!
+//! A member reads the location itself, or asks `tenure backup run --listen`, and then needs neither
+//! the volume nor the credentials. That port responds with `{"cluster": ID or null}`.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Empty, Full, Limited};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tenure_backup::chain::Chain;
+use tenure_backup::store::Store;
+use tenure_server::BackupLocation;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::common::quoted;
+
+/// The time limit for a listing, and for a connection to the port.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The port needs no login, so its callers share a listing for this long.
+const CACHE_TIME: Duration = Duration::from_secs(1);
+const CONNECTIONS_MAX: usize = 64;
+const RESPONSE_BYTES_MAX: usize = 4_096;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A directory, or a URL with `s3` or `http`.
+#[derive(Clone, Debug)]
+pub(crate) struct Location(String);
+
+impl Location {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+        let is_valid = match text.split_once("://") {
+            Some(("http", _)) => text.parse::<Uri>().is_ok_and(|url| url.port().is_some()),
+            Some((scheme, rest)) => scheme == "s3" && !rest.is_empty(),
+            None => !text.is_empty(),
+        };
+        is_valid.then(|| Self(text.to_owned())).ok_or("expected a directory, s3://BUCKET/PREFIX or http://HOST:PORT")
+    }
+
+    fn is_port(&self) -> bool {
+        self.0.starts_with("http://")
+    }
+
+    async fn owner(&self) -> Result<Option<String>, BoxError> {
+        if self.is_port() {
+            return ask(self.0.parse()?).await;
+        }
+        // A network file system may hang.
+        let location = self.0.clone();
+        owner_of(&tokio::task::spawn_blocking(move || Store::open(&location, None, false)).await??).await
+    }
+}
+
+impl BackupLocation for Location {
+    fn founding_obstacle(&self) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
+        Box::pin(async move {
+            let location = &self.0;
+            let source = if self.is_port() { "BACKUP".to_owned() } else { quoted(location).to_string() };
+            Some(match timeout(TIMEOUT, self.owner()).await.unwrap_or_else(|_| Err("no response".into())) {
+                Ok(owner) => format!(
+                    "{location} has a backup of cluster {}, whose finished work would run again. If that cluster is \
+                     lost, stop this member, empty its directory, and run `tenure restore {source} --data-dir DIR \
+                     --name NAME --replace`; the Helm chart's README has its own steps. To start afresh instead, give \
+                     the backup an empty location",
+                    owner?
+                ),
+                Err(error) => format!(
+                    "{location} may have a backup, and cannot be read: {error}. Start `tenure backup run`, or correct \
+                     --backup"
+                ),
+            })
+        })
+    }
+}
+
+async fn owner_of(store: &Store) -> Result<Option<String>, BoxError> {
+    let chains = Chain::list(store).await?;
+    Ok(chains.iter().find(|chain| !chain.bases.is_empty()).map(|chain| chain.cluster().to_owned()))
+}
+
+async fn ask(url: Uri) -> Result<Option<String>, BoxError> {
+    let address = url.authority().ok_or("it has no host")?.as_str();
+    let stream = TokioIo::new(TcpStream::connect(address).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    let request = Request::get("/").header("host", address).body(Empty::<Bytes>::new())?;
+    let response = async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok::<_, BoxError>((head.status, Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes()))
+    };
+    let (status, body) = tokio::join!(response, connection).0?;
+    match (status, serde_json::from_slice::<Value>(&body).unwrap_or_default().get("cluster")) {
+        (StatusCode::OK, Some(Value::Null)) => Ok(None),
+        (StatusCode::OK, Some(Value::String(cluster))) => Ok(Some(cluster.escape_default().to_string())),
+        (StatusCode::SERVICE_UNAVAILABLE, _) => Err("its store fails, and its log has the reason".into()),
+        _ => Err("it is not the port of `tenure backup run --listen`".into()),
+    }
+}
+
+/// Reports the owner of `store` to every caller, until the process ends.
+pub(crate) async fn serve(listener: TcpListener, store: Store) {
+    let (shared, slots) = (Arc::new((store, Mutex::new(None))), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    while let Ok(slot) = slots.clone().acquire_owned().await {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(CACHE_TIME).await;
+            continue;
+        };
+        let shared = shared.clone();
+        tokio::spawn(async move {
+            let service = hyper::service::service_fn(|_| respond(&shared.0, &shared.1));
+            let mut http = hyper::server::conn::http1::Builder::new();
+            let _ = timeout(TIMEOUT, http.keep_alive(false).serve_connection(TokioIo::new(stream), service)).await;
+            drop(slot);
+        });
+    }
+}
+
+type Report = Response<Full<Bytes>>;
+
+async fn respond(store: &Store, cache: &Mutex<Option<(Instant, Report)>>) -> Result<Report, Infallible> {
+    let mut cache = cache.lock().await;
+    if let Some((_, report)) = cache.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TIME) {
+        return Ok(report.clone());
+    }
+    let mut report = Report::default();
+    match owner_of(store).await {
+        Ok(cluster) => *report.body_mut() = json!({ "cluster": cluster }).to_string().into(),
+        Err(error) => {
+            tracing::warn!("a member asks whether there is a backup: {error}");
+            *report.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+    }
+    *cache = Some((Instant::now(), report.clone()));
+    Ok(report)
+}
