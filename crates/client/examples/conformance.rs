@@ -21,8 +21,8 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Decision, Error, Fingerprint, LeaseState, LockGuard, NewJob,
-    OnUnknown, Reservation, RunError, Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, v1,
+    Attempt, Check, Client, ClientOptions, Config, Decision, Error, Fingerprint, Idempotent, LeaseState, LockGuard,
+    NewJob, OnUnknown, Reservation, RunError, Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, v1,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -215,10 +215,7 @@ impl Driver {
             }
             "once.charge" => {
                 let records = client.idempotent("").attempt_ttl(Duration::from_secs(600)).on_unknown(on_unknown(args));
-                let records = match args["settle"].as_str().map(str::to_owned) {
-                    Some(url) => records.settle(move |unknown| query_provider(url.clone(), unknown)),
-                    None => records,
-                };
+                let records = with_settle(records, args);
                 let effect = async |attempt| {
                     if args["declined"] == true {
                         return Err(tenure_client::Failure::retryable("nothing was sent"));
@@ -368,7 +365,7 @@ fn work(client: &Client, args: &Value) -> Worker {
                     block(time);
                     Ok(StoredResult::new("sent"))
                 };
-                client.idempotent("").attempt_ttl(ttl).run(key, send).await?;
+                with_settle(client.idempotent("").attempt_ttl(ttl), &args).run(key, send).await?;
             } else if args["ignores_cancel"] == true {
                 block(time);
             } else {
@@ -394,6 +391,13 @@ fn work(client: &Client, args: &Value) -> Worker {
     let (stop, stopped) = oneshot::channel();
     let running = tokio::spawn(async move { work.run_until(async { drop(stopped.await) }).await.map(drop) });
     Worker { bodies, traces, stop, running }
+}
+
+fn with_settle(records: Idempotent, args: &Value) -> Idempotent {
+    match args["settle"].as_str().map(str::to_owned) {
+        Some(url) => records.settle(move |unknown| query_provider(url.clone(), unknown)),
+        None => records,
+    }
 }
 
 fn on_unknown(args: &Value) -> OnUnknown {

@@ -156,12 +156,25 @@ pub struct Problem {
     pub facts: BTreeMap<String, String>,
 }
 
+const UNDECIDED: &str = "undecided";
+
 impl Problem {
     /// Whether a newer attempt or a decision has ended an attempt. If a restore or a deletion has
     /// removed its record instead, its result is the only one, and its caller should get it.
     #[must_use]
     pub fn is_superseded(&self) -> bool {
         self.code == Code::Fenced && self.facts.get("state").is_none_or(|state| state != "absent")
+    }
+
+    /// Whether a `settle` function has not decided yet, so that a later call asks it again.
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.facts.contains_key(UNDECIDED)
+    }
+
+    pub(crate) fn undecided(mut self) -> Error {
+        self.facts.insert(UNDECIDED.to_owned(), "true".to_owned());
+        Error::Refused(Box::new(self))
     }
 
     /// Returns the error detail named `fact`, parsed as a number.

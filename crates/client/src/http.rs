@@ -519,6 +519,11 @@ impl Rejection {
                            retry, something in it has changed: with a new key, the work may be done twice";
                 refuse(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, reason)
             }
+            Some(Code::InFlight) => {
+                let reason = "an earlier request with this key may still be under way: retry later";
+                let refusal = refuse(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason);
+                refusal.retry_after(crate::idempotent::UNDECIDED_DELAY)
+            }
             Some(Code::NeedsReconcile) => {
                 let reason = "an earlier request with this key may have done its work: \
                            someone has to check this, and decide";

@@ -51,6 +51,11 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 /// Pause before waiting again if the response to the previous wait was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
+/// The pause that is suggested after `settle` has not decided about work that a restore has lost.
+pub(crate) const UNDECIDED_DELAY: Duration = Duration::from_secs(5);
+/// The [reason](UnknownOutcome::reason) for work that may have run before a restore.
+const RESTORED: &str = "the cluster was restored from a backup";
+
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
 /// different for each parent and step.
 ///
@@ -483,6 +488,10 @@ impl Idempotent {
     /// A request that has timed out may still be under way. So only return [`Decision::Release`]
     /// once the attempt is too old for that.
     ///
+    /// For a day after a restore, it is also asked before new work, which the backup may have lost.
+    /// The age then counts from the restore. While it is [undecided](Problem::is_undecided), the
+    /// call fails with [`Code::InFlight`], which costs a job no attempt.
+    ///
     /// ```no_run
     /// # async fn find_charge(_: &str) -> std::io::Result<Option<String>> { Ok(None) }
     /// # fn example(client: tenure_client::Client) {
@@ -501,7 +510,65 @@ impl Idempotent {
     where
         Fut: Future<Output = Settlement> + Send + 'static,
     {
-        Self { settle: Some(SettleHook(Arc::new(move |unknown| settle(unknown).boxed()))), ..self }
+        Self { settle: Some(SettleHook(Arc::new(move |unknown| settle(unknown).boxed()))), ..self }.has_settle(true)
+    }
+
+    /// Declares that the caller passes each attempt to [`Idempotent::settle_grant`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_settle(mut self, has_settle: bool) -> Self {
+        self.request.has_settle = has_settle;
+        self
+    }
+
+    /// Asks `settle` about a new attempt whose work may have run before a restore. Returns the
+    /// attempt if the work is to be done, and `None` if the key now has a result. Otherwise the
+    /// attempt is undone, even if this future is dropped.
+    ///
+    /// # Errors
+    /// [`Code::InFlight`] if nothing was decided.
+    #[doc(hidden)]
+    pub async fn settle_grant<Fut>(
+        &self,
+        attempt: Attempt,
+        settle: impl FnOnce(UnknownOutcome) -> Fut,
+    ) -> Result<Option<Attempt>, Error>
+    where
+        Fut: Future<Output = Settlement>,
+    {
+        let Some(age) = attempt.since_restore() else { return Ok(Some(attempt)) };
+        let (key, mut unused) = (attempt.key(), UndoOnDrop(Some(attempt.clone())));
+        let unknown = UnknownOutcome {
+            key: key.to_owned(),
+            effect_key: attempt.effect_key().to_owned(),
+            attempt: attempt.token(),
+            attempt_no: attempt.number(),
+            reason: RESTORED.to_owned(),
+            age,
+        };
+        let settling = async {
+            let decision = settle(unknown).await?;
+            match &decision {
+                Some(Decision::Complete(result)) => attempt.finish(result, false).await?,
+                // If the lease has expired meanwhile, another caller may have done the work.
+                Some(Decision::Release) => attempt.heartbeat(None, None).await.and(attempt.check())?,
+                None => {}
+            }
+            Settlement::Ok(decision)
+        };
+        match settling.await {
+            Ok(Some(decision)) => return Ok(unused.0.take().filter(|_| decision == Decision::Release)),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(key, %error, "`settle` has not decided whether work ran before the restore"),
+        }
+        if undo(|| attempt.nothing_ran()).await.is_some() {
+            unused.0 = None;
+        }
+        let message = format!(
+            "`{key}` may have run before the cluster was restored, and settle has not decided yet: try again later"
+        );
+        let retry_after = Some(UNDECIDED_DELAY);
+        Err(Problem { code: Code::InFlight, message, retryable: true, retry_after, ..Problem::default() }.undecided())
     }
 
     /// Asks `settle` about the attempt that a [`Code::NeedsReconcile`] names, and stores its
@@ -557,7 +624,13 @@ impl Idempotent {
             match (self.try_begin(key).await, settle.take()) {
                 (Err(error), Some(SettleHook(settle))) if error.code() == Some(Code::NeedsReconcile) => {
                     if self.try_settle(key, &error, |unknown| settle(unknown)).boxed().await != Some(true) {
-                        return Err(error);
+                        return Err(error.problem().cloned().map_or(error, Problem::undecided));
+                    }
+                }
+                (Ok(BeginOutcome::Granted(attempt)), _) if attempt.since_restore().is_some() => {
+                    let Some(SettleHook(settle)) = &self.settle else { return Ok(BeginOutcome::Granted(attempt)) };
+                    if let Some(attempt) = self.settle_grant(attempt, |unknown| settle(unknown)).boxed().await? {
+                        return Ok(BeginOutcome::Granted(attempt));
                     }
                 }
                 (begun, _) => return begun,
@@ -677,6 +750,7 @@ impl Idempotent {
         let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
+            since_restore: granted.may_have_run.then(|| Duration::from_millis(granted.since_restore_ms)),
             checkpoints: known.into_iter().map(Checkpoint::from).collect(),
             state: watch::Sender::new(AttemptState { may_repeat, last_heartbeat: Some((sent, ttl)), fenced: None }),
             ..self.inner(key, granted.attempt)
@@ -706,6 +780,7 @@ impl Idempotent {
             token,
             number: 0,
             effect_key: String::new(),
+            since_restore: None,
             checkpoints: Vec::new(),
             state: watch::Sender::default(),
             abandonment: Abandonment::current(),
@@ -892,6 +967,16 @@ pub struct Attempt {
     heartbeat_task: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
+/// An attempt whose work has not begun.
+struct UndoOnDrop(Option<Attempt>);
+
+impl Drop for UndoOnDrop {
+    fn drop(&mut self) {
+        let Some(attempt) = self.0.take() else { return };
+        attempt.inner.client.clone().spawn(async move { _ = undo_persistently(|| attempt.nothing_ran()).await });
+    }
+}
+
 /// What this process knows about an attempt.
 #[derive(Debug)]
 struct AttemptInner {
@@ -901,6 +986,7 @@ struct AttemptInner {
     token: u64,
     number: u32,
     effect_key: String,
+    since_restore: Option<Duration>,
     checkpoints: Vec<Checkpoint>,
     state: watch::Sender<AttemptState>,
     abandonment: Abandonment,
@@ -936,6 +1022,12 @@ impl Attempt {
     #[must_use]
     pub fn effect_key(&self) -> &str {
         &self.inner.effect_key
+    }
+
+    /// If the work may have run before a restore, the time from that restore to the grant.
+    #[must_use]
+    pub fn since_restore(&self) -> Option<Duration> {
+        self.inner.since_restore
     }
 
     /// The scope of the key.

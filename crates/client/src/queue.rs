@@ -588,6 +588,12 @@ impl JobFailure {
         reason
     }
 
+    /// Whether the job has only failed because a `settle` function has not decided yet.
+    pub(crate) fn is_undecided(&self) -> bool {
+        let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else { return false };
+        crate::causes::chain(error).filter_map(|it| it.downcast_ref::<Error>()?.problem()).any(|it| it.is_undecided())
+    }
+
     /// Whether the handler explicitly chose what happens to the job. A plain error may only be a
     /// side effect of stopping the handler.
     pub(crate) fn is_explicit(&self) -> bool {

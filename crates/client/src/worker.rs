@@ -520,6 +520,10 @@ async fn handle(
                 return Err(JobFailure::retry("the handler returned after it was asked to stop"));
             }
             Ok(Ok(())) => return Ok(()),
+            Ok(Err(failed)) if failed.is_undecided() => {
+                tracing::info!(queue = job.queue(), job = job.id(), reason = %failed.reason(), "a job is postponed");
+                JobFailure::release()
+            }
             Ok(Err(failed)) => failed,
             Err(panic) => JobFailure::retry(format!("the handler panicked: {}", message(&*panic))),
         },

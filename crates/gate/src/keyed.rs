@@ -56,7 +56,7 @@ use tenure_client::http::{
 };
 use tenure_client::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint, Idempotent, OnUnknown,
-    Problem, Replay, StoredResult, finish_if_dropped, retry_until_response, v1,
+    Problem, Replay, Settlement, StoredResult, UnknownOutcome, finish_if_dropped, retry_until_response, v1,
 };
 use tokio::sync::{SemaphorePermit, oneshot, watch};
 use tokio::task::block_in_place;
@@ -255,7 +255,7 @@ impl GateState {
             .idempotent(owner)
             .fingerprint(with_proof(&content, &caller, &key))
             .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)]);
-        let records = records.on_unknown(route.on_unknown());
+        let records = records.on_unknown(route.on_unknown()).has_settle(route.settle.is_some());
         let records = records.retention(route.retention).key_retention(route.key_retention);
         let route = route.clone();
         Ok(Ok(KeyedRequest { route, parts, body, has_forgery_token, key, caller, content, records, second, fence }))
@@ -423,6 +423,17 @@ impl GateState {
             };
             let error = match begun {
                 Ok(BeginOutcome::Granted(attempt)) => {
+                    if let Some(url) = keyed.route.settle.as_ref().filter(|_| attempt.since_restore().is_some()) {
+                        let ask = |unknown| ask_hook(url, keyed, UnknownOutcome { reason: String::new(), ..unknown });
+                        match Box::pin(records.settle_grant(attempt.clone(), ask)).await {
+                            Ok(Some(_)) => {}
+                            Ok(None) => continue,
+                            Err(error) => {
+                                release_second(second.as_ref()).await;
+                                return Err(self.refuse(Rejection::of(&error)));
+                            }
+                        }
+                    }
                     // Named callers share the second record, so it must last as long as the newest
                     // of their responses.
                     let shared = keyed.second.clone().zip(second_age);
@@ -692,20 +703,7 @@ impl GateState {
     /// decided, or `None` if the hook has failed.
     async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> Option<bool> {
         let Some(url) = &keyed.route.settle else { return Some(false) };
-        let ask = |unknown: tenure_client::UnknownOutcome| async move {
-            let facts = serde_json::json!({
-                "response_status": response_status(&unknown.reason),
-                "key": keyed.key,
-                "effect_key": unknown.effect_key,
-                "request": note(&keyed.parts),
-                "query": keyed.parts.uri.query(),
-                "caller": keyed.caller.name,
-                "attempt": unknown.attempt,
-                "age_ms": unknown.age.as_millis(),
-            });
-            Ok(hook(url, &facts).await.map_err(|reason| format!("{url}: {reason}"))?)
-        };
-        records.try_settle(&keyed.key, error, ask).await
+        records.try_settle(&keyed.key, error, |unknown| ask_hook(url, keyed, unknown)).await
     }
 
     fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Rejection {
@@ -741,6 +739,20 @@ impl GateState {
             Failure::NoResponse(_) => refuse("outcome-unknown", if_unknown, failure.to_string()),
         }
     }
+}
+
+async fn ask_hook(url: &str, keyed: &KeyedRequest, unknown: UnknownOutcome) -> Settlement {
+    let facts = serde_json::json!({
+        "response_status": response_status(&unknown.reason),
+        "key": keyed.key,
+        "effect_key": unknown.effect_key,
+        "request": note(&keyed.parts),
+        "query": keyed.parts.uri.query(),
+        "caller": keyed.caller.name,
+        "attempt": unknown.attempt,
+        "age_ms": unknown.age.as_millis(),
+    });
+    Ok(hook(url, &facts).await.map_err(|reason| format!("{url}: {reason}"))?)
 }
 
 /// Builds the request to forward to the application.

@@ -305,19 +305,33 @@ fn nothing_runs_after_the_records_were_lost() {
 }
 
 #[test]
-fn a_gate_continues_after_a_restore() {
+fn a_gate_continues_after_a_restore_and_asks_its_hook_first() {
     let mut records = Server::start(&[]);
     let app = App::charging();
-    let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
+    let decision = std::sync::Arc::new(std::sync::Mutex::new(r#"{"decision": "ask"}"#));
+    let hook = App::start({
+        let decision = decision.clone();
+        move |_, conn| respond(conn, 200, "", *decision.lock().unwrap())
+    });
+    let settings = format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/'", hook.address);
+    let gate = Gate::start(&format!("http://{}", app.address), &settings, &["--endpoints", &records.address]);
     assert_eq!(gate.post("/charge", "old", "{}"), "201 charge 1");
     let backup = records.directory.path().join("backup").display().to_string();
     ok(&records.address, &["snapshot", "save", &backup]);
+    assert_eq!(gate.post("/charge", "lost", "{}"), "201 charge 2");
     records.stop();
     std::fs::remove_dir_all(&records.data).unwrap();
     ok(&records.address, &["restore", &backup, "--replace", "--name=n0", "--data-dir", records.data.to_str().unwrap()]);
     records.start_again(&[]);
     wait_for("the gate to reconnect", || gate.post("/charge", "old", "{}") == "201 charge 1, again");
-    assert_eq!(gate.post("/charge", "new", "{}"), "201 charge 2");
+    assert_eq!(gate.post("/charge", "lost", "{}"), "409 in-flight");
+    assert!(!ok(&records.address, &["once", "list"]).contains("lost"), "nothing is left for a person");
+    *decision.lock().unwrap() = r#"{"decision": "complete", "status": 201, "body": "charge 2"}"#;
+    assert_eq!(gate.post("/charge", "lost", "{}"), "201 charge 2, again");
+    *decision.lock().unwrap() = r#"{"decision": "release"}"#;
+    assert_eq!(gate.post("/charge", "new", "{}"), "201 charge 3");
+    ok(&records.address, &["backup", "settle-period", "0s"]);
+    assert_eq!((gate.post("/charge", "later", "{}").as_str(), hook.runs()), ("201 charge 4", 3));
 }
 
 /// An error would make the caller retry, and that would charge again.
