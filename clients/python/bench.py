@@ -104,7 +104,7 @@ async def measure(given: argparse.Namespace, ours: Any, theirs: Any) -> None:
                 callers = await in_tasks(one, keys, began + given.seconds)
             else:
                 callers = in_threads(one, keys, began + given.seconds)
-        except (tenure.Error, redis.RedisError) as error:
+        except (tenure.TenureError, redis.RedisError) as error:
             sys.exit(f"{peer} {work}: {error}")
         seconds, cpu = time.perf_counter() - began, time.process_time() - cpu
         took = sorted(end - start for times in callers for start, end in zip(times, times[1:]))

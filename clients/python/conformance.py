@@ -58,7 +58,7 @@ def put(a: Args) -> Any:
 
 
 def txn(a: Args) -> Any:
-    txn = tenure.Txn()
+    txn = tenure.Transaction()
     for one in a["if"]:
         if one["value"] is None:
             txn.if_absent(one["key"])
@@ -66,14 +66,14 @@ def txn(a: Args) -> Any:
             txn.if_value(one["key"], one["value"])
     for one in a["put"]:
         txn.put(one["key"], one["value"])
-    return {"succeeded": client.run(txn).succeeded}
+    return {"succeeded": client.transaction(txn).succeeded}
 
 
 def once(a: Args) -> Any:
     def work(attempt: tenure.Attempt) -> str:
         time.sleep(a["work_ms"] / 1000)
         if a.get("unknown"):
-            raise tenure.Unknown("the scenario wants this error")
+            raise tenure.UnknownError("the scenario wants this error")
         return str(a["result"]) * int(a.get("repeat", 1))
 
     ttl, retention = a["ttl_ms"] / 1000, a["retention_ms"] / 1000 if "retention_ms" in a else None
@@ -131,7 +131,7 @@ def settle_at(url: Optional[str]) -> Any:
 def once_charge(a: Args) -> Any:
     def work(attempt: tenure.Attempt) -> str:
         if a.get("declined"):
-            raise tenure.Retryable("nothing was charged")
+            raise tenure.RetryableError("nothing was charged")
         with tenure.retryable_if_refused() if a.get("if_refused") else contextlib.nullcontext():
             body, status = fetch(a, attempt.effect_key)
             if not 200 <= status < 300:
@@ -266,7 +266,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "issuer": lambda a: {"issuer": client.issuer()},
     "put": put,
     "get": get,
-    "counter.add": lambda a: {"value": client.add(a["name"], a["by"], timeout=timeout(a))},
+    "counter.add": lambda a: {"value": client.counter(a["name"]).add(a["by"], timeout=timeout(a))},
     "txn": txn,
     "once": once,
     "once.charge": once_charge,
@@ -275,7 +275,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "enqueue": enqueue,
     "work": Work,
     "settings": settings,
-    "pool": lambda a: client.create_pool(a["name"], a["size"]),
+    "pool": lambda a: client.pool(a["name"]).create(a["size"]),
     "reserve": reserve,
 }
 
@@ -301,9 +301,9 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
 
 def reported_fields(result: Any) -> Any:
     """Returns the fields of a result that are reported to the suite."""
-    if isinstance(result, tenure.Hold):
+    if isinstance(result, tenure.Reservation):
         fields = {"token": result.token, "id": str(result.id), "confirmed": result.confirmed}
-        with contextlib.suppress(tenure.Invalid):
+        with contextlib.suppress(tenure.InvalidError):
             fields["effect_key"] = result.effect_key
         return fields
     if hasattr(result, "token"):
@@ -325,13 +325,14 @@ def run(call: Args) -> Any:
     except tenure.RefusedError as error:
         facts = {"kind": "refused", "code": error.code, "facts": dict(error.facts)}
         return {"error": {**facts, "detail": error.detail}}
-    except (WorkError, tenure.Retryable) as error:
+    except (WorkError, tenure.RetryableError) as error:
         return {"error": {"kind": "work", "detail": f"{error}: {error.__cause__!r}"}}
-    except tenure.Failed as error:
+    except tenure.FailedError as error:
         output = (error.output or b"").decode()
         return {"error": {"kind": "failed", "status": error.status, "output": output}}
-    except tenure.Error as error:
-        return {"error": {"kind": type(error).__name__.lower(), "detail": str(error)}}
+    except tenure.TenureError as error:
+        kind = type(error).__name__.removesuffix("Error").lower()
+        return {"error": {"kind": kind, "detail": str(error)}}
     if "as" in call:
         made[call["as"]] = result
     return {"ok": reported_fields(result)}

@@ -7,5 +7,5 @@ text, revision = (page.text, page.revision) if page else ("Welcome.", 0)
 addition = input(f"{text}\nWhat do you add? ")
 try:
     tenure.put("wiki/home", f"{text} {addition}", if_revision=revision)
-except tenure.Conflict:
+except tenure.ConflictError:
     sys.exit("Someone else has saved another version. Read it, and repeat your change.")

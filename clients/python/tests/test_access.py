@@ -41,7 +41,7 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
             with client.lock("a") as held:
                 client.put("a", "b", lock=held)
         with hurried(f"https://{server.address}") as stranger:
-            with pytest.raises(tenure.Unavailable, match="certificate"):
+            with pytest.raises(tenure.UnavailableError, match="certificate"):
                 stranger.get("a")
 
         async def with_asyncio() -> None:
@@ -60,7 +60,7 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
                 )
 
         asyncio.run(with_asyncio())
-        with pytest.raises(tenure.Invalid, match="cacert"):
+        with pytest.raises(tenure.InvalidError, match="cacert"):
             tenure.Client(server.address, cacert="nowhere")
     finally:
         server.stop()
@@ -71,7 +71,7 @@ def test_a_user_with_a_password(own_server: Server) -> None:
         client.change("users:add", {"name": "root", "password": "secret"})
         client.change("users:grant", {"name": "root", "role": "root"})
         client.change("access:enable")
-        with pytest.raises(tenure.Denied):
+        with pytest.raises(tenure.DeniedError):
             client.put("a", "b")
     with tenure.Client(own_server.address, user="root", password="secret") as root:
         with root.lock("a") as held:
@@ -93,8 +93,8 @@ def test_the_next_endpoint_is_tried_if_one_is_down(
     with tenure.Client([reserved, server.address]) as client:
         for _ in range(4):
             client._core.member = 0
-            client.add(name)
-        assert client.add(name, 0) == 4
+            client.counter(name).add()
+        assert client.counter(name).add(0) == 4
 
 
 def test_a_connection_that_its_member_has_closed_is_not_used(own_server: Server) -> None:
@@ -102,11 +102,11 @@ def test_a_connection_that_its_member_has_closed_is_not_used(own_server: Server)
         client.put("a", "b")
         own_server.stop()
         # Nothing was sent, so the outcome is known.
-        with pytest.raises(tenure.Unavailable):
+        with pytest.raises(tenure.UnavailableError):
             client.put("a", "c", timeout=0.5)
         own_server.start()
         client.put("a", "d")
-        with pytest.raises(tenure.TooMuch):
+        with pytest.raises(tenure.LimitError):
             client.put("a", "x" * 30_000_000)
 
 
@@ -127,7 +127,7 @@ def test_a_connection_that_its_member_has_closed_is_not_used(own_server: Server)
 )
 def test_an_endpoint_has_a_host_and_a_port(endpoint: str) -> None:
     """Without a port, the client would use port 80, where another server may be listening."""
-    with pytest.raises(tenure.Invalid, match="is not host:port"):
+    with pytest.raises(tenure.InvalidError, match="is not host:port"):
         tenure.Client(endpoint)
 
 
@@ -147,6 +147,6 @@ def test_a_server_of_another_kind_is_named() -> None:
         threading.Thread(target=other.serve_forever, daemon=True).start()
         address = f"127.0.0.1:{other.server_port}"
         with hurried(address) as client:
-            with pytest.raises(tenure.Unavailable, match=f"{address} responded with HTTP 404"):
+            with pytest.raises(tenure.UnavailableError, match=f"{address} responded with HTTP 404"):
                 client.get("a")
         other.shutdown()

@@ -21,7 +21,7 @@ def is_unknown(client: tenure.Client, key: str, work: Callable[[], object]) -> b
         client.once(key, lambda attempt: work(), ttl=LONG, on_unknown="skip")
     try:
         assert client.once(key, lambda attempt: None, on_unknown="skip").ran
-    except tenure.NeedsReconcile:
+    except tenure.NeedsReconcileError:
         return True
     return False
 
@@ -102,18 +102,18 @@ def test_only_a_few_errors_are_refusals(client: tenure.Client, name: str) -> Non
         with_fields(status_code=504),
         with_fields(status_code=402),
         linked(with_fields(status_code=504), __cause__=refused),
-        linked(with_fields(status=429), __cause__=tenure.Unknown()),
+        linked(with_fields(status=429), __cause__=tenure.UnknownError()),
         with_fields(response=httpx.Response(429, history=[httpx.Response(303)])),
         with_fields(status=property(lambda self: 1 / 0), __str__=None),
-        tenure.TooMuch({"code": "RATE_LIMITED"}),
-        linked(tenure.Unavailable(), __cause__=refused),
-        linked(tenure.Unknown(), __cause__=tenure.Retryable()),
+        tenure.LimitError({"code": "RATE_LIMITED"}),
+        linked(tenure.UnavailableError(), __cause__=refused),
+        linked(tenure.UnknownError(), __cause__=tenure.RetryableError()),
         linked(KeyError("at the second provider"), __context__=refused),
         linked(TimeoutError("at the second provider"), __cause__=refused),
         linked(with_fields(status=429), __cause__=TimeoutError("the first try")),
         linked(httpx.ConnectTimeout("the second try"), __context__=TimeoutError("the first")),
         linked(cycle, __cause__=cycle),
-        Exception("like a group", [tenure.Retryable(), TimeoutError()]),
+        Exception("like a group", [tenure.RetryableError(), TimeoutError()]),
     ]
     not_done = [
         refused,
@@ -122,8 +122,10 @@ def test_only_a_few_errors_are_refusals(client: tenure.Client, name: str) -> Non
         smtplib.SMTPRecipientsRefused({"ada": (450, b"later")}),
         with_fields(http_status=429),
         with_fields(response=httpx.Response(429)),
-        linked(ValueError(), __cause__=linked(tenure.Retryable(), __cause__=tenure.Unknown())),
-        Exception("like a group", [tenure.Retryable(), refused]),
+        linked(
+            ValueError(), __cause__=linked(tenure.RetryableError(), __cause__=tenure.UnknownError())
+        ),
+        Exception("like a group", [tenure.RetryableError(), refused]),
     ]
     for number, error in enumerate(unknown + not_done):
         found = is_unknown(client, f"{name}-{number}", lambda: throw_wrapped(error))  # noqa: B023
@@ -140,12 +142,12 @@ def test_a_timeout_from_before_the_work_does_not_count(client: tenure.Client, na
 def test_a_lost_attempt_can_report_that_nothing_was_done(client: tenure.Client, name: str) -> None:
     def work() -> None:
         skip(LONG)
-        raise tenure.Retryable
+        raise tenure.RetryableError
 
     assert not is_unknown(client, name, work)
 
 
-@pytest.mark.parametrize("error", [tenure.Retryable(), ConnectionRefusedError()])
+@pytest.mark.parametrize("error", [tenure.RetryableError(), ConnectionRefusedError()])
 def test_a_nested_once_releases_only_its_own_key(
     client: tenure.Client, name: str, error: Exception
 ) -> None:
@@ -167,7 +169,7 @@ def test_a_refusal_counts_only_inside_the_wrapper(client: tenure.Client, name: s
 def test_the_record_keeps_the_error(client: tenure.Client, name: str) -> None:
     with pytest.raises(ValueError):
         client.once(name, lambda _: throw(ValueError("bad \udcff" + "é" * 2_000_000)))
-    with pytest.raises(tenure.NeedsReconcile) as raised:
+    with pytest.raises(tenure.NeedsReconcileError) as raised:
         client.once(name, lambda _: None)
     assert raised.value.facts["reason"].startswith("ValueError: bad ?é")
 

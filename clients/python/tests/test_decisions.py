@@ -60,7 +60,7 @@ def core() -> Iterator[Core]:
 
 def play(
     steps: Steps[Any], clock: Clock, responses: List[Union[ApiResponse, NoResponse]]
-) -> Union[List[ApiRequest], tenure.Error]:
+) -> Union[List[ApiRequest], tenure.TenureError]:
     """Feeds `responses` to the tries, repeating the last one. Returns the tries, or the error."""
     tries: List[ApiRequest] = []
     result: object = None
@@ -78,7 +78,7 @@ def play(
                 clock.now += step.timeout if result is LOST else 0.001
     except StopIteration:
         return tries
-    except tenure.Error as error:
+    except tenure.TenureError as error:
         return error
 
 
@@ -95,23 +95,23 @@ def test_a_lost_response_is_retried_elsewhere_with_the_same_id(core: Core, clock
 
 
 def test_a_sent_change_without_a_response_is_unknown(core: Core, clock: Clock) -> None:
-    assert isinstance(play(add(core), clock, [LOST, REFUSED]), tenure.Unknown)
+    assert isinstance(play(add(core), clock, [LOST, REFUSED]), tenure.UnknownError)
     assert clock.now < 1000 + core.timeout + 1
 
 
 def test_a_response_from_another_service_is_ignored(core: Core, clock: Clock) -> None:
     maintenance = ApiResponse(200, b'{"status": "maintenance"}')
     assert len(play(add(core), clock, [maintenance, DONE])) == 2  # type: ignore[arg-type]
-    assert isinstance(play(add(core), clock, [maintenance]), tenure.Unknown)
+    assert isinstance(play(add(core), clock, [maintenance]), tenure.UnknownError)
 
 
 def test_what_was_never_sent_is_unavailable(core: Core, clock: Clock) -> None:
-    assert isinstance(play(add(core), clock, [REFUSED]), tenure.Unavailable)
+    assert isinstance(play(add(core), clock, [REFUSED]), tenure.UnavailableError)
 
 
 def test_a_wait_that_reaches_no_member_is_unavailable(core: Core, clock: Clock) -> None:
     steps = start_with_lock(core, {"name": "a", "forever": True}, 3600, math.inf)
-    assert isinstance(play(steps, clock, [REFUSED]), tenure.Unavailable)
+    assert isinstance(play(steps, clock, [REFUSED]), tenure.UnavailableError)
 
 
 def test_the_first_try_of_a_wait_with_its_own_session_is_short(core: Core, clock: Clock) -> None:
@@ -122,7 +122,7 @@ def test_the_first_try_of_a_wait_with_its_own_session_is_short(core: Core, clock
 
 def test_a_read_is_never_unknown(core: Core, clock: Clock) -> None:
     steps = core.read("/v1/kv:get", {"key": "a"})
-    assert isinstance(play(steps, clock, [LOST]), tenure.Unavailable)
+    assert isinstance(play(steps, clock, [LOST]), tenure.UnavailableError)
 
 
 def of_cluster(id: str) -> ApiResponse:
@@ -135,7 +135,7 @@ def test_nothing_is_taken_from_another_cluster(core: Core, clock: Clock) -> None
     assert isinstance(tried, list)
     assert [one.url.split(":")[-1] for one in tried] == ["add", "add", "get", "add"]
     # Only the first of these changes is sent.
-    for kind in (tenure.Unknown, tenure.Unavailable):
+    for kind in (tenure.UnknownError, tenure.UnavailableError):
         error = play(add(core), clock, [of_cluster("2"), REFUSED])
         assert isinstance(error, kind) and "another cluster (2, not 1)" in str(error)
 
@@ -158,7 +158,7 @@ def test_a_silent_member_does_not_hold_up_the_first_call(core: Core, clock: Cloc
 def test_a_new_client_does_not_guess_between_two_clusters(core: Core, clock: Clock) -> None:
     core.cluster = ""
     error = play(add(core), clock, [of_cluster("1"), of_cluster("2")] * 100)
-    assert isinstance(error, tenure.Unavailable) and "serve clusters 1, 2" in str(error)
+    assert isinstance(error, tenure.UnavailableError) and "serve clusters 1, 2" in str(error)
 
 
 def test_a_response_is_final(core: Core, clock: Clock) -> None:
@@ -173,7 +173,7 @@ def test_a_response_is_final(core: Core, clock: Clock) -> None:
 def test_a_member_without_a_quorum_is_skipped(core: Core, clock: Clock) -> None:
     alone = ApiResponse(503, b'{"code": "NO_QUORUM", "outcome": "not_applied", "detail": "alone"}')
     assert len(play(add(core), clock, [alone, DONE])) == 2  # type: ignore[arg-type]
-    assert isinstance(play(add(core), clock, [alone]), tenure.Unavailable)
+    assert isinstance(play(add(core), clock, [alone]), tenure.UnavailableError)
 
 
 def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
@@ -181,7 +181,7 @@ def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
 ) -> None:
     full = ApiResponse(429, b'{"code": "RATE_LIMITED", "outcome": "not_applied"}')
     error = play(add(core), clock, [LOST, full])
-    assert isinstance(error, tenure.TooMuch)
+    assert isinstance(error, tenure.LimitError)
     assert error.outcome == "unknown"
 
 
@@ -207,7 +207,7 @@ def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Steps[None]]:
 def test_a_lost_begin_is_undone_after_any_outage(
     core: Core, clock: Clock, backlog: List[Steps[None]], last: Any, response: Any, undo: str
 ) -> None:
-    assert isinstance(play(begin(core, {"key": "a"}), clock, [LOST, last]), tenure.Error)
+    assert isinstance(play(begin(core, {"key": "a"}), clock, [LOST, last]), tenure.TenureError)
     outage: Any = [LOST] * 500 + [refusal("NO_QUORUM"), refusal("QUOTA"), refusal("QUOTA")]
     tries = play(backlog.pop(), clock, [*outage, response, *outage, DONE])
     assert isinstance(tries, list) and len(tries) == 2 * len(outage) + 2
@@ -219,7 +219,7 @@ def test_a_late_grant_is_not_used_if_it_was_replaced(
     core: Core, clock: Clock, backlog: List[Steps[None]]
 ) -> None:
     error = play(begin(core, {"key": "a"}), clock, [LOST, GRANTED, refusal("FENCED")])
-    assert isinstance(error, tenure.Fenced)
+    assert isinstance(error, tenure.FencedError)
 
 
 def test_a_report_outlasts_a_rate_limit_and_another_cluster(
@@ -256,7 +256,7 @@ def test_a_lease_is_lost_at_the_first_check_after_a_sleep(clock: Clock) -> None:
     clock.now += 5
     lease.check()
     clock.now += 60  # No timer runs meanwhile.
-    with pytest.raises(tenure.Lost):
+    with pytest.raises(tenure.LostError):
         lease.check()
     lease.renewed(clock.now, 15.0)
     assert lease.lost()
@@ -302,7 +302,7 @@ def test_an_open_change_does_not_block_others() -> None:
     ],
 )
 def test_bad_input_is_refused_before_anything_is_sent(call: Any, reserved: str) -> None:
-    with tenure.Client(reserved) as client, pytest.raises(tenure.Invalid):
+    with tenure.Client(reserved) as client, pytest.raises(tenure.InvalidError):
         call(client)
 
 

@@ -138,7 +138,7 @@ class Shop:
                 return text
             assert response.headers["Idempotency-Retry"] == "same-key", text
             return None
-        with contextlib.suppress(tenure.Error):
+        with contextlib.suppress(tenure.TenureError):
             if order.channel == "once":
                 return self.charge_once(order)
             self.client.enqueue("charges", order, key=order.key, max_attempts=3)

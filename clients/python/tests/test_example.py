@@ -24,9 +24,9 @@ def test_a_retry_charges_once(tenure_server: Server) -> None:
 
 
 def test_after_a_crash_someone_must_reconcile(tenure_server: Server) -> None:
-    with pytest.raises(tenure.Fenced):
+    with pytest.raises(tenure.FencedError):
         charge(43, lambda key: tenure_server.expire_attempt({"charge": 43}))
-    with pytest.raises(tenure.NeedsReconcile):
+    with pytest.raises(tenure.NeedsReconcileError):
         charge(43, lambda key: pytest.fail("charged twice"))
 
 
@@ -35,6 +35,6 @@ def test_nothing_is_published_under_a_lost_lock(tenure_server: Server) -> None:
         tenure_server.revoke_lock("report")
         return "stale"
 
-    with pytest.raises((tenure.Fenced, tenure.Lost)):
+    with pytest.raises((tenure.FencedError, tenure.LostError)):
         publish_report(build)
     assert tenure_server.client.get("report") is None

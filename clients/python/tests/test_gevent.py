@@ -113,7 +113,7 @@ def test_eventlet_is_refused_once_it_has_patched_threads(
     monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     client.put(name, "")
     patched.add("thread")
-    with pytest.raises(tenure.Invalid, match="eventlet"):
+    with pytest.raises(tenure.InvalidError, match="eventlet"):
         client.put(name, "")
     patched.clear()
 

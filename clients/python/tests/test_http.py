@@ -281,7 +281,7 @@ def test_a_malformed_response_is_not_quoted(scripted: Scripted, send: Sender, st
 def test_a_token_may_end_with_a_space(scripted: Scripted) -> None:
     scripted.respond = member
     with tenure.Client(scripted.url, token="secret ") as client:
-        assert client.add("a", 7) == 7
+        assert client.counter("a").add(7) == 7
 
 
 # Batches.
@@ -313,22 +313,24 @@ def run(address: str, test: Callable[[tenure.AsyncClient], Awaitable[None]]) -> 
 
 
 async def add_together(client: tenure.AsyncClient, count: int = 3) -> None:
-    assert await asyncio.gather(*(client.add("a", by) for by in range(count))) == [*range(count)]
+    assert await asyncio.gather(*(client.counter("a").add(by) for by in range(count))) == [
+        *range(count)
+    ]
 
 
 def test_each_call_of_a_batch_has_its_own_response(server: Server, name: str) -> None:
     async def test(client: tenure.AsyncClient) -> None:
         await client.put(name, "old")
-        calls = [client.get(name), client.get(f"{name}-2"), client.add(name, 7)]
+        calls = [client.get(name), client.get(f"{name}-2"), client.counter(name).add(7)]
         old, missing, added, conflict = await asyncio.gather(
             *calls, client.put(name, "new", if_version=0), return_exceptions=True
         )
         assert isinstance(old, tenure.Record) and (old.text, missing, added) == ("old", None, 7)
-        assert isinstance(conflict, tenure.Conflict)
+        assert isinstance(conflict, tenure.ConflictError)
         assert not client._core._async_http()._unsupported
         # The server cannot parse this key, which must not affect the other call.
         invalid, added = await asyncio.gather(
-            client.put("\ud800", ""), client.add(name), return_exceptions=True
+            client.put("\ud800", ""), client.counter(name).add(), return_exceptions=True
         )
         assert isinstance(invalid, tenure.RefusedError) and added == 8
 
@@ -338,7 +340,7 @@ def test_each_call_of_a_batch_has_its_own_response(server: Server, name: str) ->
 def test_calls_of_one_iteration_share_requests_within_the_limits(scripted: Scripted) -> None:
     async def test(client: tenure.AsyncClient) -> None:
         await add_together(client, 1)
-        await asyncio.gather(client.add("a" * 10_000), client.add("b" * 10_000))
+        await asyncio.gather(client.counter("a" * 10_000).add(), client.counter("b" * 10_000).add())
         assert scripted.paths == ["/v1/counters:add"] * 3
         await add_together(client, CALLS_MAX + 2)
         assert sorted(len(body["calls"]) for _, body in scripted.requests[3:]) == [2, CALLS_MAX]
@@ -378,8 +380,10 @@ def test_a_batch_without_a_response_may_have_been_applied(
     scripted: Scripted, instead: bytes
 ) -> None:
     async def test(client: tenure.AsyncClient) -> None:
-        for error in await asyncio.gather(client.add("a"), client.add("b"), return_exceptions=True):
-            assert isinstance(error, tenure.TooMuch) and error.outcome == "unknown"
+        for error in await asyncio.gather(
+            client.counter("a").add(), client.counter("b").add(), return_exceptions=True
+        ):
+            assert isinstance(error, tenure.LimitError) and error.outcome == "unknown"
 
     full = http(429, {"code": "RATE_LIMITED", "outcome": "not_applied"})
     scripted.respond = lambda path, body: instead if path == "/v1/batch" else full
@@ -404,7 +408,7 @@ def test_a_call_that_is_cancelled_in_time_is_never_sent(
     """The caller that starts a batch is cancelled, which must not affect the other calls."""
 
     async def test(client: tenure.AsyncClient) -> None:
-        first, *others = (asyncio.ensure_future(client.add("a", by)) for by in range(3))
+        first, *others = (asyncio.ensure_future(client.counter("a").add(by)) for by in range(3))
         for _ in range(iterations):
             await asyncio.sleep(0)
         first.cancel()
@@ -426,7 +430,7 @@ def test_a_slow_batch_delays_neither_a_cancellation_nor_later_calls(scripted: Sc
         return member(path, body)
 
     async def test(client: tenure.AsyncClient) -> None:
-        first, second = (asyncio.ensure_future(client.add("a", by)) for by in (1, 2))
+        first, second = (asyncio.ensure_future(client.counter("a").add(by)) for by in (1, 2))
         assert await asyncio.get_running_loop().run_in_executor(None, arrived.wait, SOON)
         first.cancel()
         await asyncio.wait([first])
@@ -448,7 +452,7 @@ class Busy:
         self.threads, self.released = ThreadPoolExecutor(4), threading.Event()
         self.batch: Callable[[str, Json], bytes] = member
         scripted.respond = self._respond
-        self.slow = self.threads.submit(self.client.add, "slow")
+        self.slow = self.threads.submit(self.client.counter("slow").add)
         until(lambda: scripted.requests, "the first request")
 
     def _respond(self, path: str, body: Json) -> bytes:
@@ -460,7 +464,7 @@ class Busy:
         """Starts three calls that form a batch, one after another."""
         gathering, calls = self.client._core._http._gathering, []
         for by in range(3):
-            calls.append(self.threads.submit(self.client.add, "a", by))
+            calls.append(self.threads.submit(self.client.counter("a").add, by))
             until(lambda: [*map(len, list(gathering.values()))] == [len(calls)], "the call")
         return calls
 
@@ -492,7 +496,7 @@ def test_threads_do_not_wait_long_for_a_slow_request(
     busy: Busy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_batch, "GATHER_SECONDS", 0.001)
-    assert busy.client.add("a", 7) == 7
+    assert busy.client.counter("a").add(7) == 7
     assert not busy.slow.done()
 
 

@@ -44,15 +44,15 @@ def test_a_held_lock_is_refused_with_its_owner(client: tenure.Client, name: str)
 def test_a_write_needs_the_lock(client: tenure.Client, name: str, call: str) -> None:
     held = getattr(client, call)(name).acquire()
     assert client.put(name, "first", lock=held) > held.token
-    assert client.run(tenure.Txn().require_lock(held).put(f"{name}-2", "first"))
+    assert client.transaction(tenure.Transaction().require_lock(held).put(f"{name}-2", "first"))
     force_release(client, held)
-    with pytest.raises(tenure.Fenced):
+    with pytest.raises(tenure.FencedError):
         client.put(name, "late", lock=held)
-    with pytest.raises(tenure.Fenced):
+    with pytest.raises(tenure.FencedError):
         client.delete(name, lock=held)
-    with pytest.raises(tenure.Fenced):
-        client.run(tenure.Txn().require_lock(held).put(f"{name}-2", "late"))
-    with pytest.raises(tenure.Fenced):
+    with pytest.raises(tenure.FencedError):
+        client.transaction(tenure.Transaction().require_lock(held).put(f"{name}-2", "late"))
+    with pytest.raises(tenure.FencedError):
         held.release()
     assert [one.text for one in client.list(name)] == ["first", "first"]
 
@@ -84,7 +84,7 @@ def test_a_lock_that_an_operator_takes_away_is_lost(
         renew(session._lease)
         until(lambda: shared.lost and own.lost, "the loss")
         for held in (shared, own):
-            with pytest.raises(tenure.Lost, match="taken away"):
+            with pytest.raises(tenure.LostError, match="taken away"):
                 held.release()
         # A lock's own session ends with the lock. A session that the program created does not.
         assert own._session.lost
@@ -93,14 +93,14 @@ def test_a_lock_that_an_operator_takes_away_is_lost(
 
 
 def test_a_lead_that_an_operator_ends_is_lost(client: tenure.Client, name: str) -> None:
-    with pytest.raises(tenure.Lost, match="taken away"), client.leader(name, ttl=LONG) as lead:
+    with pytest.raises(tenure.LostError, match="taken away"), client.leader(name, ttl=LONG) as lead:
         force_release(client, lead)
         renew(lead._session._lease)
         until(lead.check, "the loss")
 
 
 def test_leaving_a_block_whose_lock_was_lost_raises(client: tenure.Client, name: str) -> None:
-    with pytest.raises(tenure.Lost), client.lock(name) as held:
+    with pytest.raises(tenure.LostError), client.lock(name) as held:
         held._session._lease.end("the test has ended it")
     with pytest.raises(KeyError), client.lock(f"{name}-2") as held:
         held._session._lease.end("the test has ended it")
@@ -114,7 +114,7 @@ def test_each_entry_of_one_lock_has_a_grant_of_its_own(server: Server, name: str
             entered, leave = asyncio.Event(), asyncio.Event()
 
             async def outlives_its_lease() -> None:
-                with pytest.raises(tenure.Lost):
+                with pytest.raises(tenure.LostError):
                     async with lock as held:
                         # As if the process had been frozen until its session expired.
                         held._session._lease.end("the test has ended it")
@@ -198,7 +198,7 @@ def test_a_thread_releases_only_what_it_has_acquired(client: tenure.Client, name
     with ThreadPoolExecutor(1) as thread:
         mine, other = lock.acquire(), thread.submit(lock.acquire).result()
         lock.release()
-        with pytest.raises(tenure.Invalid, match="this thread"):
+        with pytest.raises(tenure.InvalidError, match="this thread"):
             lock.release()
         assert mine.lost and not other.lost
         thread.submit(lock.release).result()
@@ -213,7 +213,7 @@ def test_a_task_releases_only_what_it_has_acquired(server: Server, name: str) ->
                 await lock.release()
 
             held = await asyncio.wait_for(lock.acquire(), SOON)
-            with pytest.raises(tenure.Invalid):
+            with pytest.raises(tenure.InvalidError):
                 await asyncio.ensure_future(stranger())
             await asyncio.shield(lock.release())
             assert held.lost
@@ -224,7 +224,7 @@ def test_a_task_releases_only_what_it_has_acquired(server: Server, name: str) ->
 def test_a_second_entry_without_a_block_is_refused(client: tenure.Client, name: str) -> None:
     lock = client.lock(name, permits=1, of=2, ttl=LONG)
     first = lock.__enter__()
-    with pytest.raises(tenure.Invalid, match="without `with`"):
+    with pytest.raises(tenure.InvalidError, match="without `with`"):
         lock.__enter__()
     with lock as second:
         lock.__exit__(None, None, None)
@@ -292,7 +292,7 @@ def waiting_session(client: tenure.Client, name: str) -> str:
 
 
 def has_ended(client: tenure.Client, session: object) -> bool:
-    with contextlib.suppress(tenure.NotFound):
+    with contextlib.suppress(tenure.NotFoundError):
         client.read("sessions:get", {"id": session})
         return False
     return True
@@ -340,7 +340,7 @@ def test_a_wait_whose_session_is_ended_is_lost(client: tenure.Client, name: str)
     with ThreadPoolExecutor(1) as thread, client.lock(name, ttl=LONG):
         waiting = thread.submit(client.lock(name, ttl=LONG, wait=LONG).acquire)
         client.change("sessions:end", {"id": waiting_session(client, name)})
-        assert isinstance(waiting.exception(SOON), tenure.Lost)
+        assert isinstance(waiting.exception(SOON), tenure.LostError)
 
 
 def test_a_renewal_that_arrives_before_its_acquire_does_not_end_the_wait(
@@ -368,7 +368,7 @@ def test_a_grant_after_the_deadline_counts_only_if_a_new_renewal_succeeds(
         return None
 
     network.intercept = intercept
-    with contextlib.nullcontext() if is_alive else pytest.raises(tenure.Lost):
+    with contextlib.nullcontext() if is_alive else pytest.raises(tenure.LostError):
         client.lock(name, ttl=LONG).acquire().release()
     until(lambda: client.get_leader(name) is None, "the release")
 
@@ -441,7 +441,7 @@ def test_a_lock_is_acquired_and_released_as_one_of_threading(
         client.lock(name).acquire()
     lock.release()
     lock.acquire().release()
-    with pytest.raises(tenure.Invalid):
+    with pytest.raises(tenure.InvalidError):
         lock.release()
     client.lock(name).acquire()
 
@@ -466,20 +466,20 @@ def test_a_lock_after_a_lock_needs_no_wait(client: tenure.Client, name: str) -> 
 def test_keys_counters_and_transactions(client: tenure.Client, name: str) -> None:
     assert client.get(name) is None
     client.put(name, b"\xff\x00", if_version=0)
-    with pytest.raises(tenure.Conflict) as conflict:
+    with pytest.raises(tenure.ConflictError) as conflict:
         client.put(name, "b", if_version=0)
     assert conflict.value.current
     record = client.get(name)
     assert record and (record.value, record.version) == (b"\xff\x00", 1)
     assert [one.key for one in client.list(name)] == [name]
     assert client.delete(name) and not client.delete(name)
-    booking = tenure.Txn().if_absent(name).put(name, "ann").add(f"{name}-sold", max=1)
-    assert client.run(booking)
-    taken = client.run(booking)
+    booking = tenure.Transaction().if_absent(name).put(name, "ann").add(f"{name}-sold", max=1)
+    assert client.transaction(booking)
+    taken = client.transaction(booking)
     assert not taken and taken.failed and taken.failed["current"]["value"] == "ann"
-    with pytest.raises(tenure.Conflict):
-        client.add(f"{name}-sold", max=1)
-    assert list(client.next_number(name, 2)) == [1, 2]
+    with pytest.raises(tenure.ConflictError):
+        client.counter(f"{name}-sold").add(max=1)
+    assert [client.next(name, 2), client.next(name)] == [1, 3]
 
 
 def test_the_revision_shows_that_a_key_was_replaced(client: tenure.Client, name: str) -> None:
@@ -487,12 +487,12 @@ def test_the_revision_shows_that_a_key_was_replaced(client: tenure.Client, name:
     assert client.delete(name, if_revision=old)
     new = client.put(name, "bob", if_revision=0)
     for stale in (0, old):
-        with pytest.raises(tenure.Conflict):
+        with pytest.raises(tenure.ConflictError):
             client.put(name, "ann", if_revision=stale)
-        with pytest.raises(tenure.Conflict):
+        with pytest.raises(tenure.ConflictError):
             client.delete(name, if_revision=stale)
-        assert not client.run(tenure.Txn().if_revision(name, stale).delete(name))
-    assert client.run(tenure.Txn().if_revision(name, new).delete(name))
+        assert not client.transaction(tenure.Transaction().if_revision(name, stale).delete(name))
+    assert client.transaction(tenure.Transaction().if_revision(name, new).delete(name))
 
 
 def test_a_frozen_date_does_not_stop_renewals(client: tenure.Client, name: str) -> None:
@@ -502,7 +502,7 @@ def test_a_frozen_date_does_not_stop_renewals(client: tenure.Client, name: str) 
 
 
 def test_the_last_seat_is_sold_once(client: tenure.Client, name: str) -> None:
-    client.create_pool(name, 1)
+    client.pool(name).create(1)
     with client.reserve(name, ttl=LONG) as seat:
         with pytest.raises(tenure.HeldError):
             client.reserve(name)
@@ -517,9 +517,9 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
 
     def fails(attempt: tenure.Attempt) -> str:
         attempts.append(attempt)
-        raise tenure.Retryable("not this time")
+        raise tenure.RetryableError("not this time")
 
-    with pytest.raises(tenure.Retryable):
+    with pytest.raises(tenure.RetryableError):
         client.once(f"mail={name}", fails)
 
     perform, is_waiting = client._core._perform, threading.Event()
@@ -567,11 +567,11 @@ def test_an_effect_that_may_have_happened_is_not_done_again(
     client: tenure.Client, name: str
 ) -> None:
     def pays(attempt: tenure.Attempt) -> str:
-        raise tenure.Unknown("no response to counters:add, so it may have happened")
+        raise tenure.UnknownError("no response to counters:add, so it may have happened")
 
-    with pytest.raises(tenure.Unknown):
+    with pytest.raises(tenure.UnknownError):
         client.once(f"pay={name}", pays)
-    with pytest.raises(tenure.NeedsReconcile):
+    with pytest.raises(tenure.NeedsReconcileError):
         client.once(f"pay={name}", lambda _: pytest.fail("twice"), wait=SOON)
 
 
@@ -582,7 +582,7 @@ def test_an_effect_that_was_only_promised_has_not_happened(
     async def sends(attempt: tenure.Attempt) -> str:
         return "sent"
 
-    with pytest.raises(tenure.Invalid, match="nothing of it has run"):
+    with pytest.raises(tenure.InvalidError, match="nothing of it has run"):
         client.once(f"mail={name}", sends)
     assert client.once(f"mail={name}", lambda _: "sent").ran
 
@@ -602,7 +602,7 @@ def test_an_effect_whose_claim_was_not_received_has_not_begun(
             return instead if isinstance(step, ApiRequest) else result
 
         unlucky._core._perform = lose_responses  # type: ignore[method-assign]
-        with pytest.raises((KeyboardInterrupt, tenure.Unknown)):
+        with pytest.raises((KeyboardInterrupt, tenure.UnknownError)):
             unlucky.once(f"mail={name}", lambda _: pytest.fail("the client knows no attempt"))
         assert client.once(f"mail={name}", lambda _: "sent", wait=SOON).ran
 
@@ -649,7 +649,7 @@ def test_an_effect_of_a_task(server: Server, name: str) -> None:
             await has_begun.wait()
             slow.cancel()
             # The attempt was cancelled during its work, so its outcome is unknown.
-            with pytest.raises(tenure.NeedsReconcile):
+            with pytest.raises(tenure.NeedsReconcileError):
                 await client.once(f"slow={name}", sends, wait=SOON)
 
     run(test())
@@ -659,7 +659,7 @@ def test_one_async_client_serves_several_event_loops(server: Server, name: str) 
     client = tenure.AsyncClient(server.address)
 
     async def add() -> int:
-        return await client.add(name)
+        return await client.counter(name).add()
 
     assert [asyncio.run(add()) for _ in range(3)] == [1, 2, 3]
     assert len(client._core._loops) == 1, "the connections of the others are kept"
@@ -677,5 +677,5 @@ def test_two_threads_may_drop_the_same_event_loop(server: Server, name: str) -> 
 
     ended = Ended()
     loops[ended] = None
-    assert asyncio.run(client.add(name)) == 1
+    assert asyncio.run(client.counter(name).add()) == 1
     asyncio.run(client.close())

@@ -57,7 +57,7 @@ def test_a_result_that_was_not_stored_fails_only_callers_that_read_it(
     assert "later callers will not get its result" in caplog.text
     later = client.once(name, twice)
     assert repr(later) == "Once(result=<not retained>, ran=False, unconfirmed=False)"
-    with pytest.raises(tenure.NotRetained):
+    with pytest.raises(tenure.NotRetainedError):
         print(later.result)
 
 
@@ -67,7 +67,7 @@ def test_a_failed_command_is_an_error(
 ) -> None:
     command = [os.environ.get("TENURE", "tenure"), "once", name, "sh", "-c", f"{script}; exit 3"]
     assert subprocess.run(command, capture_output=True).returncode == 3
-    with pytest.raises(tenure.Failed, match="failed with status 3") as raised:
+    with pytest.raises(tenure.FailedError, match="failed with status 3") as raised:
         client.once(name, twice)
     error = pickle.loads(pickle.dumps(raised.value))
     assert (error.status, error.output) == (3, output)
@@ -88,7 +88,7 @@ def test_a_later_call_extends_the_retention(client: tenure.Client, name: str) ->
 def test_keys_follow_the_rules_of_all_clients() -> None:
     shared = json.loads((HERE.parents[2] / "tests/conformance/idempotency.json").read_text())
     for one in shared["once_keys"]:
-        with contextlib.nullcontext() if one["valid"] else pytest.raises(tenure.Invalid):
+        with contextlib.nullcontext() if one["valid"] else pytest.raises(tenure.InvalidError):
             assert key_text(one["key"]) == one["key"]
 
 
@@ -117,17 +117,17 @@ def test_a_key_made_by_mistake_is_refused_wherever_it_is_used(value: Any, reserv
             lambda: client.enqueue("mails", "", key="" if value is None else value),
             lambda: client.enqueue("mails", "", merge_key="" if value is None else value),
             lambda: client.reserve("seats", key="" if value is None else value),
-            lambda: tenure.Txn().then({"once": {"record": {"key": value}}}),
-            lambda: tenure.Txn().compare({"not_done": {"key": value}}),
-            lambda: tenure.Txn().then({"txn": {"then": [job]}}),
+            lambda: tenure.Transaction().then({"once": {"record": {"key": value}}}),
+            lambda: tenure.Transaction().compare({"not_done": {"key": value}}),
+            lambda: tenure.Transaction().then({"txn": {"then": [job]}}),
         ):
-            with pytest.raises(tenure.Invalid, match="key"):
+            with pytest.raises(tenure.InvalidError, match="key"):
                 call()
 
 
 @pytest.mark.parametrize("key", ["order-{id}", "order-{order.id}", "order-{}"])
 def test_an_f_string_without_its_f_is_not_a_key(key: str) -> None:
-    with pytest.raises(tenure.Invalid, match="f-string"):
+    with pytest.raises(tenure.InvalidError, match="f-string"):
         key_text(key)
 
 
@@ -139,10 +139,10 @@ def test_work_that_returns_a_wrapped_coroutine_is_not_done(
 
         __await__ = send = throw = close = twice
 
-    with pytest.raises(tenure.Invalid, match="nothing of it has run"):
+    with pytest.raises(tenure.InvalidError, match="nothing of it has run"):
         client.once(name, lambda _: Request())
     # The work itself has run, and may have done something before it returned.
-    with pytest.raises(tenure.NeedsReconcile):
+    with pytest.raises(tenure.NeedsReconcileError):
         client.once(name, twice)
 
 
@@ -178,7 +178,7 @@ def test_only_not_done_runs_the_work_again(client: tenure.Client, name: str) -> 
     key = leave_unknown(client, name)
     settle: Any
     for settle in (lambda _: tenure.Undecided(), lambda _: None, lambda _: False, lambda _: 1 / 0):
-        with pytest.raises(tenure.NeedsReconcile):
+        with pytest.raises(tenure.NeedsReconcileError):
             client.once(name, twice, settle=settle)
     done = client.once(name, lambda attempt: attempt.effect_key, settle=lambda _: tenure.NotDone())
     assert (done.result, done.ran) == (key, True)
@@ -190,7 +190,7 @@ def test_a_late_decision_does_not_release_a_newer_attempt(client: tenure.Client,
         return tenure.NotDone()
 
     leave_unknown(client, name)
-    with pytest.raises(tenure.NeedsReconcile) as raised:
+    with pytest.raises(tenure.NeedsReconcileError) as raised:
         client.once(name, twice, settle=settle)
     assert raised.value.number("attempt_no") == 2
 
@@ -222,7 +222,7 @@ def test_work_whose_record_was_removed_returns_its_result(client: tenure.Client,
 def test_other_work_under_a_used_key_is_refused(client: tenure.Client, name: str) -> None:
     client.once(name, lambda _: None, fingerprint={"to": "zoë", "cents": 10.0})
     assert not client.once(name, twice, fingerprint='{"cents":10,"to":"zoë"}').ran
-    with pytest.raises(tenure.Mismatch):
+    with pytest.raises(tenure.MismatchError):
         client.once(name, twice, fingerprint={"to": "zoë", "cents": 99})
-    with pytest.raises(tenure.Invalid, match="fingerprint"):
+    with pytest.raises(tenure.InvalidError, match="fingerprint"):
         client.once(name, twice, fingerprint=object())

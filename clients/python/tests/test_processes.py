@@ -37,11 +37,11 @@ def ends_well(child: int) -> None:
 
 
 def test_two_forked_workers_count_to_two(client: tenure.Client, name: str) -> None:
-    client.add(name, 0)
-    children = [fork(lambda: client.add(name)) for _ in range(2)]
+    client.counter(name).add(0)
+    children = [fork(lambda: client.counter(name).add()) for _ in range(2)]
     for child in children:
         ends_well(child)
-    assert client.add(name, 0) == 2
+    assert client.counter(name).add(0) == 2
 
 
 def test_a_worker_may_become_one_of_gevent_after_the_fork(programs: Programs, name: str) -> None:
@@ -109,9 +109,9 @@ def test_a_fork_keeps_the_lock_of_its_parent(client: tenure.Client, name: str) -
 
         def leaves() -> None:
             assert held.lost
-            with pytest.raises(tenure.Lost):
+            with pytest.raises(tenure.LostError):
                 client.put(name, "mine", lock=held)
-            with pytest.raises(tenure.Lost):
+            with pytest.raises(tenure.LostError):
                 held.release()
 
         ends_well(fork(leaves))
@@ -136,7 +136,7 @@ print("still mine")
 def test_a_lock_is_lost_after_a_computation_without_a_pause(
     client: tenure.Client, name: str
 ) -> None:
-    with pytest.raises(tenure.Lost), client.lock(name, ttl=1) as held:
+    with pytest.raises(tenure.LostError), client.lock(name, ttl=1) as held:
         # This call holds the GIL, so the background thread cannot renew the lock.
         ctypes.PyDLL(None).usleep(int(held._session.ttl * 1e6))
         assert held.lost
@@ -148,8 +148,8 @@ def test_a_client_can_be_given_to_another_process(
     # Lets the child processes find `sitecustomize.py`.
     monkeypatch.setenv("PYTHONPATH", str(HERE), prepend=os.pathsep)
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        assert pool.apply(client.add, [name]) == 1
-        assert pool.apply(tenure.add, [name]) == 2
+        assert pool.apply(client.put, [name, "shared"])
+        assert pool.apply(tenure.get, [name]) == client.get(name)
 
 
 def test_a_child_may_use_the_client_while_another_thread_of_its_parent_does(
@@ -239,7 +239,7 @@ def test_a_server_that_was_emptied_is_noticed(own_server: Server, name: str) -> 
         own_server.stop()
         shutil.rmtree(own_server.directory / "data")
         own_server.start()
-        with pytest.raises(tenure.Unknown, match=r"`lock`.*another cluster"):
+        with pytest.raises(tenure.UnknownError, match=r"`lock`.*another cluster"):
             client.lock(name).acquire()
 
 
@@ -286,7 +286,7 @@ print(held.lost, flush=True)
 
 
 def test_it_needs_only_h11(programs: Programs, name: str) -> None:
-    text = f"import tenure; print(tenure.add('{name}', timeout={SOON}))"
+    text = f"import tenure; print(tenure.counter('{name}').add(timeout={SOON}))"
     assert programs.run_bare("-c", text) == "1\n"
 
 

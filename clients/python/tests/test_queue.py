@@ -229,7 +229,7 @@ def test_a_job_that_is_not_renewed_is_lost_at_its_next_check(
         skip(40)
         try:
             job.check()
-        except tenure.Lost as error:
+        except tenure.LostError as error:
             seen.append(str(error))
 
     client.enqueue(name, "body")
@@ -306,7 +306,7 @@ def work(job):
         while True:
             job.check()
             time.sleep(0.05)
-    except tenure.Lost:
+    except tenure.LostError:
         raise Slow
 tenure.worker(sys.argv[1], work, grace=0.2).run()
 """
@@ -623,7 +623,7 @@ def test_an_attempt_that_times_out_fails_and_is_reported(
     with working(name, work, is_async, job_timeout=0.2, on_error=lambda e, job: errors.append(e)):
         await_state(client, id, "dead")
     assert [one["error"] for one in read_job(client, id)["attempts"]] == [TIMED_OUT] * 2
-    assert [type(error) for error in errors] == [tenure.JobTimeout] * 2
+    assert [type(error) for error in errors] == [tenure.JobTimeoutError] * 2
     assert f"job {id} of `{name}` has failed in attempt 2 of 2" in caplog.text
     assert TIMED_OUT in caplog.text and "still running" not in caplog.text
 
@@ -709,7 +709,7 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
         skip(60 + _queue.ABANDON_AFTER)
         await_state(client, second, "done")
         assert hung[0]._lease.lost()
-        with pytest.raises(tenure.JobTimeout):
+        with pytest.raises(tenure.JobTimeoutError):
             hung[0].check()
         may_end.set()
         until(lambda: not _queue._disowned, "the end of the task")
@@ -718,7 +718,7 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
     gc.collect()
     [attempt] = read_job(client, first)["attempts"]
     assert attempt["error"] == "the attempt timed out after 60 s"
-    assert [type(error) for error in errors] == [tenure.JobTimeout]
+    assert [type(error) for error in errors] == [tenure.JobTimeoutError]
     assert f"job {first} of `{name}` is still running after attempt 1 timed out" in caplog.text
     assert "too late" not in caplog.text
 
@@ -774,7 +774,9 @@ def test_a_worker_with_too_many_abandoned_threads_stops(
     ids = [client.enqueue(name, "", max_attempts=1) for _ in range(4)]
     may_end = threading.Event()
     worker = client.worker(name, lambda job: may_end.wait(SOON), job_timeout=0.01)
-    with pytest.raises(tenure.Error, match="3 handlers are still running after their timeout"):
+    with pytest.raises(
+        tenure.TenureError, match="3 handlers are still running after their timeout"
+    ):
         worker.run()
     assert [read_job(client, id)["state"] for id in ids] == ["dead", "dead", "dead", "ready"]
     may_end.set()
@@ -802,7 +804,7 @@ def test_the_time_limit_is_30_minutes_unless_it_is_turned_off(
 
 @pytest.mark.parametrize("value", [0, -1, math.nan, "30m"])
 def test_an_invalid_time_limit_is_refused(client: tenure.Client, value: Any) -> None:
-    with pytest.raises(tenure.Invalid, match="job_timeout is"):
+    with pytest.raises(tenure.InvalidError, match="job_timeout is"):
         client.worker("mails", print, job_timeout=value)
 
 
@@ -827,15 +829,15 @@ def test_a_body_is_text_bytes_or_json(client: tenure.Client, name: str) -> None:
     jobs: List[tenure.Job] = []
     for body in ["text", b"\xff", *values]:
         client.enqueue(name, body)
-    client.run(tenure.Txn().enqueue(name, {"a": 1}))
+    client.transaction(tenure.Transaction().enqueue(name, {"a": 1}))
     with Running(client.worker(name, jobs.append)):
         until(lambda: len(jobs) == len(values) + 3, "the jobs")
     text, binary, *others, last = jobs
-    assert (text.text, binary.body, last.text) == ("text", b"\xff", '{"a":1}')
+    assert (text.text, binary.payload, last.text) == ("text", b"\xff", '{"a":1}')
     assert [job.json() for job in others] == values
 
 
 @pytest.mark.parametrize("body", [{1}, math.nan, print])
 def test_a_body_that_json_cannot_hold_is_refused(client: tenure.Client, body: object) -> None:
-    with pytest.raises(tenure.Invalid, match="JSON"):
+    with pytest.raises(tenure.InvalidError, match="JSON"):
         client.enqueue("mails", body)

@@ -221,7 +221,7 @@ def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> No
     first.kill()
     second = programs.start(recipe("worker_pool"), role="pauses")
     await_state(client, job, "dead")
-    assert "NeedsReconcile" in read_job(client, job)["attempts"][-1]["error"]
+    assert "NeedsReconcileError" in read_job(client, job)["attempts"][-1]["error"]
     other = f"{name}-2"
     job = client.enqueue("mails", other)
     until(lambda: other in programs.lines("mails.log"), "the next mail")
@@ -295,7 +295,7 @@ def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
     end_holder(client, "report")
     assert programs.run(recipe("lead_safely"), "bob") == ""
     programs.resume(ann)
-    assert "tenure.Lost: " in ann.communicate(timeout=SOON)[0]
+    assert "tenure.LostError: " in ann.communicate(timeout=SOON)[0]
     # After SIGTERM, a recipe releases its lock.
     eve = programs.start(recipe("lead_safely"), "eve", role="pauses")
     until(lambda: len(programs.lines("reports.log")) == 3, "the last report")
@@ -307,7 +307,7 @@ def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
 
 
 def test_last_seat(programs: Programs, client: tenure.Client) -> None:
-    client.create_pool("finale", 1)
+    client.pool("finale").create(1)
     assert programs.run(recipe("last_seat"), "declined") == "The card was declined.\n"
     ann = programs.start(recipe("last_seat"), "ann", role="pauses")
     until(lambda: programs.lines("charges.log"), "the payment")

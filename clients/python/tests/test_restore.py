@@ -37,9 +37,9 @@ def test_not_done_runs_the_work_and_decides_the_key(client: tenure.Client, name:
         return tenure.NotDone()
 
     def declined(attempt: tenure.Attempt) -> None:
-        raise tenure.Retryable
+        raise tenure.RetryableError
 
-    with pytest.raises(tenure.Retryable):
+    with pytest.raises(tenure.RetryableError):
         client.once(name, declined, settle=settle)
     effect_key = client.once(name, lambda attempt: attempt.effect_key, settle=settle).result
     assert [(one.key, one.effect_key, one.number) for one in asked] == [(name, effect_key, 1)]
@@ -48,7 +48,7 @@ def test_not_done_runs_the_work_and_decides_the_key(client: tenure.Client, name:
 def test_no_decision_neither_runs_nor_skips_the_work(client: tenure.Client, name: str) -> None:
     settle: Any
     for settle in (lambda _: tenure.Undecided(), lambda _: None, lambda _: 1 / 0):
-        with pytest.raises(tenure.InFlight, match="may have run") as raised:
+        with pytest.raises(tenure.InFlightError, match="may have run") as raised:
             client.once(name, twice, settle=settle, wait=LONG)
         error = pickle.loads(pickle.dumps(raised.value))
         assert (error.facts, error.retry_after) == ({"undecided": "true"}, 5)
@@ -79,7 +79,7 @@ def test_work_does_not_run_if_its_lease_lapsed_during_settle(
         patch.setattr(WorkLease, "left", lambda _: 0)
         return tenure.NotDone()
 
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(tenure.InFlight):
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(tenure.InFlightError):
         client.once(name, twice, settle=settle)
     assert_is_asked_again(client, name)
 
@@ -95,7 +95,7 @@ def test_an_undecided_job_uses_no_attempt(
         attempts.append(job.attempt)
         try:
             client.once(name, lambda _: worker.stop(), settle=lambda _: decisions.pop(0))
-        except tenure.Error as error:
+        except tenure.TenureError as error:
             raise RuntimeError("the payment has failed") from error
 
     if has_record:

@@ -35,7 +35,7 @@ def test_a_key_outlasts_its_job(client: tenure.Client, name: str) -> None:
     with working(name, jobs.append, False, visibility=LONG):
         await_state(client, id, "done")
     assert (client.enqueue(name, "30", key=7), jobs[0].key) == (id, "7")
-    with pytest.raises(tenure.Mismatch):
+    with pytest.raises(tenure.MismatchError):
         client.enqueue(name, "99", key=7)
 
 
@@ -53,13 +53,13 @@ def test_a_key_takes_and_returns_units_once(client: tenure.Client, name: str) ->
                 await seat.give_back()
                 assert available(client, name) == 5
 
-    client.create_pool(name, 5)
+    client.pool(name).create(5)
     asyncio.run(test())
-    with pytest.raises(tenure.Conflict):
+    with pytest.raises(tenure.ConflictError):
         client.reserve(name, key=7)
     with client.reserve(name) as keyless:
         for call in (keyless.give_back, lambda: keyless.effect_key):
-            with pytest.raises(tenure.Invalid, match="with a key"):
+            with pytest.raises(tenure.InvalidError, match="with a key"):
                 call()
 
 
@@ -67,9 +67,9 @@ def test_a_repeat_that_gives_up_leaves_the_first_hold_alone(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
     limits.setattr(_reserve, "EXPIRY_MARGIN", 0.2 - LONG)
-    client.create_pool(name, 2)
+    client.pool(name).create(2)
     with client.reserve(name, key=7, ttl=LONG) as seat:
-        with pytest.raises(tenure.InFlight):
+        with pytest.raises(tenure.InFlightError):
             client.reserve(name, key=7, ttl=LONG)
         seat.confirm()
 
@@ -77,23 +77,23 @@ def test_a_repeat_that_gives_up_leaves_the_first_hold_alone(
 def test_a_hold_is_renewed_after_an_outage(
     client: tenure.Client, name: str, network: Network
 ) -> None:
-    client.create_pool(name, 2)
+    client.pool(name).create(2)
     cart = client.reserve(name, ttl=LONG, renew=False)
     with client.reserve(name, ttl=LONG) as seat:
         drop(network, "extend")
         skip(LONG)
-        with pytest.raises(tenure.Lost):
+        with pytest.raises(tenure.LostError):
             seat.check()
         drop(network)
         until(lambda: not seat._lease.lost(), "the renewal")
-        with pytest.raises(tenure.Lost):
+        with pytest.raises(tenure.LostError):
             cart.check()
 
 
 def test_a_forgotten_hold_is_not_renewed(client: tenure.Client, name: str) -> None:
-    client.create_pool(name, 2)
+    client.pool(name).create(2)
     dropped = client.reserve(name, ttl=LONG)._lease
-    kept: List[tenure.Hold] = []
+    kept: List[tenure.Reservation] = []
     with working(name, lambda job: kept.append(client.reserve(name, ttl=LONG)), False):
         await_state(client, client.enqueue(name, ""), "done")
     assert not dropped.needs_renewal() and not kept[0]._lease.needs_renewal()
@@ -112,10 +112,10 @@ def test_a_lease_is_renewed_until_its_result_has_arrived(
             seat.confirm()
 
     def send() -> None:
-        with contextlib.suppress(tenure.Unknown):
+        with contextlib.suppress(tenure.UnknownError):
             client.once(name, held.append, ttl=LONG)
 
-    client.create_pool(name, 1)
+    client.pool(name).create(1)
     drop(network, report)
     with ThreadPoolExecutor(1) as threads:
         work = threads.submit(buy if "confirm" in report else send)
@@ -136,7 +136,7 @@ def test_an_interrupted_confirmation_still_arrives(
             drop(network)
             raise KeyboardInterrupt
 
-    client.create_pool(name, 1)
+    client.pool(name).create(1)
     network.intercept = interrupt
     with pytest.raises(KeyboardInterrupt), client.reserve(name, key=7, ttl=LONG) as seat:
         seat.confirm()
@@ -195,13 +195,13 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
             may_end.wait(SOON)
             if checks:
                 for one in (attempt, seat, own, other):
-                    with pytest.raises(tenure.Lost):
+                    with pytest.raises(tenure.LostError):
                         one.check()
-                with pytest.raises(tenure.Lost):
+                with pytest.raises(tenure.LostError):
                     client.once(f"{name}-2", print)
-                with pytest.raises(tenure.Lost):
+                with pytest.raises(tenure.LostError):
                     client.reserve(name)
-                with pytest.raises(tenure.Lost):
+                with pytest.raises(tenure.LostError):
                     client.lock(name).acquire()
             return "sent"
 
@@ -212,7 +212,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
         with client.lock(name, ttl=LONG) as own:
             client.once(name, work, ttl=LONG)
 
-    client.create_pool(name, 1)
+    client.pool(name).create(1)
     id = client.enqueue(name, "", max_attempts=1)
     with working(name, handle, False, job_timeout=SOON, visibility=LONG):
         thread, *leased = until(lambda: held, "the work")
@@ -241,7 +241,7 @@ def test_the_thread_of_a_cancelled_task_is_abandoned(
     async def handle(job: tenure.Job) -> None:
         await asyncio.wrap_future(threads.submit(contextvars.copy_context().run, buy))
 
-    client.create_pool(name, 1)
+    client.pool(name).create(1)
     drop(network, "confirm")
     id = client.enqueue(name, "", max_attempts=1)
     worker = working(name, handle, True, job_timeout=SOON, visibility=LONG)
@@ -270,5 +270,5 @@ def test_a_repeat_that_gets_a_dead_job_is_logged(
 def test_a_transaction_enqueues_one_job_for_a_key(
     client: tenure.Client, name: str, options: Any
 ) -> None:
-    (reply,) = client.run(tenure.Txn().enqueue(name, "30", **options)).replies
+    (reply,) = client.transaction(tenure.Transaction().enqueue(name, "30", **options)).replies
     assert client.enqueue(name, "30", **options) == reply["job_enqueue"]["jobs"][0]["id"]

@@ -24,9 +24,9 @@ def test_all_clients_use_the_empty_server_and_are_restored(
 ) -> None:
     async def add_in_a_task() -> None:
         async with async_client:
-            await async_client.add(name)
+            await async_client.counter(name).add()
 
-    tenure.add(name, 100)
+    tenure.counter(name).add(100)
     async_client, lock = tenure.AsyncClient(), client.lock(name)
     monkeypatch.setenv("TENURE_NAMESPACE", "production")
     monkeypatch.setenv("TENURE_CACERT", "/missing/ca.crt")
@@ -34,31 +34,31 @@ def test_all_clients_use_the_empty_server_and_are_restored(
     for _ in range(2):
         with testing.serve() as test:
             for one in (tenure, client, tenure.Client(), pickle.loads(pickle.dumps(client))):
-                one.add(name)
+                one.counter(name).add()
             asyncio.run(add_in_a_task())
-            assert test.client.add(name) == 6
+            assert test.client.counter(name).add() == 6
             with lock:
                 assert test.client.get_leader(name)
     assert dict(os.environ) == before
-    assert [one.add(name) for one in (tenure, client)] == [101, 102]
+    assert [one.counter(name).add() for one in (tenure, client)] == [101, 102]
 
 
 def test_a_new_client_reaches_another_server_only_if_the_test_allows_it(
     server: Server, client: tenure.Client, name: str
 ) -> None:
     def add_in_a_child() -> int:
-        text = f"import tenure; print(tenure.Client('{server.address}').add('{name}'))"
+        text = f"import tenure; print(tenure.Client('{server.address}').counter('{name}').add())"
         return int(subprocess.check_output([sys.executable, "-c", text], cwd=HERE.parent / "src"))
 
-    client.add(name, 100)
+    client.counter(name).add(100)
     with testing.serve() as outer:
         late = tenure.Client(server.address)
-        assert [late.add(name), add_in_a_child()] == [1, 2]
+        assert [late.counter(name).add(), add_in_a_child()] == [1, 2]
         with testing.serve() as test:
-            assert [late.add(name), outer.client.add(name)] == [1, 3]
+            assert [late.counter(name).add(), outer.client.counter(name).add()] == [1, 3]
             test.allow(server.address)
-            assert [late.add(name), add_in_a_child()] == [101, 102]
-        assert late.add(name) == 4
+            assert [late.counter(name).add(), add_in_a_child()] == [101, 102]
+        assert late.counter(name).add() == 4
 
 
 @pytest.fixture
@@ -74,7 +74,10 @@ def test_earlier_fixtures_use_the_empty_server(
 
 def test_unittest_does_not_need_pytest(programs: Programs) -> None:
     text = "import sys; sys.modules['pytest'] = None\nimport tenure.testing\n"
-    assert programs.run("-c", text + "with tenure.testing.serve(): print(tenure.add('n'))") == "1\n"
+    assert (
+        programs.run("-c", text + "with tenure.testing.serve(): print(tenure.counter('n').add())")
+        == "1\n"
+    )
 
 
 def test_a_worker_that_outlives_its_test_takes_no_real_job(
@@ -121,13 +124,13 @@ def test_an_expired_attempt_follows_on_unknown(tenure_server: testing.Server) ->
         tenure.once("mail", crash, on_unknown="skip")
     assert tenure.once("mail", crash).unconfirmed
     for helper in (tenure_server.expire_attempt, tenure_server.revoke_lock):
-        with pytest.raises(tenure.Invalid, match="call this"):
+        with pytest.raises(tenure.InvalidError, match="call this"):
             helper("mail")
 
 
 def test_a_missing_program_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_BINARY", "/missing/tenure")
-    with pytest.raises(tenure.Unavailable, match="target/release on PATH"), testing.serve():
+    with pytest.raises(tenure.UnavailableError, match="target/release on PATH"), testing.serve():
         pass
 
 

@@ -140,10 +140,10 @@ def test_jobs_in_a_transaction_carry_the_context_of_its_run(
 ) -> None:
     own = TRACEPARENT.replace("2", "3")
     nested = {"job_enqueue": {"queue": name, "jobs": [{}, {"traceparent": own}]}}
-    txn = tenure.Txn().enqueue(name, "").then({"txn": {"then": [nested]}})
+    txn = tenure.Transaction().enqueue(name, "").then({"txn": {"then": [nested]}})
     with remote({}):
-        client.run(txn)
-    client.run(txn)
+        client.transaction(txn)
+    client.transaction(txn)
     jobs = client.change("queues:receive", {"queues": [name], "max": 10})["jobs"]
     assert [job["traceparent"] for job in jobs] == [TRACEPARENT, TRACEPARENT, own, "", "", own]
 
@@ -207,7 +207,7 @@ def work(job):
         print(tenure.once(name, lambda attempt: job.text).result)
 SETUP
 tenure.enqueue(name, "done")
-tenure.run(tenure.Txn().enqueue(name, "later"))
+tenure.transaction(tenure.Transaction().enqueue(name, "later"))
 worker = tenure.worker(name, work)
 worker.run()
 """

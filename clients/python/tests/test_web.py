@@ -57,7 +57,7 @@ class Shop:
         if kind == "bug":
             raise ProviderError("in the middle")
         if kind in ("declined", "unreachable"):
-            raise tenure.Retryable if kind == "declined" else ConnectionRefusedError
+            raise tenure.RetryableError if kind == "declined" else ConnectionRefusedError
         return {"payment": len(self.paid)}
 
 
@@ -364,7 +364,7 @@ class TestAfterRestore:
 
 def test_only_the_marker_releases_the_key_of_a_handler(pay: Send, shop: Shop) -> None:
     for kind in ["declined", "unreachable"] * 2:
-        with contextlib.suppress(tenure.Retryable, ConnectionRefusedError):
+        with contextlib.suppress(tenure.RetryableError, ConnectionRefusedError):
             pay(kind)
     assert shop.paid == ["declined", "unreachable", "declined"]
 
@@ -449,7 +449,7 @@ def test_an_object_is_not_a_caller(client: tenure.Client, shop: Shop, make_calle
     def pay() -> Any:
         return shop.pay("card")
 
-    with pytest.raises(tenure.Invalid, match=r"user\.id"):
+    with pytest.raises(tenure.InvalidError, match=r"user\.id"):
         app.test_client().post("/pay")
     assert shop.paid == []
 
@@ -505,7 +505,7 @@ def test_the_effect_key_is_the_same_for_each_attempt_of_one_caller(pay: Send, sh
     pay("retryable"), pay("retryable"), pay("retryable", user="bob")
     first, again, other = shop.effect_keys
     assert first == again != other
-    with pytest.raises(tenure.Invalid, match="inside a handler"):
+    with pytest.raises(tenure.InvalidError, match="inside a handler"):
         tenure.effect_key()
 
 
@@ -741,7 +741,7 @@ def test_only_a_success_ends_a_webhook_event(
     ],
 )
 def test_wrong_options_fail_at_the_start(client: tenure.Client, given: Any, wrong: str) -> None:
-    with pytest.raises(tenure.Invalid, match=f"{wrong} is"):
+    with pytest.raises(tenure.InvalidError, match=f"{wrong} is"):
         client.idempotent(**given)
 
 
@@ -830,7 +830,7 @@ def test_a_route_of_starlette_runs_once(client: tenure.Client, shop: Shop, name:
     browser = fastapi.testclient.TestClient(Starlette(routes=routes))
     assert [browser.post("/pay", json=7).json() for _ in range(2)] == [[{"payment": 1}, 7]] * 2
     # Nothing has wrapped a bare router, so the outcome could only be guessed.
-    with pytest.raises(tenure.Invalid, match="AsgiMiddleware"):
+    with pytest.raises(tenure.InvalidError, match="AsgiMiddleware"):
         fastapi.testclient.TestClient(Router(routes)).post("/pay", json=7)
     browser = fastapi.testclient.TestClient(tenure.AsgiMiddleware(Router(routes)))
     assert (browser.post("/pay", json=7).status_code, shop.paid) == (200, ["card"])
@@ -840,7 +840,7 @@ def test_flask_fails_if_it_cannot_see_the_outcome(client: tenure.Client, name: s
     app = flask.Flask("shop")
     app.config["PROPAGATE_EXCEPTIONS"] = True
     app.post("/pay")(client.idempotent(caller=lambda request: name)(lambda: "paid"))
-    with pytest.raises(tenure.Invalid, match="WsgiMiddleware"):
+    with pytest.raises(tenure.InvalidError, match="WsgiMiddleware"):
         werkzeug.Client(app.wsgi_app).post("/pay", environ_base={"REMOTE_ADDR": "10.0.0.7"})
 
 

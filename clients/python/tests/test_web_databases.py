@@ -44,7 +44,9 @@ def test_a_start_inside_a_transaction_is_refused(
     use: Callable[..., None], alias: str, second_database: None
 ) -> None:
     with transaction.atomic(alias):
-        with pytest.raises(tenure.Invalid, match=f"transaction of Django's database `{alias}`"):
+        with pytest.raises(
+            tenure.InvalidError, match=f"transaction of Django's database `{alias}`"
+        ):
             use()
         assert not transaction.get_rollback(alias)
         transaction.on_commit(use, alias)
@@ -53,7 +55,7 @@ def test_a_start_inside_a_transaction_is_refused(
 def test_a_manual_transaction_is_refused(use: Callable[..., None]) -> None:
     transaction.set_autocommit(False)
     try:
-        with pytest.raises(tenure.Invalid, match="transaction"):
+        with pytest.raises(tenure.InvalidError, match="transaction"):
             use()
     finally:
         transaction.set_autocommit(True)
@@ -70,7 +72,7 @@ def test_a_transaction_can_be_allowed(
 def test_a_test_case_behaves_like_production(use: Callable[..., None]) -> None:
     class Case(django.test.TestCase):  # type: ignore[misc]
         def test(self) -> None:
-            with self.assertRaises(tenure.Invalid), transaction.atomic():
+            with self.assertRaises(tenure.InvalidError), transaction.atomic():
                 use()
             use()
 

@@ -1,9 +1,9 @@
 """Whether an error of the work shows that nothing was done.
 
-Any error may come after the card was charged, so only the program's `Retryable` shows that. Around
-a single call, `retryable_if_refused` turns a refusal into that marker. Both also count if another
-error wraps them. If several errors are involved, each of them must qualify. An HTTP status other
-than 429, or a redirect, shows that a server has handled a request.
+Any error may come after the card was charged, so only the program's `RetryableError` shows that.
+Around a single call, `retryable_if_refused` turns a refusal into that marker. Both also count if
+another error wraps them. If several errors are involved, each of them must qualify. An HTTP status
+other than 429, or a redirect, shows that a server has handled a request.
 
 Only the error is visible here. If a library retries and raises only its last error, an earlier
 timeout goes unnoticed.
@@ -19,7 +19,7 @@ import sys
 import traceback
 from typing import Any, Iterable, Iterator, List, Optional
 
-from ._errors import Error, RefusedError, Retryable, describe
+from ._errors import RefusedError, RetryableError, TenureError, describe
 from ._lease import now
 
 # Errors can form cycles. After this many, the outcome is unknown.
@@ -38,7 +38,7 @@ _EARLIER_ERROR = "_tenure_earlier_error"
 
 @contextlib.contextmanager
 def retryable_if_refused() -> Iterator[None]:
-    """Raises `Retryable`, with the error as its cause, if the call in this block was refused:
+    """Raises `RetryableError`, with the error as its cause, if the call in this block was refused:
 
         with tenure.retryable_if_refused():
             send_mail(address)
@@ -52,11 +52,11 @@ def retryable_if_refused() -> Iterator[None]:
     began, outer = now(), sys.exc_info()[1]
     try:
         yield
-    except Retryable:
+    except RetryableError:
         raise
     except Exception as error:
         if _shows_nothing_done(error, began, outer, needs_marker=False):
-            marker = Retryable(describe(error))
+            marker = RetryableError(describe(error))
             vars(marker)[_EARLIER_ERROR] = outer
             raise marker from error
         raise
@@ -98,13 +98,13 @@ def _shows_nothing_done(
         one, is_connecting = pending.pop()
         if vars(one).get(_ENDED_WORK_AT, -1) >= began:
             return False
-        if isinstance(one, Retryable):
+        if isinstance(one, RetryableError):
             earlier = vars(one).get(_EARLIER_ERROR)
             if earlier is not None and earlier is not outer:
                 pending.append((earlier, False))  # It may come from a try that was sent.
             continue
         # A failed call to Tenure says nothing about the effect.
-        if isinstance(one, Error):
+        if isinstance(one, TenureError):
             return False
         status = _status(one)
         if status not in (None, 429) or _was_redirected(one):

@@ -24,16 +24,17 @@ from typing import (
     Union,
 )
 
-from . import _core, _kv, _locks, _once, _queue, _reserve, _session, _settings
+from . import _core, _counters, _kv, _locks, _once, _queue, _reserve, _session, _settings
 from ._core import Core, payload
-from ._errors import Invalid
+from ._counters import AsyncCounter, Counter
+from ._errors import InvalidError
 from ._http import locate
 from ._idempotent import KEY_RETENTION, RETENTION, Rule
 from ._keys import Id, key_fields
 from ._locks import AsyncLock, Lock, LockBase
 from ._middleware import MAX_BODY
 from ._queue import GRACE, JOB_TIMEOUT, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
-from ._reserve import HOLD, AsyncHold, Hold
+from ._reserve import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
 from ._steps import Redirectable, awaiting, blocking
@@ -79,7 +80,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         self._given = {name: value for name, value in locals().items() if name != "self"}
         env = os.environ
         if not 0 < timeout <= TIMEOUT_MAX:
-            raise Invalid(
+            raise InvalidError(
                 f"timeout is {timeout} s: it must be greater than 0, and at most {TIMEOUT_MAX:.0f}"
             )
         cacert, cert = cacert or env.get("TENURE_CACERT"), cert or env.get("TENURE_CERT")
@@ -88,7 +89,9 @@ class ClientBase(Redirectable, Generic[L, W]):
             endpoints = env.get("TENURE_ENDPOINTS") or "127.0.0.1:2379"
         members = [_url(one, "https" if cacert or cert else "http") for one in _names(endpoints)]
         if not members:
-            raise Invalid("endpoints is empty: name at least one member, such as 127.0.0.1:2379")
+            raise InvalidError(
+                "endpoints is empty: name at least one member, such as 127.0.0.1:2379"
+            )
         allowed = addresses(env.get(TEST_ENDPOINTS, ""))
         if allowed and _core.redirect is None and not is_allowed(members, allowed):
             members = [_url(allowed[0], "http")]
@@ -133,7 +136,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         priority: waiters with a higher priority are served first.
         session: the session that holds the lock. By default, the lock gets its own.
         allow_transaction: allows the lock inside a Django transaction, although it ends before the
-            commit. By default, this raises `Invalid`.
+            commit. By default, this raises `InvalidError`.
         """
         body = _locks.lock_body(shared, permits, of, priority)
         return self._lock(
@@ -198,8 +201,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         visibility: how soon another worker gets the job if this one dies.
         job_timeout: how many seconds an attempt may take. `None` or `math.inf` leaves only the
             server's limit of 12 hours. At the limit, `job.cancelled` becomes true, `job.check()`
-            raises `JobTimeout`, and an asyncio handler is cancelled. A handler that returns without
-            having seen any of these still completes its job. After 5 more seconds,
+            raises `JobTimeoutError`, and an asyncio handler is cancelled. A handler that returns
+            without having seen any of these still completes its job. After 5 more seconds,
             the worker abandons the handler, which may then overlap the next attempt. A timeout
             does not prove that nothing was done: use `job.effect_key` or `job.token`.
         grace: how long running jobs may continue when the worker is interrupted.
@@ -274,17 +277,23 @@ class Client(ClientBase[Lock, Worker]):
     get = blocking(_kv.get)
     delete = blocking(_kv.delete)
     list = blocking(_kv.list_keys)
-    add = blocking(_kv.add)
-    next_number = blocking(_kv.next_number)
-    run = blocking(_kv.run)
+    next = blocking(_counters.next)
+    transaction = blocking(_kv.transaction)
     get_leader = blocking(_locks.get_leader)
     once = blocking(_once.once)
     enqueue = blocking(_queue.enqueue)
     settings = blocking(_settings.settings)
-    create_pool = blocking(_reserve.create_pool)
     issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
     read = blocking(_kv.read)
+
+    def counter(self, name: str) -> Counter:
+        """Returns the counter `name`, which starts at 0."""
+        return Counter(self._core, name)
+
+    def pool(self, name: str) -> Pool:
+        """Returns the pool `name`, which must be created before `reserve` can use it."""
+        return Pool(self._core, name)
 
     def session(self, ttl: float = TTL, name: str = "") -> Session:
         """Creates a session, which is renewed in the background until it is ended or lost."""
@@ -300,7 +309,7 @@ class Client(ClientBase[Lock, Worker]):
         ttl: float = HOLD,
         wait: float = 0,
         renew: bool = True,
-    ) -> Hold:
+    ) -> Reservation:
         """Reserves units of a pool, until the hold is confirmed or cancelled:
 
             with client.reserve("finale", key=order) as seat:
@@ -309,9 +318,9 @@ class Client(ClientBase[Lock, Worker]):
                     seat.give_back()
 
         key: an idempotency key, such as the order's id. A repeat waits for the first hold, and
-            raises `InFlight` after `wait` + `ttl` + 5 seconds. If that hold was confirmed, the
-            repeat is `confirmed` and takes no units. After `give_back`, it raises `Conflict`.
-            Another quantity raises `Mismatch`.
+            raises `InFlightError` after `wait` + `ttl` + 5 seconds. If that hold was confirmed, the
+            repeat is `confirmed` and takes no units. After `give_back`, it raises `ConflictError`.
+            Another quantity raises `MismatchError`.
         key_retention: how many seconds the key stays used after the confirmation: at least 60, or
             `math.inf`. The default is 7 days.
         ttl: how many seconds others must wait for the units if this process dies.
@@ -320,7 +329,7 @@ class Client(ClientBase[Lock, Worker]):
             ends. Without a block, that is until the program drops it, or its job's handler ends.
         """
         fields = key_fields(key, key_retention)
-        steps = _reserve.reserve(self._core, Hold, pool, quantity, ttl, wait, renew, fields)
+        steps = _reserve.reserve(self._core, Reservation, pool, quantity, ttl, wait, renew, fields)
         return self._core.run(steps, "reserve")
 
     def close(self) -> None:
@@ -348,17 +357,23 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     get = awaiting(_kv.get)
     delete = awaiting(_kv.delete)
     list = awaiting(_kv.list_keys)
-    add = awaiting(_kv.add)
-    next_number = awaiting(_kv.next_number)
-    run = awaiting(_kv.run)
+    next = awaiting(_counters.next)
+    transaction = awaiting(_kv.transaction)
     get_leader = awaiting(_locks.get_leader)
     once = awaiting(_once.once)
     enqueue = awaiting(_queue.enqueue)
     settings = awaiting(_settings.settings)
-    create_pool = awaiting(_reserve.create_pool)
     issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
     read = awaiting(_kv.read)
+
+    def counter(self, name: str) -> AsyncCounter:
+        """Returns the counter `name`, which starts at 0."""
+        return AsyncCounter(self._core, name)
+
+    def pool(self, name: str) -> AsyncPool:
+        """Returns the pool `name`, which must be created before `reserve` can use it."""
+        return AsyncPool(self._core, name)
 
     async def session(self, ttl: float = TTL, name: str = "") -> AsyncSession:
         """Creates a session, which is renewed in the background until it is ended or lost."""
@@ -375,10 +390,12 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         ttl: float = HOLD,
         wait: float = 0,
         renew: bool = True,
-    ) -> AsyncHold:
+    ) -> AsyncReservation:
         """Reserves units of a pool. See `Client.reserve`."""
         fields = key_fields(key, key_retention)
-        steps = _reserve.reserve(self._core, AsyncHold, pool, quantity, ttl, wait, renew, fields)
+        steps = _reserve.reserve(
+            self._core, AsyncReservation, pool, quantity, ttl, wait, renew, fields
+        )
         return await self._core.run_async(steps, "reserve")
 
     async def close(self) -> None:
@@ -410,11 +427,11 @@ def _url(endpoint: str, scheme: str) -> str:
     url = endpoint if "://" in endpoint else f"{scheme}://{endpoint}"
     # Require a port: the default would be port 80, where another server may be listening.
     if not re.fullmatch(r"https?://[^/?#@\x00-\x20]+:\d{1,5}/?", url):
-        raise Invalid(f"the endpoint `{endpoint}` is not host:port, such as 127.0.0.1:2379")
+        raise InvalidError(f"the endpoint `{endpoint}` is not host:port, such as 127.0.0.1:2379")
     try:
         locate(url)
     except ValueError as error:
-        raise Invalid(f"the endpoint `{endpoint}` is not host:port: {error}") from None
+        raise InvalidError(f"the endpoint `{endpoint}` is not host:port: {error}") from None
     return url.rstrip("/")
 
 
@@ -424,7 +441,7 @@ def _login(user: Optional[str], password: Optional[str], token: Optional[str]) -
         user = user or env.get("TENURE_USER")
     if token:
         if not (token.isascii() and token.isprintable()):
-            raise Invalid("the token contains a line break or another invalid character")
+            raise InvalidError("the token contains a line break or another invalid character")
         # A header value cannot end with a space.
         return {"authorization": f"Bearer {token}".rstrip()}
     if not user:
@@ -436,9 +453,11 @@ def _login(user: Optional[str], password: Optional[str], token: Optional[str]) -
             with open(file, encoding="utf-8") as text:
                 password = text.read().rstrip("\r\n")
         except OSError as error:
-            raise Invalid(f"TENURE_PASSWORD_FILE cannot be read: {error}") from None
+            raise InvalidError(f"TENURE_PASSWORD_FILE cannot be read: {error}") from None
     if password is None:
-        raise Invalid(f"the user `{user}` has no password: set `password` or TENURE_PASSWORD_FILE")
+        raise InvalidError(
+            f"the user `{user}` has no password: set `password` or TENURE_PASSWORD_FILE"
+        )
     return {"authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
 
 
@@ -449,5 +468,7 @@ def _tls(cacert: Optional[str], cert: Optional[str], key: Optional[str]) -> ssl.
         if cert:
             context.load_cert_chain(cert, key)
     except OSError as error:
-        raise Invalid(f"the files for TLS cannot be read (cacert, cert, key): {error}") from None
+        raise InvalidError(
+            f"the files for TLS cannot be read (cacert, cert, key): {error}"
+        ) from None
     return context

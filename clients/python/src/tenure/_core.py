@@ -1,7 +1,7 @@
 """The core of a client: it chooses a member for each call, retries, and handles missing responses.
 
 All tries of a change have the same request id, so it happens at most once. A call ends within its
-timeout. If a change was sent but got no response, the call raises `Unknown`, and never another
+timeout. If a change was sent but got no response, the call raises `UnknownError`, and never another
 error.
 
 The service remembers its responses for ten minutes. So no call lasts longer than half of that,
@@ -48,14 +48,14 @@ from urllib.parse import urlencode
 from . import _threads
 from ._batch import AsyncBatcher, Batcher, may_join
 from ._errors import (
-    Error,
-    Fenced,
-    Invalid,
-    NotFound,
+    FencedError,
+    InvalidError,
+    NotFoundError,
     RefusedError,
-    SessionExpired,
-    Unavailable,
-    Unknown,
+    SessionExpiredError,
+    TenureError,
+    UnavailableError,
+    UnknownError,
     is_temporary,
     refused,
 )
@@ -116,13 +116,18 @@ _INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA")
 def milliseconds(seconds: float, label: str) -> int:
     """Converts seconds to milliseconds for the API. `label` names the argument in errors."""
     if not 0 <= seconds < 4e9:
-        raise Invalid(f"{label} is {seconds} s: it must be 0 or more, and less than 4e9")
+        raise InvalidError(f"{label} is {seconds} s: it must be 0 or more, and less than 4e9")
     return round(seconds * 1000)
 
 
 def retention_ms(seconds: float, label: str) -> int:
     """Like `milliseconds`, but accepts `math.inf`."""
     return FOREVER_MS if seconds * 1000 >= FOREVER_MS else milliseconds(seconds, label)
+
+
+def given(**fields: object) -> Json:
+    """The fields that are not `None`."""
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def payload(name: str, value: Union[str, bytes]) -> Json:
@@ -132,7 +137,7 @@ def payload(name: str, value: Union[str, bytes]) -> Json:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return {f"{name}_bytes": base64.b64encode(value).decode()}
     kind = type(value).__name__
-    raise Invalid(f"the {name} is a {kind}: use str or bytes, for example json.dumps(it)")
+    raise InvalidError(f"the {name} is a {kind}: use str or bytes, for example json.dumps(it)")
 
 
 def read_payload(response: Mapping[str, Any], name: str) -> bytes:
@@ -199,7 +204,7 @@ class Core:
                     step = steps.send(result)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
-        except (Unavailable, Unknown) as error:
+        except (UnavailableError, UnknownError) as error:
             named(error, call)
             raise
 
@@ -229,7 +234,7 @@ class Core:
                     step = steps.send(result)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
-        except (Unavailable, Unknown) as error:
+        except (UnavailableError, UnknownError) as error:
             named(error, call)
             raise
 
@@ -343,7 +348,7 @@ class Core:
     ) -> Steps[Json]:
         timeout = self.timeout if timeout is None else timeout
         if not timeout > 0:
-            raise Invalid(f"timeout is {timeout} s: it must be greater than 0")
+            raise InvalidError(f"timeout is {timeout} s: it must be greater than 0")
         is_cluster_wide = _CLUSTER_WIDE.match(path) is not None
         if self.namespace and not is_cluster_wide:
             body = {"namespace": self.namespace, **body}
@@ -439,9 +444,11 @@ class Core:
             # A single try says nothing about the other members.
             self.is_replaced |= tries_max is None or tries_max == len(self.members)
         if sent and changes:
-            raise Unknown(f"no response to {_CALL}, so it may have happened: {reason}")
+            raise UnknownError(f"no response to {_CALL}, so it may have happened: {reason}")
         where = ", ".join(self.members)
-        raise Unavailable(f"no server accepted {_CALL}. Is Tenure running at {where}? {reason}")
+        raise UnavailableError(
+            f"no server accepted {_CALL}. Is Tenure running at {where}? {reason}"
+        )
 
     def _recheck(self, member: int, timeout: float) -> Steps[str]:
         """Asks a member of another cluster whether it is ours again, and returns the error text if
@@ -501,7 +508,7 @@ class Core:
                     timeout = STOP_TIMEOUT if is_stopped else None
                     yield from self.change(path, body, timeout)
                     return
-                except Error as error:
+                except TenureError as error:
                     is_over = is_stopped or self.is_replaced or now() >= began + retry_for
                     if is_over or not is_temporary(error):
                         raise
@@ -549,13 +556,13 @@ class Core:
             sent, short = now(), max(lease.ttl / 6, 0.1)
             try:
                 response = yield from self.read(path, body, short, short)
-            except (SessionExpired, NotFound, Fenced) as error:
+            except (SessionExpiredError, NotFoundError, FencedError) as error:
                 if isinstance(lease, PendingLease):
                     # The session may not exist yet. The call that creates it decides.
                     yield Pause(min(short, PAUSE_MAX))
                 else:
                     lease.end(str(error))
-            except Error:
+            except TenureError:
                 # Retry even after a failed login: an operator may fix it before the lease expires.
                 yield Pause(min(short, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
             else:
@@ -573,7 +580,7 @@ class Core:
         while True:
             try:
                 return (yield from call())
-            except Error as error:
+            except TenureError as error:
                 if not is_temporary(error):
                     break
             yield Pause(pause)
@@ -637,7 +644,7 @@ class Background:
             return
         if self._http is None:
             self._http = core.new_async_http()
-        with contextlib.suppress(Error):
+        with contextlib.suppress(TenureError):
             await core.run_async(steps, http=self._http, slots=slots)
 
     async def _renew_later(self, leases: List[Tuple[Lease, Steps[None]]]) -> None:
@@ -819,7 +826,7 @@ def _query(value: Any) -> Any:
     return str(value).lower() if isinstance(value, bool) else value
 
 
-def named(error: Error, call: str) -> None:
+def named(error: TenureError, call: str) -> None:
     """Puts the name of the user's call into an error. One call can consist of several API calls."""
     if call and error.args:
         error.args = (str(error.args[0]).replace(_CALL, f"`{call}`", 1),)

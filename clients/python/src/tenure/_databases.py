@@ -15,7 +15,7 @@ import logging
 import sys
 from typing import Any, List, Optional
 
-from ._errors import Invalid
+from ._errors import InvalidError
 
 log = logging.getLogger("tenure")
 
@@ -28,7 +28,7 @@ def uses_django() -> bool:
 def refuse_transaction(call: str, name: str, danger: str) -> None:
     alias = open_transaction()
     if alias is not None:
-        raise Invalid(
+        raise InvalidError(
             f"{call} `{name}` would end before the open transaction of Django's database "
             f"`{alias}`, so {danger}. Move `transaction.atomic()` inside it; with ATOMIC_REQUESTS, "
             "also mark the view with `@transaction.non_atomic_requests`. If it does not protect "

@@ -49,8 +49,7 @@ def _of_default(
     return function
 
 
-add = _of_default(Client.add)
-create_pool = _of_default(Client.create_pool)
+counter = _of_default(Client.counter)
 enqueue = _of_default(Client.enqueue)
 get = _of_default(Client.get)
 get_leader = _of_default(Client.get_leader)
@@ -59,10 +58,11 @@ issuer = _of_default(Client.issuer)
 leader = _of_default(Client.leader)
 lock = _of_default(Client.lock)
 once = _of_default(Client.once)
+pool = _of_default(Client.pool)
 put = _of_default(Client.put)
 reserve = _of_default(Client.reserve)
-run = _of_default(Client.run)
 settings = _of_default(Client.settings)
+transaction = _of_default(Client.transaction)
 worker = _of_default(Client.worker)
 
 

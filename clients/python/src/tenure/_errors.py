@@ -4,9 +4,9 @@ A change ends in one of four ways:
 
 - It succeeds.
 - A server refuses it (`RefusedError`). Nothing has changed.
-- No server accepts it (`Unavailable`). Nothing has changed.
-- It was sent, and no response came (`Unknown`). It may have happened, or may still happen. Another
-  call would be a new change, so read first to find out.
+- No server accepts it (`UnavailableError`). Nothing has changed.
+- It was sent, and no response came (`UnknownError`). It may have happened, or may still happen.
+  Another call would be a new change, so read first to find out.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from __future__ import annotations
 from typing import Any, Mapping, Optional
 
 
-class Error(Exception):
+class TenureError(Exception):
     """The base class of all errors of this library."""
 
 
-class Invalid(Error, ValueError):
+class InvalidError(TenureError, ValueError):
     """An argument is invalid. Nothing was sent."""
 
 
-class Unavailable(Error, ConnectionError):
+class UnavailableError(TenureError, ConnectionError):
     """No server accepted the call. Nothing has changed."""
 
 
-class Unknown(Error, TimeoutError):
+class UnknownError(TenureError, TimeoutError):
     """The call was sent, and no response came. It may have happened."""
 
 
-class Retryable(Error):
+class RetryableError(TenureError):
     """Raise this in the work of `once`, or in an `@idempotent` handler, if nothing was done. The
     next caller then runs it again. Its causes are ignored, even a timeout."""
 
 
-class Lost(Error):
+class LostError(TenureError):
     """This process must stop: its session, lock, hold, job or attempt has ended."""
 
 
-class JobTimeout(Lost):
+class JobTimeoutError(LostError):
     """An attempt of a job has exceeded the worker's `job_timeout`. It may have done its work."""
 
 
-class Failed(Error):
+class FailedError(TenureError):
     """The work of this key has run before, and its failure is stored. It does not run again."""
 
     def __init__(self, key: str, status: int, output: Optional[bytes]) -> None:
@@ -61,7 +61,7 @@ class Failed(Error):
         )
 
 
-class RefusedError(Error):
+class RefusedError(TenureError):
     """A server refused the call."""
 
     def __init__(self, problem: Mapping[str, Any]) -> None:
@@ -73,7 +73,7 @@ class RefusedError(Error):
         self.facts: Mapping[str, str] = problem.get("facts", {})
         """Details of the refusal, such as `holder` and `token`."""
         self.current: Optional[Mapping[str, Any]] = problem.get("current")
-        """For a `Conflict` about a key: the current key."""
+        """For a `ConflictError` about a key: the current key."""
         self.retryable: bool = problem.get("retryable", False)
         self.retry_after: float = int(problem.get("retry_after_ms", 0)) / 1000
         """How many seconds to wait before a retry."""
@@ -105,74 +105,84 @@ class HeldError(RefusedError):
         return self.number("token")
 
 
-class WaitEnded(HeldError):
+class WaitEndedError(HeldError):
     """The wait timed out before the lock or resource became free."""
 
 
-class Conflict(RefusedError):
+class ConflictError(RefusedError):
     """A condition was not met."""
 
 
-class Fenced(RefusedError):
+class FencedError(RefusedError):
     """The token is stale: another client has taken over, or the lock is free."""
 
 
-class SessionExpired(RefusedError):
+class SessionExpiredError(RefusedError):
     """The session has ended."""
 
 
-class InFlight(RefusedError):
+class InFlightError(RefusedError):
     """Another caller is doing the same work. With `facts["undecided"]`, the work may have run
     before a restore, and `settle` has not decided yet."""
 
 
-class Mismatch(RefusedError):
+class MismatchError(RefusedError):
     """The key was first used for another request."""
 
 
-class NeedsReconcile(RefusedError):
+class NeedsReconcileError(RefusedError):
     """An earlier attempt may have done this work. Check whether it did, and decide.
     `facts["reason"]` has its error, unless its process died or lost contact. With
     `facts["undecided"]`, `settle` has not decided yet, and the next call asks it again."""
 
 
-class NotRetained(RefusedError):
+class NotRetainedError(RefusedError):
     """The work is done, but its result was not stored, or is no longer stored."""
 
 
-class Deadlock(RefusedError):
+class DeadlockError(RefusedError):
     """This wait would never end. Release what you hold."""
 
 
-class NotFound(RefusedError):
+class NotFoundError(RefusedError):
     """The object that the call refers to does not exist."""
 
 
-class TooMuch(RefusedError):
+class LimitError(RefusedError):
     """A limit of rate, size or quota is reached."""
 
 
-class Denied(RefusedError):
+class DeniedError(RefusedError):
     """The user lacks the permission, or the login failed."""
+
+
+class CompactedError(RefusedError):
+    """The history at this revision is no longer kept. Read the current state again."""
+
+
+class DuplicateError(RefusedError):
+    """Another job has this key or merge key."""
 
 
 _CLASSES = {
     "HELD": HeldError,
-    "TIMEOUT_WAITING": WaitEnded,
-    "CONFLICT": Conflict,
-    "FENCED": Fenced,
-    "SESSION_EXPIRED": SessionExpired,
-    "IN_FLIGHT": InFlight,
-    "MISMATCH": Mismatch,
-    "NEEDS_RECONCILE": NeedsReconcile,
-    "RESULT_NOT_RETAINED": NotRetained,
-    "DEADLOCK": Deadlock,
-    "NOT_FOUND": NotFound,
-    "RATE_LIMITED": TooMuch,
-    "QUOTA": TooMuch,
-    "TOO_LARGE": TooMuch,
-    "DENIED": Denied,
-    "UNAUTHENTICATED": Denied,
+    "TIMEOUT_WAITING": WaitEndedError,
+    "CONFLICT": ConflictError,
+    "FENCED": FencedError,
+    "SESSION_EXPIRED": SessionExpiredError,
+    "IN_FLIGHT": InFlightError,
+    "MISMATCH": MismatchError,
+    "NEEDS_RECONCILE": NeedsReconcileError,
+    "RESULT_NOT_RETAINED": NotRetainedError,
+    "COMPACTED": CompactedError,
+    "DUPLICATE": DuplicateError,
+    "DEADLOCK": DeadlockError,
+    "NOT_FOUND": NotFoundError,
+    "RATE_LIMITED": LimitError,
+    "QUOTA": LimitError,
+    "TOO_LARGE": LimitError,
+    "DENIED": DeniedError,
+    "UNAUTHENTICATED": DeniedError,
 }
 
 
@@ -186,7 +196,7 @@ def is_temporary(error: BaseException) -> bool:
     if isinstance(error, RefusedError):
         is_limited = error.code in ("RATE_LIMITED", "QUOTA")
         return is_limited or error.retryable or error.outcome == "unknown"
-    return isinstance(error, (Unavailable, Unknown))
+    return isinstance(error, (UnavailableError, UnknownError))
 
 
 def describe(error: BaseException, limit: int = 256) -> str:

@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, Tuple
 
 from ._core import Core, Json, payload
-from ._errors import Error, Fenced, Invalid, describe, is_temporary
+from ._errors import FencedError, InvalidError, TenureError, describe, is_temporary
 from ._lease import now
 from ._once import Attempt, abandon, end, unknown
 from ._responses import Headers, Response, restore, superseded
@@ -65,7 +65,7 @@ def effect_key() -> str:
     """
     exchange = current.get()
     if exchange is None or not exchange.effect_key:
-        raise Invalid(
+        raise InvalidError(
             "effect_key() only works inside a handler with @idempotent. For a callback such as "
             "`on_commit`, call it in the handler and pass the key on"
         )
@@ -80,7 +80,7 @@ class Exchange:
         """True if the decorator handles this request. Other requests pass through unchanged."""
         self.is_finished = False
         self.did_nothing = False
-        """True if the handler has raised `Retryable`."""
+        """True if the handler has raised `RetryableError`."""
         self.effect_key = ""
         self.has_forgery_token = False
         self.stores_only_success = False
@@ -244,9 +244,9 @@ class Exchange:
             log.warning("the outcome of the request with key `%s` is unknown", self._key)
         try:
             yield from end(attempt, call, outcome)
-        except Fenced:
+        except FencedError:
             self._is_superseded = True
-        except Error as error:
+        except TenureError as error:
             # After a temporary error, retries continue in the background.
             if not is_temporary(error):
                 log.warning("the response for key `%s` is not stored: %s", self._key, error)
@@ -294,9 +294,9 @@ def settled_response(done: Done) -> Json:
     """Encodes the response that a `settle` function has returned."""
     result, reason = encode("" if done.result is None else done.result)
     if reason is not None:
-        raise Invalid(f"the response body cannot be stored: {reason}")
+        raise InvalidError(f"the response body cannot be stored: {reason}")
     if not 200 <= done.status <= 599:
-        raise Invalid(f"status is {done.status}: it must be from 200 to 599")
+        raise InvalidError(f"status is {done.status}: it must be from 200 to 599")
     head = Response(done.status, list(done.headers.items()))
     headers = [{"name": name, "value": str(value)} for name, value in head.without(*NOT_STORED)]
     if not head.header("content-type"):

@@ -43,7 +43,7 @@ from ._content import (
     service_of_host,
 )
 from ._core import FOREVER_MS, PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
-from ._errors import Error, InFlight, Invalid, Unavailable
+from ._errors import InFlightError, InvalidError, TenureError, UnavailableError
 from ._exchange import EXCHANGE, OUTCOME, Exchange, current, settled_response
 from ._keys import is_made_by_mistake
 from ._lease import now
@@ -100,23 +100,23 @@ class Rule:
 
     def __post_init__(self) -> None:
         if self.profile not in (None, "webhook"):
-            raise Invalid(f"profile is `{self.profile}`: use webhook, or leave it out")
+            raise InvalidError(f"profile is `{self.profile}`: use webhook, or leave it out")
         self.is_webhook = self.profile == "webhook"
         if self.caller is None:
             if not self.is_webhook:
-                raise Invalid("caller is missing: pass a function that returns the user's id")
+                raise InvalidError("caller is missing: pass a function that returns the user's id")
             self.caller = lambda request: "webhook"
         if self.on_unknown is None:
             self.on_unknown = "retry" if self.is_webhook else "ask"
         if self.is_webhook and self.on_unknown != "retry":
-            raise Invalid(
+            raise InvalidError(
                 f"on_unknown is `{self.on_unknown}`, but webhooks always retry: leave it out"
             )
         if self.on_unknown not in ("ask", "retry"):
-            raise Invalid(f"on_unknown is `{self.on_unknown}`: use ask or retry")
+            raise InvalidError(f"on_unknown is `{self.on_unknown}`: use ask or retry")
         check_settle(self.settle, self.on_unknown)
         if not self.max_body > 0:
-            raise Invalid(f"max_body is {self.max_body} bytes: it must be greater than 0")
+            raise InvalidError(f"max_body is {self.max_body} bytes: it must be greater than 0")
         self.service = self.service or os.environ.get("TENURE_SERVICE")
         key_retention = max(self.key_retention, self.retention)
         self.options = {
@@ -126,7 +126,7 @@ class Rule:
             "on_unknown": self.on_unknown.upper(),
         }
         if self.retention < 60:
-            raise Invalid(f"retention is {self.retention} s: it must be at least 60")
+            raise InvalidError(f"retention is {self.retention} s: it must be at least 60")
         BodyCopy.limit = max(BodyCopy.limit, self.max_body)
         BodyCopy.has_custom_keys |= self.key is not None
         install()
@@ -380,7 +380,7 @@ class Call:
             body["fingerprint"] = _fingerprint(adapter, exchange, content)
         try:
             begun = yield from self._begin_or_settle(adapter, exchange, body)
-        except Error as error:
+        except TenureError as error:
             return refusal(error)
         if not isinstance(begun, Attempt):
             origin, encodings = (
@@ -390,7 +390,7 @@ class Call:
             return response
         if not exchange.adopt(self.core, key, begun):
             yield from undo(begun)
-            return refusal(Unavailable("the request was cancelled before its handler began"))
+            return refusal(UnavailableError("the request was cancelled before its handler began"))
         return None
 
     def _begin_or_settle(
@@ -416,7 +416,7 @@ class Call:
             while True:
                 try:
                     return (yield from begin(self.core, body))
-                except InFlight:
+                except InFlightError:
                     if now() >= until:
                         raise
                     if limit is None:
@@ -462,13 +462,15 @@ class Call:
         caller = self.caller
         if not self.has_caller:
             if not callable(caller):
-                raise Invalid("caller must be a function of the request, or `Depends` in FastAPI")
+                raise InvalidError(
+                    "caller must be a function of the request, or `Depends` in FastAPI"
+                )
             caller = yield from self._read(adapter, exchange, caller)
         if isinstance(caller, bool) or not isinstance(caller, (str, int, uuid.UUID, type(None))):
             # Reject objects, whose text can differ in a retry, which would then run again. Reject
             # booleans, because all logged-in users would share `True`, and therefore their keys.
             kind = type(caller).__name__
-            raise Invalid(
+            raise InvalidError(
                 f"the caller is a {kind}: return something that never changes, like user.id"
             )
         text = str(caller)

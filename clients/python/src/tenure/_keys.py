@@ -16,7 +16,7 @@ from typing import Any, Mapping, Optional, Union
 from uuid import UUID
 
 from ._core import Json, retention_ms
-from ._errors import Invalid
+from ._errors import InvalidError
 
 Id = Union[str, int, UUID]
 Key = Union[Id, Mapping[str, Id]]
@@ -48,7 +48,9 @@ def key_text(key: Key) -> str:
     if not isinstance(key, Mapping):
         return id_text(key)
     if not key:
-        raise Invalid('the key has no fields: name the work, as in {"mail": "welcome", "user": 42}')
+        raise InvalidError(
+            'the key has no fields: name the work, as in {"mail": "welcome", "user": 42}'
+        )
     fields = (
         (_text(name, "the name of a field"), _text(value, f"the field `{name}` of the key"))
         for name, value in key.items()
@@ -61,9 +63,13 @@ def id_text(key: Id) -> str:
     text = _text(key, "the key")
     empty = _EMPTY_FIELD.search(text)
     if empty:
-        raise Invalid(f"the field `{empty[1].strip()}` of the key is empty: is a variable not set?")
+        raise InvalidError(
+            f"the field `{empty[1].strip()}` of the key is empty: is a variable not set?"
+        )
     if _CUT_SHORT.fullmatch(text):
-        raise Invalid(f"the key `{text}` ends where a value should follow: is a variable not set?")
+        raise InvalidError(
+            f"the key `{text}` ends where a value should follow: is a variable not set?"
+        )
     return text
 
 
@@ -72,7 +78,7 @@ def key_fields(key: Optional[Id], retention: Optional[float]) -> Json:
     fields: Json = {} if key is None else {"key": id_text(key)}
     if retention is not None:
         if key is None:
-            raise Invalid("key_retention needs a key")
+            raise InvalidError("key_retention needs a key")
         fields["key_retention_ms"] = retention_ms(retention, "key_retention")
     return fields
 
@@ -103,20 +109,22 @@ def _text(value: object, label: str) -> str:
     if isinstance(value, numbers.Integral) and not isinstance(value, bool):
         return str(int(value))
     if value is None or (isinstance(value, str) and not value.strip()):
-        raise Invalid(f"{label} is empty: is a variable not set?")
+        raise InvalidError(f"{label} is empty: is a variable not set?")
     if not isinstance(value, str):
         hint = "its isoformat()" if hasattr(value, "isoformat") else "text, an integer or a UUID"
-        raise Invalid(f"{label} has the type {type(value).__name__}: use {hint}")
+        raise InvalidError(f"{label} has the type {type(value).__name__}: use {hint}")
     # `str()` would return the name of an enum, and not its value.
     text = str.__str__(value)
     for found in _MISTAKE.finditer(text):
         if found["missing"]:
-            raise Invalid(f"{label} is `{text}`: `{found[0]}` suggests that a value is missing")
+            raise InvalidError(
+                f"{label} is `{text}`: `{found[0]}` suggests that a value is missing"
+            )
         if found["address"]:
-            raise Invalid(f"{label} is `{text}`: it contains an object's address. Use its id")
+            raise InvalidError(f"{label} is `{text}`: it contains an object's address. Use its id")
     for fragment, reason in _FRAGMENTS:
         if fragment.search(text):
-            raise Invalid(f"{label} is `{text}`: {reason}")
+            raise InvalidError(f"{label} is `{text}`: {reason}")
     return text
 
 

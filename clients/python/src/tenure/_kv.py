@@ -1,12 +1,13 @@
-"""Keys, counters, numbers and transactions."""
+"""Keys and transactions."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any, List, Mapping, Optional, Sequence, Union
 
-from ._core import Json, named, payload, read_payload
-from ._errors import Invalid, NotFound, Unavailable, Unknown
+from ._core import Json, given, named, payload, read_payload
+from ._counters import add_body
+from ._errors import InvalidError, NotFoundError, UnavailableError, UnknownError
 from ._keys import Id, with_checked_keys
 from ._locks import GrantBase
 from ._queue import job_keys, job_payload
@@ -40,8 +41,8 @@ def _record(record: Mapping[str, Any]) -> Record:
 
 
 def _required(held: GrantBase) -> Json:
-    """Returns the condition that a lock is held. Raises `Lost` if the client has already detected
-    its loss."""
+    """Returns the condition that a lock is held. Raises `LostError` if the client has already
+    detected its loss."""
     held.check()
     return {"name": held.name, "token": held.token, "session": held.session}
 
@@ -64,16 +65,16 @@ def put(
     """Writes a key, and returns the revision.
 
     lock: writes only if this lock is still held. The check and the write are one step, so a process
-    that was frozen for too long gets `Lost` or `Fenced`.
+    that was frozen for too long gets `LostError` or `FencedError`.
     if_revision: writes only if the key still has this `Record.revision`, or for 0, if it does not
-    exist. Otherwise `Conflict` is raised.
+    exist. Otherwise `ConflictError` is raised.
     if_version: the same for the version, which starts at 1 again after a deletion. To replace only
     the value that you have read, use `if_revision`.
     session: the key is deleted when this session ends.
     """
     body = {"key": key, **payload("value", value)}
     if if_revision is not None and if_version is not None:
-        raise Invalid("set if_revision or if_version, not both")
+        raise InvalidError("set if_revision or if_version, not both")
     body.update(_expect("mod_revision", if_revision) or _expect("version", if_version))
     if session is not None:
         session.check()
@@ -88,7 +89,7 @@ def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
     """Reads a key. Returns `None` if it does not exist."""
     try:
         response = yield from on._core.read("/v1/kv:get", {"key": key})
-    except NotFound:
+    except NotFoundError:
         return None
     return _record(response["record"])
 
@@ -116,38 +117,11 @@ def list_keys(on: HasCore, prefix: str) -> Steps[List[Record]]:
         body["resume"] = response["next"]
 
 
-def add(
-    on: HasCore,
-    counter: str,
-    by: int = 1,
-    *,
-    min: Optional[int] = None,
-    max: Optional[int] = None,
-    timeout: Optional[float] = None,
-) -> Steps[int]:
-    """Adds to a counter, and returns its new value. Raises `Conflict` if that would be below `min`
-    or above `max`."""
-    body = _add(counter, by, min, max)
-    response = yield from on._core.change("/v1/counters:add", body, timeout)
-    return int(response["counter"]["value"])
-
-
-def _add(counter: str, by: int, min: Optional[int], max: Optional[int]) -> Json:
-    bounds = {"min": min, "max": max}
-    return {"name": counter, "delta": by, **{k: v for k, v in bounds.items() if v is not None}}
-
-
-def next_number(on: HasCore, sequence: str, count: int = 1) -> Steps[range]:
-    """Takes numbers that no other caller gets. There may be gaps."""
-    body = {"name": sequence, "block": count}
-    response = yield from on._core.change("/v1/sequences:next", body)
-    return range(int(response["first"]), int(response["last"]) + 1)
-
-
-class Txn:
+class Transaction:
     """Conditions and changes that happen in one step: all of them, or none.
 
-        booked = client.run(Txn().if_absent("seat/12").put("seat/12", "ann").add("sold", max=200))
+        booking = Transaction().if_absent("seat/12").put("seat/12", "ann").add("sold", max=200)
+        booked = client.transaction(booking)
 
     Its methods return the transaction itself. `require`, `compare`, `then` and `otherwise` accept
     everything else that the HTTP API has (docs/guides/http/transactions.md).
@@ -156,58 +130,59 @@ class Txn:
     def __init__(self) -> None:
         self._body: Json = {"requires": [], "compares": [], "then": [], "otherwise": []}
 
-    def _with(self, part: str, one: Json) -> Txn:
+    def _with(self, part: str, one: Json) -> Transaction:
         self._body[part].append(with_checked_keys(one))
         return self
 
     # Conditions. If one is not met, `otherwise` runs, and the result is false.
 
-    def compare(self, condition: Json) -> Txn:
+    def compare(self, condition: Json) -> Transaction:
         return self._with("compares", condition)
 
-    def if_absent(self, key: str) -> Txn:
+    def if_absent(self, key: str) -> Transaction:
         return self.compare({"key": {"key": key, "version": 0}})
 
-    def if_value(self, key: str, value: Value) -> Txn:
+    def if_value(self, key: str, value: Value) -> Transaction:
         return self.compare({"key": {"key": key, **payload("value", value)}})
 
-    def if_revision(self, key: str, revision: int) -> Txn:
+    def if_revision(self, key: str, revision: int) -> Transaction:
         """The key still has this `Record.revision`, or for 0, it does not exist."""
         return self.compare({"key": {"key": key, "mod_revision": revision}})
 
-    def if_version(self, key: str, version: int) -> Txn:
+    def if_version(self, key: str, version: int) -> Transaction:
         return self.compare({"key": {"key": key, "version": version}})
 
-    def if_counter(self, name: str, min: Optional[int] = None, max: Optional[int] = None) -> Txn:
-        bounds = {k: v for k, v in (("min", min), ("max", max)) if v is not None}
-        return self.compare({"counter": {"name": name, **bounds}})
+    def if_counter(
+        self, name: str, min: Optional[int] = None, max: Optional[int] = None
+    ) -> Transaction:
+        return self.compare({"counter": given(name=name, min=min, max=max)})
 
     # Requirements. If one is not met, the transaction is refused.
 
-    def require(self, condition: Json) -> Txn:
+    def require(self, condition: Json) -> Transaction:
         return self._with("requires", condition)
 
-    def require_lock(self, held: GrantBase) -> Txn:
+    def require_lock(self, held: GrantBase) -> Transaction:
         return self.require({"lock_held": _required(held)})
 
     # Changes.
 
-    def then(self, operation: Json) -> Txn:
+    def then(self, operation: Json) -> Transaction:
         return self._with("then", operation)
 
-    def otherwise(self, operation: Json) -> Txn:
+    def otherwise(self, operation: Json) -> Transaction:
         return self._with("otherwise", operation)
 
-    def put(self, key: str, value: Value) -> Txn:
+    def put(self, key: str, value: Value) -> Transaction:
         return self.then({"put": {"key": key, **payload("value", value)}})
 
-    def delete(self, key: str) -> Txn:
+    def delete(self, key: str) -> Transaction:
         return self.then({"delete": {"key": key}})
 
     def add(
         self, counter: str, by: int = 1, min: Optional[int] = None, max: Optional[int] = None
-    ) -> Txn:
-        return self.then({"counter_add": _add(counter, by, min, max)})
+    ) -> Transaction:
+        return self.then({"counter_add": add_body(counter, by, min, max)})
 
     def enqueue(
         self,
@@ -217,7 +192,7 @@ class Txn:
         key: Optional[Id] = None,
         key_retention: Optional[float] = None,
         merge_key: Optional[Id] = None,
-    ) -> Txn:
+    ) -> Transaction:
         """Adds a job, with the key options of `Client.enqueue`. A repeat adds no job, but the
         other operations still run."""
         job = {**job_payload(body), **job_keys(key, key_retention, merge_key)}
@@ -225,7 +200,7 @@ class Txn:
 
 
 @dataclass(frozen=True)
-class TxnResult:
+class TransactionResult:
     """The outcome of a transaction. It is true if all conditions were met."""
 
     succeeded: bool
@@ -238,10 +213,13 @@ class TxnResult:
         return self.succeeded
 
 
-def run(on: HasCore, txn: Txn, *, timeout: Optional[float] = None) -> Steps[TxnResult]:
+def transaction(
+    on: HasCore, transaction: Transaction, *, timeout: Optional[float] = None
+) -> Steps[TransactionResult]:
     """Runs a transaction in one step."""
-    response = yield from on._core.change("/v1/txn:run", with_current_context(txn._body), timeout)
-    return TxnResult(response["succeeded"], response["replies"], response.get("failed"))
+    body = with_current_context(transaction._body)
+    response = yield from on._core.change("/v1/txn:run", body, timeout)
+    return TransactionResult(response["succeeded"], response["replies"], response.get("failed"))
 
 
 def issuer(on: HasCore) -> Steps[str]:
@@ -255,13 +233,13 @@ def change(
 ) -> Steps[Json]:
     """Makes any other changing call of the HTTP API, at most once:
 
-        client.change("counters:set", {"name": "visits", "value": 0})
+        client.change("counters:delete", {"name": "visits"})
 
     docs/guides/http.md describes the calls. Numbers of 64 bits are text in the response.
     """
     try:
         return (yield from on._core.change(f"/v1/{call}", body or {}, timeout))
-    except (Unavailable, Unknown) as error:
+    except (UnavailableError, UnknownError) as error:
         named(error, call)
         raise
 
@@ -273,6 +251,6 @@ def read(
     `client.read("queues/mails")` or `client.read("queues")`."""
     try:
         return (yield from on._core.read(f"/v1/{call}", body or {}, timeout))
-    except (Unavailable, Unknown) as error:
+    except (UnavailableError, UnknownError) as error:
         named(error, call)
         raise

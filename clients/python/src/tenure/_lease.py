@@ -20,7 +20,7 @@ import random
 import time
 from typing import Optional, Sequence
 
-from ._errors import Lost
+from ._errors import LostError
 from ._scope import NO_HANDLER, HandlerScope
 from ._threads import mutex
 
@@ -102,7 +102,7 @@ class Lease:
         self.scope.check()
         reason = self.lost()
         if reason is not None:
-            raise Lost(f"{self._label} is lost: {reason}")
+            raise LostError(f"{self._label} is lost: {reason}")
 
     def renewed(self, sent: float, ttl: float) -> None:
         """Records a successful renewal, unless the lease has ended."""

@@ -22,7 +22,15 @@ from typing import Any, Coroutine, Dict, List, Optional, Type, TypeVar
 
 from ._core import Core, Json, milliseconds, read_payload
 from ._databases import open_transaction, refuse_transaction
-from ._errors import Error, Invalid, Lost, NotFound, RefusedError, Unavailable, Unknown
+from ._errors import (
+    InvalidError,
+    LostError,
+    NotFoundError,
+    RefusedError,
+    TenureError,
+    UnavailableError,
+    UnknownError,
+)
 from ._lease import Lease
 from ._owners import Block, BlockExit, Caller
 from ._requests import Request
@@ -76,12 +84,12 @@ class GrantBase(HasCore):
         return self.name in self._session._lease.should_yield
 
     def check(self) -> None:
-        """Raises `Lost` if the lock is lost. Call it before each step that matters."""
+        """Raises `LostError` if the lock is lost. Call it before each step that matters."""
         self._scope.check()
         if self._released:
-            raise Lost(f"`{self.name}` is lost: this process has released it")
+            raise LostError(f"`{self.name}` is lost: this process has released it")
         if self._holding.is_taken:
-            raise Lost(f"`{self.name}` is lost: it was taken away from this process")
+            raise LostError(f"`{self.name}` is lost: it was taken away from this process")
         self._session.check()
 
     def __del__(self) -> None:
@@ -100,8 +108,9 @@ class GrantBase(HasCore):
 
 def release(held: GrantBase) -> Steps[None]:
     """Releases the lock, and the next waiter gets it at once. If no server responds, retries
-    continue in the background. Raises `Lost` or `Fenced` if others may have had the lock before
-    this call. A second release has no effect, so a block may release its lock before its end."""
+    continue in the background. Raises `LostError` or `FencedError` if others may have had the lock
+    before this call. A second release has no effect, so a block may release its lock before its
+    end."""
     if held._released:
         return
     core, session = held._core, held._session
@@ -138,9 +147,9 @@ def leave(held: GrantBase, failed: bool) -> Steps[None]:
     from the release."""
     try:
         yield from release(held)
-    except (Unavailable, Unknown):
+    except (UnavailableError, UnknownError):
         pass  # The block's work is done, and the release is retried in the background.
-    except Error:
+    except TenureError:
         if not failed:
             raise
 
@@ -176,9 +185,9 @@ class LockBase(Redirectable):
         allow_transaction: bool = False,
     ) -> None:
         if session is not None and ttl is not None:
-            raise Invalid("use ttl or session, not both: a session has its own ttl")
+            raise InvalidError("use ttl or session, not both: a session has its own ttl")
         if not wait >= 0:
-            raise Invalid(f"wait is {wait} s: use 0, a number of seconds, or math.inf")
+            raise InvalidError(f"wait is {wait} s: use 0, a number of seconds, or math.inf")
         self._core, self._session, self._call = core, session, call
         self.name = name
         self._allow_transaction = allow_transaction
@@ -210,7 +219,7 @@ class LockBase(Redirectable):
             if not held._released and caller.is_current():
                 self._acquired.pop(held, None)
                 return held
-        raise Invalid(
+        raise InvalidError(
             f"`{self.name}` is not held by an acquire() of this object in this thread, task or "
             "generator. To release it elsewhere, use `held = lock.acquire()` and `held.release()`"
         )
@@ -221,7 +230,7 @@ class LockBase(Redirectable):
             block.held = held
         elif self._entered.setdefault(os.getpid(), held) is not held:
             yield from leave(held, failed=True)
-            raise Invalid(
+            raise InvalidError(
                 f"two callers have entered one object for `{self.name}` without `with`, so they "
                 "could release each other's grant. Use `with`, or a new lock object for each caller"
             )
@@ -230,7 +239,7 @@ class LockBase(Redirectable):
     def _exit(self, held: Optional[GrantBase], failed: bool) -> Steps[None]:
         held = held or self._entered.pop(os.getpid(), None)
         if held is None:
-            raise Invalid(f"`{self.name}` is not held by this block")
+            raise InvalidError(f"`{self.name}` is not held by this block")
         return leave(held, failed)
 
 
@@ -288,9 +297,9 @@ def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Steps[N
     while unknown < 2 and lease.lost() is None:
         try:
             response = yield from core.change("/v1/locks:cancel-wait", wait)
-        except NotFound:
+        except NotFoundError:
             unknown += 1
-        except Error:
+        except TenureError:
             pass
         else:
             if "granted" in response:
@@ -312,7 +321,8 @@ class Lock(LockBase):
         return self._keep(self._core.run(acquire(self, Grant), self._call), Caller())
 
     def release(self) -> None:
-        """Releases the last `acquire()` of this thread, task or generator, or raises `Invalid`."""
+        """Releases the last `acquire()` of this thread, task or generator, or raises
+        `InvalidError`."""
         self._core.run(release(self._take_own()), "release")
 
     def __enter__(self) -> Grant:
@@ -339,7 +349,8 @@ class AsyncLock(LockBase):
         return self._keep(await self._core.run_async(acquire(self, AsyncGrant), self._call), caller)
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Releases the last `acquire()` of this thread, task or generator, or raises `Invalid`."""
+        """Releases the last `acquire()` of this thread, task or generator, or raises
+        `InvalidError`."""
         return self._core.run_async(release(self._take_own()), "release")
 
     def __aenter__(self) -> Coroutine[Any, Any, AsyncGrant]:
@@ -357,7 +368,9 @@ def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority:
     body: Json = {"priority": priority}
     if permits is not None or of is not None:
         if shared or not permits or not of:
-            raise Invalid("a lock with permits needs both: permits=1, of=4; and it is not shared")
+            raise InvalidError(
+                "a lock with permits needs both: permits=1, of=4; and it is not shared"
+            )
         body.update(mode="PERMITS", permits=permits, of=of)
     elif shared:
         body["mode"] = "SHARED"

@@ -21,16 +21,16 @@ from ._causes import releases_key
 from ._core import Core, Json, milliseconds, read_payload, retention_ms
 from ._databases import refuse_transaction
 from ._errors import (
-    Error,
-    Failed,
-    Fenced,
-    InFlight,
-    Invalid,
-    NeedsReconcile,
-    NotRetained,
+    FailedError,
+    FencedError,
+    InFlightError,
+    InvalidError,
+    NeedsReconcileError,
+    NotRetainedError,
     RefusedError,
-    Unavailable,
-    Unknown,
+    TenureError,
+    UnavailableError,
+    UnknownError,
     describe,
     is_temporary,
     refused,
@@ -59,7 +59,7 @@ class Once:
         *,
         ran: bool = False,
         unconfirmed: bool = False,
-        missing: Optional[NotRetained] = None,
+        missing: Optional[NotRetainedError] = None,
     ) -> None:
         self._result, self._missing = result, missing
         self.ran = ran
@@ -70,8 +70,8 @@ class Once:
 
     @property
     def result(self) -> Any:
-        """What the work returned, in this call or in an earlier one. Raises `NotRetained` if an
-        earlier call could not store it."""
+        """What the work returned, in this call or in an earlier one. Raises `NotRetainedError` if
+        an earlier call could not store it."""
         if self._missing is not None:
             raise self._missing
         return self._result
@@ -112,7 +112,7 @@ class Attempt:
         core.background.renew(self._lease, heartbeats)
 
     def check(self) -> None:
-        """Raises `Lost` if another process may have taken over. Call it before each step that
+        """Raises `LostError` if another process may have taken over. Call it before each step that
         matters."""
         self._lease.check()
 
@@ -126,8 +126,8 @@ def _ttl(heartbeat: Json) -> int:
 
 
 def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
-    """Returns an attempt, or the `replay` of work that is done. Raises `InFlight` if another caller
-    is doing it."""
+    """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
+    caller is doing it."""
     core, scope = core.active, current_scope()
     scope.check()
     sent, request = now(), core.change_ids.request()
@@ -137,7 +137,7 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
         scope.check()
     except BaseException as error:
         is_refused = isinstance(error, RefusedError) and error.outcome == "not_applied"
-        if is_refused or isinstance(error, Unavailable):
+        if is_refused or isinstance(error, UnavailableError):
             request.done()
         else:
             label = f"the report that `{body['key']}` never ran"
@@ -180,7 +180,7 @@ def begin_or_settle(
     while True:
         try:
             begun = yield from begin_waiting(body)
-        except NeedsReconcile as error:
+        except NeedsReconcileError as error:
             if has_reconciled or not (yield from settler.reconcile(core, body, error)):
                 facts = {**error.facts, "undecided": "true"}
                 raise refused({**error.args[0], "facts": facts}) from None
@@ -211,7 +211,7 @@ def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
         try:
             yield from end(attempt, "complete", {"result": decision["complete"]})
             return False
-        except Error as error:
+        except TenureError as error:
             if is_temporary(error):
                 raise
             log.warning("the outcome of `%s` could not be settled: %s", key, error)
@@ -226,7 +226,7 @@ def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
 def undo(attempt: Attempt) -> Steps[None]:
     """Ends an attempt whose work never started. Unlike `retryable`, this does not claim that the
     work never ran before a restore."""
-    with contextlib.suppress(Error):
+    with contextlib.suppress(TenureError):
         yield from end(attempt, "fail", {"nothing_ran": True})
 
 
@@ -262,7 +262,7 @@ def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Ste
     attempt._lease.is_reporting = True
     try:
         yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for, attempt._lease)
-    except Fenced as error:
+    except FencedError as error:
         if error.facts.get("state") != "absent":
             raise
         # No other attempt exists, and an error would make the caller repeat the work.
@@ -287,31 +287,32 @@ def once(
         tenure.once({"mail": "welcome", "user": user.id}, lambda attempt: send(user))
 
     key: names the work: text, an integer, a UUID, or fields with such values. A key that looks like
-    a mistake, such as `user-None`, raises `Invalid`.
+    a mistake, such as `user-None`, raises `InvalidError`.
     work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
     Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
-    the work counts as done. If it raises anything but `Retryable`, the outcome is unknown. See
+    the work counts as done. If it raises anything but `RetryableError`, the outcome is unknown. See
     also `retryable_if_refused`.
     fingerprint: the content of the work, such as the amount: text, bytes or a JSON value. A repeat
-    with another fingerprint raises `Mismatch`. By default, only the key is compared.
+    with another fingerprint raises `MismatchError`. By default, only the key is compared.
     ttl: how soon others notice that this process has died: 1 s to an hour.
-    wait: how long to wait while another caller does the work. After that, `InFlight` is raised.
+    wait: how long to wait while another caller does the work. After that, `InFlightError` is
+    raised.
     on_unknown: what the next caller gets if it is unknown whether the work was done, as after a
-    crash. `ask`: `NeedsReconcile`, until someone has checked and decided. `retry`: it does the
+    crash. `ask`: `NeedsReconcileError`, until someone has checked and decided. `retry`: it does the
     work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps
     never was. After an error, `skip` is like `ask`.
     settle: with `ask`, finds out what happened, for example from the provider. It gets an
     `UnknownAttempt`, and returns `Done(result)`, `NotDone()` or `Undecided()`. For a day after a
-    restore, it is also asked about each new key, and `InFlight` is raised until it decides.
+    restore, it is also asked about each new key, and `InFlightError` is raised until it decides.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
     days. A later call can extend it, but not shorten it.
     allow_transaction: allows the call inside a Django transaction, although the key stays done
-    after a rollback. By default, this raises `Invalid`.
+    after a rollback. By default, this raises `InvalidError`.
 
-    Raises `Failed` if a failure is stored under the key, as `tenure once` does for a command.
+    Raises `FailedError` if a failure is stored under the key, as `tenure once` does for a command.
     """
     if on_unknown not in ("ask", "retry", "skip"):
-        raise Invalid(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
+        raise InvalidError(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
     check_settle(settle, on_unknown)
     core, until = on._core, now() + wait
     body: Json = {
@@ -346,7 +347,7 @@ def _run_or_replay(
         while True:
             try:
                 return (yield from begin(core, body))
-            except InFlight as error:
+            except InFlightError as error:
                 left = until - now()
                 if left <= 0:
                     raise
@@ -356,14 +357,14 @@ def _run_or_replay(
     settler = None if settle is None else Settler(ask, lambda done: _encode(body, done.result))
     try:
         begun = yield from begin_or_settle(core, body, begin_waiting, settler)
-    except NotRetained as error:
+    except NotRetainedError as error:
         if error.facts.get("failed") == "true":
-            raise Failed(body["key"], error.number("status"), None) from None
+            raise FailedError(body["key"], error.number("status"), None) from None
         return Once(missing=error)
     if not isinstance(begun, Attempt):
         stored = begun["result"]
         if begun["failed"]:
-            raise Failed(body["key"], stored["status"], read_payload(stored, "body"))
+            raise FailedError(body["key"], stored["status"], read_payload(stored, "body"))
         return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
     span.set("tenure.once.ran", True)
     attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
@@ -373,7 +374,7 @@ def _run_or_replay(
     except BaseException as error:
         did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
         outcome = {"retryable": True} if did_nothing else unknown(describe(error))
-        with contextlib.suppress(Error):
+        with contextlib.suppress(TenureError):
             yield from end(attempt, "fail", outcome)
         raise
     stored = _encode(body, result)
@@ -381,10 +382,12 @@ def _run_or_replay(
         # Until the lease expires, no other attempt can begin.
         retry_for = attempt._lease.left()
         yield from end(attempt, "complete", {"result": stored}, retry_for)
-    except Error as error:
+    except TenureError as error:
         if not is_temporary(error):
             raise
-        raise Unknown(f"`{body['key']}` is done, but this is not stored yet: {error}") from error
+        raise UnknownError(
+            f"`{body['key']}` is done, but this is not stored yet: {error}"
+        ) from error
     return Once(result if "not_retained" in stored else decode(stored), ran=True)
 
 

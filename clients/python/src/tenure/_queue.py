@@ -35,14 +35,14 @@ from . import _databases, _traces
 from ._causes import is_undecided
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
 from ._errors import (
-    Error,
-    Invalid,
-    JobTimeout,
-    Lost,
+    InvalidError,
+    JobTimeoutError,
+    LimitError,
+    LostError,
     RefusedError,
-    TooMuch,
-    Unavailable,
-    Unknown,
+    TenureError,
+    UnavailableError,
+    UnknownError,
     describe,
 )
 from ._http import retire_connections
@@ -97,11 +97,11 @@ def enqueue(
     """Adds a job, and returns its id.
 
     body: text, bytes, or anything that JSON can hold. The handler reads it as `job.text`,
-    `job.body` or `job.json()`. Text is sent unchanged, not as a JSON string.
+    `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.
     delay: how many seconds to wait before the job may run.
     key: an idempotency key, such as the order's id. A repeat returns the id of the first job, even
-    after that has ended. Another body raises `Mismatch`. As in `once`, a key that looks like a
-    mistake raises `Invalid`. If the first job is dead or cancelled, a warning is logged.
+    after that has ended. Another body raises `MismatchError`. As in `once`, a key that looks like a
+    mistake raises `InvalidError`. If the first job is dead or cancelled, a warning is logged.
     key_retention: how many seconds the key stays used after the job has ended: at least 60, or
     `math.inf`. The default is 7 days.
     merge_key: for work that recurs, instead of `key`. While a job with this merge key has not
@@ -133,7 +133,7 @@ def job_keys(key: Optional[Id], key_retention: Optional[float], merge_key: Optio
     fields = key_fields(key, key_retention)
     if merge_key is not None:
         if key is not None:
-            raise Invalid("use key or merge_key, not both")
+            raise InvalidError("use key or merge_key, not both")
         fields.update(merge_key=id_text(merge_key), merge_scope="UNTIL_STARTED")
     return fields
 
@@ -145,7 +145,7 @@ def job_payload(body: object) -> Json:
     try:
         return payload("payload", to_json(body).decode())
     except (TypeError, ValueError, RecursionError) as error:
-        raise Invalid(f"the body must be text, bytes or a JSON value: {error}") from None
+        raise InvalidError(f"the body must be text, bytes or a JSON value: {error}") from None
 
 
 class Retry(Exception):
@@ -178,7 +178,7 @@ class Job:
         self._trace_context = _traces.carrier_of(job)
         self._effect_key: str = job.get("effect_key", "")
         self.queue: str = job["queue"]
-        self.body = read_payload(job, "payload")
+        self.payload = read_payload(job, "payload")
         self.attempt: int = job["attempt"]
         """1 for the first attempt."""
         self.max_attempts: int = job["max_attempts"]
@@ -204,16 +204,16 @@ class Job:
         even after a redrive or a restore, and differs between jobs."""
         if not self._effect_key:
             # A provider might ignore an empty key, and charge twice.
-            raise Error(f"job {self.id} has no effect key: upgrade the server")
+            raise TenureError(f"job {self.id} has no effect key: upgrade the server")
         return self._effect_key
 
     @property
     def text(self) -> str:
-        return self.body.decode()
+        return self.payload.decode()
 
     def json(self) -> Any:
-        """The body, read as JSON."""
-        return json.loads(self.body)
+        """The payload, read as JSON."""
+        return json.loads(self.payload)
 
     @property
     def cancelled(self) -> bool:
@@ -221,21 +221,21 @@ class Job:
         no longer completes the job."""
         try:
             self.check()
-        except Lost:
+        except LostError:
             return True
         return False
 
     def check(self) -> None:
-        """Raises `Lost` if another worker may have the job, or if the job is cancelled. After the
-        time limit, the error is a `JobTimeout`. Call it before each step that matters. Once it has
-        raised, returning from the handler no longer completes the job."""
+        """Raises `LostError` if another worker may have the job, or if the job is cancelled. After
+        the time limit, the error is a `JobTimeoutError`. Call it before each step that matters.
+        Once it has raised, returning from the handler no longer completes the job."""
         try:
             if self._has_timed_out():
                 raise self._timeout_error()
             self._lease.check()
             if self._cancel_requested:
-                raise Lost(f"job {self.id} is cancelled")
-        except Lost:
+                raise LostError(f"job {self.id} is cancelled")
+        except LostError:
             self._scope.saw_cancellation = True
             raise
 
@@ -251,8 +251,8 @@ class Job:
         """Whether it is time to abandon the handler."""
         return now() >= self._deadline + ABANDON_AFTER
 
-    def _timeout_error(self) -> JobTimeout:
-        return JobTimeout(f"the attempt timed out after {self._timeout:g} s")
+    def _timeout_error(self) -> JobTimeoutError:
+        return JobTimeoutError(f"the attempt timed out after {self._timeout:g} s")
 
     def _keep(self, core: Core, receipt: Json) -> Steps[None]:
         yield from core.keep(self._lease, "/v1/queues:heartbeat", receipt, self._extended)
@@ -306,10 +306,12 @@ class WorkerBase(HasCore):
         on_error: Optional[ErrorHook] = None,
     ) -> None:
         if concurrency < 1:
-            raise Invalid(f"concurrency is {concurrency}: it must be at least 1")
+            raise InvalidError(f"concurrency is {concurrency}: it must be at least 1")
         self._job_timeout = math.inf if job_timeout is None else job_timeout
         if not (isinstance(self._job_timeout, (int, float)) and self._job_timeout > 0):
-            raise Invalid(f"job_timeout is {job_timeout!r}: use seconds greater than 0, or None")
+            raise InvalidError(
+                f"job_timeout is {job_timeout!r}: use seconds greater than 0, or None"
+            )
         # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
         self._core = self._client_core = core
         self._handler, self._grace = handler, grace
@@ -340,7 +342,7 @@ class WorkerBase(HasCore):
         """Cancels an open receive call. That call may not have reached the server yet, so the
         cancellation is repeated until the call has ended."""
         while receiver in self._waiting:
-            with contextlib.suppress(Error):
+            with contextlib.suppress(TenureError):
                 yield from self._core.read(_CANCEL_WAIT, {"receiver": receiver})
             yield Pause(RETRY_PAUSE)
 
@@ -353,7 +355,7 @@ class WorkerBase(HasCore):
             while finished or not self._stopping:
                 try:
                     job = yield from self._next(receiver, finished)
-                except (Unavailable, Unknown, TooMuch):
+                except (UnavailableError, UnknownError, LimitError):
                     self._core.background.spawn(self._check_connection())
                     if not receiver.timeouts:
                         yield Pause(pause)
@@ -385,7 +387,7 @@ class WorkerBase(HasCore):
         if finished is None:
             return (yield from self._receive(receiver))
         try:
-            with contextlib.suppress(Error):
+            with contextlib.suppress(TenureError):
                 if job := (yield from self._receive(receiver, finished)):
                     return job
             if finished in self._unreported:
@@ -417,13 +419,13 @@ class WorkerBase(HasCore):
         finally:
             self._checking_connection.release()
 
-    def _probe(self) -> Steps[Optional[Unavailable]]:
+    def _probe(self) -> Steps[Optional[UnavailableError]]:
         """Returns the error if no server responds, or `None` if one does or the worker has
         stopped."""
         try:
             with contextlib.suppress(RefusedError):
                 yield from self._core.read("/v1/queues:get", {"name": self._queue}, retry=False)
-        except Unavailable as error:
+        except UnavailableError as error:
             named(error, "worker")
             return None if self._stopping else error
         return None
@@ -449,7 +451,7 @@ class WorkerBase(HasCore):
             receiver.member = core.member
             response = yield from core.try_once(path, body, timeout)
             receiver.last_received, receiver.timeouts = receive["sequence"], 0
-        except Error:
+        except TenureError:
             # The timers of an event loop can be slightly early.
             receiver.timeouts = receiver.timeouts + 1 if now() - sent > 0.99 * timeout else 0
             raise
@@ -483,7 +485,7 @@ class WorkerBase(HasCore):
         except _Abandoned:
             raise
         except Exception as error:
-            if job._is_interrupted and not isinstance(error, (Retry, Reject, JobTimeout)):
+            if job._is_interrupted and not isinstance(error, (Retry, Reject, JobTimeoutError)):
                 # The worker has stopped the handler, so the attempt does not count.
                 self._core.deliver_later(*_put_back(job))
                 return False
@@ -494,7 +496,7 @@ class WorkerBase(HasCore):
             nack: Json = {**receipt, "reason": reason, "dead": isinstance(error, Reject)}
             if isinstance(error, Retry) and error._delay_ms is not None:
                 nack["delay_ms"] = error._delay_ms
-            if isinstance(error, JobTimeout) and job._scope.is_abandoned:
+            if isinstance(error, JobTimeoutError) and job._scope.is_abandoned:
                 nack["abandoned"] = True
             yield from self._report(job, "/v1/queues:nack", nack)
         except BaseException:
@@ -532,9 +534,9 @@ class WorkerBase(HasCore):
             yield Do(lambda: call(job))
             if job._scope.saw_cancellation:
                 job.check()
-                raise Lost(f"the handler of job {job.id} returned after it was asked to stop")
+                raise LostError(f"the handler of job {job.id} returned after it was asked to stop")
         except Exception as error:
-            if isinstance(error, (Retry, Reject, JobTimeout)) or not job._has_timed_out():
+            if isinstance(error, (Retry, Reject, JobTimeoutError)) or not job._has_timed_out():
                 yield from self._publish_error(error, job)
                 raise
             timeout = job._timeout_error()
@@ -550,7 +552,7 @@ class WorkerBase(HasCore):
     def _publish_error(self, error: Exception, job: Job) -> Steps[None]:
         """Logs the error of a handler, and passes it to `on_error`."""
         is_requested = job._is_interrupted or job._cancel_requested
-        if is_requested and isinstance(error, Lost) and not isinstance(error, JobTimeout):
+        if is_requested and isinstance(error, LostError) and not isinstance(error, JobTimeoutError):
             return  # The handler stopped on request, which is not a failure.
         if _waits_for_settle(error, job):
             message = "job %s of `%s` will run again without using an attempt: %s"
@@ -570,7 +572,7 @@ class WorkerBase(HasCore):
         if not job._is_interrupted:
             try:
                 yield from self._core.change(path, body, retry=False)
-            except Error:
+            except TenureError:
                 self._core.background.spawn(self._check_connection())
                 yield from self._core.retry_until_response(path, body)
         if job._is_interrupted:
@@ -606,7 +608,7 @@ def _put_back(job: Job) -> Tuple[str, Json]:
 
 
 def _waits_for_settle(error: Exception, job: Job) -> bool:
-    is_final = job._cancel_requested or isinstance(error, (Reject, JobTimeout))
+    is_final = job._cancel_requested or isinstance(error, (Reject, JobTimeoutError))
     return not is_final and is_undecided(error)
 
 
@@ -625,7 +627,7 @@ def _log_failure(error: BaseException, job: Job) -> None:
 
 
 def _describe(error: Exception) -> str:
-    if isinstance(error, JobTimeout):
+    if isinstance(error, JobTimeoutError):
         return str(error)
     location = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
     return describe(error, 1000 - len(location)) + location.encode(errors="replace").decode()
@@ -684,7 +686,8 @@ class Worker(WorkerBase):
         """Runs jobs until `stop()`. After Ctrl-C, or SIGTERM if the program has called
         `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
 
-        Raises `Error` if 100 abandoned handlers are still running. Restart the process then."""
+        Raises `TenureError` if 100 abandoned handlers are still running. Restart the process
+        then."""
         self._core = self._client_core.active
         ended = threading.Semaphore(0)
         failures: List[BaseException] = []
@@ -709,7 +712,7 @@ class Worker(WorkerBase):
                         f"the worker of `{self._queue}` has stopped, because {ABANDONED_MAX} "
                         "handlers are still running after their timeout: restart this process"
                     )
-                    failures.append(Error(message))
+                    failures.append(TenureError(message))
                     self.stop()
                 threading.Thread(target=slot, args=[job], name=name, daemon=True).start()
             return ended.acquire(timeout=timeout)
@@ -813,7 +816,7 @@ class AsyncWorker(WorkerBase):
             if is_stopped:
                 raise
             if job._scope.saw_cancellation:
-                raise Lost(f"job {job.id} was not renewed in time") from error
+                raise LostError(f"job {job.id} was not renewed in time") from error
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job) -> None:

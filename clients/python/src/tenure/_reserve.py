@@ -12,20 +12,20 @@ from typing import Optional, Type, TypeVar
 
 from ._core import PAUSE_MAX, Core, Json, milliseconds
 from ._errors import (
-    Error,
-    Fenced,
-    InFlight,
-    Invalid,
+    FencedError,
+    InFlightError,
+    InvalidError,
     RefusedError,
-    Unavailable,
-    Unknown,
+    TenureError,
+    UnavailableError,
+    UnknownError,
     is_temporary,
 )
 from ._lease import WorkLease, now
 from ._requests import Request
 from ._scope import current_scope
 from ._session import process
-from ._steps import HasCore, Pause, Steps, awaiting, blocking
+from ._steps import Handle, HasCore, Pause, Steps, awaiting, blocking
 
 HOLD = 60.0
 # A repeat waits this much longer than the hold of a dead predecessor can last.
@@ -34,12 +34,32 @@ EXPIRY_MARGIN = 5.0
 _CONFIRM = "/v1/reservations:confirm"
 
 
-def create_pool(on: HasCore, pool: str, capacity: int) -> Steps[None]:
-    """Creates a pool with this number of units. Raises `Conflict` if it exists."""
-    yield from on._core.change("/v1/pools:create", {"name": pool, "capacity": capacity})
+def create(pool: Handle, size: int) -> Steps[None]:
+    """Creates the pool with `size` units. Raises `ConflictError` if it exists."""
+    yield from pool._core.change("/v1/pools:create", {"name": pool.name, "capacity": size})
 
 
-class HoldBase(HasCore):
+def available(pool: Handle) -> Steps[int]:
+    """Returns how many units are free. Raises `NotFoundError` if the pool does not exist."""
+    response = yield from pool._core.read("/v1/pools:get", {"name": pool.name, "limit": 1})
+    return int(response["pool"]["available"])
+
+
+class Pool(Handle):
+    """Units that `reserve` can take, such as the seats of a concert."""
+
+    create = blocking(create)
+    available = blocking(available)
+
+
+class AsyncPool(Handle):
+    """A `Pool` for asyncio."""
+
+    create = awaiting(create)
+    available = awaiting(available)
+
+
+class ReservationBase(HasCore):
     def __init__(self, core: Core, key: Optional[str], response: Json, sent: float) -> None:
         self._core, self._key = core, key
         self.pool: str = response["pool"]
@@ -56,13 +76,14 @@ class HoldBase(HasCore):
     @property
     def effect_key(self) -> str:
         """Send this key to other systems as their idempotency key. It is the same for each hold
-        with this pool and `key`. Raises `Invalid` if the reservation has no key."""
+        with this pool and `key`. Raises `InvalidError` if the reservation has no key."""
         if not self._effect_key:
-            raise Invalid("effect_key needs a reservation with a key")
+            raise InvalidError("effect_key needs a reservation with a key")
         return self._effect_key
 
     def check(self) -> None:
-        """Raises `Lost` if the hold is cancelled or may have expired, unless it is confirmed."""
+        """Raises `LostError` if the hold is cancelled or may have expired, unless it is
+        confirmed."""
         if not self.confirmed:
             self._lease.check()
 
@@ -74,14 +95,14 @@ class HoldBase(HasCore):
         return f"<{type(self).__name__} {self.quantity} of {self.pool}>"
 
 
-def _name(hold: HoldBase) -> Json:
+def _name(hold: ReservationBase) -> Json:
     return {"pool": hold.pool, "id": hold.id, "token": hold.token}
 
 
-def confirm(hold: HoldBase) -> Steps[None]:
-    """Makes the reservation final, unless it already is. Raises `Fenced` if the hold has expired or
-    was cancelled. The units may be paid for by now, so this waits until a server responds. If it
-    is interrupted, retries continue in the background."""
+def confirm(hold: ReservationBase) -> Steps[None]:
+    """Makes the reservation final, unless it already is. Raises `FencedError` if the hold has
+    expired or was cancelled. The units may be paid for by now, so this waits until a server
+    responds. If it is interrupted, retries continue in the background."""
     core, lease = hold._core, hold._lease
     hold._is_confirming = lease.is_reporting = True
     # All tries share a request id, because the server remembers that longer than an ended hold.
@@ -91,7 +112,7 @@ def confirm(hold: HoldBase) -> Steps[None]:
             try:
                 yield from core.wait(_CONFIRM, _name(hold), request, 0)
                 hold.confirmed = True
-            except Error as error:
+            except TenureError as error:
                 if core.is_replaced or not is_temporary(error):
                     raise
                 yield Pause(PAUSE_MAX)
@@ -106,22 +127,23 @@ def confirm(hold: HoldBase) -> Steps[None]:
         request.done()
 
 
-def cancel(hold: HoldBase) -> Steps[None]:
+def cancel(hold: ReservationBase) -> Steps[None]:
     """Returns the units to the pool, unless the hold is confirmed or has expired."""
     if not (hold.confirmed or hold._is_confirming or hold._lease.has_ended()):
         hold._lease.end("it is cancelled")
-        with contextlib.suppress(Fenced):
+        with contextlib.suppress(FencedError):
             yield from hold._core.deliver("/v1/reservations:cancel", _name(hold))
 
 
-def give_back(hold: HoldBase) -> Steps[None]:
+def give_back(hold: ReservationBase) -> Steps[None]:
     """Returns confirmed units to the pool, once for each key. Reserving with the key then raises
-    `Conflict`. An unconfirmed hold is cancelled. Raises `Invalid` if the reservation has no key."""
+    `ConflictError`. An unconfirmed hold is cancelled. Raises `InvalidError` if the reservation has
+    no key."""
     if hold._key is None:
-        raise Invalid("give_back needs a reservation with a key")
+        raise InvalidError("give_back needs a reservation with a key")
     if hold._is_confirming:
         # An interrupted confirmation may still arrive, so find out how it ends.
-        with contextlib.suppress(Fenced):
+        with contextlib.suppress(FencedError):
             yield from confirm(hold)
     if hold.confirmed:
         body = {"name": hold.pool, "quantity": hold.quantity, "key": hold._key}
@@ -130,20 +152,20 @@ def give_back(hold: HoldBase) -> Steps[None]:
         yield from cancel(hold)
 
 
-def leave(hold: HoldBase) -> Steps[None]:
+def leave(hold: ReservationBase) -> Steps[None]:
     """Ends the hold after a `with` block. An unreachable server does not fail the block."""
-    with contextlib.suppress(Unavailable, Unknown):
+    with contextlib.suppress(UnavailableError, UnknownError):
         yield from cancel(hold)
 
 
-class Hold(HoldBase):
+class Reservation(ReservationBase):
     """Units of a pool. Leaving the `with` block returns them, unless they are confirmed."""
 
     confirm = blocking(confirm)
     cancel = blocking(cancel)
     give_back = blocking(give_back)
 
-    def __enter__(self) -> Hold:
+    def __enter__(self) -> Reservation:
         self._lease.ends_with_handler = False
         return self
 
@@ -151,14 +173,14 @@ class Hold(HoldBase):
         self._core.run(leave(self))
 
 
-class AsyncHold(HoldBase):
+class AsyncReservation(ReservationBase):
     """Units of a pool. Leaving the `async with` block returns them, unless they are confirmed."""
 
     confirm = awaiting(confirm)
     cancel = awaiting(cancel)
     give_back = awaiting(give_back)
 
-    async def __aenter__(self) -> AsyncHold:
+    async def __aenter__(self) -> AsyncReservation:
         self._lease.ends_with_handler = False
         return self
 
@@ -166,7 +188,7 @@ class AsyncHold(HoldBase):
         await self._core.run_async(leave(self))
 
 
-H = TypeVar("H", bound=HoldBase)
+H = TypeVar("H", bound=ReservationBase)
 
 
 def reserve(
@@ -180,7 +202,7 @@ def reserve(
     key_fields: Json,
 ) -> Steps[H]:
     if quantity < 1:
-        raise Invalid(f"quantity is {quantity}: it must be at least 1")
+        raise InvalidError(f"quantity is {quantity}: it must be at least 1")
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(key_fields, owner_id=process())
     wait_until = now() + wait
@@ -188,7 +210,7 @@ def reserve(
         try:
             hold = yield from _try_reserve(core, kind, body, wait)
             break
-        except InFlight as error:
+        except InFlightError as error:
             left = wait_until + ttl + EXPIRY_MARGIN - now()
             if left <= 0:
                 raise
@@ -235,6 +257,6 @@ def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:
             if not held["confirmed"]:
                 name = {"pool": body["pool"], "id": held["id"], "token": held["token"]}
                 yield from core.retry_until_response("/v1/reservations:cancel", name)
-    except Error:
+    except TenureError:
         pass  # The hold will expire by itself.
     request.done()

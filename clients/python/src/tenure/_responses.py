@@ -18,7 +18,14 @@ from typing import List, Optional, Tuple
 from wsgiref.util import is_hop_by_hop
 
 from ._core import Json, read_payload
-from ._errors import Error, InFlight, Mismatch, NeedsReconcile, NotRetained, RefusedError
+from ._errors import (
+    InFlightError,
+    MismatchError,
+    NeedsReconcileError,
+    NotRetainedError,
+    RefusedError,
+    TenureError,
+)
 
 log = logging.getLogger("tenure")
 
@@ -138,29 +145,29 @@ def superseded(head: Response) -> Response:
     return restore(problem(409, "superseded", "same-key", detail, 1), Response(409, cors))
 
 
-def refusal(error: Error) -> Response:
+def refusal(error: TenureError) -> Response:
     """The response to a request whose attempt could not begin."""
     if isinstance(error, RefusedError) and "undecided" in error.facts:
         detail = "an earlier request with this key may have done its work: retry later to find out"
-        if isinstance(error, InFlight):
+        if isinstance(error, InFlightError):
             return problem(409, "in-flight", "same-key", detail, error.retry_after)
         return problem(409, "needs-reconcile", "same-key", detail, 30)
-    if isinstance(error, InFlight):
+    if isinstance(error, InFlightError):
         detail = "a request with this key is still running: retry later"
         return problem(409, "in-flight", "same-key", detail, error.retry_after)
-    if isinstance(error, Mismatch):
+    if isinstance(error, MismatchError):
         detail = (
             "the key was first used for another request. Use a new key for a new request. If this "
             "is a retry, something in it has changed: with a new key, the work may be done twice"
         )
         return problem(422, "mismatch", "ask", detail)
-    if isinstance(error, NeedsReconcile):
+    if isinstance(error, NeedsReconcileError):
         detail = (
             "an earlier request with this key may have done its work: "
             "someone has to check this, and decide"
         )
         return problem(409, "needs-reconcile", "ask", detail)
-    if isinstance(error, NotRetained):
+    if isinstance(error, NotRetainedError):
         detail = (
             "the request has run, but its response is no longer stored: read what it has changed"
         )

@@ -13,7 +13,7 @@ import json
 from typing import Any, Dict, List, Optional, Tuple
 
 from ._core import Json, payload, read_payload
-from ._errors import Invalid
+from ._errors import InvalidError
 
 # The size of the largest result that the server stores.
 RESULT_BYTES_MAX = 256 << 10
@@ -77,7 +77,9 @@ def fingerprint_of(value: object) -> Json:
             value = json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
         digest = hashlib.sha256(value.encode() if isinstance(value, str) else value).digest()
     except (TypeError, ValueError, RecursionError) as error:
-        raise Invalid(f"the fingerprint must be text, bytes or a JSON value: {error}") from None
+        raise InvalidError(
+            f"the fingerprint must be text, bytes or a JSON value: {error}"
+        ) from None
     return {"algorithm": "sha256-1", "digest": base64.b64encode(digest).decode()}
 
 

@@ -10,7 +10,7 @@ import contextlib
 from contextvars import ContextVar
 from typing import Iterator
 
-from ._errors import Lost
+from ._errors import LostError
 
 
 class HandlerScope:
@@ -37,7 +37,7 @@ class HandlerScope:
     def check(self) -> None:
         if self.is_abandoned:
             self.saw_cancellation = True
-            raise Lost("the worker has abandoned this handler")
+            raise LostError("the worker has abandoned this handler")
 
 
 # The scope of all code outside of handlers. It never ends, and is never abandoned.

@@ -18,7 +18,14 @@ from dataclasses import dataclass
 from typing import Set, Tuple, Type, TypeVar
 
 from ._core import PAUSE_MAX, Core, Json, milliseconds
-from ._errors import Error, Lost, RefusedError, SessionExpired, Unavailable, Unknown
+from ._errors import (
+    LostError,
+    RefusedError,
+    SessionExpiredError,
+    TenureError,
+    UnavailableError,
+    UnknownError,
+)
 from ._lease import Lease, PendingLease, now
 from ._scope import current_scope
 from ._steps import HasCore, Pause, Steps, awaiting, blocking
@@ -61,7 +68,7 @@ class SessionBase(HasCore):
         return self._lease.lost() is not None
 
     def check(self) -> None:
-        """Raises `Lost` if the session is lost. Call it before each step that matters."""
+        """Raises `LostError` if the session is lost. Call it before each step that matters."""
         self._lease.check()
 
     def _enter(self) -> None:
@@ -127,8 +134,8 @@ def start_with_lock(
             renewals = core.keep(pending, _RENEW, renewal, lambda it: _renewed(pending, it))
             core.background.renew(pending, renewals)
         grant = yield from core.wait("/v1/locks:acquire", body, request, wait)
-    except SessionExpired as error:
-        raise Lost(f"{label} is lost: it ended before the lock was granted") from error
+    except SessionExpiredError as error:
+        raise LostError(f"{label} is lost: it ended before the lock was granted") from error
     except BaseException as error:
         _undo(core, id, error, waits=bool(wait))
         raise
@@ -144,8 +151,8 @@ def start_with_lock(
             yield from core.read(_RENEW, {"sessions": [{"id": id, "token": token}]})
         except BaseException as error:
             core.deliver_later("/v1/sessions:end", {"id": id, "token": token})
-            if isinstance(error, Error):
-                raise Lost(f"{label} is lost: it was not renewed in time") from error
+            if isinstance(error, TenureError):
+                raise LostError(f"{label} is lost: it was not renewed in time") from error
             raise
     return _keep(SessionBase(core, id, token, lease)), grant
 
@@ -172,7 +179,7 @@ def _undo(core: Core, id: int, error: BaseException, waits: bool = False) -> Non
             yield from end_once()
 
     is_refused = isinstance(error, RefusedError) and error.outcome != "unknown"
-    if (waits or not is_refused) and not isinstance(error, Unavailable):
+    if (waits or not is_refused) and not isinstance(error, UnavailableError):
         core.background.finish(f"the end of session {id}", end_twice)
 
 
@@ -201,7 +208,7 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -
     try:
         body = {"id": id, "owned": True}
         session = (yield from core.read("/v1/sessions:get", body, short, short))["session"]
-    except Error:
+    except TenureError:
         return
     if len(session["owned"]) < int(session["owned_count"]):
         return  # The server has truncated the list.
@@ -216,7 +223,7 @@ def end(session: SessionBase) -> Steps[None]:
     If no server responds, retries continue in the background."""
     if not session.lost:
         session._lease.end("this process has ended it")
-        with contextlib.suppress(SessionExpired):
+        with contextlib.suppress(SessionExpiredError):
             yield from session._core.deliver("/v1/sessions:end", reference(session))
 
 
@@ -229,7 +236,7 @@ def abandon(session: SessionBase) -> None:
 
 def leave(session: SessionBase) -> Steps[None]:
     """Ends the session after a `with` block. An unreachable server does not fail the block."""
-    with contextlib.suppress(Unavailable, Unknown):
+    with contextlib.suppress(UnavailableError, UnknownError):
         yield from end(session)
 
 

@@ -22,7 +22,7 @@ import weakref
 from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
 
 from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, read_payload
-from ._errors import Error, NotFound
+from ._errors import NotFoundError, TenureError
 from ._steps import HasCore, Pause, Steps
 from ._threads import in_this_hub
 
@@ -127,10 +127,10 @@ def settings(
     found = Settings(on._core, key, default, parse, file, on_change)
     try:
         yield from _refresh(found, START_TIMEOUT)
-    except Error as error:
+    except TenureError as error:
         version, content = _load(file, key)
         is_kept = version > 0 and found._apply(version, content)
-        if not is_kept and not isinstance(error, NotFound):
+        if not is_kept and not isinstance(error, NotFoundError):
             log.warning(
                 "settings %s: no server can be reached, and no valid file exists, so the default is"
                 " used: %s",
@@ -142,11 +142,11 @@ def settings(
 
 
 def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Steps[None]:
-    """Reads the settings for this machine. Raises `NotFound` if they do not exist."""
+    """Reads the settings for this machine. Raises `NotFoundError` if they do not exist."""
     body = {"key": settings.key, "instance": socket.gethostname()}
     try:
         response = yield from settings._core.read("/v1/configs:get", body, timeout)
-    except NotFound:
+    except NotFoundError:
         settings.stale = settings.version > 0
         raise
     given = response["version"]
@@ -169,7 +169,7 @@ def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Steps[None]:
                 # A poll without a cursor returns at once with a resume token, so no later change is
                 # missed.
                 cursor = (yield from core.read("/v1/watch:poll", body))["resume"]
-                with contextlib.suppress(NotFound):
+                with contextlib.suppress(NotFoundError):
                     yield from _refresh(settings)
             del settings
             timeout = POLL_WAIT + core.timeout
@@ -178,10 +178,10 @@ def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Steps[None]:
             )
             settings = reference()
             if response["events"] and settings is not None:
-                with contextlib.suppress(NotFound):
+                with contextlib.suppress(NotFoundError):
                     yield from _refresh(settings)
             cursor, pause = response["resume"], PAUSE_MIN
-        except Error:
+        except TenureError:
             settings, cursor = reference(), ""
             if settings is not None:
                 settings.stale = True

@@ -14,7 +14,15 @@ from dataclasses import dataclass, field
 from typing import Awaitable, Callable, Mapping, Union
 
 from ._core import Core, Json
-from ._errors import Conflict, Error, Fenced, InFlight, Invalid, NeedsReconcile, NotFound
+from ._errors import (
+    ConflictError,
+    FencedError,
+    InFlightError,
+    InvalidError,
+    NeedsReconcileError,
+    NotFoundError,
+    TenureError,
+)
 from ._steps import Steps
 
 log = logging.getLogger("tenure")
@@ -63,9 +71,9 @@ SettleResult = Union[Decision, Awaitable[Decision]]
 
 def check_settle(settle: object, on_unknown: str) -> None:
     if settle is not None and not callable(settle):
-        raise Invalid(f"settle is a {type(settle).__name__}: pass a function")
+        raise InvalidError(f"settle is a {type(settle).__name__}: pass a function")
     if settle is not None and on_unknown != "ask":
-        raise Invalid(f"settle is never called if on_unknown is `{on_unknown}`: use only one")
+        raise InvalidError(f"settle is never called if on_unknown is `{on_unknown}`: use only one")
 
 
 @dataclass
@@ -84,12 +92,12 @@ class Settler:
             if isinstance(decision, NotDone):
                 return {"release": True}
             if not isinstance(decision, Undecided):
-                raise Invalid("settle must return Done(result), NotDone() or Undecided()")
+                raise InvalidError("settle must return Done(result), NotDone() or Undecided()")
         except Exception:
             log.exception("settle has failed, so the outcome of `%s` stays unknown", attempt.key)
         return {}
 
-    def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcile) -> Steps[bool]:
+    def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Steps[bool]:
         """Asks for a decision and stores it. Returns whether the caller should begin again."""
         key, token = begin["key"], refusal.number("attempt")
         name = {"scope": begin.get("scope", ""), "key": key}
@@ -105,9 +113,9 @@ class Settler:
                 return False
             body = {**name, "attempt": token, **decision}
             yield from core.change("/v1/idempotency:reconcile", body)
-        except (Conflict, Fenced, NotFound, InFlight):
+        except (ConflictError, FencedError, NotFoundError, InFlightError):
             pass  # Someone else has decided.
-        except Error as error:
+        except TenureError as error:
             log.warning("the outcome of `%s` could not be settled: %s", key, error)
             return False
         return True

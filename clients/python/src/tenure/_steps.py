@@ -24,7 +24,7 @@ from typing import (
     cast,
 )
 
-from ._errors import Invalid
+from ._errors import InvalidError
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -88,12 +88,12 @@ Steps = Generator[Step, object, T]
 
 
 def has_run(result: T) -> T:
-    """Returns the result of the user's function. Raises `Invalid` for a coroutine or a generator,
-    whose code has not run yet."""
+    """Returns the result of the user's function. Raises `InvalidError` for a coroutine or a
+    generator, whose code has not run yet."""
     # `inspect.iscoroutine` misses the coroutines of aiohttp, Cython and others.
     if isinstance(result, Coroutine) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         kind = type(result).__name__.replace("_", " ")
-        raise Invalid(f"the function has returned a {kind}, so nothing of it has run: {_HINT}")
+        raise InvalidError(f"the function has returned a {kind}, so nothing of it has run: {_HINT}")
     return result
 
 
@@ -117,6 +117,16 @@ class Redirectable(HasCore):
     @_core.setter
     def _core(self, core: Core) -> None:
         self._own_core = core
+
+
+class Handle(Redirectable):
+    """Refers to an object in the service, which need not exist."""
+
+    def __init__(self, core: Core, name: str) -> None:
+        self._core, self.name = core, name
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
 
 
 S = TypeVar("S", bound=HasCore)

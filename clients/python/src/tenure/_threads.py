@@ -16,7 +16,7 @@ import sys
 import threading
 from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar
 
-from ._errors import Invalid
+from ._errors import InvalidError
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ def is_in_greenlet() -> bool:
 def refuse_eventlet() -> None:
     is_patched = getattr(sys.modules.get("eventlet.patcher"), "is_monkey_patched", None)
     if is_patched and is_patched("thread"):
-        raise Invalid(
+        raise InvalidError(
             "eventlet is not supported, because a blocking call would stop the renewal of locks: "
             "use gevent or native threads"
         )

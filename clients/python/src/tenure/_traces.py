@@ -14,7 +14,7 @@ import logging
 from typing import Any, Dict, Literal, Optional
 
 from ._core import Json
-from ._errors import JobTimeout, describe
+from ._errors import JobTimeoutError, describe
 
 try:
     from opentelemetry import context, trace
@@ -167,6 +167,6 @@ def _messaging(operation: str, queue: str) -> Json:
 
 
 def _error_type(error: BaseException) -> str:
-    if isinstance(error, JobTimeout):
+    if isinstance(error, JobTimeoutError):
         return "timeout"
     return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")

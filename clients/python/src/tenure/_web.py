@@ -36,7 +36,7 @@ from typing import (
 )
 
 from ._content import Field
-from ._errors import Invalid
+from ._errors import InvalidError
 from ._exchange import OUTCOME, Exchange
 from ._middleware import AsgiExchange, WsgiInput, WsgiMiddleware, serve_asgi
 from ._responses import Response
@@ -189,7 +189,7 @@ class Flask(Adapter):
 
         # Flask's `test_request_context` sets no client address, unlike a real request.
         if "REMOTE_ADDR" in self.context and not current_app.testing:
-            raise Invalid(NOT_OBSERVED.format("`Flask.__call__`", "WsgiMiddleware"))
+            raise InvalidError(NOT_OBSERVED.format("`Flask.__call__`", "WsgiMiddleware"))
 
     def read_body(self, limit: int) -> bytes:
         stream = self.context["wsgi.input"]
@@ -197,7 +197,7 @@ class Flask(Adapter):
             return stream.getvalue()
         body: bytes = self.request.get_data()
         if len(body) < (self.request.content_length or 0):
-            raise Invalid(BODY_IS_GONE.format("`request.get_data()`"))
+            raise InvalidError(BODY_IS_GONE.format("`request.get_data()`"))
         return body
 
     def respond(self, response: Response) -> Any:
@@ -260,7 +260,7 @@ class Django(Adapter):
                 fields += [(name.encode(), one.name.encode(), _peek(one, limit)) for one in files]
             if fields and not any("\ufffd" in name + text for name, text in texts):
                 return fields
-        raise Invalid(BODY_IS_GONE.format("`request.body`"))
+        raise InvalidError(BODY_IS_GONE.format("`request.body`"))
 
     def respond(self, response: Response) -> Any:
         from django.http import HttpResponse
@@ -455,13 +455,13 @@ class Starlette(Adapter):
 
     def unwrapped_exchange(self) -> None:
         if "router" in self.context or "endpoint" in self.context:
-            raise Invalid(NOT_OBSERVED.format("`Starlette.__call__`", "AsgiMiddleware"))
+            raise InvalidError(NOT_OBSERVED.format("`Starlette.__call__`", "AsgiMiddleware"))
 
     async def read_body(self, limit: int) -> bytes:
         try:
             return bytes(await self.request.body())
         except RuntimeError:
-            raise Invalid(BODY_IS_GONE.format("`await request.body()`")) from None
+            raise InvalidError(BODY_IS_GONE.format("`await request.body()`")) from None
 
     def respond(self, response: Response) -> Any:
         from starlette import responses

@@ -27,7 +27,7 @@ from .__main__ import find_binary
 from ._client import TEST_ENDPOINTS, Client, addresses, is_allowed
 from ._core import Core
 from ._default import default
-from ._errors import Invalid, Unavailable
+from ._errors import InvalidError, UnavailableError
 from ._keys import Key, key_text
 
 __all__ = ["Server", "serve"]
@@ -57,8 +57,8 @@ class Server:
         """Ends the running attempt of `once` or of a request, as if its process had died. The next
         caller is handled according to `on_unknown`.
 
-        The attempt cannot report any more: if its work returns, `once` raises `Fenced`. A second
-        attempt is used to fence it, so the next one has the number 3.
+        The attempt cannot report any more: if its work returns, `once` raises `FencedError`. A
+        second attempt is used to fence it, so the next one has the number 3.
         """
         text = key_text(key)
         running = {"all_scopes": True, "state": "running", "limit": 1000}
@@ -67,7 +67,7 @@ class Server:
             if sorted(record["key"].split(",")) == sorted(text.split(",")):
                 break
         else:
-            raise Invalid(f"no attempt of `{text}` is running: call this during its work")
+            raise InvalidError(f"no attempt of `{text}` is running: call this during its work")
         name = {"scope": record["scope"], "key": record["key"]}
         same = {it: record.get(it) for it in ("on_unknown", "retention_ms", "fingerprint", "note")}
         # `skip` does not cover a reported failure, so there the second attempt must really expire.
@@ -92,7 +92,7 @@ class Server:
         and `check()` fails after the next renewal."""
         holders = self.client.read("locks:get", {"name": name})["lock"]["holders"]
         if not holders:
-            raise Invalid(f"the lock `{name}` is not held: call this while it is")
+            raise InvalidError(f"the lock `{name}` is not held: call this while it is")
         for token in {holder["token"] for holder in holders}:
             body = {"name": name, "expected_token": token, "reason": "revoked by a test"}
             self.client.change("locks:force-release", body)
@@ -131,7 +131,7 @@ def _process() -> Iterator[str]:
     binary = os.environ.get("TENURE_BINARY") or find_binary()
     hint = "put your Tenure clone's target/release on PATH, or the program in TENURE_BINARY"
     if binary is None:
-        raise Unavailable(f"the program `tenure` is not installed: {hint}")
+        raise UnavailableError(f"the program `tenure` is not installed: {hint}")
     # If this process is killed, the pipe closes, and the server removes its directory.
     command = [binary, "serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]
     env = {name: value for name, value in os.environ.items() if not name.startswith("TENURE_")}
@@ -140,14 +140,14 @@ def _process() -> Iterator[str]:
             pipe = subprocess.PIPE
             process = subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, stderr=log)
         except OSError as error:
-            raise Unavailable(f"`tenure` cannot be started ({error}): {hint}") from None
+            raise UnavailableError(f"`tenure` cannot be started ({error}): {hint}") from None
         with process:
             try:
                 assert process.stdout is not None
                 endpoint = process.stdout.readline().decode().strip()
                 if not endpoint:
                     log.seek(0)
-                    raise Unavailable(f"`{binary} serve --dev` has failed: {log.read()}")
+                    raise UnavailableError(f"`{binary} serve --dev` has failed: {log.read()}")
                 yield endpoint
             finally:
                 # Closing the pipe is not enough, because a forked child may keep it open.
