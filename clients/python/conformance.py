@@ -13,6 +13,8 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from dataclasses import asdict
+from datetime import datetime, timezone
 from typing import Any, Callable, Dict, List, Optional, Tuple
 
 import tenure
@@ -259,6 +261,39 @@ def reserve(a: Args) -> Any:
     return client.reserve(a["pool"], a["amount"], ttl=a["ttl_ms"] / 1000, **options)
 
 
+def keywords(a: Args, *without: str) -> Args:
+    """Converts the arguments of a call to the names and units of the client."""
+    converted: Args = {}
+    for name in a.keys() - without:
+        if name == "at_unix_ms":
+            converted["at"] = datetime.fromtimestamp(a[name] / 1000, timezone.utc)
+        elif name.endswith("_ms"):
+            converted[name.removesuffix("_ms")] = a[name] / 1000
+        else:
+            converted["payload" if name == "body" else name] = a[name]
+    return converted
+
+
+def update(a: Args) -> Any:
+    revision = client.update(a["key"], lambda text: (text or "") + a["append"], timeout=timeout(a))
+    return {"revision": revision}
+
+
+def next_event(watch: tenure.Watch, a: Args) -> Any:
+    event = next(watch)
+    return {**asdict(event), "value": event.text}
+
+
+def get_schedule(a: Args) -> Any:
+    info = client.schedule(a["name"]).get()
+    return {name: getattr(info, name, None) for name in ("calendar", "queue", "paused")}
+
+
+def find(a: Args) -> Any:
+    found, names = client.registry().find(**a), ("instance", "address", "port")
+    return {"instances": [{name: getattr(one, name) for name in names} for one in found]}
+
+
 CALLS: Dict[str, Callable[[Args], Any]] = {
     "session": session,
     "lock": lock,
@@ -277,6 +312,18 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "settings": settings,
     "pool": lambda a: client.pool(a["name"]).create(a["size"]),
     "reserve": reserve,
+    "list": lambda a: {"keys": [record.key for record in client.list(a["prefix"])]},
+    "update": update,
+    "watch": lambda a: client.watch(**a),
+    "enqueue.options": lambda a: {"id": client.enqueue(**keywords(a))},
+    "schedule.put": lambda a: client.schedule(a["name"]).put(**keywords(a, "name")),
+    "schedule.get": get_schedule,
+    "schedule.pause": lambda a: client.schedule(a["name"]).pause(),
+    "schedule.resume": lambda a: client.schedule(a["name"]).resume(),
+    "schedule.run": lambda a: {"id": client.schedule(a["name"]).run()},
+    "schedule.delete": lambda a: client.schedule(a["name"]).delete(),
+    "register": lambda a: client.registry().register(**keywords(a)),
+    "find": find,
 }
 
 # Calls on an object that an earlier call has created.
@@ -296,6 +343,9 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "reserve.confirm": lambda it, a: it.confirm(),
     "reserve.release": lambda it, a: it.cancel(),
     "reserve.give_back": lambda it, a: it.give_back(),
+    "watch.next": next_event,
+    "register.drain": lambda it, a: it.drain(),
+    "register.end": lambda it, a: it.deregister(),
 }
 
 

@@ -82,6 +82,12 @@ class Server:
         self.process.kill()
         self.process.wait()
 
+    def save(self) -> str:
+        """Saves a backup, and returns its file."""
+        file = str(self.directory / "backup")
+        subprocess.run([TENURE, "backup", "save", file, f"--endpoints={self.address}"], check=True)
+        return file
+
     def restore(self, backup: str) -> None:
         """Destroys the member, and starts it again from a backup."""
         self.stop()
@@ -104,10 +110,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 def restored_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A member in its settle period."""
     server = Server(tmp_path_factory.mktemp("restored"))
-    backup = str(server.directory / "backup")
     try:
-        save = [TENURE, "backup", "save", backup, f"--endpoints={server.address}"]
-        subprocess.run(save, check=True)
+        backup = server.save()
         server.address = "127.0.0.1:0"
         server.restore(backup)
         yield server

@@ -25,9 +25,13 @@ from ._default import (
     once,
     pool,
     put,
+    registry,
     reserve,
+    schedule,
     settings,
     transaction,
+    update,
+    watch,
     worker,
 )
 from ._errors import (
@@ -57,15 +61,18 @@ from ._errors import (
     WaitEndedError,
 )
 from ._exchange import effect_key
+from ._jobs import AsyncSchedule, Schedule, ScheduleInfo
 from ._kv import Record, Transaction, TransactionResult
 from ._locks import AsyncGrant, Grant, Leader
 from ._middleware import AsgiMiddleware, WsgiMiddleware
 from ._once import Attempt, Once
 from ._queue import AsyncWorker, Job, Reject, Retry, Worker
+from ._registry import AsyncRegistration, AsyncRegistry, Registration, Registry, ServiceInstance
 from ._reserve import AsyncPool, AsyncReservation, Pool, Reservation
 from ._session import AsyncSession, Session
 from ._settings import Settings
 from ._settle import Decision, Done, NotDone, Undecided, UnknownAttempt
+from ._watch import AsyncWatch, Watch, WatchEvent
 
 __all__ = [
     "AsgiMiddleware",
@@ -73,8 +80,12 @@ __all__ = [
     "AsyncCounter",
     "AsyncGrant",
     "AsyncPool",
+    "AsyncRegistration",
+    "AsyncRegistry",
     "AsyncReservation",
+    "AsyncSchedule",
     "AsyncSession",
+    "AsyncWatch",
     "AsyncWorker",
     "Attempt",
     "Client",
@@ -106,10 +117,15 @@ __all__ = [
     "Pool",
     "Record",
     "RefusedError",
+    "Registration",
+    "Registry",
     "Reject",
     "Reservation",
     "Retry",
     "RetryableError",
+    "Schedule",
+    "ScheduleInfo",
+    "ServiceInstance",
     "Session",
     "SessionExpiredError",
     "Settings",
@@ -121,6 +137,8 @@ __all__ = [
     "UnknownAttempt",
     "UnknownError",
     "WaitEndedError",
+    "Watch",
+    "WatchEvent",
     "Worker",
     "WsgiMiddleware",
     "counter",
@@ -136,10 +154,14 @@ __all__ = [
     "once",
     "pool",
     "put",
+    "registry",
     "reserve",
     "retryable_if_refused",
+    "schedule",
     "settings",
     "transaction",
+    "update",
+    "watch",
     "worker",
 ]
 

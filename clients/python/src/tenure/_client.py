@@ -24,20 +24,34 @@ from typing import (
     Union,
 )
 
-from . import _core, _counters, _kv, _locks, _once, _queue, _reserve, _session, _settings
+from . import (
+    _core,
+    _counters,
+    _jobs,
+    _kv,
+    _locks,
+    _once,
+    _reserve,
+    _session,
+    _settings,
+    _watch,
+)
 from ._core import Core, payload
 from ._counters import AsyncCounter, Counter
 from ._errors import InvalidError
 from ._http import locate
 from ._idempotent import KEY_RETENTION, RETENTION, Rule
+from ._jobs import AsyncSchedule, Schedule
 from ._keys import Id, key_fields
 from ._locks import AsyncLock, Lock, LockBase
 from ._middleware import MAX_BODY
 from ._queue import GRACE, JOB_TIMEOUT, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
+from ._registry import AsyncRegistry, Registry
 from ._reserve import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
 from ._steps import Redirectable, awaiting, blocking
+from ._watch import AsyncWatch, Watch
 
 # Half of the time for which the server remembers the response to a request id.
 TIMEOUT_MAX = 300.0
@@ -276,12 +290,13 @@ class Client(ClientBase[Lock, Worker]):
     put = blocking(_kv.put)
     get = blocking(_kv.get)
     delete = blocking(_kv.delete)
+    update = blocking(_kv.update)
     list = blocking(_kv.list_keys)
     next = blocking(_counters.next)
     transaction = blocking(_kv.transaction)
     get_leader = blocking(_locks.get_leader)
     once = blocking(_once.once)
-    enqueue = blocking(_queue.enqueue)
+    enqueue = blocking(_jobs.enqueue)
     settings = blocking(_settings.settings)
     issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
@@ -294,6 +309,32 @@ class Client(ClientBase[Lock, Worker]):
     def pool(self, name: str) -> Pool:
         """Returns the pool `name`, which must be created before `reserve` can use it."""
         return Pool(self._core, name)
+
+    def schedule(self, name: str) -> Schedule:
+        """Returns the schedule `name`. Its `put` creates it."""
+        return Schedule(self._core, name)
+
+    def registry(self) -> Registry:
+        """Returns the registry, to register and find the instances of services."""
+        return Registry(self._core)
+
+    def watch(
+        self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None
+    ) -> Watch:
+        """Returns the changes of all keys that begin with `prefix`, from this call on:
+
+            for event in client.watch("routes/", existing=True):
+                print(event.type, event.key, event.text)
+
+        The iterator waits during an outage, and misses nothing. It raises `CompactedError` if a
+        compaction or a restore has removed its next changes. Then discard what you know about the
+        keys, and watch again with `existing`.
+
+        existing: starts with a `put` for each key that exists.
+        from_revision: starts with the changes of this revision instead.
+        """
+        steps = _watch.start(self._core, Watch, prefix, existing, from_revision)
+        return self._core.run(steps, "watch")
 
     def session(self, ttl: float = TTL, name: str = "") -> Session:
         """Creates a session, which is renewed in the background until it is ended or lost."""
@@ -356,12 +397,13 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     put = awaiting(_kv.put)
     get = awaiting(_kv.get)
     delete = awaiting(_kv.delete)
+    update = awaiting(_kv.update)
     list = awaiting(_kv.list_keys)
     next = awaiting(_counters.next)
     transaction = awaiting(_kv.transaction)
     get_leader = awaiting(_locks.get_leader)
     once = awaiting(_once.once)
-    enqueue = awaiting(_queue.enqueue)
+    enqueue = awaiting(_jobs.enqueue)
     settings = awaiting(_settings.settings)
     issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
@@ -374,6 +416,21 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     def pool(self, name: str) -> AsyncPool:
         """Returns the pool `name`, which must be created before `reserve` can use it."""
         return AsyncPool(self._core, name)
+
+    def schedule(self, name: str) -> AsyncSchedule:
+        """Returns the schedule `name`. Its `put` creates it."""
+        return AsyncSchedule(self._core, name)
+
+    def registry(self) -> AsyncRegistry:
+        """Returns the registry, to register and find the instances of services."""
+        return AsyncRegistry(self._core)
+
+    async def watch(
+        self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None
+    ) -> AsyncWatch:
+        """Returns the changes of keys, for `async for`. See `Client.watch`."""
+        steps = _watch.start(self._core, AsyncWatch, prefix, existing, from_revision)
+        return await self._core.run_async(steps, "watch")
 
     async def session(self, ttl: float = TTL, name: str = "") -> AsyncSession:
         """Creates a session, which is renewed in the background until it is ended or lost."""

@@ -60,9 +60,13 @@ lock = _of_default(Client.lock)
 once = _of_default(Client.once)
 pool = _of_default(Client.pool)
 put = _of_default(Client.put)
+registry = _of_default(Client.registry)
 reserve = _of_default(Client.reserve)
+schedule = _of_default(Client.schedule)
 settings = _of_default(Client.settings)
 transaction = _of_default(Client.transaction)
+update = _of_default(Client.update)
+watch = _of_default(Client.watch)
 worker = _of_default(Client.worker)
 
 

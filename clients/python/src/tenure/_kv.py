@@ -2,20 +2,47 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import random
 from dataclasses import dataclass, field
-from typing import Any, List, Mapping, Optional, Sequence, Union
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    List,
+    Mapping,
+    Optional,
+    Sequence,
+    Tuple,
+    Union,
+    cast,
+)
 
-from ._core import Json, given, named, payload, read_payload
+from ._core import Core, Json, given, named, payload, read_payload
 from ._counters import add_body
-from ._errors import InvalidError, NotFoundError, UnavailableError, UnknownError
-from ._keys import Id, with_checked_keys
+from ._errors import (
+    CompactedError,
+    ConflictError,
+    InvalidError,
+    NotFoundError,
+    UnavailableError,
+    UnknownError,
+)
+from ._jobs import JobOptions, new_job
+from ._keys import with_checked_keys
 from ._locks import GrantBase
-from ._queue import job_keys, job_payload
 from ._session import SessionBase
-from ._steps import HasCore, Steps
+from ._steps import Do, HasCore, Pause, Steps, has_run
 from ._traces import with_current_context
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
 Value = Union[str, bytes]
+
+LIST_TRIES, UPDATE_TRIES = 5, 100
 
 
 @dataclass(frozen=True)
@@ -105,15 +132,61 @@ def delete(
     return int(response["deleted"]) > 0
 
 
+def update(
+    on: HasCore,
+    key: str,
+    change: Callable[[Optional[str]], Union[Value, Awaitable[Value]]],
+    *,
+    timeout: Optional[float] = None,
+) -> Steps[int]:
+    """Changes `key` without overwriting the change of another client, and returns the revision:
+
+        client.update("guests", lambda text: (text or "") + "ann,")
+
+    change: gets the text, or `None` if the key does not exist, and returns the new value. If the
+    key changes meanwhile, it is called again. After 100 tries, `ConflictError` is raised.
+    timeout: seconds for each write, instead of the client's timeout.
+
+    After `UnknownError`, the change was applied once or not at all.
+    """
+    tries = 0
+    while True:
+        record = yield from get(on, key)
+        text, revision = (record.text, record.revision) if record else (None, 0)
+        value = cast(Value, has_run((yield Do(functools.partial(change, text)))))
+        try:
+            return (yield from put(on, key, value, if_revision=revision, timeout=timeout))
+        except ConflictError:
+            tries += 1
+            if tries == UPDATE_TRIES:
+                raise
+        yield Pause(random.uniform(0, 0.01 * tries))
+
+
 def list_keys(on: HasCore, prefix: str) -> Steps[List[Record]]:
-    """Reads all keys that begin with `prefix`, in order."""
+    """Reads all keys that begin with `prefix`, in order, as they were at one moment. Raises
+    `CompactedError` if compactions interrupt five tries in a row."""
+    return (yield from snapshot(on._core, prefix))[0]
+
+
+def snapshot(core: Core, prefix: str) -> Steps[Tuple[List[Record], int]]:
+    """Returns the keys with a prefix, and the revision at which they were read."""
+    for _ in range(LIST_TRIES - 1):
+        with contextlib.suppress(CompactedError):
+            return (yield from _read_pages(core, prefix))
+    return (yield from _read_pages(core, prefix))
+
+
+def _read_pages(core: Core, prefix: str) -> Steps[Tuple[List[Record], int]]:
     records: List[Record] = []
     body: Json = {"key": prefix, "prefix": True}
     while True:
-        response = yield from on._core.read("/v1/kv:range", body)
+        response = yield from core.read("/v1/kv:range", body)
         records += map(_record, response["records"])
+        # The header of a later page has the current revision, not the one that was read.
+        revision = body.setdefault("revision", int(response["header"]["revision"]))
         if not response["next"]:
-            return records
+            return records, revision
         body["resume"] = response["next"]
 
 
@@ -184,19 +257,10 @@ class Transaction:
     ) -> Transaction:
         return self.then({"counter_add": add_body(counter, by, min, max)})
 
-    def enqueue(
-        self,
-        queue: str,
-        body: object,
-        *,
-        key: Optional[Id] = None,
-        key_retention: Optional[float] = None,
-        merge_key: Optional[Id] = None,
-    ) -> Transaction:
-        """Adds a job, with the key options of `Client.enqueue`. A repeat adds no job, but the
-        other operations still run."""
-        job = {**job_payload(body), **job_keys(key, key_retention, merge_key)}
-        return self.then({"job_enqueue": {"queue": queue, "jobs": [job]}})
+    def enqueue(self, queue: str, payload: object, **options: Unpack[JobOptions]) -> Transaction:
+        """Adds a job to `queue`, with `payload` and `options` as in `Client.enqueue`. A repeat adds
+        no job, but the other operations still run."""
+        return self.then({"job_enqueue": {"queue": queue, "jobs": [new_job(payload, options)]}})
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Queues of jobs, and workers.
+"""Workers, which run the jobs of a queue.
 
 A worker receives jobs, extends the visibility of each job while its handler runs, and reports the
 outcome until a server has received it. An ack is sent together with the next receive call, and
@@ -33,7 +33,7 @@ from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple
 
 from . import _databases, _traces
 from ._causes import is_undecided
-from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
+from ._core import PAUSE_MIN, Core, Json, milliseconds, named, read_payload
 from ._errors import (
     InvalidError,
     JobTimeoutError,
@@ -46,9 +46,7 @@ from ._errors import (
     describe,
 )
 from ._http import retire_connections
-from ._keys import Id, id_text, key_fields
 from ._lease import WorkLease, now
-from ._results import to_json
 from ._scope import HandlerScope
 from ._session import process
 from ._steps import Do, HasCore, Pause, Steps, has_run
@@ -78,74 +76,6 @@ REPORT_TIMEOUT = 0.5
 
 _ACK = "/v1/queues:ack"
 _CANCEL_WAIT = "/v1/queues:cancel-wait"
-
-
-def enqueue(
-    on: HasCore,
-    queue: str,
-    body: object,
-    *,
-    delay: float = 0,
-    key: Optional[Id] = None,
-    key_retention: Optional[float] = None,
-    merge_key: Optional[Id] = None,
-    group: Optional[str] = None,
-    priority: int = 0,
-    headers: Optional[Dict[str, str]] = None,
-    max_attempts: Optional[int] = None,
-) -> Steps[str]:
-    """Adds a job, and returns its id.
-
-    body: text, bytes, or anything that JSON can hold. The handler reads it as `job.text`,
-    `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.
-    delay: how many seconds to wait before the job may run.
-    key: an idempotency key, such as the order's id. A repeat returns the id of the first job, even
-    after that has ended. Another body raises `MismatchError`. As in `once`, a key that looks like a
-    mistake raises `InvalidError`. If the first job is dead or cancelled, a warning is logged.
-    key_retention: how many seconds the key stays used after the job has ended: at least 60, or
-    `math.inf`. The default is 7 days.
-    merge_key: for work that recurs, instead of `key`. While a job with this merge key has not
-    started, no second one is added, and its id is returned.
-    group: jobs of the same group run one after the other, in order.
-    priority: -8 to 7. Jobs with a higher priority run first.
-    """
-    job = {
-        **job_payload(body),
-        **job_keys(key, key_retention, merge_key),
-        "delay_ms": milliseconds(delay, "delay"),
-        "priority": priority,
-        "headers": headers or {},
-    }
-    given = {"group": group, "max_attempts": max_attempts}
-    job.update({name: value for name, value in given.items() if value is not None})
-    with _traces.send_span(queue) as span:
-        request = {"queue": queue, "jobs": [span.inject(job)]}
-        response = yield from on._core.change("/v1/queues:enqueue", request)
-        id = str(response["jobs"][0]["id"])
-        span.set("messaging.message.id", id)
-    if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
-        log.warning("nothing was added to `%s`: job %s has this key, and is %s", queue, id, state)
-    return id
-
-
-def job_keys(key: Optional[Id], key_retention: Optional[float], merge_key: Optional[Id]) -> Json:
-    """The key options of a job as fields of the API."""
-    fields = key_fields(key, key_retention)
-    if merge_key is not None:
-        if key is not None:
-            raise InvalidError("use key or merge_key, not both")
-        fields.update(merge_key=id_text(merge_key), merge_scope="UNTIL_STARTED")
-    return fields
-
-
-def job_payload(body: object) -> Json:
-    """The body of a job as a field of the API."""
-    if isinstance(body, (str, bytes, bytearray, memoryview)):
-        return payload("payload", body if isinstance(body, str) else bytes(body))
-    try:
-        return payload("payload", to_json(body).decode())
-    except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidError(f"the body must be text, bytes or a JSON value: {error}") from None
 
 
 class Retry(Exception):
