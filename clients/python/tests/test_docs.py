@@ -1,16 +1,19 @@
-"""The Python in the repository's README and guides, run as a reader would run it."""
+"""The docstrings, and the Python in the README and guides, run as a reader would run it."""
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 import subprocess
-from typing import List
+from typing import Any, Iterator, List, Tuple
 
 import pytest
+import tenure
 from conftest import HERE, Programs
 from patience import SOON
 from tenure import testing
+from tenure._jobs import JobOptions
 
 
 def blocks(page: str, language: str) -> List[str]:
@@ -66,3 +69,34 @@ def test_unittest_needs_no_other_package(programs: Programs) -> None:
     main = "import sitecustomize, unittest; unittest.main('test_lock')"
     output = programs.run_bare("-c", main)
     assert "Ran 1 test" in output and output.endswith("OK\n"), output
+
+
+def public_items() -> Iterator[Tuple[str, Any]]:
+    for module in (tenure, testing):
+        for name in module.__all__:
+            item = getattr(module, name)
+            if inspect.isfunction(item) or inspect.isclass(item):
+                yield name, item
+            for member, value in inspect.getmembers(item) if inspect.isclass(item) else ():
+                function = getattr(value, "fget", value)
+                if inspect.isfunction(function) and not member.startswith("_"):
+                    yield f"{name}.{member}", function
+    yield "Client()", tenure.Client.__init__
+
+
+def test_every_public_function_and_parameter_is_described() -> None:
+    """Ruff's rules for docstrings skip private modules, which is where all of these are defined."""
+    missing = []
+    for name, item in public_items():
+        text = item.__doc__ or ""
+        if reference := re.search(r"See `Client\.(\w+)`", text):
+            text = getattr(tenure.Client, reference[1]).__doc__
+        parameters = [] if inspect.isclass(item) else list(inspect.signature(item).parameters)
+        if name == "enqueue":
+            parameters += JobOptions.__annotations__
+        is_method = not name.isidentifier()
+        missing += [] if text else [name]
+        for one in parameters[is_method:]:
+            if not re.search(rf"`{one}`|^ *(\w+, )*{one}(, \w+)*: ", text, re.M):
+                missing.append(f"{name}({one})")
+    assert not missing, " ".join(missing)

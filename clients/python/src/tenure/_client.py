@@ -85,7 +85,9 @@ class ClientBase(Redirectable, Generic[L, W]):
         """Connects when it is first used. The defaults come from the environment.
 
         endpoints: members as `host:port`, in a list or separated by commas (`TENURE_ENDPOINTS`).
-        timeout: how long a call may take with all its retries, without the time of a `wait`.
+        timeout: how many seconds a call may take with all its retries, without the time of a
+            `wait`. After that, any call raises `UnavailableError`, or `UnknownError` if its change
+            may have happened.
         namespace: the namespace of all names (`TENURE_NAMESPACE`).
         user, password: the login (`TENURE_USER`, `TENURE_PASSWORD` or `TENURE_PASSWORD_FILE`).
         token: a login token or JWT, instead of a user.
@@ -136,7 +138,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         session: Optional[SessionBase] = None,
         allow_transaction: bool = False,
     ) -> L:
-        """Returns a lock to use in a `with` block:
+        """Returns the lock `name`, to use in a `with` block:
 
             with client.lock("jobs/nightly", ttl=15) as held:
                 client.put("report", text, lock=held)
@@ -173,14 +175,15 @@ class ClientBase(Redirectable, Generic[L, W]):
         priority: int = 0,
         allow_transaction: bool = False,
     ) -> L:
-        """Returns a lock whose holder is the leader. Other candidates wait to take over:
+        """Returns the lock `name`, whose holder is the leader. Other candidates wait to take over:
 
             with client.leader("scheduler", "10.0.0.3:80") as lead:
                 client.put("plan", text, lock=lead)
 
         value: what `get_leader` returns to others, such as an address.
         ttl: how soon another candidate takes over if this process dies. The default is 15 s.
-        allow_transaction: as in `lock`.
+        wait: how many seconds to wait for the leadership. After that, `HeldError` is raised.
+        priority, allow_transaction: as in `lock`.
         """
         body = {**payload("value", value), "priority": priority}
         return self._lock(
@@ -204,7 +207,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         grace: float = GRACE,
         on_error: Optional[ErrorHook] = None,
     ) -> W:
-        """Returns a worker, which calls `handler` with each `Job` of a queue. Start it with
+        """Returns a worker, which calls `handler` with each `Job` of `queue`. Start it with
         `run()`.
 
         If the handler returns, the job is done. If it raises, the job is retried later; see `Retry`
@@ -212,14 +215,15 @@ class ClientBase(Redirectable, Generic[L, W]):
         `settle` of a `once` is undecided, its error does not use an attempt.
 
         concurrency: how many jobs run at the same time.
-        visibility: how soon another worker gets the job if this one dies.
+        visibility: after how many seconds another worker gets the job if this one dies. The default
+            is the setting of the job or its queue, initially 30.
         job_timeout: how many seconds an attempt may take. `None` or `math.inf` leaves only the
             server's limit of 12 hours. At the limit, `job.cancelled` becomes true, `job.check()`
             raises `JobTimeoutError`, and an asyncio handler is cancelled. A handler that returns
             without having seen any of these still completes its job. After 5 more seconds,
             the worker abandons the handler, which may then overlap the next attempt. A timeout
             does not prove that nothing was done: use `job.effect_key` or `job.token`.
-        grace: how long running jobs may continue when the worker is interrupted.
+        grace: how many seconds running jobs may continue when the worker is interrupted.
         on_error: called with each exception of the handler and its job, for an error tracker.
         """
         return self._worker(
@@ -337,7 +341,11 @@ class Client(ClientBase[Lock, Worker]):
         return self._core.run(steps, "watch")
 
     def session(self, ttl: float = TTL, name: str = "") -> Session:
-        """Creates a session, which is renewed in the background until it is ended or lost."""
+        """Creates a session, which is renewed in the background until it is ended or lost.
+
+        ttl: how many seconds its locks and keys outlast this process: at least 1.
+        name: what lists show. The default is the host name.
+        """
         return self._core.run(_session.start(self._core, Session, ttl, name), "session")
 
     def reserve(
@@ -351,7 +359,7 @@ class Client(ClientBase[Lock, Worker]):
         wait: float = 0,
         renew: bool = True,
     ) -> Reservation:
-        """Reserves units of a pool, until the hold is confirmed or cancelled:
+        """Reserves `quantity` units of `pool`, until the hold is confirmed or cancelled:
 
             with client.reserve("finale", key=order) as seat:
                 seat.confirm()
@@ -433,7 +441,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return await self._core.run_async(steps, "watch")
 
     async def session(self, ttl: float = TTL, name: str = "") -> AsyncSession:
-        """Creates a session, which is renewed in the background until it is ended or lost."""
+        """Creates a session. See `Client.session`."""
         steps = _session.start(self._core, AsyncSession, ttl, name)
         return await self._core.run_async(steps, "session")
 

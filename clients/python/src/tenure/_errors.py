@@ -86,7 +86,7 @@ class RefusedError(TenureError):
         return self.detail or self.code
 
     def number(self, fact: str) -> int:
-        """Returns a fact as a number, or 0."""
+        """Returns `fact` as a number, or 0."""
         text = self.facts.get(fact, "")
         return int(text) if text.isdecimal() else 0
 

@@ -58,6 +58,7 @@ class Record:
 
     @property
     def text(self) -> str:
+        """The value, read as UTF-8."""
         return self.value.decode()
 
 
@@ -89,7 +90,7 @@ def put(
     session: Optional[SessionBase] = None,
     timeout: Optional[float] = None,
 ) -> Steps[int]:
-    """Writes a key, and returns the revision.
+    """Writes `value` to `key`, and returns the revision.
 
     lock: writes only if this lock is still held. The check and the write are one step, so a process
     that was frozen for too long gets `LostError` or `FencedError`.
@@ -98,6 +99,7 @@ def put(
     if_version: the same for the version, which starts at 1 again after a deletion. To replace only
     the value that you have read, use `if_revision`.
     session: the key is deleted when this session ends.
+    timeout: seconds for this call, instead of the client's timeout.
     """
     body = {"key": key, **payload("value", value)}
     if if_revision is not None and if_version is not None:
@@ -113,7 +115,7 @@ def put(
 
 
 def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
-    """Reads a key. Returns `None` if it does not exist."""
+    """Reads `key`. Returns `None` if it does not exist."""
     try:
         response = yield from on._core.read("/v1/kv:get", {"key": key})
     except NotFoundError:
@@ -124,7 +126,7 @@ def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
 def delete(
     on: HasCore, key: str, *, lock: Optional[GrantBase] = None, if_revision: Optional[int] = None
 ) -> Steps[bool]:
-    """Deletes a key. Returns whether it existed. `lock` and `if_revision` are as for `put`."""
+    """Deletes `key`. Returns whether it existed. `lock` and `if_revision` are as for `put`."""
     body = {"key": key, **_expect("mod_revision", if_revision)}
     if lock is not None:
         body["require_locks"] = [_required(lock)]
@@ -210,51 +212,65 @@ class Transaction:
     # Conditions. If one is not met, `otherwise` runs, and the result is false.
 
     def compare(self, condition: Json) -> Transaction:
+        """Adds any `condition`, in the format of the HTTP API."""
         return self._with("compares", condition)
 
     def if_absent(self, key: str) -> Transaction:
+        """Adds the condition that `key` does not exist."""
         return self.compare({"key": {"key": key, "version": 0}})
 
     def if_value(self, key: str, value: Value) -> Transaction:
+        """Adds the condition that `key` exists and has this `value`."""
         return self.compare({"key": {"key": key, **payload("value", value)}})
 
     def if_revision(self, key: str, revision: int) -> Transaction:
-        """The key still has this `Record.revision`, or for 0, it does not exist."""
+        """Adds the condition that `key` still has this `revision`, or for 0, does not exist."""
         return self.compare({"key": {"key": key, "mod_revision": revision}})
 
     def if_version(self, key: str, version: int) -> Transaction:
+        """Adds the condition that `key` has this `version`, or for 0, does not exist."""
         return self.compare({"key": {"key": key, "version": version}})
 
     def if_counter(
         self, name: str, min: Optional[int] = None, max: Optional[int] = None
     ) -> Transaction:
+        """Adds the condition that the counter `name` is at least `min` and at most `max`."""
         return self.compare({"counter": given(name=name, min=min, max=max)})
 
     # Requirements. If one is not met, the transaction is refused.
 
     def require(self, condition: Json) -> Transaction:
+        """Refuses the transaction unless a `condition` in the format of the HTTP API is met."""
         return self._with("requires", condition)
 
     def require_lock(self, held: GrantBase) -> Transaction:
+        """Refuses the transaction unless the lock `held` is still held. Raises `LostError` if the
+        client already knows that it is not."""
         return self.require({"lock_held": _required(held)})
 
     # Changes.
 
     def then(self, operation: Json) -> Transaction:
+        """Adds any `operation`, in the format of the HTTP API."""
         return self._with("then", operation)
 
     def otherwise(self, operation: Json) -> Transaction:
+        """Like `then`, but the `operation` runs only if a condition is not met."""
         return self._with("otherwise", operation)
 
     def put(self, key: str, value: Value) -> Transaction:
+        """Writes `value` to `key`."""
         return self.then({"put": {"key": key, **payload("value", value)}})
 
     def delete(self, key: str) -> Transaction:
+        """Deletes `key`, if it exists."""
         return self.then({"delete": {"key": key}})
 
     def add(
         self, counter: str, by: int = 1, min: Optional[int] = None, max: Optional[int] = None
     ) -> Transaction:
+        """Adds `by` to `counter`. The whole transaction is refused with `ConflictError` if the sum
+        would be below `min` or above `max`."""
         return self.then({"counter_add": add_body(counter, by, min, max)})
 
     def enqueue(self, queue: str, payload: object, **options: Unpack[JobOptions]) -> Transaction:
@@ -280,7 +296,11 @@ class TransactionResult:
 def transaction(
     on: HasCore, transaction: Transaction, *, timeout: Optional[float] = None
 ) -> Steps[TransactionResult]:
-    """Runs a transaction in one step."""
+    """Runs `transaction` in one step. If a requirement or an operation fails, this raises its
+    `RefusedError`, and nothing changes.
+
+    timeout: seconds for this call, instead of the client's timeout.
+    """
     body = with_current_context(transaction._body)
     response = yield from on._core.change("/v1/txn:run", body, timeout)
     return TransactionResult(response["succeeded"], response["replies"], response.get("failed"))
@@ -299,7 +319,9 @@ def change(
 
         client.change("counters:delete", {"name": "visits"})
 
-    docs/guides/http.md describes the calls. Numbers of 64 bits are text in the response.
+    call, body: the path after `/v1/`, and the request: see docs/guides/http.md. Numbers of 64 bits
+    are text in the response.
+    timeout: seconds for this call, instead of the client's timeout.
     """
     try:
         return (yield from on._core.change(f"/v1/{call}", body or {}, timeout))
@@ -312,7 +334,8 @@ def read(
     on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
 ) -> Steps[Json]:
     """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
-    `client.read("queues/mails")` or `client.read("queues")`."""
+    `client.read("queues/mails")` or `client.read("queues")`. `call`, `body` and `timeout` are as in
+    `change`."""
     try:
         return (yield from on._core.read(f"/v1/{call}", body or {}, timeout))
     except (UnavailableError, UnknownError) as error:

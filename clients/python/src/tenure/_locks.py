@@ -387,11 +387,12 @@ class Leader:
 
     @property
     def text(self) -> str:
+        """The value, read as UTF-8."""
         return self.value.decode()
 
 
 def get_leader(on: HasCore, name: str) -> Steps[Optional[Leader]]:
-    """Returns the current leader, or `None`."""
+    """Returns the current leader of `name`, or `None`."""
     body = {"name": name, "waiters_limit": 1, "events_limit": 0}
     response = yield from on._core.read("/v1/locks:get", body)
     for holder in response["lock"]["holders"]:

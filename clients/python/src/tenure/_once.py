@@ -295,8 +295,8 @@ def once(
     fingerprint: the content of the work, such as the amount: text, bytes or a JSON value. A repeat
     with another fingerprint raises `MismatchError`. By default, only the key is compared.
     ttl: how soon others notice that this process has died: 1 s to an hour.
-    wait: how long to wait while another caller does the work. After that, `InFlightError` is
-    raised.
+    wait: how many seconds to wait while another caller does the work. After that, `InFlightError`
+    is raised.
     on_unknown: what the next caller gets if it is unknown whether the work was done, as after a
     crash. `ask`: `NeedsReconcileError`, until someone has checked and decided. `retry`: it does the
     work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps

@@ -139,6 +139,7 @@ class Job:
 
     @property
     def text(self) -> str:
+        """The payload, read as UTF-8."""
         return self.payload.decode()
 
     def json(self) -> Any:

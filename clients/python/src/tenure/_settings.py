@@ -115,6 +115,7 @@ def settings(
 ) -> Steps[Settings[T]]:
     """Returns settings that follow their changes: `limits.value` is always the current value.
 
+    key: the name under which `tenure config` publishes them.
     default: the value if nothing was published, or if no server can be reached and the file does
     not exist.
     parse: converts the text to the value. By default, the text is JSON, or if `default` is a `str`,

@@ -54,8 +54,8 @@ class Server:
         os.environ[TEST_ENDPOINTS] = ",".join(self._allowed)
 
     def expire_attempt(self, key: Key) -> None:
-        """Ends the running attempt of `once` or of a request, as if its process had died. The next
-        caller is handled according to `on_unknown`.
+        """Ends the running attempt of the `once` or request with `key`, as if its process had died.
+        The next caller is handled according to `on_unknown`.
 
         The attempt cannot report any more: if its work returns, `once` raises `FencedError`. A
         second attempt is used to fence it, so the next one has the number 3.
@@ -88,8 +88,8 @@ class Server:
         self.client.change("idempotency:fail", {**name, **report})
 
     def revoke_lock(self, name: str) -> None:
-        """Takes a lock away from its holders. Guarded writes and the end of the block fail at once,
-        and `check()` fails after the next renewal."""
+        """Takes the lock `name` away from its holders. Guarded writes and the end of the block fail
+        at once, and `check()` fails after the next renewal."""
         holders = self.client.read("locks:get", {"name": name})["lock"]["holders"]
         if not holders:
             raise InvalidError(f"the lock `{name}` is not held: call this while it is")
