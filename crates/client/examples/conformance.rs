@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::env;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode, request::Parts};
@@ -21,8 +21,9 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Decision, Error, Fingerprint, Idempotent, LeaseState, LockGuard,
-    NewJob, OnUnknown, Reservation, RunError, Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, v1,
+    Attempt, Check, Client, ClientOptions, Config, Decision, Error, EventKind, Fingerprint, Idempotent, LeaseState,
+    LockGuard, MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration, Reservation, RunError, ServiceCheck,
+    Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, Watch,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -41,6 +42,9 @@ enum Handle {
     Work(Worker),
     Settings(Config<String>),
     Reservation(Reservation),
+    /// With the existing keys that it has not reported yet.
+    Watch(std::vec::IntoIter<Record>, Box<Watch>),
+    Registration(Registration),
 }
 
 struct Worker {
@@ -268,7 +272,7 @@ impl Driver {
                 Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")}))
             }
             "settings" => {
-                let mut settings = client.follow_config(text("name")).default(text("default"));
+                let mut settings = client.settings(text("name")).default(text("default"));
                 if let Some(file) = args["file"].as_str() {
                     settings = settings.cache(file);
                 }
@@ -282,8 +286,7 @@ impl Driver {
                 _ => Err("no settings have this name".into()),
             },
             "pool" => {
-                let (name, capacity) = (text("name"), number("size"));
-                client.change(v1::PoolCreateRequest { name, capacity, ..Default::default() }).await?;
+                client.pool(text("name")).create(number("size")).await?;
                 Ok(json!({}))
             }
             "reserve" => {
@@ -306,6 +309,82 @@ impl Driver {
                 };
                 self.keep(&json!({"as": call["on"]}), Handle::Reservation(held));
                 Ok(outcome.map(|()| json!({}))?)
+            }
+            "list" => {
+                let records = client.range(text("prefix")).prefix().all().await?.records;
+                Ok(json!({"keys": records.iter().map(Record::key_str).collect::<Vec<_>>()}))
+            }
+            "update" => {
+                let append = |old: Option<&Record>| {
+                    Some(format!("{}{}", old.and_then(Record::value_str).unwrap_or_default(), text("append")).into())
+                };
+                Ok(json!({"revision": client.update(text("key"), append).await?}))
+            }
+            "watch" => {
+                let (mut existing, mut from) = (Vec::new(), args["from_revision"].as_u64());
+                if args["existing"] == true {
+                    let list = client.range(text("prefix")).prefix().all().await?;
+                    (existing, from) = (list.records, Some(list.revision + 1));
+                }
+                let watch = from.into_iter().fold(client.watch(text("prefix")).prefix(), |it, at| it.from_revision(at));
+                self.keep(call, Handle::Watch(existing.into_iter(), Box::new(watch.await?)));
+                Ok(json!({}))
+            }
+            "watch.next" => {
+                let Handle::Watch(mut existing, mut watch) = self.take(call)? else {
+                    return Err("it is not a watch".into());
+                };
+                let (kind, record) = match existing.next() {
+                    Some(record) => (EventKind::Put, record),
+                    None => watch.next().await.ok_or("the watch has ended")?.map(|it| (it.kind, it.record))?,
+                };
+                self.keep(&json!({"as": call["on"]}), Handle::Watch(existing, watch));
+                let kind = if kind == EventKind::Put { "put" } else { "delete" };
+                Ok(
+                    json!({"type": kind, "key": record.key_str(), "value": record.value_str(), "revision": record.mod_revision}),
+                )
+            }
+            "enqueue.options" => Ok(json!({"id": client.queue(text("queue")).enqueue(job_of(args)?).await?.id})),
+            "schedule.put" => {
+                let schedule = client.schedule(text("name"));
+                let put = schedule.put(text("calendar"), text("queue"), job_of(args)?);
+                let put = put.time_zone(text("time_zone")).grace(time("grace_ms"));
+                done(if args["no_overlap"] == true { put.no_overlap() } else { put }.await)
+            }
+            "schedule.get" => Ok(match client.schedule(text("name")).get().await? {
+                Some(it) => json!({"calendar": it.calendar, "queue": it.queue, "paused": it.paused}),
+                None => json!({"calendar": null}),
+            }),
+            "schedule.pause" => done(client.schedule(text("name")).pause().await),
+            "schedule.resume" => done(client.schedule(text("name")).resume().await),
+            "schedule.delete" => done(client.schedule(text("name")).delete().await),
+            "schedule.run" => Ok(json!({"id": client.schedule(text("name")).run().await?.id})),
+            "register" => {
+                let registry = client.registry();
+                let register =
+                    registry.register(text("service"), text("instance"), text("address"), number("port").try_into()?);
+                let register =
+                    tags(args).fold(register, |it, tag| it.tag(tag)).check(ServiceCheck::ttl(time("ttl_ms")));
+                self.keep(call, Handle::Registration(register.await?));
+                Ok(json!({}))
+            }
+            verb @ ("register.drain" | "register.end") => {
+                let Handle::Registration(registered) = self.take(call)? else {
+                    return Err("it is not a registration".into());
+                };
+                if verb == "register.end" {
+                    return done(registered.deregister().await);
+                }
+                let drained = registered.drain().await;
+                self.keep(&json!({"as": call["on"]}), Handle::Registration(registered));
+                done(drained)
+            }
+            "find" => {
+                let registry = client.registry();
+                let find = tags(args).fold(registry.find(text("service")), |it, tag| it.tag(tag));
+                let found = find.await?.instances.into_iter();
+                let found = found.map(|it| json!({"instance": it.instance, "address": it.address, "port": it.port}));
+                Ok(json!({"instances": found.collect::<Vec<_>>()}))
             }
             _ => Err(UNSUPPORTED.into()),
         }
@@ -339,6 +418,39 @@ impl Driver {
 
 fn name(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn done(result: Result<(), Error>) -> Result<Value, Failure> {
+    Ok(result.map(|()| json!({}))?)
+}
+
+fn tags(args: &Value) -> impl Iterator<Item = &str> {
+    args["tags"].as_array().into_iter().flatten().map(name)
+}
+
+/// A job with each option that the arguments have.
+fn job_of(args: &Value) -> Result<NewJob, Failure> {
+    let mut job = NewJob::new(name(&args["body"]));
+    for (option, value) in args.as_object().into_iter().flatten() {
+        let (number, time) = (value.as_i64().unwrap_or(0), Duration::from_millis(value.as_u64().unwrap_or(0)));
+        job = match (option.as_str(), name(value)) {
+            ("merge_key", key) => job.merge_key(key),
+            ("merge_until", "done") => job.merge_until(MergeScope::UntilDone),
+            ("on_duplicate", "replace") => job.on_duplicate(OnDuplicate::ReplacePayload),
+            ("on_duplicate", "error") => job.on_duplicate(OnDuplicate::Error),
+            ("at_unix_ms", _) => job.at(UNIX_EPOCH + time),
+            ("priority", _) => job.priority(number.try_into()?),
+            ("group", group) => job.group(group),
+            ("tenant", tenant) => job.tenant(tenant),
+            ("max_attempts", _) => job.max_attempts(number.try_into()?),
+            ("headers", _) => value.as_object().into_iter().flatten().fold(job, |job, it| job.header(it.0, name(it.1))),
+            ("visibility_ms", _) => job.visibility(time),
+            ("retention_ms", _) => job.retention(time),
+            ("expire_after_ms", _) => job.expire_after(time),
+            _ => job,
+        };
+    }
+    Ok(job)
 }
 
 /// Runs a worker until it is stopped, and records the body of each job whose handler has finished.

@@ -90,7 +90,7 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let limit = client
-    ///     .follow_config("app/limit")
+    ///     .settings("app/limit")
     ///     .instance("web-7")
     ///     .cache("/var/lib/app/limit.config")
     ///     .open(|content| std::str::from_utf8(content).ok()?.trim().parse::<u32>().ok())
@@ -99,7 +99,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     #[must_use = "nothing is followed before .open()"]
-    pub fn follow_config(&self, key: impl Into<String>) -> FollowConfig {
+    pub fn settings(&self, key: impl Into<String>) -> FollowConfig {
         let request = v1::ConfigWatchRequest { key: key.into(), ..Default::default() };
         FollowConfig {
             client: self.clone(),
@@ -238,7 +238,7 @@ impl ConfigWatch {
     }
 }
 
-/// The settings of a [`Config`]; see [`Client::follow_config`].
+/// The settings of a [`Config`]; see [`Client::settings`].
 #[derive(Clone, Debug)]
 pub struct FollowConfig {
     client: Client,

@@ -65,6 +65,15 @@ impl Counter {
         CounterAdd { client: &self.client, request }
     }
 
+    /// Sets the counter, and creates it if necessary.
+    ///
+    /// # Errors
+    /// The usual errors of a change; see [`Client::change`].
+    pub async fn set(&self, value: i64) -> Result<(), Error> {
+        let request = v1::CounterSetRequest { name: self.name.clone(), value: Some(value), ..Default::default() };
+        self.client.change(request).await.map(drop)
+    }
+
     /// Reads the counter. Returns `None` if it does not exist.
     ///
     /// # Errors

@@ -333,8 +333,18 @@ impl Range<'_> {
     ///
     /// # Errors
     /// The errors of a single page, and [`Code::Compacted`](crate::Code::Compacted) if the revision
-    /// is compacted before the last page was read.
+    /// is compacted before the last page was read. Without [`Range::at`], it tries five times.
     pub async fn all(self) -> Result<RangeReply, Error> {
+        let mut retries = if self.request.revision.is_some() { 0 } else { 4 };
+        loop {
+            match self.read_pages().await {
+                Err(error) if retries > 0 && error.code() == Some(Code::Compacted) => retries -= 1,
+                read => return read,
+            }
+        }
+    }
+
+    async fn read_pages(&self) -> Result<RangeReply, Error> {
         let mut whole = self.clone().run().await?;
         // The header has the current revision, even for reads of an older one.
         let at = self.request.revision.unwrap_or(whole.revision);

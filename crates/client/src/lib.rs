@@ -83,6 +83,7 @@ mod registry;
 mod remote;
 mod requests;
 mod reservation;
+mod schedule;
 mod session;
 mod stream;
 #[cfg(feature = "testing")]
@@ -124,12 +125,13 @@ pub use registry::{
 #[doc(hidden)]
 pub use remote::Remote;
 pub use remote::TlsOptions;
-pub use reservation::{Reservation, Reserve};
+pub use reservation::{Pool, Reservation, Reserve};
+pub use schedule::{PutSchedule, Schedule};
 pub use session::{CreateSession, Session};
 /// The messages of the API, for [`Client::change`] and [`Client::read`].
 pub use tenure_wire::tenure::v1;
 #[doc(inline)]
-pub use tenure_wire::tenure::v1::{Health, OnDeadlock, OnDuplicate, OnExpire, OnUnknown};
+pub use tenure_wire::tenure::v1::{Health, MergeScope, OnDeadlock, OnDuplicate, OnExpire, OnUnknown};
 pub use txn::{Check, Step, Transaction};
 pub use watch::{EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects};
 pub use worker::{Work, WorkStats};

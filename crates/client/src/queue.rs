@@ -114,9 +114,8 @@ impl Queue {
     }
 }
 
-/// A job to enqueue. Text and bytes can be used as jobs without options. The methods set the common
-/// options, and the message contains all of them.
-#[derive(Clone, Debug, Default)]
+/// A job to enqueue. Text and bytes can be used as jobs without options.
+#[derive(Clone, Debug)]
 pub struct NewJob(pub v1::NewJob);
 
 impl<T: Into<Vec<u8>>> From<T> for NewJob {
@@ -131,7 +130,7 @@ setters! { impl NewJob;
 
     /// The job becomes ready at this time. The server converts it into a delay when the call
     /// arrives.
-    fn run_at(it, at: SystemTime) {
+    fn at(it, at: SystemTime) {
         it.0.run_at_unix_ms = millis(at.duration_since(UNIX_EPOCH).unwrap_or_default()).max(1);
     }
 
@@ -155,10 +154,31 @@ setters! { impl NewJob;
 
     /// Merges requests for work that recurs, such as rebuilding an index: no second job with this
     /// merge key is added until the first has started.
-    fn merge_key(it, key: impl Into<String>) {
-        it.0.merge_key = key.into();
-        it.0.merge_scope = v1::MergeScope::UntilStarted.into();
+    fn merge_key(it, key: impl Into<String>) { it.0.merge_key = key.into() }
+
+    /// How long the merge key stays taken: by default, until the job has started.
+    fn merge_until(it, scope: v1::MergeScope) { it.0.merge_scope = scope.into() }
+
+    /// What happens if the key or the merge key is taken. By default, the existing job is returned.
+    fn on_duplicate(it, action: v1::OnDuplicate) { it.0.on_duplicate = action.into() }
+
+    /// The customer that the job belongs to, at most 512 bytes. Tenants are served round robin.
+    fn tenant(it, tenant: impl Into<String>) { it.0.tenant = tenant.into() }
+
+    /// Adds a header for the worker: at most 64, of 8 KiB in total.
+    fn header(it, name: impl Into<String>, value: impl Into<String>) {
+        it.0.headers.insert(name.into(), value.into());
     }
+
+    /// How long a delivery lasts without a heartbeat: 1 s to 12 h. Default: the queue's setting.
+    fn visibility(it, visibility: Duration) { it.0.visibility_ms = Some(millis(visibility)) }
+
+    /// How long the finished job can be read: at most 30 days. Default: the queue's setting.
+    fn retention(it, retention: Duration) { it.0.retention_ms = Some(millis(retention)) }
+
+    /// The job becomes dead if it is not delivered within this time: at most 366 days. By default,
+    /// it waits for ever.
+    fn expire_after(it, time: Duration) { it.0.ttl_ms = Some(millis(time)) }
 
     /// The number of attempts before the job becomes a dead letter, 1 to 1,000. Overrides the
     /// queue's setting.
@@ -170,6 +190,7 @@ impl NewJob {
     #[must_use]
     pub fn new(payload: impl Into<Vec<u8>>) -> Self {
         Self(v1::NewJob { payload_bytes: payload.into().into(), ..Default::default() })
+            .merge_until(v1::MergeScope::UntilStarted)
     }
 }
 

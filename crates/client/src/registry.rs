@@ -490,7 +490,12 @@ impl RegistrationCore {
         match self.heartbeat(health, reason.clone()).await {
             Ok(()) => return Ok(true),
             Err(error) if error.code() == Some(Code::NotFound) => {}
-            Err(error) if error.code() == Some(Code::Fenced) => return Ok(false),
+            Err(Error::Refused(problem)) if problem.code == Code::Fenced => {
+                // An older registration is back after a restore, and has replaced nothing.
+                if problem.number("token").is_none_or(|token| token > *self.token.borrow()) {
+                    return Ok(false);
+                }
+            }
             Err(error) => return Err(error),
         }
         let is_ours = self.reregister().await?;
@@ -504,9 +509,10 @@ impl RegistrationCore {
     /// another process has replaced it.
     async fn check_registration(&self) -> Result<bool, Error> {
         let found = self.client.registry().find(&self.request.service).all().await?;
+        let own = *self.token.borrow();
         match found.instances.iter().find(|one| one.instance == self.request.instance) {
-            Some(one) => Ok(one.token == *self.token.borrow()),
-            None => self.reregister().await,
+            Some(one) if one.token >= own => Ok(one.token == own),
+            _ => self.reregister().await,
         }
     }
 

@@ -35,7 +35,40 @@ const REPEAT_EVERY: Duration = Duration::from_millis(500);
 /// How much longer than a hold a repeat waits, so that the hold of a dead process can expire.
 const REPEAT_MARGIN: Duration = Duration::from_secs(5);
 
+/// A pool of units; see [`Client::pool`].
+#[derive(Clone, Debug)]
+pub struct Pool {
+    client: Client,
+    name: String,
+}
+
+impl Pool {
+    /// Creates the pool with `size` units, at most 10^15.
+    ///
+    /// # Errors
+    /// [`Code::Conflict`](crate::Code::Conflict) if it exists.
+    pub async fn create(&self, size: u64) -> Result<(), Error> {
+        let request = v1::PoolCreateRequest { name: self.name.clone(), capacity: size, ..Default::default() };
+        self.client.change(request).await.map(drop)
+    }
+
+    /// The number of units that are neither held nor confirmed.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`](crate::Code::NotFound).
+    pub async fn available(&self) -> Result<u64, Error> {
+        let request = v1::PoolGetRequest { name: self.name.clone(), limit: Some(1), ..Default::default() };
+        Ok(self.client.read(request).await?.pool.unwrap_or_default().available)
+    }
+}
+
 impl Client {
+    /// Returns the pool with this name, from which [`Client::reserve`] takes units.
+    #[must_use]
+    pub fn pool(&self, name: impl Into<String>) -> Pool {
+        Pool { client: self.clone(), name: name.into() }
+    }
+
     /// Reserves units of a pool. Without [`Reserve::wait`], this is refused at once if there are
     /// not enough.
     ///

@@ -696,7 +696,7 @@ async fn a_read_is_retried_after_a_broken_connection() {
 #[tokio::test]
 async fn config_starts_with_its_default_if_no_value_is_available() {
     let (address, _reserved) = unreachable();
-    let settings = client(&[address], 300).follow_config("limit").default("10");
+    let settings = client(&[address], 300).settings("limit").default("10");
     let settings = settings.open(|content| Some(content.to_vec())).await.unwrap();
     assert_eq!((settings.get().as_slice(), settings.is_stale()), (b"10".as_slice(), true));
 }

@@ -139,7 +139,7 @@ async fn the_client_runs_on_the_last_known_good() {
     let file = server.directory.path().join("limit.config");
     let read = |content: &[u8]| std::str::from_utf8(content).ok()?.parse::<u32>().ok();
     let open = async |key: &str, patience| {
-        client.follow_config(key).instance("web-1").cache(&file).startup_timeout(patience).open(read).await
+        client.settings(key).instance("web-1").cache(&file).startup_timeout(patience).open(read).await
     };
     assert!(matches!(open("limit", LIMIT).await, Err(Error::Refused(_))), "there is none, and nothing is stored");
     let publish = async |content: &str, rollout: Option<v1::ConfigRollout>| {

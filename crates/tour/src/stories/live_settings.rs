@@ -35,7 +35,7 @@ async fn follow(stage: Stage) -> Result<Ending> {
     let (client, mut shop) = (stage.client(), Shop::open(&stage).await?);
     let mut prices = Vec::new();
     for till in &shop.tills {
-        prices.push(client.follow_config(KEY).open(parse).await?);
+        prices.push(client.settings(KEY).open(parse).await?);
         till.state(Tone::Held, "starts, follows: 3 euros");
     }
     shop.change_price(client).await?;
