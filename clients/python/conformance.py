@@ -150,8 +150,8 @@ def once_charge(a: Args) -> Any:
 def enqueue(a: Args) -> Any:
     token = context.attach(TraceContextTextMapPropagator().extract(a))
     try:
-        id = client.enqueue(a["queue"], a["body"], key=a.get("key"), merge_key=a.get("merge_key"))
-        return {"id": id}
+        job = client.enqueue(a["queue"], a["body"], key=a.get("key"), merge_key=a.get("merge_key"))
+        return {"id": job.id}
     finally:
         context.detach(token)
 
@@ -167,17 +167,18 @@ class Work:
         if "job_timeout_ms" in a:
             options["job_timeout"] = a["job_timeout_ms"] / 1000
         own = tenure.Client(timeout=a["timeout_ms"] / 1000) if "timeout_ms" in a else client
-        self.worker = own.worker(a["queue"], self.handle, **options)
+        self.worker = own.worker(a.get("queues") or a["queue"], self.handle, **options)
         self.thread = threading.Thread(target=self.worker.run, daemon=True)
         self.thread.start()
 
-    def handle(self, job: tenure.Job) -> None:
+    def handle(self, job: tenure.Job) -> Any:
         a = self.a
         self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
+        values = [self.step(job, step) for step in a.get("steps", [])]
         if a.get("gives_up"):
             while not job.cancelled:
                 time.sleep(0.02)
-            return
+            return None
         if "once" in a:
             ttl, settle = a["visibility_ms"] / 1000, settle_at(a.get("settle"))
             client.once(a["once"], lambda attempt: self.work(job), ttl=ttl, settle=settle)
@@ -190,6 +191,20 @@ class Work:
         if a.get("fail"):
             raise RuntimeError("the scenario wants this error")
         self.bodies.append(job.text)
+        result = a.get("returns", values or None)
+        return result * int(a.get("repeat", 1)) if isinstance(result, str) else result
+
+    def step(self, job: tenure.Job, a: Args) -> Any:
+        def work(attempt: tenure.Attempt) -> str:
+            body, status = fetch(a, attempt.effect_key)
+            if status == 429:
+                raise tenure.Snooze(0.1)
+            if not 200 <= status < 300:
+                raise StatusError(status)
+            return body
+
+        on_unknown, settle = a.get("on_unknown", "ask"), settle_at(a.get("settle"))
+        return job.step(a["name"], work, on_unknown=on_unknown, settle=settle, ttl=600)
 
     def work(self, job: tenure.Job) -> str:
         a = self.a
@@ -315,7 +330,9 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "list": lambda a: {"keys": [record.key for record in client.list(a["prefix"])]},
     "update": update,
     "watch": lambda a: client.watch(**a),
-    "enqueue.options": lambda a: {"id": client.enqueue(**keywords(a))},
+    "enqueue.options": lambda a: {"id": client.enqueue(**keywords(a)).id},
+    "job.result": lambda a: {"result": client.job_result(**keywords(a))},
+    "queue.configure": lambda a: client.configure_queue(a["queue"], **keywords(a, "queue")),
     "schedule.put": lambda a: client.schedule(a["name"]).put(**keywords(a, "name")),
     "schedule.get": get_schedule,
     "schedule.pause": lambda a: client.schedule(a["name"]).pause(),
@@ -377,6 +394,8 @@ def run(call: Args) -> Any:
         return {"error": {**facts, "detail": error.detail}}
     except (WorkError, tenure.RetryableError) as error:
         return {"error": {"kind": "work", "detail": f"{error}: {error.__cause__!r}"}}
+    except tenure.JobFailedError as error:
+        return {"error": {"kind": "job_failed", "state": error.state, "detail": str(error)}}
     except tenure.FailedError as error:
         output = (error.output or b"").decode()
         return {"error": {"kind": "failed", "status": error.status, "output": output}}

@@ -52,7 +52,8 @@ const SLOW_RUST_TESTS: &[&str] = &[
 ];
 
 /// The Python client's tests of the second tier. They start many processes.
-const SLOW_PYTHON_TESTS: &[&str] = &["test_recipes.py", "test_web_servers.py", "test_gevent.py", "test_disaster.py"];
+const SLOW_PYTHON_TESTS: &[&str] =
+    &["test_recipes.py", "test_web_servers.py", "test_gevent.py", "test_disaster.py", "test_pace.py"];
 
 /// The page's tests of the first tier.
 const PAGE_SAMPLE: &[&str] = &["test_access.py", "test_lists.py"];

@@ -76,7 +76,7 @@ def test_a_long_job_is_prolonged_and_done_once(client: tenure.Client, name: str)
         outlive(job._lease)
         outlived.set()
 
-    id = client.enqueue(name, "body")
+    id = client.enqueue(name, "body").id
     with Running(client.worker(name, work, visibility=LONG)):
         assert outlived.wait(SOON)
         until(lambda: read_job(client, id)["state"] == "done", "the end of the job")
@@ -90,7 +90,7 @@ def test_a_worker_that_stops_ends_its_job(client: tenure.Client, name: str) -> N
         began.set()
         outstay(worker)
 
-    id = client.enqueue(name, "body")
+    id = client.enqueue(name, "body").id
     worker = client.worker(name, work, visibility=LONG)
     with Running(worker):
         assert began.wait(SOON)
@@ -106,7 +106,7 @@ def test_a_job_that_comes_while_a_worker_stops_goes_to_another(
     with Running(client.worker(name, lambda job: done.append(job.text), visibility=LONG)) as worker:
         until(lambda: done and receivers(client, name) == 1, "the wait of the worker")
         worker.stop()
-        id = client.enqueue(name, "second")
+        id = client.enqueue(name, "second").id
         with Running(client.worker(name, lambda job: done.append(f"{job.text} {job.attempt}"))):
             until(lambda: len(done) == 2, "the second job")
     assert done == ["first", "second 1"]
@@ -125,7 +125,7 @@ def test_what_a_handler_raises_decides(client: tenure.Client, name: str) -> None
 
     settings = {"backoff_first_ms": int(LONG * 1000), "jitter": False}
     client.change("queues:configure", {"queue": name, "settings": settings})
-    jobs = {text: client.enqueue(name, text) for text in ("later", "never", "exit", "bug")}
+    jobs = {text: client.enqueue(name, text).id for text in ("later", "never", "exit", "bug")}
     with Running(client.worker(name, work, concurrency=2)):
         states = {"later": "backoff", "never": "dead", "exit": "backoff", "bug": "backoff"}
         until(lambda: {text: read_job(client, jobs[text])["state"] for text in jobs} == states)
@@ -162,7 +162,7 @@ def test_no_handler_ends_its_worker_or_its_job_unseen(
         raise Silent if job.text == "silent" else ValueError("\udcff" + "x" * 2_000_000)
 
     texts = ("task", "generator", "past", "silent", "odd")
-    jobs = {text: client.enqueue(name, text) for text in texts}
+    jobs = {text: client.enqueue(name, text).id for text in texts}
     with Running(client.worker(name, work)):
         until(
             lambda: all(read_job(client, jobs[text])["attempts"] for text in texts), "all attempts"
@@ -188,7 +188,7 @@ async def main():
         await client.worker(sys.argv[1], work).run()
 asyncio.run(main())
 """
-    id = client.enqueue(name, "body")
+    id = client.enqueue(name, "body").id
     assert programs.start("-c", text, name).wait(SOON) == 3
     until(lambda: read_job(client, id)["attempts"], "the end of the attempt")
     assert read_job(client, id)["attempts"][0]["how"] == "failed"
@@ -210,7 +210,7 @@ async def main():
         await worker.run()
 asyncio.run(main())
 """
-    id = client.enqueue(name, "body")
+    id = client.enqueue(name, "body").id
     program = programs.start("-c", text, name)
     assert program.stdout and program.stdout.readline() == "began\n"
     program.send_signal(signal.SIGTERM)
@@ -250,7 +250,7 @@ def test_a_cancelled_job_stops_its_task(server: Server, client: tenure.Client, n
                 finally:
                     ended.set()
 
-            id = await other.enqueue(name, "body")
+            id = (await other.enqueue(name, "body")).id
             worker = other.worker(name, work, visibility=LONG)
             running = asyncio.ensure_future(worker.run())
             await began.wait()
@@ -276,7 +276,7 @@ def test_a_cancelled_worker_gives_its_job_back(
                 began.set()
                 await asyncio.sleep(LONG)
 
-            id = await other.enqueue(name, "body")
+            id = (await other.enqueue(name, "body")).id
             running = asyncio.ensure_future(other.worker(name, work, grace=0.1).run())
             await began.wait()
             running.cancel()
@@ -310,7 +310,7 @@ def work(job):
         raise Slow
 tenure.worker(sys.argv[1], work, grace=0.2).run()
 """
-    id = client.enqueue(name, "for threads")
+    id = client.enqueue(name, "for threads").id
     program = programs.start("-c", threads, name)
     assert program.stdout and program.stdout.readline() == "began\n"
     program.send_signal(signal.SIGTERM)
@@ -326,7 +326,7 @@ tenure.worker(sys.argv[1], work, grace=0.2).run()
                 except asyncio.CancelledError:
                     raise tenure.Retry("the bank is closed", delay=3600) from None
 
-            id = await other.enqueue(name, "for tasks")
+            id = (await other.enqueue(name, "for tasks")).id
             running = asyncio.ensure_future(other.worker(name, work, grace=0.1).run())
             await asyncio.wait([running])
             return id
@@ -351,7 +351,7 @@ def test_an_exception_is_logged_and_passed_to_the_hook(
     async def async_hook(error: Exception, job: tenure.Job) -> None:
         hook(error, job)
 
-    ids = [client.enqueue(name, "{}", max_attempts=1) for _ in range(2)]
+    ids = [client.enqueue(name, "{}", max_attempts=1).id for _ in range(2)]
     with working(name, address_of, is_async, on_error=async_hook if is_async else hook):
         until(lambda: read_job(client, ids[1])["state"] == "dead", "the second job")
     assert seen == [(KeyError, id) for id in ids]
@@ -368,7 +368,7 @@ def test_a_task_that_awaits_a_cancelled_one_fails_its_job_and_not_its_worker(
         download.cancel()
         await download
 
-    ids = [client.enqueue(name, "", max_attempts=1) for _ in range(2)]
+    ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(2)]
     with working(name, work, is_async=True):
         until(lambda: read_job(client, ids[1])["state"] == "dead", "the second job")
     assert "await download" in caplog.text
@@ -406,7 +406,7 @@ def test_a_job_that_succeeds_late_is_done(client: tenure.Client, name: str, is_a
         job._lease.end("the heartbeats stop, as in a frozen process")
         until(lambda: read_job(client, job.id)["state"] == "dead", "the end of the visibility")
 
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     with working(name, work, is_async, visibility=1):
         until(lambda: read_job(client, id)["state"] == "done", "the late ack")
 
@@ -415,7 +415,7 @@ def test_a_job_that_succeeds_late_is_done(client: tenure.Client, name: str, is_a
 def test_an_ack_is_sent_with_the_next_receive(
     client: tenure.Client, name: str, is_async: bool, network: Network
 ) -> None:
-    ids = [client.enqueue(name, "") for _ in range(3)]
+    ids = [client.enqueue(name, "").id for _ in range(3)]
     with working(name, lambda job: None, is_async, visibility=LONG):
         until(lambda: read_job(client, ids[-1])["state"] == "done", "the last ack")
     calls = network.calls("queues:receive", "queues:ack")
@@ -437,7 +437,7 @@ def test_an_ack_is_sent_alone_if_its_receive_fails(
         return NoResponse("the test has dropped it", sent=True)
 
     network.intercept = intercept
-    id = client.enqueue(name, "")
+    id = client.enqueue(name, "").id
     with working(name, jobs.append, is_async, visibility=LONG):
         until(lambda: read_job(client, id)["state"] == "done", "the ack")
     assert lost_before_the_failure == [None], "the heartbeats continue until the ack has arrived"
@@ -451,7 +451,7 @@ def test_a_worker_continues_after_a_refused_ack(
         if job.text == "stale":
             client.change("queues:nack", {"id": job.id, "token": job.token, "dead": True})
 
-    stale, id = client.enqueue(name, "stale"), client.enqueue(name, "next")
+    stale, id = client.enqueue(name, "stale").id, client.enqueue(name, "next").id
     with working(name, work, is_async, visibility=LONG):
         until(lambda: read_job(client, id)["state"] == "done", "the next job")
     assert read_job(client, stale)["state"] == "dead"
@@ -460,7 +460,7 @@ def test_a_worker_continues_after_a_refused_ack(
 def test_the_wait_of_an_ack_ends_before_the_next_heartbeat(
     client: tenure.Client, name: str, network: Network
 ) -> None:
-    id = client.enqueue(name, "")
+    id = client.enqueue(name, "").id
     with working(name, lambda job: None, False, visibility=15):
         until(lambda: read_job(client, id)["state"] == "done", "the ack")
     ack = next(one for one in network.requests if one.url.endswith("queues:ack"))
@@ -500,7 +500,7 @@ def test_a_lost_response_costs_no_attempt(
     network.intercept = lambda it: (
         lose_response(client, it) if receive_in(it).get("sequence") == lost else None
     )
-    ids = [client.enqueue(name, "", max_attempts=1) for _ in range(3)]
+    ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(3)]
     jobs: List[tenure.Job] = []
     with working(name, jobs.append, is_async, visibility=LONG):
         await_state(client, ids[-1], "done")
@@ -520,7 +520,7 @@ def test_a_worker_that_stops_after_a_lost_response_returns_the_job(
         return reply
 
     network.intercept = intercept
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     worker: Any = (tenure.AsyncClient() if is_async else client).worker(
         name, print, visibility=LONG
     )
@@ -559,7 +559,7 @@ def test_a_job_that_went_to_a_silent_member_loses_no_attempt(
 
     limits.setattr(_queue, "RECEIVE_TIMEOUT", LONG if stops else 0.2)
     network.intercept = intercept
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     other = (tenure.AsyncClient if is_async else tenure.Client)([silent, server.address])
     other._core.member, other._core.cluster = 0, client._core.cluster
     worker: Any = other.worker(name, lambda job: worker.stop(), visibility=LONG)
@@ -619,7 +619,7 @@ def test_an_attempt_that_times_out_fails_and_is_reported(
     errors: List[Exception] = []
     work = (lambda job: asyncio.sleep(LONG)) if is_async else lambda job: until(job.check)
     client.change("queues:configure", {"queue": name, "settings": {"backoff_first_ms": 10}})
-    id = client.enqueue(name, "", max_attempts=2)
+    id = client.enqueue(name, "", max_attempts=2).id
     with working(name, work, is_async, job_timeout=0.2, on_error=lambda e, job: errors.append(e)):
         await_state(client, id, "dead")
     assert [one["error"] for one in read_job(client, id)["attempts"]] == [TIMED_OUT] * 2
@@ -653,7 +653,7 @@ def test_only_an_explicit_decision_counts_after_a_handler_saw_its_timeout(
 
     settings = {"backoff_first_ms": int(LONG * 1000), "jitter": False}
     client.change("queues:configure", {"queue": name, "settings": settings})
-    id = client.enqueue(name, "")
+    id = client.enqueue(name, "").id
     with working(name, after_timeout(end, is_async), is_async, job_timeout=0.2):
         await_state(client, id, state)
     assert read_job(client, id)["attempts"][0]["error"] == reason
@@ -664,7 +664,7 @@ def test_heartbeats_continue_while_a_handler_ends(
     client: tenure.Client, name: str, is_async: bool, limits: pytest.MonkeyPatch
 ) -> None:
     limits.setattr(_queue, "ABANDON_AFTER", math.inf)
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     outlived: List[tenure.Job] = []
 
     def end(job: tenure.Job) -> None:
@@ -701,8 +701,8 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
                     await asyncio.sleep(0.02)
             raise tenure.Reject("too late")
 
-    first = client.enqueue(name, "hangs", max_attempts=1)
-    second = client.enqueue(name, "")
+    first = client.enqueue(name, "hangs", max_attempts=1).id
+    second = client.enqueue(name, "").id
     options: Dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
     with working(name, in_task if is_async else in_thread, is_async, visibility=LONG, **options):
         until(lambda: hung, "the handler")
@@ -746,7 +746,7 @@ async def in_tasks():
         worker = client.worker(sys.argv[1], work, job_timeout=0.2)
         await worker.run()
 """
-    id = client.enqueue(name, "")
+    id = client.enqueue(name, "").id
     assert programs.start("-c", text + run, name).wait(SOON) == 0
     assert read_job(client, id)["attempts"][0]["error"] == TIMED_OUT
 
@@ -755,7 +755,7 @@ def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
     limits.setattr(_queue, "ABANDON_AFTER", 0.1)
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     expired = threading.Event()
 
     def work(job: tenure.Job) -> None:
@@ -771,7 +771,7 @@ def test_a_worker_with_too_many_abandoned_threads_stops(
 ) -> None:
     limits.setattr(_queue, "ABANDON_AFTER", 0)
     limits.setattr(_queue, "ABANDONED_MAX", 3)
-    ids = [client.enqueue(name, "", max_attempts=1) for _ in range(4)]
+    ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(4)]
     may_end = threading.Event()
     worker = client.worker(name, lambda job: may_end.wait(SOON), job_timeout=0.01)
     with pytest.raises(
@@ -811,7 +811,7 @@ def test_an_invalid_time_limit_is_refused(client: tenure.Client, value: Any) -> 
 def test_the_effect_key_is_the_same_for_all_attempts_of_one_job(
     client: tenure.Client, name: str
 ) -> None:
-    keys: Dict[str, List[str]] = {client.enqueue(name, "", max_attempts=2): [] for _ in range(2)}
+    keys: Dict[str, List[str]] = {client.enqueue(name, "", max_attempts=2).id: [] for _ in range(2)}
 
     def work(job: tenure.Job) -> None:
         keys[job.id].append(job.effect_key)

@@ -31,10 +31,10 @@ def available(client: tenure.Client, pool: str) -> int:
 
 def test_a_key_outlasts_its_job(client: tenure.Client, name: str) -> None:
     jobs: List[tenure.Job] = []
-    id = client.enqueue(name, "30", key=7, key_retention=math.inf)
+    id = client.enqueue(name, "30", key=7, key_retention=math.inf).id
     with working(name, jobs.append, False, visibility=LONG):
         await_state(client, id, "done")
-    assert (client.enqueue(name, "30", key=7), jobs[0].key) == (id, "7")
+    assert (client.enqueue(name, "30", key=7).id, jobs[0].key) == (id, "7")
     with pytest.raises(tenure.MismatchError):
         client.enqueue(name, "99", key=7)
 
@@ -95,7 +95,7 @@ def test_a_forgotten_hold_is_not_renewed(client: tenure.Client, name: str) -> No
     dropped = client.reserve(name, ttl=LONG)._lease
     kept: List[tenure.Reservation] = []
     with working(name, lambda job: kept.append(client.reserve(name, ttl=LONG)), False):
-        await_state(client, client.enqueue(name, ""), "done")
+        await_state(client, client.enqueue(name, "").id, "done")
     assert not dropped.needs_renewal() and not kept[0]._lease.needs_renewal()
     kept[0].confirm()
 
@@ -153,7 +153,7 @@ def test_a_handler_that_never_saw_its_timeout_completes_its_job(
         skip(SOON)
         jobs.append(job)
 
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     with working(name, work, is_async, job_timeout=SOON, visibility=LONG):
         until(lambda: jobs, "the handler")
         await_state(client, id, "done")
@@ -175,7 +175,7 @@ def test_a_handler_that_saw_the_loss_of_its_lease_does_not_complete_its_job(
             await asyncio.sleep(LONG)
 
     drop(network, "heartbeat")
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     with working(name, in_task if is_async else in_thread, is_async, visibility=LONG):
         assert began.wait(SOON)
         skip(LONG)
@@ -213,7 +213,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
             client.once(name, work, ttl=LONG)
 
     client.pool(name).create(1)
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     with working(name, handle, False, job_timeout=SOON, visibility=LONG):
         thread, *leased = until(lambda: held, "the work")
         skip(SOON + _queue.ABANDON_AFTER)
@@ -243,7 +243,7 @@ def test_the_thread_of_a_cancelled_task_is_abandoned(
 
     client.pool(name).create(1)
     drop(network, "confirm")
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     worker = working(name, handle, True, job_timeout=SOON, visibility=LONG)
     with ThreadPoolExecutor(1) as threads, worker:
         try:
@@ -262,7 +262,7 @@ def test_a_repeat_that_gets_a_dead_job_is_logged(
 ) -> None:
     with working(name, lambda job: 1 / 0, False, visibility=LONG):
         for is_repeat in (False, True):
-            await_state(client, client.enqueue(name, "", key=7, max_attempts=1), "dead")
+            await_state(client, client.enqueue(name, "", key=7, max_attempts=1).id, "dead")
             assert ("has this key, and is dead" in caplog.text) == is_repeat
 
 
@@ -271,4 +271,4 @@ def test_a_transaction_enqueues_one_job_for_a_key(
     client: tenure.Client, name: str, options: Any
 ) -> None:
     (reply,) = client.transaction(tenure.Transaction().enqueue(name, "30", **options)).replies
-    assert client.enqueue(name, "30", **options) == reply["job_enqueue"]["jobs"][0]["id"]
+    assert client.enqueue(name, "30", **options).id == reply["job_enqueue"]["jobs"][0]["id"]

@@ -78,7 +78,7 @@ def test_a_trace_follows_a_job_into_each_attempt(
             raise tenure.Retry(delay=0)
 
     with remote({"shop": "7"}):
-        id = client.enqueue(name, "")
+        id = client.enqueue(name, "").id
     with working(name, work, is_async):
         await_state(client, id, "done")
     [send], attempts = traces.named(f"send {name}"), traces.named(f"process {name}")
@@ -125,7 +125,7 @@ def test_the_span_of_an_abandoned_handler_ends_with_its_attempt(
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0.02)
 
-    id = client.enqueue(name, "", max_attempts=1)
+    id = client.enqueue(name, "", max_attempts=1).id
     with working(name, in_task if is_async else in_thread, is_async, job_timeout=60):
         assert began.wait(SOON)
         skip(60 + _queue.ABANDON_AFTER)
@@ -157,7 +157,7 @@ def test_a_context_that_does_not_fit_is_left_out(
 ) -> None:
     with remote({"shop": "7"}):
         headers = {"a": "é" + "x" * (8189 - capacity)}
-        job = read_job(client, client.enqueue(name, "", headers=headers))
+        job = read_job(client, client.enqueue(name, "", headers=headers).id)
     assert [field for field in ("traceparent", "tracestate") if job[field]] == fields
 
 
@@ -168,7 +168,7 @@ def test_a_broken_span_processor_does_not_fail_an_enqueue(
     broken = SpanProcessor()
     setattr(broken, method, lambda *args, **options: 1 / 0)
     traces.provider.add_span_processor(broken)
-    assert read_job(client, client.enqueue(name, ""))["state"] == "ready"
+    assert read_job(client, client.enqueue(name, "").id)["state"] == "ready"
 
 
 def test_once_is_the_parent_of_its_work(client: tenure.Client, name: str, traces: Traces) -> None:

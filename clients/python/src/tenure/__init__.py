@@ -13,6 +13,7 @@ from ._causes import retryable_if_refused
 from ._client import AsyncClient, Client
 from ._counters import AsyncCounter, Counter
 from ._default import (
+    configure_queue,
     counter,
     enqueue,
     exit_on_sigterm,
@@ -20,6 +21,7 @@ from ._default import (
     get_leader,
     idempotent,
     issuer,
+    job_result,
     leader,
     lock,
     once,
@@ -45,6 +47,7 @@ from ._errors import (
     HeldError,
     InFlightError,
     InvalidError,
+    JobFailedError,
     JobTimeoutError,
     LimitError,
     LostError,
@@ -55,12 +58,14 @@ from ._errors import (
     RefusedError,
     RetryableError,
     SessionExpiredError,
+    Snooze,
     TenureError,
     UnavailableError,
     UnknownError,
     WaitEndedError,
 )
 from ._exchange import effect_key
+from ._job_results import AsyncEnqueuedJob, EnqueuedJob
 from ._jobs import AsyncSchedule, Schedule, ScheduleInfo
 from ._kv import Record, Transaction, TransactionResult
 from ._locks import AsyncGrant, Grant, Leader
@@ -78,6 +83,7 @@ __all__ = [
     "AsgiMiddleware",
     "AsyncClient",
     "AsyncCounter",
+    "AsyncEnqueuedJob",
     "AsyncGrant",
     "AsyncPool",
     "AsyncRegistration",
@@ -97,6 +103,7 @@ __all__ = [
     "DeniedError",
     "Done",
     "DuplicateError",
+    "EnqueuedJob",
     "FailedError",
     "FencedError",
     "Grant",
@@ -104,6 +111,7 @@ __all__ = [
     "InFlightError",
     "InvalidError",
     "Job",
+    "JobFailedError",
     "JobTimeoutError",
     "Leader",
     "LimitError",
@@ -129,6 +137,7 @@ __all__ = [
     "Session",
     "SessionExpiredError",
     "Settings",
+    "Snooze",
     "TenureError",
     "Transaction",
     "TransactionResult",
@@ -141,6 +150,7 @@ __all__ = [
     "WatchEvent",
     "Worker",
     "WsgiMiddleware",
+    "configure_queue",
     "counter",
     "effect_key",
     "enqueue",
@@ -149,6 +159,7 @@ __all__ = [
     "get_leader",
     "idempotent",
     "issuer",
+    "job_result",
     "leader",
     "lock",
     "once",

@@ -19,7 +19,7 @@ import sys
 import traceback
 from typing import Any, Iterable, Iterator, List, Optional
 
-from ._errors import RefusedError, RetryableError, TenureError, describe
+from ._errors import RetryableError, TenureError, describe
 from ._lease import now
 
 # Errors can form cycles. After this many, the outcome is unknown.
@@ -74,18 +74,16 @@ def releases_key(error: BaseException, began: float, outer: Optional[BaseExcepti
     return did_nothing
 
 
-def is_undecided(error: BaseException) -> bool:
-    """Whether the error, or an error that it wraps, says that `settle` has not decided yet."""
+def with_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yields the error, and all errors that it wraps."""
     pending = [error]
     for _ in range(CAUSES_MAX):
         if not pending:
             break
         one = pending.pop()
-        if isinstance(one, RefusedError) and one.facts.get("undecided") == "true":
-            return True
+        yield one
         cause = one.__cause__ if one.__suppress_context__ else one.__context__
         pending += _errors([cause, *one.args])
-    return False
 
 
 def _shows_nothing_done(

@@ -9,6 +9,7 @@ import os
 import re
 import ssl
 from typing import (
+    TYPE_CHECKING,
     Any,
     Callable,
     Dict,
@@ -16,6 +17,7 @@ from typing import (
     Iterator,
     List,
     Literal,
+    Mapping,
     Optional,
     Sequence,
     Tuple,
@@ -41,7 +43,8 @@ from ._counters import AsyncCounter, Counter
 from ._errors import InvalidError
 from ._http import locate
 from ._idempotent import KEY_RETENTION, RETENTION, Rule
-from ._jobs import AsyncSchedule, Schedule
+from ._job_results import AsyncEnqueuedJob, job_result
+from ._jobs import AsyncSchedule, JobOptions, Schedule
 from ._keys import Id, key_fields
 from ._locks import AsyncLock, Lock, LockBase
 from ._middleware import MAX_BODY
@@ -52,6 +55,9 @@ from ._session import TTL, AsyncSession, Session, SessionBase
 from ._settle import SettleResult, UnknownAttempt
 from ._steps import Redirectable, awaiting, blocking
 from ._watch import AsyncWatch, Watch
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 # Half of the time for which the server remembers the response to a request id.
 TIMEOUT_MAX = 300.0
@@ -198,8 +204,8 @@ class ClientBase(Redirectable, Generic[L, W]):
 
     def worker(
         self,
-        queue: str,
-        handler: Handler,
+        queue: Union[str, Sequence[str], Mapping[str, Handler]],
+        handler: Optional[Handler] = None,
         *,
         concurrency: int = 1,
         visibility: Optional[float] = None,
@@ -210,11 +216,14 @@ class ClientBase(Redirectable, Generic[L, W]):
         """Returns a worker, which calls `handler` with each `Job` of `queue`. Start it with
         `run()`.
 
-        If the handler returns, the job is done. If it raises, the job is retried later; see `Retry`
-        and `Reject`. The exception is logged with its traceback, to the logger `tenure`. While the
-        `settle` of a `once` is undecided, its error does not use an attempt.
+        If the handler returns, the job is done, and the value is its result: up to 16 KiB of JSON.
+        Other values are dropped with a warning. If it raises, the job is retried later; see
+        `Snooze`, `Retry` and `Reject`. The exception is logged with its traceback, to the logger
+        `tenure`. Waiting for a step, or for the `settle` of a `once`, does not use an attempt.
 
-        concurrency: how many jobs run at the same time.
+        queue: a name, a list of up to 64 names, or a dict with a handler for each name. The queues
+            take turns.
+        concurrency: how many jobs run at the same time, over all queues.
         visibility: after how many seconds another worker gets the job if this one dies. The default
             is the setting of the job or its queue, initially 30.
         job_timeout: how many seconds an attempt may take. `None` or `math.inf` leaves only the
@@ -301,6 +310,8 @@ class Client(ClientBase[Lock, Worker]):
     get_leader = blocking(_locks.get_leader)
     once = blocking(_once.once)
     enqueue = blocking(_jobs.enqueue)
+    job_result = blocking(job_result)
+    configure_queue = blocking(_jobs.configure_queue)
     settings = blocking(_settings.settings)
     issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
@@ -411,7 +422,8 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     transaction = awaiting(_kv.transaction)
     get_leader = awaiting(_locks.get_leader)
     once = awaiting(_once.once)
-    enqueue = awaiting(_jobs.enqueue)
+    job_result = awaiting(job_result)
+    configure_queue = awaiting(_jobs.configure_queue)
     settings = awaiting(_settings.settings)
     issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
@@ -432,6 +444,13 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     def registry(self) -> AsyncRegistry:
         """Returns the registry, to register and find the instances of services."""
         return AsyncRegistry(self._core)
+
+    async def enqueue(
+        self, queue: str, payload: object, **options: Unpack[JobOptions]
+    ) -> AsyncEnqueuedJob:
+        """Adds a job to a queue. See `Client.enqueue`."""
+        added = await self._core.run_async(_jobs.add_job(self, queue, payload, options), "enqueue")
+        return AsyncEnqueuedJob(self._core, queue, options.get("key"), added)
 
     async def watch(
         self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None

@@ -49,12 +49,14 @@ def _of_default(
     return function
 
 
+configure_queue = _of_default(Client.configure_queue)
 counter = _of_default(Client.counter)
 enqueue = _of_default(Client.enqueue)
 get = _of_default(Client.get)
 get_leader = _of_default(Client.get_leader)
 idempotent = _of_default(Client.idempotent, _CurrentDefault)
 issuer = _of_default(Client.issuer)
+job_result = _of_default(Client.job_result)
 leader = _of_default(Client.leader)
 lock = _of_default(Client.lock)
 once = _of_default(Client.once)

@@ -35,6 +35,20 @@ class RetryableError(TenureError):
     next caller then runs it again. Its causes are ignored, even a timeout."""
 
 
+class Snooze(RetryableError):
+    """Raise this in a handler to run the job again after `delay` seconds, without using an attempt.
+    The delay can be up to 366 days. By default it is 1 s, and doubles each time up to a minute.
+
+    In the work of a step or of `once`, it also reports that this work has done nothing."""
+
+    def __init__(self, delay: Optional[float] = None) -> None:
+        super().__init__(delay)
+        # A negative delay can be computed from a time that has passed.
+        self.delay = None if delay is None else max(float(delay), 0)
+        if self.delay is not None and not self.delay <= 366 * 86400:
+            raise InvalidError(f"delay is {delay} s: it must be at most 366 days")
+
+
 class LostError(TenureError):
     """This process must stop: its session, lock, hold, job or attempt has ended."""
 
@@ -59,6 +73,21 @@ class FailedError(TenureError):
             f"`{self.key}` has run before, and failed with status {self.status}. "
             "To run it again, remove its record with `tenure once delete`"
         )
+
+
+class JobFailedError(TenureError):
+    """A job has no result, because it is dead or cancelled. Some of its steps may be done."""
+
+    def __init__(self, id: str, state: str, last_error: str) -> None:
+        super().__init__(id, state, last_error)
+        self.id = id
+        self.state = state
+        """`dead` or `cancelled`."""
+        self.last_error = last_error
+        """The last error of a dead job, or else why the job has ended."""
+
+    def __str__(self) -> str:
+        return f"job {self.id} is {self.state}: {self.last_error}"
 
 
 class RefusedError(TenureError):
@@ -122,8 +151,8 @@ class SessionExpiredError(RefusedError):
 
 
 class InFlightError(RefusedError):
-    """Another caller is doing the same work. With `facts["undecided"]`, the work may have run
-    before a restore, and `settle` has not decided yet."""
+    """Another caller is doing the same work, or a job has not finished. With `facts["undecided"]`,
+    the work may have run before a restore, and `settle` has not decided yet."""
 
 
 class MismatchError(RefusedError):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Dict, List, Literal, Optional, TypedDict, Unio
 from . import _core, _traces
 from ._core import Json, given, milliseconds
 from ._errors import InvalidError, NotFoundError
+from ._job_results import EnqueuedJob
 from ._keys import Id, id_text, key_fields
 from ._results import to_json
 from ._steps import Handle, HasCore, Steps, awaiting, blocking
@@ -50,8 +51,11 @@ class JobOptions(ScheduledJobOptions, total=False):
     on_duplicate: Literal["return", "replace", "error"]
 
 
-def enqueue(on: HasCore, queue: str, payload: object, **options: Unpack[JobOptions]) -> Steps[str]:
-    """Adds a job to `queue`, and returns its id. Raises `LimitError` if the queue is full.
+def enqueue(
+    on: HasCore, queue: str, payload: object, **options: Unpack[JobOptions]
+) -> Steps[EnqueuedJob]:
+    """Adds a job to `queue`, and returns a handle with its `id` and `result()`. Raises `LimitError`
+    if the queue is full.
 
     payload: up to 256 KiB of text, bytes, or anything that JSON can hold. The handler reads it as
     `job.text`, `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.
@@ -60,7 +64,7 @@ def enqueue(on: HasCore, queue: str, payload: object, **options: Unpack[JobOptio
 
     delay: how many seconds to wait before the job may run.
     at: when the job may run, instead of `delay`: a `datetime` with a time zone.
-    key: an idempotency key, such as the order's id. A repeat returns the id of the first job, even
+    key: an idempotency key, such as the order's id. A repeat returns the first job, even
     after that has ended. Another payload raises `MismatchError`. As in `once`, a key that looks
     like a mistake raises `InvalidError`. If the first job is dead or cancelled, a warning is
     logged.
@@ -70,7 +74,7 @@ def enqueue(on: HasCore, queue: str, payload: object, **options: Unpack[JobOptio
     is added.
     merge_until: a job keeps its merge key until it has `started`, the default, or is `done`.
     on_duplicate: what happens if the key or merge key is taken. `return`, the default: the call
-    returns that job's id. `replace`: it also replaces the payload of a job with the merge key that
+    returns that job. `replace`: it also replaces the payload of a job with the merge key that
     has not started. `error`: it raises `DuplicateError`.
     priority: -8 to 7, by default 0. Jobs with a higher priority run first.
     group: jobs of the same group run one after the other, in order.
@@ -83,6 +87,11 @@ def enqueue(on: HasCore, queue: str, payload: object, **options: Unpack[JobOptio
     setting, initially a day.
     expire_after: the job is dead unless it starts within this many seconds. By default, it waits.
     """
+    added = yield from add_job(on, queue, payload, options)
+    return EnqueuedJob(on._core, queue, options.get("key"), added)
+
+
+def add_job(on: HasCore, queue: str, payload: object, options: JobOptions) -> Steps[Json]:
     job = new_job(payload, options)
     with _traces.send_span(queue) as span:
         request = {"queue": queue, "jobs": [span.inject(job)]}
@@ -91,7 +100,62 @@ def enqueue(on: HasCore, queue: str, payload: object, **options: Unpack[JobOptio
         span.set("messaging.message.id", id)
     if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
         log.warning("nothing was added to `%s`: job %s has this key, and is %s", queue, id, state)
-    return id
+    return dict(response["jobs"][0])
+
+
+def configure_queue(
+    on: HasCore,
+    name: str,
+    *,
+    rate_limit: Optional[int] = None,
+    rate_period: Optional[float] = None,
+    in_flight: Optional[int] = None,
+    max_attempts: Optional[int] = None,
+    backoff_first: Optional[float] = None,
+    backoff_max: Optional[float] = None,
+    visibility: Optional[float] = None,
+    retention: Optional[float] = None,
+    done_max: Optional[int] = None,
+    dead_retention: Optional[float] = None,
+    jobs_max: Optional[int] = None,
+    paused: Optional[bool] = None,
+) -> Steps[None]:
+    """Changes the given settings of the queue `name`, and creates it if necessary. Raises
+    `RefusedError` for a value that is out of range.
+
+    rate_limit: how many jobs may start in any `rate_period`, over all workers and including
+    retries. They are spread evenly. Initially 0, which means no limit.
+    rate_period: 0.1 seconds to a day, initially 1.
+    in_flight: how many jobs may run at the same time. Initially 0, which means no limit.
+    max_attempts: 1 to 1,000, initially 20.
+    backoff_first, backoff_max: the longest pause in seconds after the first failure, and the limit
+    up to which it doubles. Initially 5 and 3,600.
+    visibility: after how many seconds the job of a dead worker is delivered again, initially 30.
+    retention, done_max: for how many seconds done jobs and their results are kept, and how many of
+    them. Initially a day, and 10,000.
+    dead_retention: for how many seconds dead jobs are kept, initially 14 days.
+    jobs_max: how many unfinished jobs the queue accepts. Initially 0, which means no limit.
+    paused: whether deliveries are suspended.
+    """
+    settings = given(
+        rate_limit=rate_limit,
+        in_flight=in_flight,
+        max_attempts=max_attempts,
+        done_max=done_max,
+        jobs_max=jobs_max,
+        paused=paused,
+    )
+    durations = given(
+        rate_period=rate_period,
+        backoff_first=backoff_first,
+        backoff_max=backoff_max,
+        visibility=visibility,
+        retention=retention,
+        dead_retention=dead_retention,
+    )
+    for label, seconds in durations.items():
+        settings[f"{label}_ms"] = milliseconds(seconds, label)
+    yield from on._core.change("/v1/queues:configure", {"queue": name, "settings": settings})
 
 
 def new_job(payload: object, options: ScheduledJobOptions) -> Json:

@@ -117,6 +117,13 @@ class Attempt:
         self._lease.check()
 
 
+class Progress:
+    """How far the work has come. This distinguishes its errors from those of its record."""
+
+    has_begun = False
+    has_failed = False
+
+
 def _name(body: Json, granted: Json) -> Json:
     return {"scope": body.get("scope", ""), "key": body["key"], "attempt": granted["attempt"]}
 
@@ -311,25 +318,40 @@ def once(
 
     Raises `FailedError` if a failure is stored under the key, as `tenure once` does for a command.
     """
-    if on_unknown not in ("ask", "retry", "skip"):
-        raise InvalidError(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
-    check_settle(settle, on_unknown)
     core, until = on._core, now() + wait
-    body: Json = {
-        "key": key_text(key),
-        "note": process(),
-        "attempt_ttl_ms": milliseconds(ttl, "ttl"),
-        "on_unknown": on_unknown.upper(),
-    }
+    body = begin_body(key_text(key), ttl, on_unknown, settle)
     if not allow_transaction:
         refuse_transaction("once", body["key"], "it would stay done after a rollback")
     if retention is not None:
         body["retention_ms"] = retention_ms(retention, "retention")
     if fingerprint is not None:
         body["fingerprint"] = fingerprint_of(fingerprint)
+    return (yield from run_once(core, body, work, settle, until, Progress()))
+
+
+def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
+    if on_unknown not in ("ask", "retry", "skip"):
+        raise InvalidError(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
+    check_settle(settle, on_unknown)
+    return {
+        "key": key,
+        "note": process(),
+        "attempt_ttl_ms": milliseconds(ttl, "ttl"),
+        "on_unknown": on_unknown.upper(),
+    }
+
+
+def run_once(
+    core: Core,
+    body: Json,
+    work: Callable[[Attempt], object],
+    settle: Optional[Callable[[UnknownAttempt], SettleResult]],
+    until: float,
+    progress: Progress,
+) -> Steps[Once]:
     span = Span("once", {"tenure.once.key": body["key"], "tenure.once.ran": False})
     with span, span.current():
-        return (yield from _run_or_replay(core, body, work, settle, until, span))
+        return (yield from _run_or_replay(core, body, work, settle, until, progress, span))
 
 
 def _run_or_replay(
@@ -338,6 +360,7 @@ def _run_or_replay(
     work: Callable[[Attempt], object],
     settle: Optional[Callable[[UnknownAttempt], SettleResult]],
     until: float,
+    progress: Progress,
     span: Span,
 ) -> Steps[Once]:
     def ask(attempt: UnknownAttempt) -> Steps[object]:
@@ -367,11 +390,13 @@ def _run_or_replay(
             raise FailedError(body["key"], stored["status"], read_payload(stored, "body"))
         return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
     span.set("tenure.once.ran", True)
+    progress.has_begun = True
     attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
     try:
         result = yield Do(lambda: work(attempt))
         has_run(result)
     except BaseException as error:
+        progress.has_failed = True
         did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
         outcome = {"retryable": True} if did_nothing else unknown(describe(error))
         with contextlib.suppress(TenureError):
@@ -388,6 +413,12 @@ def _run_or_replay(
         raise UnknownError(
             f"`{body['key']}` is done, but this is not stored yet: {error}"
         ) from error
+    if "not_retained" in stored and "job_id" in body:
+        # Otherwise the handler would work until its first retry.
+        detail = f"`{body['key']}` is done, but its result cannot be stored: {encode(result)[1]}"
+        return Once(
+            ran=True, missing=NotRetainedError({"code": "RESULT_NOT_RETAINED", "detail": detail})
+        )
     return Once(result if "not_retained" in stored else decode(stored), ran=True)
 
 

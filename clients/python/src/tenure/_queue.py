@@ -14,7 +14,8 @@ running is abandoned: the attempt fails, and the worker takes the next job. A ha
 late still completes its job, unless it has seen its cancellation.
 
 A job can run twice: a worker may die after the work, or be frozen while another one takes over.
-Send the job's effect key to other systems, or have its token checked where the job writes.
+Put each effect into a step, which is a `once` that belongs to the job. A job whose step runs
+elsewhere or needs a decision is released, and the server wakes it when that step ends.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import itertools
 import json
 import logging
 import math
@@ -29,26 +31,46 @@ import os
 import secrets
 import threading
 import traceback
-from typing import Any, Callable, Dict, List, NoReturn, Optional, Set, Tuple
+from typing import (
+    Any,
+    Callable,
+    Dict,
+    List,
+    Literal,
+    Mapping,
+    NoReturn,
+    Optional,
+    Sequence,
+    Set,
+    Tuple,
+    Union,
+)
 
 from . import _databases, _traces
-from ._causes import is_undecided
+from ._causes import with_causes
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, read_payload
 from ._errors import (
+    FailedError,
+    FencedError,
     InvalidError,
     JobTimeoutError,
     LimitError,
     LostError,
+    NotRetainedError,
     RefusedError,
+    Snooze,
     TenureError,
     UnavailableError,
     UnknownError,
     describe,
 )
 from ._http import retire_connections
+from ._job_results import encode_result
 from ._lease import WorkLease, now
+from ._once import Attempt, Progress, begin_body, run_once
 from ._scope import HandlerScope
-from ._session import process
+from ._session import TTL, process
+from ._settle import SettleResult, UnknownAttempt
 from ._steps import Do, HasCore, Pause, Steps, has_run
 
 log = logging.getLogger("tenure")
@@ -75,6 +97,7 @@ STOP_TIMEOUT = 0.5
 REPORT_TIMEOUT = 0.5
 
 _ACK = "/v1/queues:ack"
+_RELEASE = "/v1/queues:release"
 _CANCEL_WAIT = "/v1/queues:cancel-wait"
 
 
@@ -90,6 +113,10 @@ class Retry(Exception):
 
 class Reject(Exception):
     """Raise this in a handler if no attempt can succeed. The job becomes a dead letter."""
+
+
+# The errors that say how an attempt ends, even after its time limit or the worker's stop.
+_EXPLICIT = (Snooze, Retry, Reject, JobTimeoutError)
 
 
 class _Abandoned(BaseException):
@@ -126,6 +153,14 @@ class Job:
         """The handler has called `sys.exit`."""
         self._is_interrupted = False
         """The worker has stopped, and no longer waits for the handler."""
+        self._core, self._step_scope = core, job.get("step_scope", "")
+        self._is_async = False
+        self._steps: Dict[str, object] = {}
+        """The steps of this attempt that are running or done."""
+        self._unawaited_steps: Set[str] = set()
+        self._final_errors: List[BaseException] = []
+        """The errors of steps that no attempt can get past."""
+        self._result: Json = {}
         core.background.spawn(self._keep(core, _receipt(self)))
 
     @property
@@ -146,6 +181,70 @@ class Job:
         """The payload, read as JSON."""
         return json.loads(self.payload)
 
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], object],
+        *,
+        on_unknown: Literal["ask", "retry", "skip"] = "ask",
+        settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
+        ttl: float = TTL,
+        allow_transaction: bool = False,
+    ) -> Any:
+        """Does `work` unless an earlier attempt of this job has, and returns its value in both
+        cases. In an `AsyncWorker`, await it.
+
+            receipt = job.step("charge", lambda step: charge(order, step.effect_key))
+
+        name: 1 to 128 bytes, without a comma. A job can have 100 steps. Using a name again in one
+        attempt raises `InvalidError`, unless its step has failed.
+        work: gets an `Attempt`, and returns up to 256 KiB of bytes or JSON. If it raises anything
+        but `RetryableError` or `Snooze`, the outcome is unknown.
+        on_unknown: what the next attempt does then, or after a crash. `ask`: the job waits for a
+        decision. `retry`: the work runs again. `skip`: after a crash, the step returns `None`.
+        settle, ttl, allow_transaction: as in `once`.
+
+        Let its errors end the handler. After `InFlightError` and `NeedsReconcileError`, the job
+        waits without using an attempt. After `FailedError`, or `NotRetainedError` for a value that
+        cannot be stored, it is dead. `LostError` means that this delivery has ended.
+        """
+        if not self._step_scope:
+            raise TenureError(f"job {self.id} cannot have steps: upgrade the server")
+        body = begin_body(name + "@" + self.effect_key, ttl, on_unknown, settle)
+        body.update(scope=self._step_scope, job_id=self.id, job_token=self.token)
+        if not allow_transaction:
+            _databases.refuse_transaction("step", name, "it would stay done after a rollback")
+        steps = self._step(name, body, work, settle)
+        if not self._is_async:
+            return self._core.run(steps, "step")
+        self._unawaited_steps.add(name)
+        return self._core.run_async(steps, "step")
+
+    def _step(
+        self,
+        name: str,
+        body: Json,
+        work: Callable[[Attempt], object],
+        settle: Optional[Callable[[UnknownAttempt], SettleResult]],
+    ) -> Steps[Any]:
+        self._unawaited_steps.discard(name)
+        # The server checks the lease, which may have survived an outage.
+        if self._has_timed_out() or self._cancel_requested:
+            self.check()
+        if self._steps.setdefault(name, body) is not body:
+            raise InvalidError(f"the step `{name}` is used twice: give each step its own name")
+        progress = Progress()
+        try:
+            return (yield from run_once(self._core, body, work, settle, 0, progress)).result
+        except BaseException as error:
+            del self._steps[name]
+            if isinstance(error, FencedError) and not progress.has_begun:
+                self._lease.end(str(error))
+                self.check()
+            if isinstance(error, (FailedError, NotRetainedError)) and not progress.has_failed:
+                self._final_errors.append(error)
+            raise
+
     @property
     def cancelled(self) -> bool:
         """Whether `check()` would raise. Once this was read as true, returning from the handler
@@ -158,7 +257,7 @@ class Job:
 
     def check(self) -> None:
         """Raises `LostError` if another worker may have the job, or if the job is cancelled. After
-        the time limit, the error is a `JobTimeoutError`. Call it before each step that matters.
+        the time limit, the error is a `JobTimeoutError`. Call it regularly during long work.
         Once it has raised, returning from the handler no longer completes the job."""
         try:
             if self._has_timed_out():
@@ -228,8 +327,8 @@ class WorkerBase(HasCore):
     def __init__(
         self,
         core: Core,
-        queue: str,
-        handler: Handler,
+        queue: Union[str, Sequence[str], Mapping[str, Handler]],
+        handler: Optional[Handler],
         concurrency: int = 1,
         visibility: Optional[float] = None,
         job_timeout: Optional[float] = JOB_TIMEOUT,
@@ -245,9 +344,16 @@ class WorkerBase(HasCore):
             )
         # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
         self._core = self._client_core = core
-        self._handler, self._grace = handler, grace
-        self._queue, self._concurrency, self._on_error = queue, concurrency, on_error
-        self._body: Json = {"queues": [queue]}
+        self._handlers, self._grace = _handlers(queue, handler), grace
+        self._queues, self._concurrency, self._on_error = (
+            list(self._handlers),
+            concurrency,
+            on_error,
+        )
+        self._name = ", ".join(self._queues)
+        self._turns = itertools.count()
+        self._has_dropped_result = False
+        self._body: Json = {}
         if visibility is not None:
             self._body["visibility_ms"] = milliseconds(visibility, "visibility")
         self._receivers: Dict[str, Receiver] = {}
@@ -341,12 +447,12 @@ class WorkerBase(HasCore):
             if error is None:
                 return
             message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
-            log.warning(message, self._queue, error)
+            log.warning(message, self._name, error)
             while (yield from self._probe()):
                 yield Pause(RETRY_PAUSE)
             if not self._stopping:
                 # Log the recovery at the same level as the outage, so that both are visible.
-                log.warning("the worker of `%s` is connected again", self._queue)
+                log.warning("the worker of `%s` is connected again", self._name)
         finally:
             self._checking_connection.release()
 
@@ -355,7 +461,7 @@ class WorkerBase(HasCore):
         stopped."""
         try:
             with contextlib.suppress(RefusedError):
-                yield from self._core.read("/v1/queues:get", {"name": self._queue}, retry=False)
+                yield from self._core.read("/v1/queues:get", {"name": self._queues[0]}, retry=False)
         except UnavailableError as error:
             named(error, "worker")
             return None if self._stopping else error
@@ -369,9 +475,13 @@ class WorkerBase(HasCore):
         timeout = RECEIVE_TIMEOUT if receiver.timeouts < 2 else SLOW_RECEIVE_TIMEOUT + core.timeout
         # Without a request id, the wait ends with its connection, and a dead client gets no job.
         receive = {**self._body, "worker": receiver.worker, "wait_ms": int(wait * 1000)}
+        # The server searches the queues in order, so rotate them, or the last one could starve.
+        first = next(self._turns) % len(self._queues)
+        receive["queues"] = self._queues[first:] + self._queues[:first]
         path, body = "/v1/queues:receive", receive
         if finished:
-            path, body = _ACK, {"receipts": [_receipt(finished)], "receive": receive}
+            path, body = _ack(finished)
+            body["receive"] = receive
         # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
         # `_waiting`.
         self._waiting.add(receiver.id)
@@ -398,6 +508,17 @@ class WorkerBase(HasCore):
         """Calls the handler."""
         raise NotImplementedError
 
+    def _set_result(self, job: Job, value: object) -> None:
+        """The work is done, so a value that cannot be stored does not fail the job."""
+        try:
+            job._result = encode_result(value)
+        except Exception as error:
+            job._result = {"result_dropped": True}
+            if not self._has_dropped_result:
+                self._has_dropped_result = True
+                message = "job %s of `%s` is done, but its result is dropped: %s"
+                log.warning(message, job.id, job.queue, describe(error))
+
     def _process(self, job: Job) -> Steps[bool]:
         """Runs the handler. Returns whether the job is done and needs an ack."""
         if self._stopping:
@@ -416,15 +537,15 @@ class WorkerBase(HasCore):
         except _Abandoned:
             raise
         except Exception as error:
-            if job._is_interrupted and not isinstance(error, (Retry, Reject, JobTimeoutError)):
+            if job._is_interrupted and not isinstance(error, _EXPLICIT):
                 # The worker has stopped the handler, so the attempt does not count.
                 self._core.deliver_later(*_put_back(job))
                 return False
-            if _waits_for_settle(error, job):
-                yield from self._report(job, "/v1/queues:release", receipt)
+            if release := _release(error, job):
+                yield from self._report(job, _RELEASE, release)
                 return False
             reason = "cancelled" if job._cancel_requested else _describe(error)
-            nack: Json = {**receipt, "reason": reason, "dead": isinstance(error, Reject)}
+            nack: Json = {**receipt, "reason": reason, "dead": _is_final(error, job)}
             if isinstance(error, Retry) and error._delay_ms is not None:
                 nack["delay_ms"] = error._delay_ms
             if isinstance(error, JobTimeoutError) and job._scope.is_abandoned:
@@ -467,7 +588,7 @@ class WorkerBase(HasCore):
                 job.check()
                 raise LostError(f"the handler of job {job.id} returned after it was asked to stop")
         except Exception as error:
-            if isinstance(error, (Retry, Reject, JobTimeoutError)) or not job._has_timed_out():
+            if isinstance(error, _EXPLICIT) or not job._has_timed_out():
                 yield from self._publish_error(error, job)
                 raise
             timeout = job._timeout_error()
@@ -485,7 +606,9 @@ class WorkerBase(HasCore):
         is_requested = job._is_interrupted or job._cancel_requested
         if is_requested and isinstance(error, LostError) and not isinstance(error, JobTimeoutError):
             return  # The handler stopped on request, which is not a failure.
-        if _waits_for_settle(error, job):
+        if isinstance(error, Snooze):
+            return
+        if _release(error, job):
             message = "job %s of `%s` will run again without using an attempt: %s"
             log.warning(message, job.id, job.queue, describe(error))
             return
@@ -495,7 +618,7 @@ class WorkerBase(HasCore):
             try:
                 has_run((yield Do(lambda: hook(error, job))))
             except (Exception, SystemExit):
-                log.exception("on_error of the worker of `%s` has failed", self._queue)
+                log.exception("on_error of the worker of `%s` has failed", self._name)
 
     def _report(self, job: Job, path: str, body: Json) -> Steps[None]:
         """Reports the outcome of a job, even after the worker has stopped."""
@@ -525,22 +648,50 @@ class WorkerBase(HasCore):
             self._core.deliver_later(path, body, self._quiet_since)
 
 
+def _handlers(
+    queue: Union[str, Sequence[str], Mapping[str, Handler]], handler: Optional[Handler]
+) -> Dict[str, Handler]:
+    if queue and isinstance(queue, Mapping) and handler is None:
+        return dict(queue)
+    if queue and not isinstance(queue, Mapping) and handler is not None:
+        return dict.fromkeys([queue] if isinstance(queue, str) else queue, handler)
+    raise InvalidError(
+        "a worker needs queues and a handler, or a dict with a handler for each queue"
+    )
+
+
 def _receipt(job: Job) -> Json:
     return {"id": job.id, "token": job.token}
 
 
 def _ack(job: Job) -> Tuple[str, Json]:
-    return _ACK, {"receipts": [_receipt(job)]}
+    return _ACK, {"receipts": [{**_receipt(job), **job._result}]}
 
 
 def _put_back(job: Job) -> Tuple[str, Json]:
     """The call that returns a job to the queue without counting the attempt."""
-    return "/v1/queues:release", {**_receipt(job), "stopping": True}
+    return _RELEASE, {**_receipt(job), "stopping": True}
 
 
-def _waits_for_settle(error: Exception, job: Job) -> bool:
-    is_final = job._cancel_requested or isinstance(error, (Reject, JobTimeoutError))
-    return not is_final and is_undecided(error)
+def _is_final(error: Exception, job: Job) -> bool:
+    """Whether no attempt can succeed."""
+    return isinstance(error, Reject) or any(one in job._final_errors for one in with_causes(error))
+
+
+def _release(error: Exception, job: Job) -> Optional[Json]:
+    """The request that releases the job, if the error only means that it has to wait."""
+    if job._cancel_requested:
+        return None
+    if isinstance(error, Snooze):
+        delay = {} if error.delay is None else {"delay_ms": milliseconds(error.delay, "delay")}
+        return {**_receipt(job), **delay}
+    if isinstance(error, JobTimeoutError) or _is_final(error, job):
+        return None
+    for one in with_causes(error):
+        if isinstance(one, RefusedError) and ("step" in one.facts or "undecided" in one.facts):
+            awaits_decision = one.code == "NEEDS_RECONCILE" and "undecided" not in one.facts
+            return {**_receipt(job), "reason": str(one), "awaits_decision": awaits_decision}
+    return None
 
 
 def _abandon(job: Job) -> NoReturn:
@@ -590,7 +741,7 @@ class Worker(WorkerBase):
             _databases.close_old()
             _databases.close_broken()
             with job._scope.running():
-                has_run(self._handler(job))
+                self._set_result(job, has_run(self._handlers[job.queue](job)))
             is_done = not job._scope.saw_cancellation
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
@@ -640,7 +791,7 @@ class Worker(WorkerBase):
             for job, name in self._claim_overdue():
                 if len(self._abandoned) >= ABANDONED_MAX and not self._stopping:
                     message = (
-                        f"the worker of `{self._queue}` has stopped, because {ABANDONED_MAX} "
+                        f"the worker of `{self._name}` has stopped, because {ABANDONED_MAX} "
                         "handlers are still running after their timeout: restart this process"
                     )
                     failures.append(TenureError(message))
@@ -751,10 +902,14 @@ class AsyncWorker(WorkerBase):
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job) -> None:
+        job._is_async = True
         try:
             with job._scope.running():
-                result = self._handler(job)
-                has_run(await result if inspect.isawaitable(result) else result)
+                result = self._handlers[job.queue](job)
+                result = has_run(await result if inspect.isawaitable(result) else result)
+            if job._unawaited_steps:
+                raise InvalidError(f"the step `{min(job._unawaited_steps)}` has not run: await it")
+            self._set_result(job, result)
         except SystemExit as error:
             # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.
             job._exits = True

@@ -12,7 +12,9 @@ from typing import Optional, Type, TypeVar
 
 from ._core import PAUSE_MAX, Core, Json, milliseconds
 from ._errors import (
+    ConflictError,
     FencedError,
+    HeldError,
     InFlightError,
     InvalidError,
     RefusedError,
@@ -21,10 +23,11 @@ from ._errors import (
     UnknownError,
     is_temporary,
 )
+from ._keys import Id, id_text, key_fields
 from ._lease import WorkLease, now
 from ._requests import Request
 from ._scope import current_scope
-from ._session import process
+from ._session import TTL, process
 from ._steps import Handle, HasCore, Pause, Steps, awaiting, blocking
 
 HOLD = 60.0
@@ -45,11 +48,40 @@ def available(pool: Handle) -> Steps[int]:
     return int(response["pool"]["available"])
 
 
+def take(
+    pool: Handle, key: Id, quantity: int = 1, *, key_retention: Optional[float] = None
+) -> Steps[bool]:
+    """Reserves and confirms `quantity` units, once for each `key`. Returns whether the key has
+    them: false if too few are free, or if it has given them back. Raises `NotFoundError` if the
+    pool does not exist, and `MismatchError` for a repeat with another quantity.
+
+    key_retention: for how many seconds a repeat is recognised, and the units can be given back: at
+    least 60, or `math.inf`. The default is 7 days.
+    """
+    core, fields = pool._core, key_fields(id_text(key), key_retention)
+    try:
+        hold = yield from reserve(core, ReservationBase, pool.name, quantity, TTL, 0, True, fields)
+    except (HeldError, ConflictError):
+        return False
+    yield from confirm(hold)
+    return True
+
+
+def return_units(pool: Handle, key: Id, quantity: int = 1) -> Steps[None]:
+    """Returns the `quantity` units that `key` has taken or confirmed. A repeat changes nothing.
+    Raises `NotFoundError` if the key has taken none or has expired, and `MismatchError` for another
+    quantity."""
+    body = {"name": pool.name, "quantity": quantity, "key": id_text(key)}
+    yield from pool._core.deliver("/v1/pools:return", body)
+
+
 class Pool(Handle):
-    """Units that `reserve` can take, such as the seats of a concert."""
+    """Units that customers can take or reserve, such as the seats of a concert."""
 
     create = blocking(create)
     available = blocking(available)
+    take = blocking(take)
+    give_back = blocking(return_units)
 
 
 class AsyncPool(Handle):
@@ -57,6 +89,8 @@ class AsyncPool(Handle):
 
     create = awaiting(create)
     available = awaiting(available)
+    take = awaiting(take)
+    give_back = awaiting(return_units)
 
 
 class ReservationBase(HasCore):
@@ -199,12 +233,12 @@ def reserve(
     ttl: float,
     wait: float,
     renew: bool,
-    key_fields: Json,
+    keyed: Json,
 ) -> Steps[H]:
     if quantity < 1:
         raise InvalidError(f"quantity is {quantity}: it must be at least 1")
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
-    body.update(key_fields, owner_id=process())
+    body.update(keyed, owner_id=process())
     wait_until = now() + wait
     while True:
         try:

@@ -1,0 +1,167 @@
+"""Steps, results and snoozing. The conformance scenarios have the rules that all clients share."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import pickle
+from typing import Any, List
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from patience import LONG, SOON, until
+from test_queue import await_state, read_job, working
+
+both_workers = pytest.mark.parametrize("is_async", [False, True])
+
+
+def outcome(
+    client: tenure.Client, queue: str, handler: Any, is_async: bool = False, attempts: int = 1
+) -> Any:
+    client.configure_queue(queue, max_attempts=attempts, backoff_first=0.01, visibility=LONG)
+    with working(queue, handler, is_async):
+        return client.enqueue(queue, "").result(wait=SOON)
+
+
+def test_an_async_job_resumes_after_its_finished_steps(client: tenure.Client, name: str) -> None:
+    charge, mail = Mock(return_value=(1, 2)), Mock(side_effect=[tenure.Snooze(0), "sent"])
+
+    async def handle(job: tenure.Job) -> Any:
+        receipt = await job.step("charge", lambda step: asyncio.to_thread(charge), ttl=LONG)
+        assert receipt == [1, 2]
+        return await job.step("mail", mail, ttl=LONG)
+
+    async def produce() -> Any:
+        async with tenure.AsyncClient() as other:
+            await other.configure_queue(name, max_attempts=1)
+            job = await other.enqueue(name, "", key=7)
+            return await job.result(wait=SOON), await other.job_result(job.id)
+
+    with working(name, handle, True):
+        assert asyncio.run(produce()) == ("sent", "sent")
+    assert (charge.call_count, mail.call_count) == (1, 2)
+    repeat = client.enqueue(name, "", key=7)
+    assert (repeat.duplicate, repeat.state, repeat.result()) == (True, "done", "sent")
+
+
+def test_a_step_that_is_not_awaited_fails_the_job(client: tenure.Client, name: str) -> None:
+    with pytest.raises(tenure.JobFailedError, match="`mail` has not run: await it"):
+        outcome(client, name, lambda job: job.step("mail", Mock()).close(), is_async=True)
+
+
+def test_a_name_is_free_again_only_after_a_failure(client: tenure.Client, name: str) -> None:
+    work = Mock(side_effect=[tenure.RetryableError(), "sent"])
+
+    def handle(job: tenure.Job) -> None:
+        for _ in range(3):
+            with contextlib.suppress(tenure.RetryableError):
+                job.step("mail", work, ttl=LONG)
+
+    with pytest.raises(tenure.JobFailedError, match="`mail` is used twice"):
+        outcome(client, name, handle)
+    assert work.call_count == 2
+
+
+def test_a_value_that_cannot_be_stored_ends_the_job(client: tenure.Client, name: str) -> None:
+    handle = Mock(side_effect=lambda job: job.step("mail", lambda step: object(), ttl=LONG))
+    with pytest.raises(tenure.JobFailedError, match="JSON cannot hold it"):
+        outcome(client, name, handle, attempts=5)
+    handle.assert_called_once()
+
+
+def test_errors_of_the_work_are_not_taken_for_those_of_its_step(
+    client: tenure.Client, name: str
+) -> None:
+    work = Mock(side_effect=[tenure.FencedError({}), tenure.NotRetainedError({}), None])
+
+    def handle(job: tenure.Job) -> str:
+        with contextlib.suppress(tenure.FencedError):
+            job.step("a", work, on_unknown="retry", ttl=LONG)
+            return "done"
+        return str(job.step("a", work, on_unknown="retry", ttl=LONG))
+
+    assert outcome(client, name, handle, attempts=2) == "done"
+
+
+@both_workers
+def test_a_job_continues_after_a_decision(client: tenure.Client, name: str, is_async: bool) -> None:
+    client.configure_queue(name, max_attempts=2, backoff_first=0.01)
+    job, work = client.enqueue(name, ""), Mock(side_effect=TimeoutError())
+    with working(name, lambda job: job.step("mail", work, ttl=LONG), is_async):
+        until(lambda: int(read_job(client, job.id)["remaining_ms"]) > 2000 * SOON, "the pause")
+        [step] = read_job(client, job.id)["steps"]
+        record = {"scope": step["scope"], "key": step["key"]}
+        token = client.read("idempotency:get", record)["record"]["attempt"]
+        client.change(
+            "idempotency:reconcile", {**record, "attempt": token, "complete": {"body": "sent"}}
+        )
+        assert job.result(wait=SOON) == "sent"
+    work.assert_called_once()
+
+
+def test_a_snooze_has_its_delay_and_is_no_failure(client: tenure.Client, name: str) -> None:
+    job, on_error = client.enqueue(name, "", max_attempts=1), Mock()
+    with working(name, Mock(side_effect=tenure.Snooze(86400)), False, on_error=on_error):
+        until(lambda: int(read_job(client, job.id)["remaining_ms"]) > 80_000_000, "the snooze")
+    on_error.assert_not_called()
+    with pytest.raises(tenure.InFlightError):
+        job.result()
+    for delay in (math.inf, math.nan):
+        with pytest.raises(tenure.InvalidError):
+            tenure.Snooze(delay)
+
+
+@both_workers
+def test_dropped_results_are_logged_once(
+    client: tenure.Client, name: str, is_async: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    values = [object(), "é" * 8192, math.nan]
+    with working(name, Mock(side_effect=values), is_async):
+        for _ in values:
+            with pytest.raises(tenure.NotRetainedError):
+                client.enqueue(name, "").result(wait=SOON)
+    assert caplog.text.count("its result is dropped") == 1
+
+
+def test_a_wait_outlasts_an_outage(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = client.enqueue(name, "")
+    with working(name, lambda job: "42", False):
+        await_state(client, job.id, "done")
+    reads = [tenure.UnavailableError(), client._core.read("/v1/jobs:get", {"id": job.id})]
+    monkeypatch.setattr(client._core, "read", Mock(side_effect=reads))
+    assert job.result(wait=SOON) == "42"
+
+
+def test_a_cancelled_job_is_reported_although_its_key_is_free(
+    client: tenure.Client, name: str
+) -> None:
+    job = client.enqueue(name, "", key=1)
+    client.change("queues:cancel", {"id": job.id})
+    with pytest.raises(tenure.JobFailedError) as failure:
+        job.result()
+    assert pickle.loads(pickle.dumps(failure.value)).state == "cancelled"
+
+
+def test_each_queue_has_its_own_handler(client: tenure.Client, name: str) -> None:
+    handlers: Any = {f"{name}-a": lambda job: "a", f"{name}-b": lambda job: "b"}
+    with working(handlers, None, False):
+        assert [client.enqueue(queue, "").result(wait=SOON) for queue in handlers] == ["a", "b"]
+    wrong: List[Any] = [(name, None), ([], print), (handlers, print)]
+    for arguments in wrong:
+        with pytest.raises(tenure.InvalidError):
+            client.worker(*arguments)
+
+
+def test_units_are_taken_and_given_back_once(client: tenure.Client, name: str) -> None:
+    pool = client.pool(name)
+    pool.create(3)
+    assert [pool.take(1, 2), pool.take(1, 2), pool.take(2, 2)] == [True, True, False]
+    pool.give_back(1, 2)
+    pool.give_back(1, 2)
+    assert (pool.take(1, 2), pool.available()) == (False, 3)
+    with pytest.raises(tenure.NotFoundError):
+        pool.give_back(2, 2)
