@@ -20,6 +20,7 @@ import tenure
 from conftest import HERE, Programs, Server
 from patience import SOON, until
 from tenure import testing
+from test_docs import blocks
 from test_queue import await_state, read_job
 
 RECIPES = HERE.parent / "recipes"
@@ -37,7 +38,7 @@ def end_holder(client: tenure.Client, lock: str) -> None:
 
 
 def shorten_backoff(client: tenure.Client, queue: str) -> None:
-    client.change("queues:configure", {"queue": queue, "settings": {"backoff_first_ms": 10}})
+    client.configure_queue(queue, backoff_first=0.01)
 
 
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
@@ -95,17 +96,47 @@ def test_charge_web(programs: Programs, client: tenure.Client, name: str) -> Non
     assert len(programs.lines("charges.log")) == 2
 
 
+def test_checkout_as_in_the_guide(programs: Programs, client: tenure.Client) -> None:
+    """`tests/mishaps` kills it at each step."""
+    worker, producer, *_ = blocks("docs/guides/steps.md", "python")
+    assert worker == Path(recipe("checkout")).read_text()
+    client.pool("lamps").create(1)
+    programs.start(recipe("checkout"))
+    assert programs.run("-c", producer) == "paid\npaid\n"
+
+
+def test_the_example_shop(programs: Programs) -> None:
+    shop = programs.start(str(HERE.parents[2] / "examples/checkout/app.py"), "0")
+    assert shop.stdout
+    address = shop.stdout.readline().split("http://")[1].strip()
+
+    def buy(order: str, card: str = "good") -> Any:
+        with closing(http.client.HTTPConnection(address, timeout=SOON)) as customer:
+            customer.request("POST", f"/orders/{order}", f"card={card}")
+            response = customer.getresponse()
+            return buy(order, card) if response.status == 202 else json.load(response)["status"]
+
+    try:
+        assert [buy("1"), buy("1"), buy("2", "declined")] == ["paid", "paid", "declined"]
+        assert buy("2") == "another card needs a new order"
+        assert [buy("3", "flaky"), buy("4")] == ["paid", "sold out"]
+    finally:
+        shop.terminate()
+        output = shop.communicate(timeout=SOON)[0]
+    assert output.count("bank: charged") == output.count("mail: receipt") == 2
+
+
 def test_charge_queue(programs: Programs, client: tenure.Client, name: str) -> None:
     shorten_backoff(client, "charges")
-    job = client.enqueue("charges", {"order": name}, key=name)
+    job = client.enqueue("charges", {"order": name}, key=name).id
     first = programs.start(recipe("charge_queue"), role="dies")
     until(lambda: programs.lines("charges.log"), "the charge")
-    assert client.enqueue("charges", {"order": name}, key=name) == job
+    assert client.enqueue("charges", {"order": name}, key=name).id == job
     first.kill()
     programs.start(recipe("charge_queue"))
     await_state(client, job, "done")
     assert len(programs.lines("charges.log")) == 1
-    await_state(client, client.enqueue("charges", {"order": f"{name}-2"}), "done")
+    await_state(client, client.enqueue("charges", {"order": f"{name}-2"}).id, "done")
     assert len(programs.lines("charges.log")) == 2
 
 
@@ -215,7 +246,7 @@ def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Serve
 
 def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> None:
     shorten_backoff(client, "mails")
-    job = client.enqueue("mails", name, max_attempts=3)
+    job = client.enqueue("mails", name, max_attempts=3).id
     first = programs.start(recipe("worker_pool"), role="dies")
     until(lambda: programs.lines("mails.log"), "the mail")
     first.kill()
@@ -223,7 +254,7 @@ def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> No
     await_state(client, job, "dead")
     assert "NeedsReconcileError" in read_job(client, job)["attempts"][-1]["error"]
     other = f"{name}-2"
-    job = client.enqueue("mails", other)
+    job = client.enqueue("mails", other).id
     until(lambda: other in programs.lines("mails.log"), "the next mail")
     # On SIGTERM, the worker finishes its job and takes no new one.
     second.send_signal(signal.SIGTERM)
@@ -239,7 +270,7 @@ def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> N
     db.execute("create table done (job text primary key)")
     db.execute("create table credit (customer text, cents int)")
     shorten_backoff(client, "customers")
-    job = client.enqueue("customers", name)
+    job = client.enqueue("customers", name).id
     never_acks = "import tenure; tenure._queue._ack = input; import welcome_once"
     first = programs.start("-c", never_acks, role="dies")
     until(lambda: db.execute("select * from credit").fetchall(), "the credit")
