@@ -39,10 +39,16 @@ class Recipe:
     script: str = ""
     # A pattern for the mishaps that cannot happen, and the reason.
     without: tuple = ()
+    # The payload of the job or request.
+    payload: str = '{"order":"1"}'
+    # Commands that prepare the server.
+    setup: tuple = ()
+    # The program, if it is not among the recipes of its language.
+    file: str = ""
 
     def __post_init__(self):
         self.language, self.stem = re.split("[/:]", self.name)[:2]
-        self.source = ROOT / SOURCES[self.language].replace("*", self.stem)
+        self.source = ROOT / (self.file or SOURCES[self.language].replace("*", self.stem))
         readme = ROOT / f"clients/{self.language}/recipes/README.md"
         self.page = (self.source if self.language == "shell" else readme).read_text()
         self.schema = ";".join(re.findall(r"create table \w+ \([^)]*\)", self.page))
@@ -60,7 +66,7 @@ class Recipe:
                 return f'"$PYTHON" -m gunicorn {self.stem}:app --threads 8 -b 127.0.0.1:$PORT --no-control-socket'
             return f'"$PYTHON" {self.source.name} {self.command}'
         if self.language == "typescript":
-            client = self.source.parents[1]
+            client = ROOT / "clients/typescript"
             for file in self.source, WORLD / "provider.js", client / "package.json":
                 shutil.copy(file, directory)
             for name in "build", "node_modules":
@@ -83,8 +89,56 @@ class Recipe:
         return printed[0].replace("http://127.0.0.1:8000", "$PROVIDER").replace(":8080", ":$PORT")
 
 
+# What a step does: it calls a provider that honours idempotency keys, ignores them, or responds
+# with 402. A local step calls no provider.
+KEYED, UNKEYED, DECLINED, LOCAL = "keyed", "unkeyed", "declined", "local"
+
+
+@dataclasses.dataclass
+class Job(Recipe):
+    """One path through a handler with steps, and how it must end."""
+
+    # The steps on this path, and what each one does. A step calls the provider under its own name.
+    steps: dict = dataclasses.field(default_factory=dict)
+    # Further calls of Tenure's API, before which the worker is killed.
+    calls: tuple = ()
+    # What the handler returns.
+    result: object = None
+    # How many units of all pools are available in the end.
+    available: int = 0
+
+
+def checkout(language):
+    def path(variant, stock, **fields):
+        setup = [f"tenure pool create lamps {stock}"]
+        return Job(f"{language}/checkout{variant}", queue="checkouts", setup=setup, **fields)
+
+    yield path(
+        "",
+        stock=2,
+        steps={"stock": LOCAL, "charge": KEYED, "mail": UNKEYED},
+        calls=["reservations:confirm"],
+        result="paid",
+        available=1,
+        without=("mail-(restart|hang|slow|repeat|restore)", "the charge covers them"),
+    )
+    yield path(
+        ":declined",
+        stock=2,
+        steps={"stock": LOCAL, "charge": DECLINED},
+        calls=["pools:return"],
+        result="declined",
+        available=2,
+        without=("stock|charge-kill-at-begin", "nothing is declined yet"),
+    )
+    yield path(":sold-out", stock=0, steps={"stock": LOCAL}, result="sold out")
+
+
 OUTBOX = {"table": "tenure_outbox", "without": ("restart|restore", "only the relay calls Tenure")}
 RECIPES = [
+    *checkout("python"),
+    *checkout("typescript"),
+    *checkout("go"),
     Recipe("python/charge_once", "ann", has_keys=True),
     Recipe("python/charge_settled", "ann"),
     Recipe("python/charge_web", path="orders/1/charge"),

@@ -9,32 +9,37 @@ import json
 import os
 import pathlib
 import re
+import runpy
+import selectors
+import shlex
 import shutil
 import signal
 import socket
+import socketserver
 import sqlite3
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import urllib.request
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 
 import psycopg
 
 from launch import TENURE, Member, environment, reserve_port, until
-from recipes import RECIPES, WORLD, check_that_all_are_known
+from recipes import DECLINED, KEYED, RECIPES, UNKEYED, WORLD, Job, check_that_all_are_known
 from results import run_all
 
 # Only ends a cell that hangs.
 LIMIT = 240
-ORDER = '{"order":"1"}'
 REPORTS_UNKNOWN = re.compile(r"needs.?reconcile|may have done|may already be done", re.I)
 # Cells that wait for no lease.
 SAMPLE = [
     "python/charge_queue/restore",
     "python/charge_web/error-after",
+    "python/checkout/mail-error-after",
     "python/worker_pool/refusal",
     "typescript/charge-order/repeat-at-once",
     "typescript/last-seat/repeat-later",
@@ -43,42 +48,77 @@ SAMPLE = [
     "shell/last-seat/kill-before",
     "shell/worker-pool/error-after",
 ]
+# Where a mishap strikes in a job with steps: at a step's provider, or at a call to Tenure.
+Target = collections.namedtuple("Target", "step call", defaults=[None, None])
 # Starting is the only part of a cell that keeps a processor busy.
 starting = threading.Semaphore(4)
 
 
 class Provider(http.server.ThreadingHTTPServer):
-    """Counts effects. The first call for one waits until the mishap has set `first_status`."""
+    """Counts the effects of each step. The first call of `step` waits until the mishap has set
+    `first_status`. In a recipe without steps, all calls belong to the step `None`."""
 
-    def __init__(self, has_keys):
+    def __init__(self, recipe, step):
         super().__init__(("127.0.0.1", 0), ProviderRequest)
-        self.url, self.has_keys = f"http://127.0.0.1:{self.server_port}", has_keys
+        self.url, self.step = f"http://127.0.0.1:{self.server_port}", step
+        self.kinds = recipe.steps if isinstance(recipe, Job) else {None: KEYED if recipe.has_keys else UNKEYED}
         self.calls, self.effects, self.lock = [], [], threading.Lock()
         self.first_status = concurrent.futures.Future()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
-    def take_effect(self, key):
+    def take_effect(self, step, key):
         with self.lock:
-            if not (self.has_keys and key and key in self.effects):
-                self.effects.append(key)
+            if not (self.kinds.get(step) == KEYED and key and (step, key) in self.effects):
+                self.effects.append((step, key))
+
+    def counts(self):
+        return collections.Counter(step for step, _ in self.effects)
+
+    def status(self, action, key):
+        step = None if None in self.kinds else action
+        if self.kinds.get(step) == DECLINED:
+            return 402
+        with self.lock:
+            is_first = step == self.step and not self.calls
+            if is_first:
+                self.calls.append(key)
+        if is_first:
+            return self.first_status.result()
+        self.take_effect(step, key)
+        return 200
 
 
 class ProviderRequest(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        provider, status, (action, _, key) = self.server, 200, self.path.partition("?")
-        if action == "/effect":
-            with provider.lock:
-                is_first = not provider.calls
-                provider.calls.append(key)
-            if is_first:
-                status = provider.first_status.result()
-            else:
-                provider.take_effect(key)
-        if status:
-            body = b"receipt" if status == 200 and key in provider.effects else b""
+        provider, (action, _, key) = self.server, self.path[1:].partition("?")
+        if status := 200 if action == "find" else provider.status(action, key):
+            body = b"receipt" if status == 200 and any(key == it for _, it in provider.effects) else b""
             with contextlib.suppress(ConnectionError):
                 self.wfile.write(b"HTTP/1.0 %d \r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body))
+
+
+class Proxy(socketserver.ThreadingTCPServer):
+    """Forwards a worker's calls to Tenure, except those that match `pattern`."""
+
+    daemon_threads = True
+
+    def __init__(self, endpoint, pattern):
+        super().__init__(("127.0.0.1", 0), None)
+        self.upstream, self.pattern, self.has_matched = tuple(endpoint.split(":")), pattern.encode(), False
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def finish_request(self, worker, _address):
+        request, selector = b"", selectors.PollSelector()
+        with contextlib.suppress(OSError), socket.create_connection(self.upstream) as member:
+            for side in worker, member:
+                selector.register(side, selectors.EVENT_READ)
+            while data := (side := selector.select()[0][0].fileobj).recv(65536):
+                request = request + data if side is worker else b""
+                if re.search(self.pattern, request, re.S):
+                    self.has_matched = True
+                else:
+                    (member if side is worker else worker).sendall(data)
 
 
 @contextlib.contextmanager
@@ -108,9 +148,9 @@ class Cell(contextlib.ExitStack):
     """One recipe with its own server and provider. A request is a process: the recipe itself, or the
     command that gives work to its service, which is a worker or a web server."""
 
-    def __init__(self, recipe, command):
+    def __init__(self, recipe, command, target):
         super().__init__()
-        self.recipe, self.command = recipe, command
+        self.recipe, self.command, self.target = recipe, command, target
         self.requests, self.services, self.failing_jobs, self.logs = [], [], [], {}
 
     def start(self, files):
@@ -121,7 +161,7 @@ class Cell(contextlib.ExitStack):
         self.directory = shutil.copytree(files, pathlib.Path(self.member.directory, "work"), symlinks=True)
         (self.directory / "bin").mkdir()
         (self.directory / "bin/tenure").symlink_to(TENURE)
-        self.provider = self.enter_context(Provider(recipe.has_keys))
+        self.provider = self.enter_context(Provider(recipe, self.target.step))
         self.callback(self.provider.shutdown)
         self.environment = environment(
             PATH=f"{self.directory}/bin:{os.environ['PATH']}",
@@ -134,6 +174,8 @@ class Cell(contextlib.ExitStack):
             PGDATABASE=f"cell{self.port}",
             DATABASE_URL="",
         )
+        for command in recipe.setup:
+            self.run(command)
         if recipe.pool:
             self.run(f"tenure pool create {recipe.pool} 1")
         if recipe.sqlite_table:
@@ -187,12 +229,12 @@ class Cell(contextlib.ExitStack):
             until(lambda: socket.create_connection(("127.0.0.1", self.port))).close()
 
     def request(self):
-        command = self.command
+        command, payload = self.command, shlex.quote(self.recipe.payload)
         if self.recipe.queue:
-            command = f"tenure queue put {self.recipe.queue} '{ORDER}' --key order-1"
+            command = f"tenure queue put {self.recipe.queue} {payload} --key order-1"
         if self.recipe.path:
             headers = "-H User:ann -H X-User:ann -H Idempotency-Key:8f14e45f-ceea-467f -H Content-Type:application/json"
-            command = f"curl -sS --fail-with-body {headers} -d '{ORDER}' 127.0.0.1:$PORT/{self.recipe.path}"
+            command = f"curl -sS --fail-with-body {headers} -d {payload} 127.0.0.1:$PORT/{self.recipe.path}"
         self.requests.append(self.spawn(command))
         return self.requests[-1]
 
@@ -221,7 +263,7 @@ class Cell(contextlib.ExitStack):
             return self.database.execute(f"select count(*) from {table}").fetchall()[0][0]
         if self.recipe.counter:
             return sum(int(it["value"]) for it in self.rows("counters", f"prefix={self.recipe.counter}")) // 500
-        return len(self.provider.effects)
+        return self.provider.counts()[self.target.step]
 
     # ---- The steps of a mishap ----
 
@@ -241,7 +283,7 @@ class Cell(contextlib.ExitStack):
 
     def take_effect(self):
         if not self.recipe.sqlite_table:
-            self.provider.take_effect(self.provider.calls[0])
+            self.provider.take_effect(self.target.step, self.provider.calls[0])
 
     def respond(self, status):
         """Ends the first call. With None, its connection is closed without a response."""
@@ -322,6 +364,71 @@ class Cell(contextlib.ExitStack):
         return "one effect, and an error" if effects else "no effect, and an error"
 
 
+class JobCell(Cell):
+    """A job with steps, which must always finish. The cell also plays the operator."""
+
+    proxy = None
+    has_decided = False
+
+    def start_service(self):
+        if not self.target.call or self.proxy:
+            return super().start_service()
+        self.proxy = self.enter_context(Proxy(self.member.endpoint, self.target.call))
+        self.callback(self.proxy.shutdown)
+        self.services.append(
+            self.spawn(f"env TENURE_ENDPOINTS=127.0.0.1:{self.proxy.server_address[1]} {self.command}")
+        )
+
+    def begin(self):
+        def has_arrived():
+            assert not (self.jobs("done") or self.jobs("dead")), f"the job has ended before {self.target}"
+            return self.proxy.has_matched if self.proxy else self.provider.calls
+
+        # On a stalled machine, a request can time out.
+        self.wait(lambda: self.exit_code(self.request()) == 0, "the enqueue")
+        self.wait(has_arrived, self.target)
+
+    def job(self):
+        name = json.dumps({"queue": self.recipe.queue, "key": "order-1"}).encode()
+        with urllib.request.urlopen(f"http://{self.member.endpoint}/v1/jobs:get", name, LIMIT) as response:
+            return json.load(response)["job"]
+
+    def decide(self, job):
+        """If the job waits for a decision, makes it from the provider's records."""
+        if job["state"] != "backoff" or job["attempts"][-1]["how"] != "released":
+            return
+        for step in job["steps"]:
+            if step["state"] == "needs-reconcile":
+                assert self.recipe.steps.get(step["name"]) == UNKEYED, f"`{step['name']}` is safe to retry, but asks"
+                decision = "complete --body receipt" if self.provider.counts()[step["name"]] else "release"
+                # This fails if the step's `settle` decides first.
+                self.exit_code(self.spawn(f"tenure once reconcile {shlex.quote(step['key'])} {decision}"))
+                self.has_decided = True
+
+    def settle(self):
+        def has_ended():
+            self.decide(job := self.job())
+            return job["state"] in ("done", "dead")
+
+        self.wait(lambda: self.exit_code(self.requests[-1]) == 0 or not self.request(), "the enqueue")
+        self.wait(has_ended, "the job")
+
+    def outcome(self, mishap):
+        self.settle()
+        self.request()
+        self.settle()
+        recipe, job, counts = self.recipe, self.job(), self.provider.counts()
+        assert job["state"] == "done", f"the job is {job['state']}"
+        assert json.loads(job["result"] or "null") == recipe.result, f"the result is {job['result']}"
+        assert self.seats("available") == recipe.available, f"{self.seats('available')} units are available"
+        repeated = [it for it in counts if mishap is restore and recipe.steps.get(it) == UNKEYED and counts[it] == 2]
+        expected = [it for it, kind in recipe.steps.items() if kind in (KEYED, UNKEYED)]
+        assert counts == collections.Counter(expected + repeated), f"the effects are {dict(counts)}"
+        if repeated:
+            return "repeated after a restore, without keys"
+        return "each effect once, after a decision" if self.has_decided else "each effect once"
+
+
 # ---- The mishaps. Each starts while the first call waits at the provider, before its effect. ----
 
 
@@ -363,6 +470,11 @@ def kill_after(cell):
     cell.start_service()
 
 
+def kill_at_call(cell):
+    assert cell.kill(cell.victim()) == -signal.SIGKILL
+    cell.start_service()
+
+
 def sigterm(cell):
     process = cell.victim()
     process.terminate()
@@ -398,7 +510,8 @@ def restore(cell):
     shutil.rmtree(cell.member.data)
     cell.run(f"tenure restore backup --data-dir {cell.member.data} --name {cell.member.name} --replace")
     cell.member.start()
-    assert not (cell.records("completed") or cell.seats("confirmed")), "the restore has lost nothing"
+    if not cell.recipe.setup:
+        assert not (cell.records("completed") or cell.seats("confirmed")), "the restore has lost nothing"
     assert not any(int(it["done"]) for it in cell.rows("queues")), "the restore has lost nothing"
     cell.requests.clear()
     cell.request()
@@ -416,15 +529,33 @@ def repeat_later(cell):
 
 
 # The longest come first.
-MISHAPS = restart, hang, slow, kill_before, kill_after, sigterm, refusal, error_after, restore
+MISHAPS = restart, hang, slow, kill_before, kill_after, kill_at_call, sigterm, refusal, error_after, restore
 MISHAPS += repeat_at_once, repeat_later
 
 
-def run_cell(name, recipe, mishap, command, files):
+def targets(recipe, mishap):
+    """Yields the label and the target of each cell."""
+    label = mishap.__name__.replace("_", "-")
+    if not isinstance(recipe, Job):
+        if mishap is not kill_at_call:
+            yield label, Target()
+    elif mishap is kill_at_call:
+        for step in recipe.steps:
+            for call in "begin", "complete":
+                yield f"{step}-kill-at-{call}", Target(call=f'idempotency:{call}.*"{re.escape(step)}@')
+        for call in *recipe.calls, "queues:ack":
+            yield f"kill-at-{call.split(':')[1]}", Target(call=call)
+    else:
+        for step, kind in recipe.steps.items():
+            if kind in (KEYED, UNKEYED):
+                yield f"{step}-{label}", Target(step)
+
+
+def run_cell(name, recipe, mishap, target, command, files):
     # The key of a cron job is the date, which must not change during the cell.
     if "cron" in name and (until_midnight := -time.time() % 86400) < 2 * LIMIT:
         time.sleep(until_midnight)
-    with Cell(recipe, command) as cell:
+    with (JobCell if isinstance(recipe, Job) else Cell)(recipe, command, target) as cell:
         try:
             with starting:
                 cell.start(files)
@@ -445,26 +576,28 @@ def main():
     parser.add_argument("filter", nargs="?", default="", help="a regular expression for LANGUAGE/RECIPE/MISHAP")
     parser.add_argument("--sample", action="store_true", help="run a few cells that wait for no lease")
     parser.add_argument("--jobs", type=int, default=100, help="how many cells run at once")
+    parser.add_argument("--recipes", metavar="FILE", help="run the RECIPES of this Python file instead")
     arguments = parser.parse_args()
     check_that_all_are_known()
+    known = runpy.run_path(arguments.recipes)["RECIPES"] if arguments.recipes else RECIPES
     cells = {}
     for mishap in MISHAPS:
-        label = mishap.__name__.replace("_", "-")
-        for recipe in RECIPES:
-            if not (recipe.without and re.match(recipe.without[0], label)):
-                cells[f"{recipe.name}/{label}"] = recipe, mishap
+        for recipe in known:
+            for label, target in targets(recipe, mishap):
+                if not (recipe.without and re.match(recipe.without[0], label)):
+                    cells[f"{recipe.name}/{label}"] = recipe, mishap, target
     cells = {it: cells[it] for it in (SAMPLE if arguments.sample else cells) if re.search(arguments.filter, it)}
     with contextlib.ExitStack() as stack:
         files = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        recipes = {recipe.name: recipe for recipe, _ in cells.values()}
+        recipes = {recipe.name: recipe for recipe, *_ in cells.values()}
         commands = {name: recipe.install(files / name) for name, recipe in recipes.items()}
         if any(it.table for it in recipes.values()):
             stack.enter_context(postgres())
         pool = concurrent.futures.ThreadPoolExecutor(arguments.jobs)
         stack.callback(pool.shutdown, cancel_futures=True)
         runs = {
-            name: pool.submit(run_cell, name, recipe, mishap, commands[recipe.name], files / recipe.name)
-            for name, (recipe, mishap) in cells.items()
+            name: pool.submit(run_cell, name, recipe, mishap, target, commands[recipe.name], files / recipe.name)
+            for name, (recipe, mishap, target) in cells.items()
         }
         outcomes = collections.Counter(it.result() for it in runs.values() if not it.exception())
     for outcome, count in outcomes.most_common():

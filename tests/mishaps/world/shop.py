@@ -1,6 +1,7 @@
 """Replaces the module of the Python recipes with calls to the provider."""
 
 import os
+import urllib.error
 import urllib.request
 
 
@@ -10,11 +11,16 @@ def call(action, key=""):
 
 
 def charge(order, key):
-    return call("effect", key)
+    return call("charge", key)
 
 
 def pay(order, key):
-    return bool(call("effect", key))
+    try:
+        return bool(charge(order, key))
+    except urllib.error.HTTPError as error:
+        if error.code != 402:
+            raise
+        return False
 
 
 def find_receipt(key):
@@ -22,8 +28,8 @@ def find_receipt(key):
 
 
 def send_mail(address):
-    call("effect")
+    call("mail")
 
 
 def write_report(key):
-    call("effect", key)
+    call("report", key)

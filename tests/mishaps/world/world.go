@@ -11,16 +11,28 @@ import (
 
 var ErrDeclined = errors.New("the card was declined")
 
-func Charge(key, _ string) (string, error)  { return call(context.Background(), "effect?"+key) }
+func Charge(key, _ string) (string, error)  { return call(context.Background(), "charge?"+key) }
 func FindCharge(key string) (string, error) { return call(context.Background(), "find?"+key) }
 func Report(key, day string) error          { return ChargeIdempotently(context.Background(), key, day) }
-func Mail(string) error                     { return Report("", "") }
 func Think()                                { Report("", "") }
 func Sales() int                            { return 1 }
 
-func ChargeIdempotently(ctx context.Context, key, _ string) error {
-	_, err := call(ctx, "effect?"+key)
+func Mail(string) error {
+	_, err := call(context.Background(), "mail")
 	return err
+}
+
+func ChargeIdempotently(ctx context.Context, key, _ string) error {
+	_, err := call(ctx, "charge?"+key)
+	return err
+}
+
+func Pay(ctx context.Context, key, order string) (bool, error) {
+	err := ChargeIdempotently(ctx, key, order)
+	if errors.Is(err, ErrDeclined) {
+		return false, nil
+	}
+	return err == nil, err
 }
 
 type statusError struct{ StatusCode int }
@@ -37,6 +49,9 @@ func call(ctx context.Context, path string) (string, error) {
 		return "", err
 	}
 	defer response.Body.Close()
+	if response.StatusCode == http.StatusPaymentRequired {
+		return "", ErrDeclined
+	}
 	if response.StatusCode != http.StatusOK {
 		return "", statusError{response.StatusCode}
 	}
