@@ -87,11 +87,23 @@ func (r *RefusedError) Error() string { return "tenure: " + r.Detail + " (" + st
 
 // Is makes errors.Is(err, ErrHeld) true for a refusal with that code.
 func (r *RefusedError) Is(target error) bool {
-	return target == r.Code || target == errUndecided && r.Facts["undecided"] == "true"
+	switch target {
+	case errUndecided:
+		return r.Facts["undecided"] == "true"
+	case errStepRunning:
+		return r.Code == ErrInFlight && r.Facts["step"] != ""
+	case errStepUnknown:
+		return r.Code == ErrNeedsReconcile && r.Facts["step"] != ""
+	}
+	return target == r.Code
 }
 
-// errUndecided matches a refusal that lasts only until a Settle function has decided.
-var errUndecided = errors.New("undecided")
+// These match the refusals for which a job waits, instead of failing.
+var (
+	errUndecided   = errors.New("a Settle function has not decided")
+	errStepRunning = errors.New("a step is still running")
+	errStepUnknown = errors.New("a step's outcome is unknown")
+)
 
 func (r *RefusedError) markUndecided() {
 	if r.Facts == nil {

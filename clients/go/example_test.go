@@ -60,6 +60,35 @@ func ExampleClient_Worker() {
 	// Output: ada en 5
 }
 
+func ExampleStep() {
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	client := connect()
+	charge := func(context.Context, tenure.Attempt) (string, error) {
+		fmt.Println("charged")
+		return "receipt 17", nil
+	}
+	checkout := func(ctx context.Context, job *tenure.Job) (string, error) {
+		receipt, err := tenure.Step(ctx, job, "charge", charge)
+		if err == nil && job.Attempt == 1 {
+			err = tenure.RetryIn(0, errors.New("the mail server is down"))
+		}
+		return receipt, err
+	}
+	go client.Worker("shop/checkouts", tenure.Returning(checkout)).Run(ctx)
+
+	job, err := client.Enqueue(ctx, "shop/checkouts", []byte("lamp"), tenure.IdempotencyKey("order-43"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	var receipt string
+	err = job.Result(ctx, &receipt, tenure.Wait(time.Minute))
+	fmt.Println(receipt, err)
+	// Output:
+	// charged
+	// receipt 17 <nil>
+}
+
 func ExampleClient_Transaction() {
 	ctx, client := context.Background(), connect()
 	for _, guest := range []string{"ann", "bob"} {
@@ -119,6 +148,26 @@ func ExampleClient_Reserve() {
 	}
 	fmt.Println(pool.Available(ctx))
 	// Output: 8 <nil>
+}
+
+func ExamplePool_Take() {
+	ctx, desks := context.Background(), connect().Pool("shop/desks")
+	if err := desks.Create(ctx, 2); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(desks.Take(ctx, "order-1", 2))
+	fmt.Println(desks.Take(ctx, "order-1", 2)) // a repeat
+	fmt.Println(desks.Take(ctx, "order-2", 1)) // sold out
+	fmt.Println(desks.GiveBack(ctx, "order-1", 2), desks.GiveBack(ctx, "order-1", 2))
+	fmt.Println(desks.Take(ctx, "order-1", 2)) // a late repeat
+	fmt.Println(desks.Available(ctx))
+	// Output:
+	// true <nil>
+	// true <nil>
+	// false <nil>
+	// <nil> <nil>
+	// false <nil>
+	// 2 <nil>
 }
 
 func ExampleCounter() {

@@ -49,7 +49,7 @@ func (f *FailedError) Error() string {
 //
 // If work returns an error or panics, or the process dies, the outcome is unknown. OnUnknown or
 // Settle decides what the next caller gets. Only the work can say that nothing was done, with
-// ErrRetryable or RetryableIfRefused. The next caller then runs it again.
+// ErrRetryable, RetryableIfRefused or Snooze. The next caller then runs it again.
 //
 // The context passed to work ends when ctx ends, or when another process may have restarted the
 // work. To give up, return an error. Once the context's Err has reported the end, even nil leaves
@@ -81,6 +81,12 @@ func OnceJSON[T any](
 	if err != nil {
 		return Done[T]{}, err
 	}
+	return tracedOnce(ctx, c, name, o, work)
+}
+
+func tracedOnce[T any](
+	ctx context.Context, c *Client, name string, o options, work func(context.Context, Attempt) (T, error),
+) (Done[T], error) {
 	ran, failure := false, errPanicked
 	defer observeFailure(ctx, &failure)
 	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
@@ -157,7 +163,11 @@ func runOnce[T any](
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	o.encodeSettled = encodeSettledResult[T]
-	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, o.fields.with(Fields{"note": processName()}), o)
+	key := Fields{"key": name}
+	if o.scope != "" {
+		key["scope"] = o.scope
+	}
+	a, replay, err := c.begin(ctx, ctx, key, o.fields.with(Fields{"note": processName()}), o)
 	var refused *RefusedError
 	if errors.As(err, &refused) && refused.Code == ErrResultNotRetained && refused.Facts["failed"] == "true" {
 		status, _ := strconv.Atoi(refused.Facts["status"])
@@ -207,6 +217,10 @@ func runOnce[T any](
 	digest := sha256.Sum256(body)
 	if err := a.complete(ctx, Fields{}, content, len(body), digest[:]); err != nil {
 		return Done[T]{}, fmt.Errorf("tenure: %s was done, but this could not be stored: %w", name, err)
+	}
+	if isStep := o.scope != ""; isStep && err != nil { // fail now, not only after the first crash
+		return Done[T]{}, Reject(&RefusedError{Code: ErrResultNotRetained,
+			Detail: fmt.Sprintf("the step %s is done, but its result cannot be stored: %v", name, err)})
 	}
 	return Done[T]{Result: result, Ran: true}, nil
 }

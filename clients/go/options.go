@@ -26,6 +26,21 @@ type (
 		option
 		forOnce()
 	}
+	// StepOption is an option of Step.
+	StepOption interface {
+		option
+		forStep()
+	}
+	// ResultOption is an option of the calls that read a job's result.
+	ResultOption interface {
+		option
+		forResult()
+	}
+	// QueueOption is an option of ConfigureQueue.
+	QueueOption interface {
+		option
+		forQueue()
+	}
 	// ReserveOption is an option of Reserve.
 	ReserveOption interface {
 		option
@@ -56,6 +71,7 @@ type options struct {
 	wait         time.Duration
 	fields       Fields // extra fields of the request
 	schedule     Fields // fields of a schedule, as opposed to its job
+	scope        string // the scope of a step's record
 	isFixed      bool   // the hold is not renewed
 	onUnknown    OnUnknown
 	hasOnUnknown bool
@@ -106,10 +122,11 @@ func (t TTL) apply(o *options) error {
 func (TTL) forSession() {}
 func (TTL) forLock()    {}
 func (TTL) forOnce()    {}
+func (TTL) forStep()    {}
 func (TTL) forReserve() {}
 
-// Wait is how long to wait for a resource that another process holds. Locks and reservations are
-// granted in the order of arrival.
+// Wait is how long to wait for a resource that another process holds, or for a job's result. Locks
+// and reservations are granted in the order of arrival.
 type Wait time.Duration
 
 // Forever waits until the context ends.
@@ -126,6 +143,7 @@ func (w Wait) apply(o *options) error {
 
 func (Wait) forLock()    {}
 func (Wait) forOnce()    {}
+func (Wait) forResult()  {}
 func (Wait) forReserve() {}
 
 // waiting adds the Wait option to a request body.
@@ -172,7 +190,7 @@ const (
 	// Retry repeats the work, so it may happen twice.
 	Retry OnUnknown = "RETRY"
 	// Skip counts the work as done if its process died or lost contact, so it may never have
-	// happened. After an error of the work, it is like Ask. Only Once accepts it.
+	// happened. After an error of the work, it is like Ask. Only Once and Step accept it.
 	Skip OnUnknown = "SKIP"
 )
 
@@ -185,6 +203,7 @@ func (d OnUnknown) apply(o *options) error {
 }
 
 func (OnUnknown) forOnce() {}
+func (OnUnknown) forStep() {}
 
 // Retention is how long a result is stored: by default 30 days for Once, and 24 hours for
 // Idempotent. A later call with a longer retention extends it, and no call shortens it.
@@ -211,6 +230,7 @@ func (r Retention) check() error {
 
 func (Retention) forOnce()     {}
 func (Retention) forJob()      {}
+func (Retention) forQueue()    {}
 func (Retention) forSchedule() {}
 
 // IdempotencyKey identifies a job in its queue, or a reservation in its pool, so that a repeat does

@@ -46,8 +46,13 @@ func RetryableIfRefused(err error) error {
 	return err
 }
 
-// nothingWasDone reports whether the user's work has marked its error with ErrRetryable.
+// nothingWasDone reports whether the user's work has returned ErrRetryable or Snooze.
 func nothingWasDone(err error) bool { return showsNoEffect(err, false) }
+
+func isMarker(err error) bool {
+	_, isSnooze := err.(*snoozeError)
+	return isSnooze || err == ErrRetryable
+}
 
 // showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
 // errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
@@ -73,8 +78,8 @@ func showsNoEffect(err error, orRefused bool) bool {
 			return false
 		}
 		// In a group such as errors.Join, the marker speaks only for itself.
-		isMarked := slices.Contains(causes, ErrRetryable) && (len(causes) == 1 || isFrom("fmt", err))
-		if err == ErrRetryable || isMarked {
+		isMarked := slices.ContainsFunc(causes, isMarker) && (len(causes) == 1 || isFrom("fmt", err))
+		if isMarker(err) || isMarked {
 			return true
 		}
 		// A 429 often wraps the provider's own description of it.

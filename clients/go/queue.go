@@ -12,6 +12,7 @@ func (f Fields) apply(o *options) error {
 }
 
 func (Fields) forJob()      {}
+func (Fields) forQueue()    {}
 func (Fields) forSchedule() {}
 
 // Delay delivers the job after this time. A negative delay counts as 0.
@@ -32,7 +33,7 @@ func MergeUntilDone() JobOption { return Fields{"merge_scope": "UNTIL_DONE"} }
 func OnDuplicateReplace() JobOption { return Fields{"on_duplicate": "REPLACE_PAYLOAD"} }
 
 // OnDuplicateError returns ErrDuplicate if the IdempotencyKey or MergeKey is taken, instead of the
-// earlier job's id.
+// earlier job.
 func OnDuplicateError() JobOption { return Fields{"on_duplicate": "ERROR"} }
 
 // Tenant is the customer or team that the job belongs to. The queue serves tenants round robin.
@@ -40,7 +41,13 @@ func Tenant(tenant string) JobOption { return Fields{"tenant": tenant} }
 
 // MaxAttempts is the number of attempts before the job becomes a dead letter, from 1 to 1,000. The
 // default is the queue's setting, initially 20.
-func MaxAttempts(attempts int) JobOption { return Fields{"max_attempts": attempts} }
+type MaxAttempts int
+
+func (m MaxAttempts) apply(o *options) error { return Fields{"max_attempts": int(m)}.apply(o) }
+
+func (MaxAttempts) forJob()      {}
+func (MaxAttempts) forQueue()    {}
+func (MaxAttempts) forSchedule() {}
 
 // Headers are passed to the handler in Job.Headers: at most 64, and 8 KiB in total.
 func Headers(headers map[string]string) JobOption { return Fields{"headers": headers} }
@@ -70,29 +77,70 @@ func (o options) job(payload []byte) Fields {
 	return o.fields.set("payload", payload)
 }
 
-// Enqueue adds a job to a queue and returns its id. If the queue does not exist, it is created.
-// With IdempotencyKey or MergeKey, the id may be that of an earlier job. If that job is dead or
-// cancelled, nothing will run, and a warning is logged.
+// Enqueue adds a job to a queue. If the queue does not exist, it is created. With IdempotencyKey or
+// MergeKey, it may return an earlier job. If that job is dead or cancelled, nothing will run, and a
+// warning is logged.
 func (c *Client) Enqueue(
 	ctx context.Context, queue string, payload []byte, options ...JobOption,
-) (id string, err error) {
+) (added EnqueuedJob, err error) {
 	job, err := newJob(payload, options)
 	if err != nil {
-		return "", err
+		return added, err
 	}
 	defer observeFailure(ctx, &err)
 	ctx, endSpan := c.tracer.StartSend(unobserved(ctx), queue)
-	defer func() { endSpan(id, err) }()
+	defer func() { endSpan(added.ID, err) }()
 	job = c.traceContext(ctx).addToJob(job)
-	var reply struct{ Jobs []struct{ ID, State string } }
+	var reply struct{ Jobs []EnqueuedJob }
 	err = c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": []Fields{job}}, &reply)
 	if err != nil || len(reply.Jobs) == 0 {
-		return "", err
+		return added, err
 	}
-	added := reply.Jobs[0]
-	if added.State == "dead" || added.State == "cancelled" {
+	added = reply.Jobs[0]
+	added.client, added.queue = c, queue
+	added.key, _ = job["key"].(string)
+	if willNotRun(added.State) {
 		c.log.Warn("tenure: nothing was enqueued, because the key belongs to a job that will not run",
 			"queue", queue, "job", added.ID, "state", added.State)
 	}
-	return added.ID, nil
+	return added, nil
+}
+
+// RateLimit limits a queue to this many deliveries in any period, over all workers and including
+// retries. They are spread evenly. With 0 deliveries, which is the default, there is no limit. The
+// period is from 100 ms to a day.
+func RateLimit(deliveries int, period time.Duration) QueueOption {
+	if deliveries == 0 {
+		return Fields{"rate_limit": 0}
+	}
+	return Fields{"rate_limit": deliveries, "rate_period_ms": period.Milliseconds()}
+}
+
+// InFlight is how many jobs of a queue can run at once. With 0, the default, there is no limit.
+func InFlight(jobs int) QueueOption { return Fields{"in_flight": jobs} }
+
+// Backoff is the pause after a job's first failure, by default 5 s. It doubles after each further
+// failure, up to longest: by default an hour, and at most a day.
+func Backoff(first, longest time.Duration) QueueOption {
+	return Fields{"backoff_first_ms": first.Milliseconds(), "backoff_max_ms": longest.Milliseconds()}
+}
+
+// DoneMax is how many done jobs and their results are kept: by default 10,000, at most 1,000,000.
+func DoneMax(jobs int) QueueOption { return Fields{"done_max": jobs} }
+
+// Paused stops or resumes the deliveries of a queue.
+func Paused(isPaused bool) QueueOption { return Fields{"paused": isPaused} }
+
+// ConfigureQueue changes the given settings of a queue, and creates it if necessary. MaxAttempts,
+// Visibility and Retention set the defaults for its jobs, and Fields sets any other setting of the
+// HTTP API. A value that is out of range is ErrInvalid.
+func (c *Client) ConfigureQueue(ctx context.Context, queue string, options ...QueueOption) error {
+	o, err := collect(options)
+	if err != nil {
+		return err
+	}
+	if o.retention > 0 {
+		o.fields["retention_ms"] = o.retention.Milliseconds()
+	}
+	return c.Change(ctx, "queues:configure", Fields{"queue": queue, "settings": o.fields}, nil)
 }

@@ -60,6 +60,33 @@ func (p Pool) Available(ctx context.Context) (int, error) {
 	return reply.Pool.Available, err
 }
 
+// Take takes units out of the pool, once for each key, such as an order id. It returns true if the
+// key has its units, even from an earlier call. It returns false if too few are free, or if the key
+// has given them back. After an error, repeat the call.
+//
+// It is Reserve with a TTL of 15 s, followed by Confirm, and has their options and errors.
+func (p Pool) Take(ctx context.Context, key Key, quantity int, options ...ReserveOption) (bool, error) {
+	options = append([]ReserveOption{IdempotencyKey(key), TTL(15 * time.Second)}, options...)
+	hold, err := p.client.Reserve(ctx, p.name, quantity, options...)
+	if isAny(err, ErrHeld, ErrTimeoutWaiting, ErrConflict) {
+		return false, nil
+	}
+	if err == nil {
+		err = hold.Confirm(ctx)
+	}
+	return err == nil, err
+}
+
+// GiveBack returns the units that a key has taken. A repeat changes nothing. It returns ErrNotFound
+// if the key has taken none, or if its KeyRetention has passed.
+func (p Pool) GiveBack(ctx context.Context, key Key, quantity int) error {
+	text, err := KeyText(key)
+	if err != nil {
+		return err
+	}
+	return p.client.Change(ctx, "pools:return", Fields{"name": p.name, "quantity": quantity, "key": text}, nil)
+}
+
 // Reserve holds units of a pool until Confirm or Cancel. If too few are left, it returns ErrHeld
 // at once, or waits as long as Wait allows.
 //

@@ -77,9 +77,9 @@ func TestALateReturnCountsUnlessTheHandlerMayHaveGivenUp(t *testing.T) {
 			}, JobTimeout(time.Millisecond))
 			worker.abandonAfter = time.Hour
 			started(t, worker)
-			id, err := client.Enqueue(t.Context(), queue, nil)
+			added, err := client.Enqueue(t.Context(), queue, nil)
 			check(t, err)
-			awaitState(t, client, id, c.state)
+			awaitState(t, client, added.ID, c.state)
 		})
 	}
 }
@@ -93,7 +93,7 @@ func TestAReturnAfterTheGracePeriodFollowsTheSameRule(t *testing.T) {
 		"dead":  func(ctx context.Context) { ctx.Done() },
 	} {
 		queue := unique()
-		id, err := client.Enqueue(t.Context(), queue, nil)
+		added, err := client.Enqueue(t.Context(), queue, nil)
 		check(t, err)
 		running, stop := context.WithCancel(t.Context())
 		check(t, client.Worker(queue, func(ctx context.Context, _ *Job) error {
@@ -105,7 +105,7 @@ func TestAReturnAfterTheGracePeriodFollowsTheSameRule(t *testing.T) {
 			use(ctx)
 			return err
 		}, Grace(0)).Run(running))
-		awaitState(t, client, id, want)
+		awaitState(t, client, added.ID, want)
 	}
 }
 
@@ -120,11 +120,11 @@ func TestAnAbandonedHandlerThatMayHaveGivenUpIsReported(t *testing.T) {
 	}, JobTimeout(time.Millisecond))
 	worker.abandonAfter = 0
 	started(t, worker)
-	id, err := client.Enqueue(t.Context(), queue, nil)
+	added, err := client.Enqueue(t.Context(), queue, nil)
 	check(t, err)
-	awaitState(t, client, id, "backoff")
+	awaitState(t, client, added.ID, "backoff")
 	close(finish)
-	awaitState(t, client, id, "dead")
+	awaitState(t, client, added.ID, "dead")
 }
 
 func newPool(t *testing.T, client *Client) (name string, isFree func() bool) {
@@ -271,7 +271,7 @@ func TestWorkThatGivesUpInOnceDoesNotCompleteItsJob(t *testing.T) {
 		{func(ctx context.Context) { ctx.Done() }, "dead", nil},
 	} {
 		queue := unique()
-		id, err := client.Enqueue(t.Context(), queue, nil)
+		added, err := client.Enqueue(t.Context(), queue, nil)
 		check(t, err)
 		running, stop := context.WithCancel(t.Context())
 		check(t, client.Worker(queue, func(ctx context.Context, _ *Job) error {
@@ -283,7 +283,7 @@ func TestWorkThatGivesUpInOnceDoesNotCompleteItsJob(t *testing.T) {
 			})
 			return err
 		}, Grace(0)).Run(running))
-		awaitState(t, client, id, c.state)
+		awaitState(t, client, added.ID, c.state)
 		if _, err := client.Once(t.Context(), queue, returning(""), Forever); !errors.Is(err, c.repeat) {
 			t.Error(c.state, err)
 		}
@@ -313,9 +313,9 @@ func TestARepeatThatGetsADeadJobIsLogged(t *testing.T) {
 	client.log = slog.New(slog.NewTextHandler(log, nil))
 	started(t, connect(t).Worker(queue, func(context.Context, *Job) error { return Reject(nil) }))
 	for _, isRepeat := range []bool{false, true} {
-		id, err := client.Enqueue(ctx, queue, nil, IdempotencyKey(7))
+		added, err := client.Enqueue(ctx, queue, nil, IdempotencyKey(7))
 		check(t, err)
-		awaitState(t, client, id, "dead")
+		awaitState(t, client, added.ID, "dead")
 		if strings.Contains(log.String(), "state=dead") != isRepeat {
 			t.Error(isRepeat, log)
 		}

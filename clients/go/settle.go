@@ -39,6 +39,7 @@ func (s Settle) ask(ctx context.Context, unknown UnknownAttempt) (_ Verdict, err
 }
 
 func (Settle) forOnce()       {}
+func (Settle) forStep()       {}
 func (Settle) forIdempotent() {}
 
 // UnknownAttempt is an attempt that may or may not have done its work.

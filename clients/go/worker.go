@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -27,7 +28,7 @@ const (
 	abandonAfter = 5 * time.Second
 )
 
-// Worker runs a handler for each job of a queue.
+// Worker runs a handler for each job of one or more queues.
 //
 //   - While the handler runs, no other worker gets the job. JobTimeout limits that time.
 //   - When its context ends, Run takes no new jobs, and finishes the running ones.
@@ -36,20 +37,21 @@ const (
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
 // If a worker dies, its job is delivered again, so a handler may run twice for one job. For effects
-// that must not happen twice, use the job's EffectKey, Once or OpOnce.
+// that must not happen twice, use Step, the job's EffectKey, Once or OpOnce.
 type Worker struct {
 	client      *Client
-	queue       string
-	handle      func(context.Context, *Job) error
+	queues      []string
+	handlers    map[string]func(context.Context, *Job) error // by queue
 	concurrency int
 	visibility  time.Duration
 	grace       time.Duration
 	jobTimeout  time.Duration
 	onError     func(error, *Job)
 
-	abandonAfter   time.Duration // equal to the constant abandonAfter, except in tests
-	receiveTimeout time.Duration // likewise
-	isDisconnected atomic.Bool   // no server is reachable, and the outage has been logged
+	abandonAfter     time.Duration // equal to the constant abandonAfter, except in tests
+	receiveTimeout   time.Duration // likewise
+	isDisconnected   atomic.Bool   // no server is reachable, and the outage has been logged
+	hasDroppedResult atomic.Bool
 }
 
 // WorkerOption is a setting of a Worker.
@@ -62,6 +64,12 @@ func (o workerOption) configure(w *Worker) { o(w) }
 // Concurrency is how many jobs run at the same time, by default 1.
 func Concurrency(jobs int) WorkerOption {
 	return workerOption(func(w *Worker) { w.concurrency = jobs })
+}
+
+// Also makes a worker serve another queue, up to 64 in total. The queues share its Concurrency, and
+// take turns.
+func Also(queue string, handle func(context.Context, *Job) error) WorkerOption {
+	return workerOption(func(w *Worker) { w.queues, w.handlers[queue] = append(w.queues, queue), handle })
 }
 
 // Visibility is how soon another worker gets a job if its worker has died, from 1 s to 12 hours. It
@@ -78,6 +86,7 @@ func (v Visibility) apply(o *options) error {
 }
 
 func (Visibility) forJob()      {}
+func (Visibility) forQueue()    {}
 func (Visibility) forSchedule() {}
 
 // Grace of a Worker is how long running jobs may continue after the context of Run has ended, by
@@ -101,7 +110,7 @@ func (Grace) forSchedule() {}
 //
 // The limit is the deadline of the handler's context. When it passes, the handler has 5 more
 // seconds to return, during which no other worker gets the job:
-//   - Reject, RetryIn and ErrNotNow apply as usual.
+//   - Reject, RetryIn and Snooze apply as usual.
 //   - After any other error, the attempt fails with ErrJobTimeout.
 //   - For nil, see [Client.Worker].
 //
@@ -156,7 +165,7 @@ func (p *PanicError) Unwrap() error {
 // Worker creates a worker, which Run starts.
 //
 // If handle returns nil, the job is done. If it returns an error, the job is retried after a pause.
-// To decide otherwise, return Reject, RetryIn or ErrNotNow.
+// To decide otherwise, return Reject, RetryIn or Snooze. To store a result, use [Returning].
 //
 // If it returns nil after its context has ended, it may have given up. The first match decides:
 //   - The job's Check has failed: the job is retried.
@@ -168,16 +177,32 @@ func (p *PanicError) Unwrap() error {
 func (c *Client) Worker(
 	queue string, handle func(context.Context, *Job) error, options ...WorkerOption,
 ) *Worker {
-	w := &Worker{client: c, queue: queue, handle: handle, concurrency: 1, grace: 30 * time.Second,
+	w := &Worker{client: c, queues: []string{queue}, concurrency: 1, grace: 30 * time.Second,
 		jobTimeout: 30 * time.Minute, abandonAfter: abandonAfter, receiveTimeout: receiveTimeout}
+	w.handlers = map[string]func(context.Context, *Job) error{queue: handle}
 	for _, option := range options {
 		option.configure(w)
 	}
 	return w
 }
 
-// ErrNotNow returns a job to the end of the queue, without losing an attempt.
-var ErrNotNow = errors.New("not now")
+// Snooze returns a job to its queue for this time, at most 366 days, without losing an attempt. If
+// the delay is not positive, the pause is 1 s, and doubles each time in a row, up to a minute.
+//
+// In the work of Step or Once, it also states that this work did nothing, like ErrRetryable.
+func Snooze(delay time.Duration) error {
+	if delay <= 0 {
+		return &snoozeError{}
+	}
+	return &snoozeError{Fields{"delay_ms": min(delay, 366*24*time.Hour).Milliseconds()}}
+}
+
+// snoozeError releases a job, with these fields in the call.
+type snoozeError struct{ how Fields }
+
+func (*snoozeError) Error() string { return "the job is snoozed" }
+
+func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
 
 // Reject moves a job to the dead letters, because no later attempt can succeed.
 func Reject(err error) error { return verdict{err, Fields{"dead": true}} }
@@ -219,6 +244,9 @@ func (w *Worker) Run(ctx context.Context) error {
 	if w.jobTimeout != 0 && w.jobTimeout < time.Millisecond {
 		return invalid("JobTimeout must be at least 1ms, or 0 for no limit, not %v: "+
 			"write tenure.JobTimeout(10 * time.Minute)", w.jobTimeout)
+	}
+	if len(w.handlers) < len(w.queues) {
+		return invalid("a worker can have only one handler for each queue, but has the queues %q", w.queues)
 	}
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -295,13 +323,13 @@ func (w *Worker) loop(ctx, graceCtx context.Context) error {
 		if err == nil {
 			failures = 0
 			if w.isDisconnected.CompareAndSwap(true, false) {
-				w.client.log.Info("tenure: the worker can receive jobs again", "queue", w.queue)
+				w.client.log.Info("tenure: the worker can receive jobs again", "queue", strings.Join(w.queues, ","))
 			}
 		} else if failures++; failures > 1 && failures%len(w.client.endpoints) == 0 && ctx.Err() == nil {
 			// Every endpoint has failed. A single failure may only be a closed connection.
 			if w.isDisconnected.CompareAndSwap(false, true) {
 				w.client.log.Warn("tenure: the worker cannot receive jobs from any server, and keeps trying",
-					"queue", w.queue, "error", err)
+					"queue", strings.Join(w.queues, ","), "error", err)
 			}
 			if r.timeouts == 0 {
 				select {
@@ -397,7 +425,10 @@ func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([
 		wait = min(wait, max(sent+visibility/4-bootTime(), 0))
 	}
 	body := r.beginTry()
-	body["queues"], body["worker"], body["wait_ms"] = []string{w.queue}, hostname()+"/"+pid, wait.Milliseconds()
+	// The server searches the queues in order, so a busy one must not always be first.
+	first := (r.sequence - 1) % uint64(len(w.queues))
+	body["queues"] = slices.Concat(w.queues[first:], w.queues[:first])
+	body["worker"], body["wait_ms"] = hostname()+"/"+pid, wait.Milliseconds()
 	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
 	if w.isDisconnected.Load() {
 		delete(body, "wait_ms")
@@ -407,7 +438,7 @@ func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([
 	}
 	call := "queues:receive"
 	if finished != nil {
-		call, body = "queues:ack", Fields{"receipts": []Fields{finished.receipt()}, "receive": body}
+		call, body = "queues:ack", Fields{"receipts": w.ackReceipts(finished), "receive": body}
 	}
 	var reply struct {
 		Jobs   []*Job
@@ -440,19 +471,19 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 
 	result, late := w.runHandler(working, job)
 	err, stopped := result.err, result.stopped
-	if stopped == nil && errors.Is(err, errUndecided) && !errors.As(err, new(verdict)) {
-		w.client.log.Warn("tenure: a job returns to its queue until Settle has decided",
-			"queue", w.queue, "job", job.ID, "error", err)
-		err = ErrNotNow
+	if wait := waitForStep(err); wait != nil && stopped == nil && !errors.As(err, new(verdict)) {
+		w.client.log.Warn("tenure: a job returns to its queue until the outcome of earlier work is known",
+			"queue", job.Queue, "job", job.ID, "error", err)
+		err = wait
 	}
 	// Report the handler's explicit decision even if the worker is stopping. The server uses the
 	// token to check whether another worker has the job.
-	isVerdict := errors.As(err, new(verdict)) || errors.Is(err, ErrNotNow)
+	isVerdict := errors.As(err, new(verdict)) || isSnooze(err)
 	isTimeout := errors.Is(stopped, ErrJobTimeout)
 	isInterrupted := stopped != nil &&
 		(errors.Is(err, context.Canceled) || errors.Is(err, stopped))
 	switch {
-	case err == nil || errors.Is(err, ErrNotNow):
+	case err == nil || isSnooze(err):
 	case isTimeout && !isVerdict:
 		// Keep what the handler adds, such as the call that hung.
 		if err != stopped && err != context.DeadlineExceeded {
@@ -466,14 +497,14 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 	if err != nil && stopped != nil && !isVerdict {
 		err, isLost = stopped, !isTimeout && errors.Is(stopped, ErrFenced)
 	}
-	if errors.Is(err, ErrNotNow) {
+	if isSnooze(err) {
 		endSpan(nil) // the attempt has not failed
 	} else {
 		endSpan(err)
 	}
 	if isLost {
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
-			"queue", w.queue, "job", job.ID, "error", err)
+			"queue", job.Queue, "job", job.ID, "error", err)
 		job.stopHeartbeat()
 	} else if late != nil {
 		w.sendOutcome(ctx, job, verdict{err, Fields{"abandoned": true}})
@@ -505,7 +536,8 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	}
 	returned := make(chan handlerResult, 1)
 	go func() {
-		err := recovering(func() error { return w.handle(observedContext{ctx, &job.handler.contextUse}, job) })
+		handle := w.handlers[job.Queue]
+		err := recovering(func() error { return handle(observedContext{ctx, &job.handler.contextUse}, job) })
 		// A socket with the same deadline may time out just before the context does.
 		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
 			<-ctx.Done()
@@ -526,7 +558,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		job.handler.isAbandoned.Store(true)
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
-			"queue", w.queue, "job", job.ID, "attempt", job.Attempt)
+			"queue", job.Queue, "job", job.ID, "attempt", job.Attempt)
 		return handlerResult{timeout, timeout}, returned
 	}
 }
@@ -550,7 +582,7 @@ func isUnconfirmed(err error) bool {
 // report logs an error of the handler, and passes it to the hook.
 func (w *Worker) report(err error, job *Job) {
 	log := func(message string, err error) {
-		details := []any{"queue", w.queue, "job", job.ID, "attempt", job.Attempt, "error", err}
+		details := []any{"queue", job.Queue, "job", job.ID, "attempt", job.Attempt, "error", err}
 		var panicked *PanicError
 		if errors.As(err, &panicked) {
 			details = append(details, "stack", panicked.Stack)
@@ -606,16 +638,16 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	}
 	call, body := "queues:nack", job.receipt()
 	var how verdict
+	var snooze *snoozeError
 	switch {
 	case err == nil:
-		call, body = "queues:ack", Fields{"receipts": []Fields{body}}
+		call, body = "queues:ack", Fields{"receipts": w.ackReceipts(job)}
 	case errors.Is(err, errStopping) && !isUnconfirmed(err):
 		call, body["stopping"] = "queues:release", true
-	case errors.Is(err, ErrNotNow):
-		call = "queues:release"
+	case errors.As(err, &snooze):
+		call, body = "queues:release", body.with(snooze.how)
 	default:
-		reason := err.Error()
-		body["reason"] = reason[:min(len(reason), reasonMax)]
+		body["reason"] = shortReason(err)
 		if errors.As(err, &how) {
 			for field, value := range how.how {
 				body[field] = value
@@ -629,13 +661,33 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	})
 	if err != nil {
 		w.client.log.Warn("tenure: could not store the outcome of a job, which may run again",
-			"queue", w.queue, "job", job.ID, "error", err)
+			"queue", job.Queue, "job", job.ID, "error", err)
 	}
+}
+
+func shortReason(err error) string {
+	reason := err.Error()
+	return reason[:min(len(reason), reasonMax)]
+}
+
+// ackReceipts returns the receipts of an ack, with the job's result.
+func (w *Worker) ackReceipts(job *Job) []Fields {
+	receipt := job.receipt()
+	if job.resultErr != nil {
+		receipt["result_dropped"] = true
+		if !w.hasDroppedResult.Swap(true) {
+			w.client.log.Warn("tenure: a job is done, but its result cannot be stored",
+				"queue", job.Queue, "job", job.ID, "error", job.resultErr)
+		}
+	} else if job.result != nil {
+		receipt.set("result", job.result)
+	}
+	return []Fields{receipt}
 }
 
 // Job is a job that was delivered to this process.
 type Job struct {
-	ID  string // what Enqueue has returned
+	ID  string // as in EnqueuedJob
 	Key string // the IdempotencyKey that the job was enqueued with, or empty
 	// EffectKey is the same for all attempts of this job, even after a redrive or a restore, and no
 	// other work has it. If you send it to a provider that supports idempotency keys, the effect
@@ -651,8 +703,12 @@ type Job struct {
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
 
-	client *Client
-	lease  workLease
+	client    *Client
+	lease     workLease
+	stepScope string
+	stepNames sync.Map // the steps of this attempt that are running or have succeeded
+	result    []byte   // JSON, or nil if there is none
+	resultErr error    // why the result cannot be stored
 	// These are nil until the attempt starts.
 	handler       *handlerRun
 	stopHeartbeat func()
@@ -666,6 +722,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 		ID, Queue    string
 		Key          string
 		EffectKey    string `json:"effect_key"`
+		StepScope    string `json:"step_scope"`
 		Token        uint64 `json:"token,string"`
 		Payload      string
 		PayloadBytes []byte `json:"payload_bytes"`
@@ -683,7 +740,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.ID, j.Queue, j.Token, j.Headers = wire.ID, wire.Queue, wire.Token, wire.Headers
 	j.Payload = []byte(either(wire.Payload, wire.PayloadBytes))
 	j.Attempt, j.MaxAttempts, j.LastError = wire.Attempt, wire.MaxAttempts, wire.LastError
-	j.Traceparent, j.Tracestate = wire.Traceparent, wire.Tracestate
+	j.Traceparent, j.Tracestate, j.stepScope = wire.Traceparent, wire.Tracestate, wire.StepScope
 	j.Key, j.EffectKey, j.lease.ttl = wire.Key, wire.EffectKey, millis(wire.Visibility)
 	return nil
 }

@@ -63,14 +63,14 @@ func TestAJobThatEndsAfterTheWorkerWasStoppedIsDone(t *testing.T) {
 		<-finishing.Done()
 		return ctx.Err() // the handler's context outlives the context of Run
 	}, Visibility(renewedTTL), Grace(time.Hour)))
-	id, err := client.Enqueue(t.Context(), "stopped", []byte("a"))
+	added, err := client.Enqueue(t.Context(), "stopped", []byte("a"))
 	check(t, err)
 	<-running
 	cancel()
 	outlast(t, client, renewedTTL) // longer than the job stays invisible without a heartbeat
 	finish()
 	stop()
-	if state, _ := job(t, client, id); state != "done" || runs.Load() != 1 {
+	if state, _ := job(t, client, added.ID); state != "done" || runs.Load() != 1 {
 		t.Fatalf("the job is %s after %d runs", state, runs.Load())
 	}
 }
@@ -81,7 +81,7 @@ func TestAHandlerDecisionAppliesEvenIfTheWorkerStops(t *testing.T) {
 	blocked := errors.New("the card is blocked")
 	verdicts := map[string]error{"dead": Reject(blocked), "backoff": RetryIn(time.Hour, blocked)}
 	for wanted, verdict := range verdicts {
-		id, err := client.Enqueue(t.Context(), "blocked", []byte("a"))
+		added, err := client.Enqueue(t.Context(), "blocked", []byte("a"))
 		check(t, err)
 		ctx, stop := context.WithCancel(t.Context())
 		check(t, client.Worker("blocked", func(ctx context.Context, _ *Job) error {
@@ -89,7 +89,7 @@ func TestAHandlerDecisionAppliesEvenIfTheWorkerStops(t *testing.T) {
 			<-ctx.Done()
 			return verdict
 		}, Grace(100*time.Millisecond)).Run(ctx))
-		if state, _ := job(t, client, id); state != wanted {
+		if state, _ := job(t, client, added.ID); state != wanted {
 			t.Errorf("the job is %s, not %s", state, wanted)
 		}
 	}
@@ -110,7 +110,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 			return reply.Queue.Receivers == "1"
 		})
 		cancel()
-		id, err := client.Enqueue(t.Context(), "leaving", []byte("a"))
+		added, err := client.Enqueue(t.Context(), "leaving", []byte("a"))
 		check(t, err)
 		stop()
 		got := make(chan int, 1)
@@ -127,7 +127,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 			t.Fatal("the next worker did not get the job")
 		}
 		next()
-		if state, _ := job(t, client, id); state != "done" {
+		if state, _ := job(t, client, added.ID); state != "done" {
 			t.Fatal(state)
 		}
 	}
@@ -150,7 +150,7 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		case "never":
 			return Reject(errors.New("no such address"))
 		case "not now":
-			return ErrNotNow
+			return Snooze(0)
 		case "lost lock":
 			return ErrLost // refers to a lock of the handler: the worker still owns the job
 		case "past":
@@ -173,10 +173,10 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		attempt int
 	}{"later": {"done", 2}, "never": {"dead", 1}, "not now": {"done", 1}, "fails": {"backoff", 1}, "panic": {"backoff", 1}, "exit": {"backoff", 1}, "lost lock": {"backoff", 1},
 		"past": {"backoff", 1}, "no reason": {"backoff", 1}, "never, no reason": {"dead", 1}, "long": {"backoff", 1}} {
-		id, err := client.Enqueue(t.Context(), "verdicts", []byte(payload))
+		added, err := client.Enqueue(t.Context(), "verdicts", []byte(payload))
 		check(t, err)
 		eventually(t, payload, func() bool {
-			state, attempt := job(t, client, id)
+			state, attempt := job(t, client, added.ID)
 			return state == want.state && attempt == want.attempt
 		})
 	}
@@ -192,12 +192,12 @@ func TestACancelledJobEndsTheContextOfItsHandler(t *testing.T) {
 		ended <- context.Cause(ctx)
 		return ctx.Err()
 	}, Visibility(renewedTTL)))
-	id, err := client.Enqueue(t.Context(), "cancelled", []byte("a"))
+	added, err := client.Enqueue(t.Context(), "cancelled", []byte("a"))
 	check(t, err)
 	<-running
-	check(t, client.Change(t.Context(), "queues:cancel", Fields{"id": id}, nil))
+	check(t, client.Change(t.Context(), "queues:cancel", Fields{"id": added.ID}, nil))
 	<-ended
-	eventually(t, "it is cancelled", func() bool { state, _ := job(t, client, id); return state == "cancelled" })
+	eventually(t, "it is cancelled", func() bool { state, _ := job(t, client, added.ID); return state == "cancelled" })
 }
 
 func TestAFrozenWorkerDetectsThatItsJobIsLost(t *testing.T) {
@@ -283,9 +283,9 @@ func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
 		panic("the tracker is down")
 	})))
 	fail := func(payload string) error {
-		id, err := client.Enqueue(t.Context(), "bugs", []byte(payload))
+		added, err := client.Enqueue(t.Context(), "bugs", []byte(payload))
 		check(t, err)
-		eventually(t, "it is dead", func() bool { state, _ := job(t, client, id); return state == "dead" })
+		eventually(t, "it is dead", func() bool { state, _ := job(t, client, added.ID); return state == "dead" })
 		return <-reports
 	}
 	wants(t, fail("error"), noRoute)
@@ -330,7 +330,7 @@ func TestAWorkerLogsAnOutageOnceAndItsEnd(t *testing.T) {
 func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	id, err := client.Enqueue(t.Context(), "late", []byte("a"))
+	added, err := client.Enqueue(t.Context(), "late", []byte("a"))
 	check(t, err)
 	expired, expire := context.WithTimeout(t.Context(), member.Timeout)
 	defer expire()
@@ -343,10 +343,10 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 		return nil
 	}, Visibility(time.Second)))
 	<-running
-	eventually(t, "the visibility ends", func() bool { state, _ := job(t, client, id); return state != "leased" })
+	eventually(t, "the visibility ends", func() bool { state, _ := job(t, client, added.ID); return state != "leased" })
 	expire()
-	eventually(t, "it is done", func() bool { state, _ := job(t, client, id); return state == "done" })
-	if _, attempt := job(t, client, id); attempt != 1 {
+	eventually(t, "it is done", func() bool { state, _ := job(t, client, added.ID); return state == "done" })
+	if _, attempt := job(t, client, added.ID); attempt != 1 {
 		t.Fatal(attempt, "attempts")
 	}
 }
@@ -363,9 +363,9 @@ func TestAnAckIsSentWithTheNextReceive(t *testing.T) {
 	c, direct, queue := watch(t, nil), connect(t), unique()
 	var last string
 	for range 3 {
-		id, err := direct.Enqueue(t.Context(), queue, []byte("a"))
+		added, err := direct.Enqueue(t.Context(), queue, []byte("a"))
 		check(t, err)
-		last = id
+		last = added.ID
 	}
 	stop := started(t, c.Worker(queue, succeed, Visibility(time.Hour)))
 	awaitDone(t, direct, last)
@@ -390,16 +390,16 @@ func TestAnAckThatIsLostWithItsReceiveIsSentAloneWhileHeartbeatsContinue(t *test
 		w.WriteHeader(http.StatusBadGateway)
 		return true
 	}
-	id, err := direct.Enqueue(t.Context(), queue, []byte("a"))
+	added, err := direct.Enqueue(t.Context(), queue, []byte("a"))
 	check(t, err)
 	started(t, c.Worker(queue, succeed, Visibility(renewedTTL)))
 	eventually(t, "the ack is sent", func() bool { return len(c.seen("/v1/queues:ack")) > 0 })
 	outlast(t, direct, renewedTTL)
-	if state, _ := job(t, direct, id); state != "leased" && state != "done" {
+	if state, _ := job(t, direct, added.ID); state != "leased" && state != "done" {
 		t.Fatal(state)
 	}
 	fail()
-	awaitDone(t, direct, id)
+	awaitDone(t, direct, added.ID)
 }
 
 func TestEachTryOfAReceiveHasItsOwnNumber(t *testing.T) {
@@ -440,12 +440,12 @@ func TestEachTryOfAReceiveHasItsOwnNumber(t *testing.T) {
 func TestAWorkerMakesProgressIfEveryResponseIsTooSlow(t *testing.T) {
 	t.Parallel()
 	client, queue := connect(t), unique()
-	id, err := client.Enqueue(t.Context(), queue, []byte("a"))
+	added, err := client.Enqueue(t.Context(), queue, []byte("a"))
 	check(t, err)
 	worker := client.Worker(queue, succeed, Visibility(time.Hour))
 	worker.receiveTimeout = time.Nanosecond
 	started(t, worker)
-	awaitDone(t, client, id)
+	awaitDone(t, client, added.ID)
 }
 
 func TestAWorkerContinuesAfterARefusedAck(t *testing.T) {
@@ -457,12 +457,12 @@ func TestAWorkerContinuesAfterARefusedAck(t *testing.T) {
 	check(t, err)
 	log := logOf(client)
 	started(t, client.Worker(queue, func(ctx context.Context, job *Job) error {
-		if job.ID != stale {
+		if job.ID != stale.ID {
 			return nil
 		}
 		return client.Change(ctx, "queues:nack", job.receipt().with(Fields{"dead": true}), nil)
 	}, Visibility(time.Hour)))
-	awaitDone(t, client, next)
+	awaitDone(t, client, next.ID)
 	if log.count("could not store the outcome") != 1 || log.count("cannot receive jobs") != 0 {
 		t.Error(log.text.String())
 	}
@@ -530,15 +530,15 @@ func TestAnErrorAfterTheTimeoutIsATimeoutUnlessItIsADecision(t *testing.T) {
 			}, JobTimeout(20*time.Millisecond), OnError(func(err error, _ *Job) { reported = err }))
 			worker.abandonAfter = time.Hour
 			stop := started(t, worker)
-			id, err := client.Enqueue(t.Context(), queue, nil)
+			added, err := client.Enqueue(t.Context(), queue, nil)
 			check(t, err)
-			awaitState(t, client, id, c.state)
+			awaitState(t, client, added.ID, c.state)
 			stop()
-			if reason := lastError(t, client, id); reason != c.reason {
+			if reason := lastError(t, client, added.ID); reason != c.reason {
 				t.Errorf("the reason is %q", reason)
 			}
 			isTimeout := c.state == "backoff"
-			isLogged := log.count("job="+id+` attempt=1 error="`+timedOut) == 1
+			isLogged := log.count("job="+added.ID+` attempt=1 error="`+timedOut) == 1
 			if errors.Is(reported, ErrJobTimeout) != isTimeout || isLogged != isTimeout {
 				t.Error(reported, log.text.String())
 			}
@@ -581,12 +581,12 @@ func TestAHandlerThatIgnoresItsTimeoutIsAbandoned(t *testing.T) {
 	worker.abandonAfter = time.Millisecond
 	stop := started(t, worker)
 	for range 2 { // the only slot takes the second job while the first handler hangs
-		id, err := client.Enqueue(t.Context(), queue, nil)
+		added, err := client.Enqueue(t.Context(), queue, nil)
 		check(t, err)
-		awaitState(t, client, id, "backoff")
+		awaitState(t, client, added.ID, "backoff")
 		wants(t, (<-hanging).Check(), ErrLost)
 		wants(t, <-reports, ErrJobTimeout)
-		if reason := lastError(t, client, id); reason != "the attempt timed out after 1ms" {
+		if reason := lastError(t, client, added.ID); reason != "the attempt timed out after 1ms" {
 			t.Errorf("the reason is %q", reason)
 		}
 	}
@@ -620,9 +620,9 @@ func TestACallOfAHandlerKeepsTheTimeoutOfItsClient(t *testing.T) {
 		away.Get(ctx, "a") // under the job's deadline, this would outlast the test's wait
 		return nil
 	}, Grace(0)))
-	id, err := client.Enqueue(t.Context(), t.Name(), nil)
+	added, err := client.Enqueue(t.Context(), t.Name(), nil)
 	check(t, err)
-	awaitState(t, client, id, "done")
+	awaitState(t, client, added.ID, "done")
 }
 
 func TestJobsNeedNoTracerAndNoOtherModule(t *testing.T) {

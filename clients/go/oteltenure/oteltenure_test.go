@@ -69,9 +69,9 @@ func check(t *testing.T, err error) {
 
 func (f fixture) enqueue(ctx context.Context, options ...tenure.JobOption) string {
 	f.Helper()
-	id, err := f.client.Enqueue(ctx, f.Name(), nil, options...)
+	added, err := f.client.Enqueue(ctx, f.Name(), nil, options...)
 	check(f.T, err)
-	return id
+	return added.ID
 }
 
 // work runs one attempt under the request's span, and returns the job and the handler's span.
@@ -206,7 +206,7 @@ func TestARefusedEnqueueIsAnError(t *testing.T) {
 func TestAFailedAttemptIsAnError(t *testing.T) {
 	f := start(t)
 	f.enqueue(f.ctx)
-	f.work(func(context.Context) error { return tenure.ErrNotNow })
+	f.work(func(context.Context) error { return tenure.Snooze(0) })
 	f.last("process "+t.Name(), trace.SpanKindConsumer)
 	f.work(func(context.Context) error {
 		return tenure.Reject(fmt.Errorf("no template: %w", &fs.PathError{Err: fs.ErrNotExist}))

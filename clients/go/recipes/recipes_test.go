@@ -279,17 +279,17 @@ func TestWorkerPool(t *testing.T) {
 	check(t, client.Change(t.Context(), "queues:configure", queue, nil))
 	directory := t.TempDir()
 	first := startPaused(t, directory, "worker-pool")
-	id, err := client.Enqueue(t.Context(), "mails", []byte("ada@example.org"))
+	added, err := client.Enqueue(t.Context(), "mails", []byte("ada@example.org"))
 	check(t, err)
 	begun(t, directory, "mails.log")
 	first.kill(t)
-	key := endDelivery(t, id)
+	key := endDelivery(t, added.ID)
 	endAttempt(t, key)
 	next := start(t, directory, "worker-pool")
 	eventually(t, "it is reported", func() bool { return strings.Contains(next.says(), "NEEDS_RECONCILE") })
 	decision := tenure.Fields{"key": key, "complete": tenure.Fields{}}
 	check(t, client.Change(t.Context(), "idempotency:reconcile", decision, nil))
-	eventually(t, "the job is done", func() bool { return isDone(t, id) })
+	eventually(t, "the job is done", func() bool { return isDone(t, added.ID) })
 	check(t, next.Process.Signal(syscall.SIGTERM))
 	next.end(t)
 	mails := strings.Count(fmt.Sprint(lines(directory, "mails.log")), "ada@example.org")
@@ -302,21 +302,41 @@ func TestChargeQueue(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	first := startPaused(t, directory, "charge-queue")
-	id, err := client.Enqueue(t.Context(), "charges", []byte("43"))
+	added, err := client.Enqueue(t.Context(), "charges", []byte("43"))
 	check(t, err)
 	begun(t, directory, "charges.log")
 	first.kill(t)
-	endDelivery(t, id)
+	endDelivery(t, added.ID)
 	other, err := client.Enqueue(t.Context(), "charges", []byte("44"))
 	check(t, err)
 	next := start(t, directory, "charge-queue")
-	eventually(t, "both jobs are done", func() bool { return isDone(t, id) && isDone(t, other) })
+	eventually(t, "both jobs are done", func() bool { return isDone(t, added.ID) && isDone(t, other.ID) })
 	next.terminate(t)
 	charges := strings.Join(lines(directory, "charges.log"), " ")
 	wanted := regexp.MustCompile(`^order_43_under_key_\w{64} order_44_under_key_\w{64}$`)
 	if !wanted.MatchString(charges) {
 		t.Fatal(charges)
 	}
+}
+
+func TestCheckout(t *testing.T) {
+	t.Parallel()
+	directory := t.TempDir()
+	check(t, client.Pool("lamps").Create(t.Context(), 1))
+	order := func(id string) tenure.EnqueuedJob {
+		added, err := client.Enqueue(t.Context(), "checkouts", []byte(`{"order": "`+id+`"}`))
+		check(t, err)
+		return added
+	}
+	worker := start(t, directory, "checkout")
+	for _, test := range [][2]string{{"declined", "declined"}, {"1", "paid"}, {"2", "sold out"}} {
+		var result string
+		check(t, order(test[0]).Result(t.Context(), &result, tenure.Wait(time.Minute)))
+		if result != test[1] {
+			t.Fatal(test, result)
+		}
+	}
+	worker.terminate(t)
 }
 
 func isDone(t *testing.T, id string) bool {
@@ -329,11 +349,11 @@ func TestWelcomeOnce(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	first := startPaused(t, directory, "welcome-once")
-	id, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
+	added, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
 	check(t, err)
 	begun(t, directory, "edits.log")
 	first.kill(t)
-	endDelivery(t, id)
+	endDelivery(t, added.ID)
 	next := startPaused(t, directory, "welcome-once")
 	eventually(t, "the job came twice", func() bool { return len(lines(directory, "edits.log")) == 2 })
 	next.terminate(t)
@@ -469,6 +489,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 		}
 		longer := map[string]int{
 			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 17,
+			"checkout": 32,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)

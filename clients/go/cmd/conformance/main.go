@@ -4,6 +4,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -74,11 +75,33 @@ type line struct {
 		TimeZone                                string `json:"time_zone"`
 		NoOverlap                               bool   `json:"no_overlap"`
 		Grace                                   ms     `json:"grace_ms"`
+		ID                                      string
+		Queues                                  []string
+		Steps                                   []step
+		Returns                                 any
+		RateLimit                               int `json:"rate_limit"`
+		RatePeriod                              ms  `json:"rate_period_ms"`
 		If, Put                                 []struct {
 			Key   string
 			Value *string
 		}
 	}
+}
+
+// step is a step of a job that calls the provider.
+type step struct {
+	Name, URL, Settle string
+	OnUnknown         string `json:"on_unknown"`
+}
+
+func (s step) work(_ context.Context, attempt tenure.Attempt) (string, error) {
+	status, body, err := callProvider("POST", s.URL, 0, attempt.EffectKey)
+	if status == http.StatusTooManyRequests {
+		err = tenure.Snooze(100 * time.Millisecond)
+	} else if status >= 300 {
+		err = statusError{status}
+	}
+	return body, err
 }
 
 type ms int64
@@ -149,6 +172,7 @@ func (d *driver) run(l line) {
 func errorOf(err error) response {
 	var refused *tenure.RefusedError
 	var failed *tenure.FailedError
+	var jobFailed *tenure.JobFailedError
 	kinds := []struct {
 		is   error
 		kind string
@@ -163,6 +187,8 @@ func errorOf(err error) response {
 		return response{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
 	case errors.As(err, &failed):
 		return response{"kind": "failed", "status": failed.Status, "output": failed.Output}
+	case errors.As(err, &jobFailed):
+		return response{"kind": "job_failed", "state": jobFailed.State, "detail": jobFailed.LastError}
 	case errors.As(err, new(workError)):
 		return response{"kind": "work", "detail": err.Error()}
 	case errors.Is(err, errUnsupported):
@@ -408,8 +434,17 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		add(a.MaxAttempts > 0, tenure.MaxAttempts(a.MaxAttempts))
 		add(a.Retention > 0, tenure.Retention(a.Retention.duration()))
 		add(a.ExpireAfter > 0, tenure.ExpireAfter(a.ExpireAfter.duration()))
-		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)), options...)
-		return response{"id": id}, err
+		job, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)), options...)
+		return response{"id": job.ID}, err
+	case "job.result":
+		var result any
+		wait := tenure.Wait(a.Wait.duration())
+		if a.ID == "" {
+			return response{"result": &result}, c.JobResultByKey(ctx, a.Queue, a.Key, &result, wait)
+		}
+		return response{"result": &result}, c.JobResult(ctx, a.ID, &result, wait)
+	case "queue.configure":
+		return nil, c.ConfigureQueue(ctx, a.Queue, tenure.RateLimit(a.RateLimit, a.RatePeriod.duration()))
 	case "work":
 		if a.Timeout > 0 {
 			var err error
@@ -425,8 +460,12 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if a.JobTimeout != nil {
 			options = append(options, tenure.JobTimeout(a.JobTimeout.duration()))
 		}
-		handle := func(ctx context.Context, job *tenure.Job) error { return w.handle(ctx, job, l) }
-		worker := c.Worker(a.Queue, handle, options...)
+		handle := tenure.Returning(func(ctx context.Context, job *tenure.Job) (any, error) { return w.handle(ctx, job, l) })
+		queues := addIf(a.Queues, a.Queue != "", a.Queue)
+		for _, queue := range queues[1:] {
+			options = append(options, tenure.Also(queue, handle))
+		}
+		worker := c.Worker(queues[0], handle, options...)
 		go func() { w.stopped <- worker.Run(running) }()
 		d.keep(l.As, w)
 		return nil, nil
@@ -609,7 +648,26 @@ type runningWorker struct {
 }
 
 // handle runs a job as the call `work` describes.
-func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) error {
+func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (any, error) {
+	var values []string
+	for _, s := range l.Args.Steps {
+		onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
+		value, err := tenure.Step(ctx, job, s.Name, s.work, onUnknown, settleAt(s.Settle), tenure.TTL(10*time.Minute))
+		if err != nil {
+			return nil, workError{err}
+		}
+		values = append(values, value)
+	}
+	result := l.Args.Returns
+	if text, isText := result.(string); isText {
+		result = strings.Repeat(text, max(l.Args.Repeat, 1))
+	} else if result == nil && values != nil {
+		result = values
+	}
+	return result, w.afterSteps(ctx, job, l)
+}
+
+func (w *runningWorker) afterSteps(ctx context.Context, job *tenure.Job, l line) error {
 	a := l.Args
 	w.mu.Lock()
 	w.traces = append(w.traces, trace.SpanContextFromContext(ctx).TraceID().String())

@@ -33,6 +33,14 @@ func ChargeIdempotently(_ context.Context, key, order string) error {
 	return err
 }
 
+// Pay is ChargeIdempotently, but a decline is a result instead of an error.
+func Pay(ctx context.Context, key, order string) (isPaid bool, err error) {
+	if err = ChargeIdempotently(ctx, key, order); errors.Is(err, ErrDeclined) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
 // FindCharge asks the payment provider for the charge with a key. It returns "" if there is none.
 func FindCharge(key string) (receipt string, err error) {
 	charges, _ := os.ReadFile("charges.log")
