@@ -103,12 +103,10 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   enqueue: async ({ queue, body, traceparent, key, merge_key }) => {
     startTracing();
     const caller = propagation.extract(context.active(), { traceparent });
-    return {
-      id: await context.with(caller, () => client.enqueue(queue, body, { ...keyed(key), mergeKey: merge_key })),
-    };
+    return context.with(caller, () => client.enqueue(queue, body, { ...keyed(key), mergeKey: merge_key }));
   },
-  "enqueue.options": async (args) => ({
-    id: await client.enqueue(args.queue, args.body, {
+  "enqueue.options": (args) =>
+    client.enqueue(args.queue, args.body, {
       ...args,
       at: args.at_unix_ms && new Date(args.at_unix_ms),
       mergeKey: args.merge_key,
@@ -119,14 +117,19 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       retention: ms(args.retention_ms),
       expireAfter: ms(args.expire_after_ms),
     }),
+  "job.result": async ({ id, queue, key, wait_ms }) => ({
+    result: (await client.jobResult(id ?? { queue, key }, { wait: ms(wait_ms) })) ?? null,
   }),
-  work: async ({ queue, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
+  "queue.configure": ({ queue, rate_limit, rate_period_ms }) =>
+    client.configureQueue(queue, { rateLimit: rate_limit, ratePeriod: ms(rate_period_ms) }),
+  work: async ({ queue, queues, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
     startTracing();
-    const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle } = handler;
+    const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle, steps, returns, repeat } = handler;
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
     const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
-    const done = within(timeout_ms).worker(queue, options, async (job) => {
+    const done = within(timeout_ms).worker(queues ?? queue, options, async (job) => {
+      const values = steps && (await runSteps(job, steps));
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       if (gives_up) {
         while (!job.isCancelled) await sleep(20);
@@ -145,6 +148,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       }
       if (fail) throw new Error("the scenario wants this");
       bodies.push(job.text);
+      return typeof returns === "string" ? returns.repeat(repeat ?? 1) : (returns ?? values);
     });
     return [{ bodies, trace_ids, stop, done }, {}];
   },
@@ -196,6 +200,20 @@ async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object
 }
 
 class WorkError extends Error {}
+
+async function runSteps(job: tenure.Job, steps: Args[]): Promise<string[]> {
+  const values = [];
+  for (const { name, url, on_unknown, settle } of steps) {
+    const work = async ({ effectKey }: tenure.Attempt) => {
+      const { status, body } = await charge(url, undefined, effectKey);
+      if (status === 429) throw new tenure.Snooze("100ms");
+      if (status >= 300) throw new Error(`the provider responded with ${status}`);
+      return body;
+    };
+    values.push(await job.step(name, { ttl: "600s", onUnknown: on_unknown, settle: settleAt(settle, String) }, work));
+  }
+  return values;
+}
 
 /** Calls the provider of a scenario. */
 async function charge(url: string, signal: AbortSignal | undefined, effectKey: string) {
@@ -258,6 +276,8 @@ function problem(error: unknown): object {
   if (error instanceof tenure.FailedError) {
     return { kind: "failed", status: error.status, output: Buffer.from(error.output ?? []).toString() };
   }
+  if (error instanceof tenure.JobFailedError)
+    return { kind: "job_failed", state: error.state, detail: error.lastError };
   if (error instanceof tenure.LostError) return { kind: "lost" };
   if (error instanceof tenure.InvalidError) return { kind: "invalid" };
   throw error;

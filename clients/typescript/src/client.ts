@@ -1,11 +1,13 @@
 // The client, with one method for each feature of Tenure. Most methods are implemented in a module
 // of the same name.
 
+import { required, type Rest, split } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
 import { type Body, type CallOptions, Calls, type ClientOptions } from "./calls.js";
 import { brand } from "./copies.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
 import { refuseIfAbandoned } from "./handler.js";
+import { type EnqueuedJob, jobResult, type ResultOptions } from "./job-result.js";
 import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
 import {
   content,
@@ -20,10 +22,20 @@ import {
 import { idempotent, type IdempotentOptions, type Middleware } from "./middleware.js";
 import { Counter, Pool } from "./numbers.js";
 import { once, type Once, type OnceOptions } from "./once.js";
-import type { IdempotencyKey } from "./once-keys.js";
-import { enqueue, type EnqueueOptions, type Job, work, type WorkerOptions, type WorkStats } from "./queue.js";
+import { type Id, type IdempotencyKey, idText, keyText } from "./once-keys.js";
+import {
+  enqueue,
+  type EnqueueOptions,
+  type Handler,
+  type Job,
+  work,
+  type WorkerOptions,
+  type WorkStats,
+} from "./queue.js";
+import { type QueueSettings, wireSettings } from "./queue-settings.js";
 import { Registry } from "./registry.js";
 import { type Reservation, reserve, type ReserveOptions } from "./reservation.js";
+import { isPlainObject } from "./results.js";
 import { Schedule } from "./schedule.js";
 import { Session, type SessionOptions } from "./session.js";
 import { Settings, type SettingsOptions } from "./settings.js";
@@ -186,7 +198,7 @@ export class Client {
   once<T>(key: IdempotencyKey, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   async once<T>(key: IdempotencyKey, ...rest: Rest<OnceOptions<T>, Attempt, T>): Promise<Once<T>> {
     const [options, work] = split(rest);
-    return once(this.#calls, key, options, required(work));
+    return once(this.#calls, { key: keyText(key) }, options, required(work));
   }
 
   /**
@@ -198,21 +210,42 @@ export class Client {
     return idempotent(this.#calls, options);
   }
 
-  /** Adds a job to a queue and returns its id. A payload that is not text or bytes becomes JSON. */
-  async enqueue(queue: string, payload: unknown, options: EnqueueOptions = {}): Promise<string> {
+  /** Adds a job to a queue. A payload that is not text or bytes becomes JSON. */
+  async enqueue(queue: string, payload: unknown, options: EnqueueOptions = {}): Promise<EnqueuedJob> {
     return named("enqueue", enqueue(this.#calls, queue, payload, options));
+  }
+
+  /** Like `EnqueuedJob.result`, for the job with this id, or with this key in a queue. */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  async jobResult<T = any>(job: string | { queue: string; key: Id }, options: ResultOptions = {}): Promise<T> {
+    const name = typeof job === "string" ? { id: job } : { queue: job.queue, key: idText(job.key) };
+    return jobResult(this.#calls, name, options);
+  }
+
+  /** Changes the given settings of a queue, and creates it if necessary. */
+  async configureQueue(queue: string, { signal, ...settings }: QueueSettings & CallOptions): Promise<void> {
+    const body = { queue, settings: wireSettings(settings) };
+    await named("configureQueue", this.#calls.change("/v1/queues:configure", body, { signal }));
   }
 
   /**
    * Works on the jobs of a queue until `signal` is aborted. Then it takes no new jobs, and returns
    * when the running ones have ended. If the handler throws, the job is retried later; see
-   * `JobError`.
+   * `JobError` and `Snooze`. Up to 64 queues can share a worker's `concurrency`, and take turns.
+   *
+   * What the handler returns is the job's result. If JSON cannot hold it, or it has more than
+   * 16 KiB, the job is done without it, and the worker emits a process warning the first time.
    */
-  worker(queue: string, options: WorkerOptions, handler: (job: Job) => unknown): Promise<WorkStats>;
-  worker(queue: string, handler: (job: Job) => unknown): Promise<WorkStats>;
-  async worker(queue: string, ...rest: Rest<WorkerOptions, Job, unknown>): Promise<WorkStats> {
+  worker(queues: string | readonly string[], options: WorkerOptions, handler: Handler): Promise<WorkStats>;
+  worker(queues: string | readonly string[], handler: Handler): Promise<WorkStats>;
+  worker(handlers: Record<string, Handler>, options?: WorkerOptions): Promise<WorkStats>;
+  async worker(
+    queues: string | readonly string[] | Record<string, Handler>,
+    ...rest: Rest<WorkerOptions, Job, unknown>
+  ): Promise<WorkStats> {
     const [options, handler] = split(rest);
-    return work(this.#calls, queue, options, required(handler));
+    const pairs = isPlainObject(queues) ? Object.entries(queues) : [queues].flat().map((it) => [it, handler] as const);
+    return work(this.#calls, new Map(pairs.map(([queue, it]) => [queue, required(it)])), options);
   }
 
   /**
@@ -300,16 +333,3 @@ export class Client {
 }
 
 brand({ Client });
-
-type Work<A, T> = (argument: A) => T | Promise<T>;
-type Rest<O, A, T> = [options?: O | Work<A, T>, work?: Work<A, T>];
-
-/** Separates the work from the options, which may be left out. */
-function split<O extends object, A, T>([first, second]: Rest<O, A, T>): [O, Work<A, T> | undefined] {
-  return typeof first === "function" ? [{} as O, first as Work<A, T>] : [(first ?? {}) as O, second];
-}
-
-function required<W>(work: W | undefined): W {
-  if (typeof work !== "function") throw new InvalidError("give the function that does the work, as the last argument");
-  return work;
-}

@@ -95,6 +95,20 @@ export class FailedError extends TenureError {
   }
 }
 
+/** A job has ended without a result. */
+export class JobFailedError extends TenureError {
+  constructor(
+    /** The job's id. */
+    readonly id: string,
+    /** How it has ended. */
+    readonly state: "dead" | "cancelled",
+    /** Why it has ended, with the error of its last attempt. Empty if the job is deleted. */
+    readonly lastError: string,
+  ) {
+    super("JOB_FAILED", `job ${id} is ${state}${lastError && `: ${lastError}`}`);
+  }
+}
+
 /** @internal A refusal in the JSON of the API. */
 export interface Problem {
   code: string;
@@ -144,7 +158,7 @@ export class ConflictError extends RefusedError {}
 export class FencedError extends RefusedError {}
 /** The key was first used for another request. */
 export class MismatchError extends RefusedError {}
-/** Another caller is doing the same work. */
+/** Another caller is doing the same work, or a job has not ended yet. */
 export class InFlightError extends RefusedError {}
 /** An earlier attempt may have done the work. Someone has to check, and decide. */
 export class NeedsReconcileError extends RefusedError {}
@@ -165,7 +179,7 @@ export class DuplicateError extends RefusedError {}
 
 brand({ TenureError, InvalidError, UnavailableError, UnknownError, RetryableError, LostError, FailedError });
 brand({ RefusedError, HeldError, NotFoundError, ConflictError, FencedError, MismatchError, InFlightError });
-brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError });
+brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError, JobFailedError });
 brand({ DeadlockError, DeniedError, LimitError, CompactedError, DuplicateError });
 
 const KINDS: Record<string, typeof RefusedError> = {

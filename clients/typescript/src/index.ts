@@ -13,6 +13,7 @@ export {
   HeldError,
   InFlightError,
   InvalidError,
+  JobFailedError,
   LimitError,
   LostError,
   MismatchError,
@@ -26,6 +27,7 @@ export {
   UnavailableError,
   UnknownError,
 } from "./errors.js";
+export type { EnqueuedJob, ResultOptions } from "./job-result.js";
 export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
 export { effectKey, type IdempotentOptions, type Middleware, type SettledResponse, storeAfter } from "./middleware.js";
@@ -33,7 +35,18 @@ export { Counter, Pool } from "./numbers.js";
 export type { Once, OnceOptions } from "./once.js";
 export type { IdempotencyKey } from "./once-keys.js";
 export { retryableIfRefused } from "./outcome.js";
-export { type EnqueueOptions, Job, JobError, type JobOptions, type WorkerOptions, type WorkStats } from "./queue.js";
+export {
+  type EnqueueOptions,
+  type Handler,
+  Job,
+  JobError,
+  type JobOptions,
+  Snooze,
+  type StepOptions,
+  type WorkerOptions,
+  type WorkStats,
+} from "./queue.js";
+export type { QueueSettings } from "./queue-settings.js";
 export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./registry.js";
 export { Reservation, type ReserveOptions } from "./reservation.js";
 export type { Schedule, ScheduleInfo, ScheduleOptions } from "./schedule.js";

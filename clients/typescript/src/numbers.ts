@@ -2,7 +2,9 @@
 
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { brand } from "./copies.js";
-import { NotFoundError } from "./errors.js";
+import { ConflictError, HeldError, named, NotFoundError } from "./errors.js";
+import { type Id, idText } from "./once-keys.js";
+import { reserve, type ReserveOptions } from "./reservation.js";
 
 /** A number that many clients change. Above 2^53, this client loses its last digits. */
 export class Counter {
@@ -76,6 +78,31 @@ export class Pool {
   /** Creates the pool. Throws a `ConflictError` if it already exists. */
   async create(size: number, options?: CallOptions): Promise<void> {
     await this.#calls.change("/v1/pools:create", { name: this.name, capacity: size }, options);
+  }
+
+  /**
+   * Takes units out of the pool, once for each key, such as an order id. Returns true if the key
+   * has its units, even from an earlier call. Returns false if too few are free, or if the key has
+   * given them back. It has the errors of `reserve` and `confirm`, after which you can repeat it.
+   */
+  async take(key: Id, options: Pick<ReserveOptions, "quantity" | "keyRetention" | "signal"> = {}): Promise<boolean> {
+    try {
+      const hold = await named("take", reserve(this.#calls, this.name, { ...options, key, ttl: "15s" }));
+      await hold.confirm(options);
+      return true;
+    } catch (error) {
+      if (error instanceof HeldError || error instanceof ConflictError) return false;
+      throw error;
+    }
+  }
+
+  /**
+   * Returns the units that a key has taken. A repeat changes nothing. Throws a `NotFoundError` if
+   * the key has taken none, or if its `keyRetention` has passed.
+   */
+  async giveBack(key: Id, { quantity = 1, signal }: Pick<ReserveOptions, "quantity" | "signal"> = {}): Promise<void> {
+    const body = { name: this.name, quantity, key: idText(key) };
+    await named("giveBack", this.#calls.change("/v1/pools:return", body, { signal }));
   }
 
   /** Returns how many units are currently free. */

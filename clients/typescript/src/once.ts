@@ -6,11 +6,10 @@
 
 import { types } from "node:util";
 
-import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type Replay } from "./attempt.js";
-import type { Calls } from "./calls.js";
+import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./attempt.js";
+import type { Body, Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import { FailedError, InvalidError, named, NotRetainedError, RetryableError, warn } from "./errors.js";
-import { type IdempotencyKey, keyText } from "./once-keys.js";
 import { describeError, markEscaped, nextRun, showsNothingDone } from "./outcome.js";
 import { bodyOf, decode, encode, fingerprintOf } from "./results.js";
 import { PROCESS } from "./session.js";
@@ -71,27 +70,29 @@ export interface Once<T> {
   readonly result: T | undefined;
 }
 
+/** The record of some work. A step also has the receipt of its job. */
+type Target = RecordName & { receipt?: Body };
+
 export async function once<T>(
   calls: Calls,
-  key: IdempotencyKey,
+  target: Target,
   options: OnceOptions<T>,
   work: (attempt: Attempt) => T | Promise<T>,
 ): Promise<Once<T>> {
   if (types.isGeneratorFunction(work as unknown)) {
     throw new InvalidError("the function is a generator, so nothing of it would run: use an async function");
   }
-  const text = keyText(key);
-  const span = new Span("once", "INTERNAL", { "tenure.once.key": text, "tenure.once.ran": false });
+  const span = new Span("once", "INTERNAL", { "tenure.once.key": target.key, "tenure.once.ran": false });
   const workInSpan = (attempt: Attempt) => {
     span.set("tenure.once.ran", true);
     return span.run(() => work(attempt));
   };
-  return span.endAfter(() => runOrReplay(calls, text, options, workInSpan));
+  return span.endAfter(() => runOrReplay(calls, target, options, workInSpan));
 }
 
 async function runOrReplay<T>(
   calls: Calls,
-  key: string,
+  { receipt, ...name }: Target,
   options: OnceOptions<T>,
   work: (attempt: Attempt) => T | Promise<T>,
 ): Promise<Once<T>> {
@@ -102,8 +103,8 @@ async function runOrReplay<T>(
     fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
     on_unknown: unknownPolicy(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
+    ...receipt,
   };
-  const name = { key };
   const hook = settle && { ask: settle, encode: (result: unknown) => encodeOrWarn(name.key, result).result };
   let attempt: Attempt | Replay;
   try {
@@ -135,6 +136,12 @@ async function runOrReplay<T>(
   const stored = encodeOrWarn(name.key, result);
   if (stored.reason === undefined) result = decode(stored.result) as T;
   await attempt.complete(stored.result, () => true);
+  if (receipt && stored.reason) {
+    // A step fails now, not only after the first crash.
+    const detail = `the step \`${name.key}\` is done, but its result cannot be stored: ${stored.reason}`;
+    const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
+    throw new NotRetainedError({ code: "RESULT_NOT_RETAINED", ...problem });
+  }
   return { ran: true, unconfirmed: false, result };
 }
 

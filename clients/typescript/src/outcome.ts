@@ -88,6 +88,21 @@ export function showsNothingDone(thrown: unknown, run: number, { countRefusals =
   }
 }
 
+/** An error and all its causes, the outermost first. */
+export function withCauses(thrown: unknown): Error[] {
+  const errors: Error[] = [];
+  try {
+    if (isError(thrown)) errors.push(thrown);
+    for (const error of errors) {
+      if (errors.length > ERRORS_MAX) break;
+      errors.push(...[error.cause, (error as AggregateError).errors].flat().filter(isError));
+    }
+  } catch {
+    // Anything can be thrown, even a value whose getters throw.
+  }
+  return errors;
+}
+
 /** Describes an error for the person who decides. Anything can be thrown, but this never throws. */
 export function describeError(error: unknown): string {
   try {

@@ -17,16 +17,33 @@ import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 import { inspect, types } from "node:util";
 
+import { required, type Rest, split } from "./arguments.js";
+import type { Attempt } from "./attempt.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import { type Duration, millis, millisOr, retentionMillis } from "./duration.js";
-import { FencedError, InvalidError, LostError, named, RefusedError, UnavailableError, warn } from "./errors.js";
+import {
+  FailedError,
+  FencedError,
+  InFlightError,
+  InvalidError,
+  LostError,
+  named,
+  NeedsReconcileError,
+  NotRetainedError,
+  RefusedError,
+  RetryableError,
+  UnavailableError,
+  warn,
+} from "./errors.js";
 import { HandlerScope } from "./handler.js";
+import { encodeJobResult, type EnqueuedJob, jobResult, willNotRun } from "./job-result.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
+import { once, type OnceOptions } from "./once.js";
 import { type Id, idText } from "./once-keys.js";
-import { describeError, isError } from "./outcome.js";
+import { describeError, isError, withCauses } from "./outcome.js";
 import { isUndecided } from "./settle.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 import { clearTimeout, setTimeout, type Timer } from "./timers.js";
@@ -43,7 +60,7 @@ export interface JobOptions {
   /** Delivers the job at this time or later. It cannot be combined with `delay`. */
   at?: Date | undefined;
   /**
-   * An idempotency key, such as an order id. A repeat gets the first job's id, even after that job
+   * An idempotency key, such as an order id. A repeat gets the first job, even after that job
    * has ended. Another payload throws a `MismatchError`. As in `once`, a key that looks like a
    * mistake is refused, and so is `key: undefined`. If the first job is dead or cancelled, nothing
    * will run, and a process warning says so.
@@ -59,8 +76,8 @@ export interface JobOptions {
   /** With `done`, `mergeKey` also merges with a job that has started. Default: `started`. */
   mergeUntil?: "started" | "done" | undefined;
   /**
-   * What happens if `key` or `mergeKey` is taken. `return`, the default, returns the earlier job's
-   * id. `replace` also gives the new payload to a merged job, and is refused once that has started.
+   * What happens if `key` or `mergeKey` is taken. `return`, the default, returns the earlier job.
+   * `replace` also gives the new payload to a merged job, and is refused once that has started.
    * `error` throws a `DuplicateError`.
    */
   onDuplicate?: "return" | "replace" | "error" | undefined;
@@ -129,7 +146,7 @@ export interface WorkStats {
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
   lost: number;
-  /** Jobs that the worker returned to the queue when it stopped, or until `settle` decides. */
+  /** Jobs that returned to the queue without losing an attempt, as after a `Snooze`. */
   released: number;
 }
 
@@ -145,6 +162,29 @@ export class JobError extends Error {
   }
 }
 
+/**
+ * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
+ * step or of `once`, it also states that this work did nothing.
+ */
+export class Snooze extends RetryableError {
+  /** @internal */
+  readonly delayMs: number | undefined;
+
+  /**
+   * `delay` is at most 366 days. By default, the pause is 1 s, and doubles each time in a row, up
+   * to a minute.
+   */
+  constructor(delay?: Duration) {
+    super("the job is snoozed");
+    this.delayMs = delay === undefined ? undefined : Math.min(millis(delay, "delay"), DELAY_MAX_MS);
+  }
+}
+
+/** The options of `job.step`, for work that returns a `T`. */
+// biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
+export type StepOptions<T = any> = Pick<OnceOptions<T>, "onUnknown" | "settle" | "ttl">;
+
+const DELAY_MAX_MS = 366 * 86_400_000;
 /** How long one receive call waits for a job. */
 const RECEIVE_WAIT_MS = 5000;
 /** When a receive is given up, and so the most that a frozen member can cost. */
@@ -183,13 +223,14 @@ interface WireJob {
   last_error: string;
   key?: string;
   effect_key: string;
+  step_scope: string;
   traceparent: string;
   tracestate: string;
 }
 
 /** A job that this process has received. */
 export class Job {
-  /** The id that `enqueue` has returned. */
+  /** Identifies the job, as in the result of `enqueue`. */
   readonly id: string;
   /** The fencing token of this delivery, larger than that of every earlier one. */
   readonly token: number;
@@ -218,6 +259,13 @@ export class Job {
   readonly scope: HandlerScope;
   /** @internal Whether an operator has cancelled the job. */
   isCancelRequested = false;
+  /** @internal The fields of the ack that store the handler's result. */
+  resultFields: Body = {};
+  /** @internal The errors of steps that can never succeed. */
+  readonly permanentErrors = new Set<Error>();
+  /** The steps of this attempt that are running or have succeeded. */
+  readonly #stepNames = new Set<string>();
+  readonly #stepScope: string;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
   readonly #lease: Lease;
@@ -238,6 +286,7 @@ export class Job {
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
     this.#calls = calls;
+    this.#stepScope = job.step_scope;
     this.#visibilityMs = Number(job.visibility_ms);
     this.scope = new HandlerScope(`job ${job.id}`);
     this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
@@ -289,6 +338,60 @@ export class Job {
     if (this.isLost) this.#lease.check();
   }
 
+  /**
+   * Runs one effect of this job once, and returns its result. Later attempts of the job get the
+   * stored result, as with `once`. Each step has its own effect key.
+   *
+   * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
+   * without commas or control characters, and a job has at most 100. Using a name twice in one
+   * attempt throws an `InvalidError`, unless the earlier call has failed.
+   *
+   * Let errors end the handler, directly or as a `cause`. They decide what happens to the job:
+   * - An error of the work fails the attempt. As in `once`, the step's outcome is unknown.
+   * - With a `NeedsReconcileError` or an `InFlightError`, the job waits without losing an attempt,
+   *   until the outcome is decided or the earlier attempt at the step has ended.
+   * - With a `FailedError` or a `NotRetainedError`, the job becomes a dead letter. Even the first
+   *   attempt gets that error if the result cannot be stored, such as the `Response` of `fetch`.
+   * - With the reason of `signal`, such as a `LostError`, the step has not begun.
+   */
+  step<T>(name: string, options: StepOptions<T>, work: (step: Attempt) => T | Promise<T>): Promise<T>;
+  step<T>(name: string, work: (step: Attempt) => T | Promise<T>): Promise<T>;
+  async step<T>(name: string, ...rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    const [{ onUnknown, settle, ttl }, given] = split(rest);
+    const work = required(given);
+    if (typeof name !== "string") throw new InvalidError('step: give its name first, such as "charge"');
+    if (this.#stepNames.has(name)) {
+      throw new InvalidError(
+        `step: \`${name}\` is used twice in this attempt. In a loop, add the item's id to the name`,
+      );
+    }
+    // After an outage, only the server knows whether the lease is really lost.
+    if (!this.wasLeaseLost && this.isCancelled) throw this.stopReason;
+    this.#stepNames.add(name);
+    const receipt = { job_id: this.id, job_token: this.token };
+    const target = { scope: this.#stepScope, key: `${name}@${this.effectKey}`, receipt };
+    let [hasBegun, hasReturned] = [false, false];
+    try {
+      const done = await once(this.#calls, target, { onUnknown, settle, ttl }, async (step) => {
+        hasBegun = true;
+        const result = await work(step);
+        hasReturned = true;
+        return result;
+      });
+      return done.result as T;
+    } catch (error) {
+      this.#stepNames.delete(name);
+      // The work's own errors say nothing about the job.
+      if (hasBegun && !hasReturned) throw error;
+      if (error instanceof FailedError || error instanceof NotRetainedError) this.permanentErrors.add(error);
+      if (error instanceof FencedError && !hasBegun) {
+        this.#lease.end(error.message);
+        this.check();
+      }
+      throw error;
+    }
+  }
+
   /** Reports a human-readable progress message, and extends the job's visibility. */
   async progress(text: string): Promise<void> {
     this.check();
@@ -300,6 +403,11 @@ export class Job {
   /** @internal */
   get receipt(): Body {
     return { id: this.id, token: this.token };
+  }
+
+  /** @internal The body of the call that completes the job. */
+  get ack(): Body {
+    return { receipts: [Object.assign(this.receipt, this.resultFields)] };
   }
 
   /** @internal Unlike `isLost`, this stays true, and does not count as a check by the handler. */
@@ -352,7 +460,7 @@ export class Job {
   }
 }
 
-brand({ JobError, Job });
+brand({ JobError, Snooze, Job });
 
 /** A new job in the JSON of the API. */
 export function newJob(payload: unknown, options: JobOptions): Body {
@@ -382,11 +490,15 @@ export function newJob(payload: unknown, options: JobOptions): Body {
   };
 }
 
-/** Adds a job and returns its id. */
-export async function enqueue(calls: Calls, queue: string, payload: unknown, options: EnqueueOptions): Promise<string> {
+export async function enqueue(
+  calls: Calls,
+  queue: string,
+  payload: unknown,
+  options: EnqueueOptions,
+): Promise<EnqueuedJob> {
   const { headers, signal } = options;
   const job = newJob(payload, options);
-  type EnqueueResponse = { jobs: { id: string; state: string }[] };
+  type EnqueueResponse = { jobs: { id: string; duplicate: boolean; state?: string }[] };
   const span = messagingSpan("send", queue);
   return span.endAfter(async () => {
     const jobs = [
@@ -396,27 +508,29 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
       ),
     ];
     const added = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs }, { signal });
-    const { id = "", state } = added.jobs[0] ?? {};
-    if (state === "dead" || state === "cancelled") {
+    const { id = "", duplicate = false, state } = added.jobs[0] ?? {};
+    if (willNotRun(state)) {
       warn(`nothing was added to \`${queue}\`: job ${id} has this key, and is ${state}`);
     }
     span.set("messaging.message.id", id);
-    return id;
+    const name = { id, queue, key: job.key };
+    return { id, duplicate, state, result: (options) => jobResult(calls, name, options) };
   });
 }
 
-type Handler = (job: Job) => unknown;
+/** Does a job, and returns its result. */
+export type Handler = (job: Job) => unknown;
 
 /** The result of an attempt. `left` means that the worker has stopped without its handler. */
-type Outcome = "done" | "undecided" | "left" | { error: unknown; isTimeout?: boolean; isUnconfirmed?: boolean };
+type Outcome = "done" | "left" | { release: Body } | { error: unknown; isTimeout?: boolean; isUnconfirmed?: boolean };
 
 /** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
-export async function work(calls: Calls, queue: string, options: WorkerOptions, handler: Handler): Promise<WorkStats> {
+export async function work(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions): Promise<WorkStats> {
   const { concurrency = 1 } = options;
   if (!Number.isInteger(concurrency) || concurrency < 1 || concurrency > 1000) {
     throw new InvalidError("concurrency: give a whole number from 1 to 1000");
   }
-  const worker = new Worker(calls, queue, options, handler);
+  const worker = new Worker(calls, handlers, options);
   const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
     const loops = Array.from({ length: concurrency }, () => worker.loop());
@@ -439,22 +553,24 @@ class Worker {
   /**
    * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
    * another loop of this worker may have received the job again, and must not repeat it. The
-   * values are effect keys, because a restored cluster may use an id again.
+   * keys include the effect key, because a restored cluster may use an id again. The values are
+   * the results.
    */
-  readonly #late = new Map<string, string>();
+  readonly #late = new Map<string, Body>();
   readonly #calls: Calls;
-  readonly #queue: string;
+  readonly #queues: string[];
   readonly #receive: Body;
-  readonly #handler: Handler;
+  readonly #handlers: Map<string, Handler>;
   readonly #onError: WorkerOptions["onError"];
   readonly #timeoutMs: number;
   readonly #timeoutReason: string;
   #isCheckingConnection = false;
+  #hasDroppedResult = false;
 
-  constructor(calls: Calls, queue: string, options: WorkerOptions, handler: Handler) {
+  constructor(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions) {
     this.#calls = calls;
-    this.#queue = queue;
-    this.#handler = handler;
+    this.#queues = [...handlers.keys()];
+    this.#handlers = handlers;
     this.#onError = options.onError;
     const { jobTimeout = "30m" } = options;
     this.#timeoutMs = timeoutMillis(jobTimeout);
@@ -463,7 +579,7 @@ class Worker {
     const graceMs = millisOr(options.grace, "grace", 30_000);
     const visibility_ms = millisOr(options.visibility, "visibility");
     const worker = `${hostname()}/${process.pid}`;
-    this.#receive = { queues: [queue], wait_ms: RECEIVE_WAIT_MS, visibility_ms, worker };
+    this.#receive = { wait_ms: RECEIVE_WAIT_MS, visibility_ms, worker };
     onAbort(this.stopping.signal, () => void this.#end(graceMs));
   }
 
@@ -480,7 +596,10 @@ class Worker {
       try {
         tries.sequence += 1;
         const timeoutMs = timeouts < 2 ? RECEIVE_TIMEOUT_MS : SLOW_RECEIVE_MS + this.#calls.timeoutMs;
-        const [job] = await this.#next({ ...this.#receive, ...tries }, finished, timeoutMs);
+        // The server searches the queues in order, so a busy one must not always be first.
+        const first = (tries.sequence - 1) % this.#queues.length;
+        const queues = [...this.#queues.slice(first), ...this.#queues.slice(0, first)];
+        const [job] = await this.#next({ queues, ...this.#receive, ...tries }, finished, timeoutMs);
         tries.last_received = tries.sequence;
         this.#done(finished);
         finished = job && (await this.#process(job)) ? job : undefined;
@@ -524,16 +643,16 @@ class Worker {
     this.#isCheckingConnection = true;
     const { signal } = this.stopping;
     const probe = async () => {
-      const reading = this.#calls.read("/v1/queues:get", { name: this.#queue }, { signal, retry: false });
+      const reading = this.#calls.read("/v1/queues:get", { name: this.#queues[0] }, { signal, retry: false });
       const outcome = await named("receive", reading).catch((error: unknown) => error);
       return outcome instanceof UnavailableError && !signal.aborted ? outcome.message : undefined;
     };
     const reason = await probe();
     if (reason !== undefined) {
-      log(`the worker of \`${this.#queue}\` cannot reach a server, and keeps trying: ${reason}`);
+      log(`the worker of \`${this.#queues}\` cannot reach a server, and keeps trying: ${reason}`);
       do await idle(PROBE_EVERY_MS);
       while ((await probe()) !== undefined);
-      if (!signal.aborted) log(`the worker of \`${this.#queue}\` is connected again`);
+      if (!signal.aborted) log(`the worker of \`${this.#queues}\` is connected again`);
     }
     this.#isCheckingConnection = false;
   }
@@ -543,9 +662,7 @@ class Worker {
    * arrives.
    */
   async #next(receive: Body, finished: Job | undefined, timeoutMs: number): Promise<Job[]> {
-    const [path, body] = finished
-      ? ["/v1/queues:ack", { receipts: [finished.receipt], receive }]
-      : ["/v1/queues:receive", receive];
+    const [path, body] = finished ? ["/v1/queues:ack", { receive, ...finished.ack }] : ["/v1/queues:receive", receive];
     const broken = new AbortController();
     let isOpen = true;
     const cancelWait = async () => {
@@ -573,7 +690,11 @@ class Worker {
 
   /** Runs the handler. Returns whether the job is done and needs an ack. */
   async #process(job: Job): Promise<boolean> {
-    if (this.#late.get(job.id) === job.effectKey) return true;
+    const lateResult = this.#late.get(lateKey(job));
+    if (lateResult) {
+      job.resultFields = lateResult;
+      return true;
+    }
     if (this.stopping.signal.aborted) {
       await this.#settle(job, "release", { stopping: true });
       return false;
@@ -588,8 +709,8 @@ class Worker {
     if (outcome === "left") {
       // The handler is still running, so another worker must not get the job at once.
       this.count.lost += 1;
-    } else if (outcome === "undecided") {
-      await this.#settle(job, "release", {});
+    } else if ("release" in outcome) {
+      await this.#settle(job, "release", outcome.release);
     } else if (outcome.isUnconfirmed) {
       await this.#settle(job, "nack", unconfirmed(job));
     } else if (outcome.error instanceof JobError) {
@@ -613,7 +734,8 @@ class Worker {
     return span.endAfter(async () => {
       const outcome = await span.run(() => this.#handle(job));
       if (outcome === "left") span.fail(job.stopReason);
-      else if (typeof outcome === "object") span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
+      else if (outcome !== "done" && "error" in outcome)
+        span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
       return outcome;
     });
   }
@@ -630,6 +752,8 @@ class Worker {
       return "done";
     } catch (error) {
       if (job.scope.isAbandoned && error !== timeout) return "left";
+      const snooze = withCauses(error).find((it) => it instanceof Snooze);
+      if (snooze) return { release: { delay_ms: snooze.delayMs } };
       const causes = [error, types.isNativeError(error) ? error.cause : undefined];
       // The signal has another reason if the job was cancelled or lost before its time limit.
       if (timeout && (error === timeout || job.stopReason === timeout) && !(error instanceof JobError)) {
@@ -640,9 +764,10 @@ class Worker {
         await this.#publishError(reported, job);
         return { error: reported, isTimeout: true };
       }
-      if (!job.stopReason && !(error instanceof JobError) && isUndecided(error)) {
-        log(`job ${job.id} returns to \`${job.queue}\` until settle has decided: ${describeError(error)}`);
-        return "undecided";
+      const release = waitForStep(error);
+      if (release && !job.stopReason && !(error instanceof JobError)) {
+        log(`job ${job.id} returns to \`${job.queue}\` until the outcome of earlier work is known: ${release.reason}`);
+        return { release };
       }
       // A handler that was asked to stop, and did, has not failed.
       const hasObeyed = job.stopReason && !job.wasLeaseLost && causes.includes(job.stopReason);
@@ -670,7 +795,11 @@ class Worker {
         job.timeOut(timedOut());
       }, this.#timeoutMs);
     });
-    const running = job.scope.run(() => this.#handler(job));
+    const running = job.scope.run(async () => {
+      const result = await (this.#handlers.get(job.queue) as Handler)(job);
+      job.resultFields = this.#encodeResult(job, result);
+      return result;
+    });
     try {
       return await Promise.race([running, abandoned]);
     } finally {
@@ -679,12 +808,22 @@ class Worker {
     }
   }
 
+  #encodeResult(job: Job, result: unknown): Body {
+    try {
+      return { result: encodeJobResult(result) };
+    } catch (error) {
+      if (!this.#hasDroppedResult) warn(`the result of job ${job.id} cannot be stored: ${describeError(error)}`);
+      this.#hasDroppedResult = true;
+      return { result_dropped: true };
+    }
+  }
+
   /** Reports that an abandoned handler has returned. Its attempt has already been counted. */
   async #reportLate(job: Job): Promise<void> {
     const { signal } = this.stopping;
     if (job.completion === "done") {
       this.#rememberLate(job);
-      await this.#calls.deliverEventually("/v1/queues:ack", { receipts: [job.receipt] }, signal);
+      await this.#calls.deliverEventually("/v1/queues:ack", job.ack, signal);
     } else if (job.completion === "unconfirmed") {
       void this.#publishUnconfirmed(job);
       await this.#calls.deliverEventually("/v1/queues:nack", { ...job.receipt, ...unconfirmed(job) }, signal);
@@ -692,7 +831,7 @@ class Worker {
   }
 
   #rememberLate(job: Job): void {
-    const [oldest = ""] = this.#late.set(job.id, job.effectKey).keys();
+    const [oldest = ""] = this.#late.set(lateKey(job), job.resultFields).keys();
     if (this.#late.size > LATE_MAX) this.#late.delete(oldest);
   }
 
@@ -727,12 +866,12 @@ class Worker {
 
   async #ack(job: Job): Promise<void> {
     try {
-      await this.#calls.deliverEventually("/v1/queues:ack", { receipts: [job.receipt] }, this.stopping.signal);
+      await this.#calls.deliverEventually("/v1/queues:ack", job.ack, this.stopping.signal);
       this.#done(job);
     } catch (error) {
       // The state "gone" means that an earlier try succeeded, and that the queue does not keep
       // finished jobs.
-      const isGone = error instanceof FencedError && error.facts.state === "gone" && !this.#late.has(job.id);
+      const isGone = error instanceof FencedError && error.facts.state === "gone" && !this.#late.has(lateKey(job));
       if (isGone) return this.#done(job);
       job.settled();
       this.count.lost += 1;
@@ -758,6 +897,21 @@ class Worker {
   }
 }
 
+function lateKey(job: Job): string {
+  return `${job.id}/${job.effectKey}`;
+}
+
+/**
+ * The release of a job whose handler cannot continue until a step has ended, or an unknown outcome
+ * is decided.
+ */
+function waitForStep(error: unknown): Body | undefined {
+  const isStep = (kind: typeof RefusedError) => withCauses(error).some((it) => it instanceof kind && it.facts.step);
+  const mayEndByItself = isUndecided(error) || isStep(InFlightError);
+  if (!mayEndByItself && !isStep(NeedsReconcileError)) return undefined;
+  return { reason: reasonOf(error), awaits_decision: !mayEndByItself };
+}
+
 function timeoutMillis(jobTimeout: Duration | number): number {
   if (jobTimeout === Infinity) return Infinity;
   const ms = jobTimeout === 0 ? 0 : millis(jobTimeout as Duration, "jobTimeout");
@@ -772,7 +926,8 @@ function unconfirmed(job: Job): Body {
 function failure(job: Job, error: unknown): Body {
   const reason = job.isCancelRequested ? "cancelled" : reasonOf(error);
   const retry = error instanceof JobError ? error.retry : undefined;
-  if (retry === "never") return { reason, dead: true };
+  const isPermanent = withCauses(error).some((it) => job.permanentErrors.has(it));
+  if (retry === "never" || isPermanent) return { reason, dead: true };
   return { reason, delay_ms: retry === undefined ? undefined : millis(retry, "retry") };
 }
 
@@ -780,7 +935,7 @@ function failure(job: Job, error: unknown): Body {
 function reasonOf(error: unknown): string {
   const words: unknown = isError(error) ? error.message : error;
   const text = typeof words === "string" ? words : inspect(words);
-  const origin = error instanceof JobError ? "" : originOf(error);
+  const origin = error instanceof JobError || error instanceof RefusedError ? "" : originOf(error);
   // The conversion to bytes replaces lone surrogates.
   return Buffer.from(text.slice(0, REASON_MAX - origin.length) + origin).toString();
 }

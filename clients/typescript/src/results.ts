@@ -95,7 +95,7 @@ function serialize(value: unknown): [Buffer, string | undefined] {
  * A replacer that throws where `JSON.stringify` would silently lose data: a `Map` becomes `{}`, and
  * `NaN` becomes `null`.
  */
-function refuseLoss(this: Record<string, unknown>, name: string, value: unknown): unknown {
+export function refuseLoss(this: Record<string, unknown>, name: string, value: unknown): unknown {
   // `value` is the result of `toJSON`, if there is such a method.
   const original = this[name];
   if (types.isUint8Array(original)) throw new Error("it contains bytes");

@@ -10,7 +10,7 @@
 import type { Attempt, RecordName } from "./attempt.js";
 import type { Body, Calls } from "./calls.js";
 import { InvalidError, isTemporary, type NeedsReconcileError, refused, RefusedError, warn } from "./errors.js";
-import { describeError, isError } from "./outcome.js";
+import { describeError, withCauses } from "./outcome.js";
 import { alive } from "./signals.js";
 
 /** An attempt whose outcome is unknown. */
@@ -51,8 +51,6 @@ interface WireRecord {
 const DECIDED_ELSEWHERE = ["CONFLICT", "FENCED", "NOT_FOUND", "IN_FLIGHT"];
 /** When a caller should retry work that may have run before a restore. */
 const UNDECIDED_PAUSE_MS = 5000;
-/** Ends the search in a cycle of causes. */
-const CAUSES_MAX = 100;
 
 /** Validates the options for unknown outcomes, and returns the API's `on_unknown`. */
 export function unknownPolicy(options: { onUnknown?: string | undefined; settle?: unknown }): string {
@@ -132,17 +130,7 @@ export function markUndecided(error: RefusedError): RefusedError {
 
 /** Whether an error or one of its causes has that mark. */
 export function isUndecided(thrown: unknown): boolean {
-  const errors = [thrown];
-  try {
-    for (const error of errors) {
-      if (error instanceof RefusedError && error.facts.undecided === "true") return true;
-      if (!isError(error) || errors.length > CAUSES_MAX) continue;
-      errors.push(...[error.cause, (error as AggregateError).errors].flat());
-    }
-  } catch {
-    // Anything can be thrown, even a value whose getters throw.
-  }
-  return false;
+  return withCauses(thrown).some((error) => error instanceof RefusedError && error.facts.undecided === "true");
 }
 
 async function decide(

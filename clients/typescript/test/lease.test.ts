@@ -162,6 +162,6 @@ test("a repeat that gets a dead job emits a warning", async (t) => {
   const [{ id, token }] = (await client.change<any>("queues:receive", { queues: ["dead"], visibility_ms: LONG_MS }))
     .jobs;
   await client.change("queues:nack", { id, token, dead: true });
-  assert.equal(await client.enqueue("dead", "", { key: 7 }), id);
+  assert.equal((await client.enqueue("dead", "", { key: 7 })).id, id);
   assert.match(`${warnings.calls[0]?.arguments[0]}`, /has this key, and is dead/);
 });

@@ -2,18 +2,20 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { describe, mock, test } from "node:test";
+import { describe, mock, test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { format } from "node:util";
 
 import {
   Client,
+  type Handler,
   InFlightError,
   type Job,
   JobError,
   LostError,
   NeedsReconcileError,
   RetryableError,
+  Snooze,
   UnknownError,
 } from "tenure-client";
 
@@ -31,10 +33,12 @@ async function jobOf(id: string): Promise<any> {
   return (await client.read<any>("jobs:get", { id })).job;
 }
 
+const add = async (...job: Parameters<Client["enqueue"]>) => (await client.enqueue(...job)).id;
+
 describe("workers", { concurrency: true }, () => {
   test("each job is done once, by several at a time", async () => {
     const ids = new Set<string>();
-    for (let number = 0; number < 10; number++) ids.add(await client.enqueue("mails", { to: number }));
+    for (let number = 0; number < 10; number++) ids.add(await add("mails", { to: number }));
     const [done, stop]: [number[], AbortController] = [[], new AbortController()];
     const working = client.worker("mails", { concurrency: 3, signal: stop.signal }, async (job) => {
       done.push(job.json().to);
@@ -47,7 +51,7 @@ describe("workers", { concurrency: true }, () => {
 
   test("a job whose handler throws is retried, unless the handler forbids it", async () => {
     const [tries, stop]: [Job[], AbortController] = [[], new AbortController()];
-    const [again, never] = [await client.enqueue("failing", "again"), await client.enqueue("failing", "never")];
+    const [again, never] = [await add("failing", "again"), await add("failing", "never")];
     const working = client.worker("failing", { signal: stop.signal }, async (job) => {
       tries.push(job);
       if (job.text === "never") throw new JobError("no such address", "never");
@@ -64,8 +68,8 @@ describe("workers", { concurrency: true }, () => {
 
   test("a key outlives its job, and a merge key ends when its job starts", async () => {
     const stop = new AbortController();
-    const rebuild = () => client.enqueue("keyed", "", { mergeKey: "index" });
-    const charge = (cents: number) => client.enqueue("keyed", cents, { key: 7, keyRetention: Infinity });
+    const rebuild = () => add("keyed", "", { mergeKey: "index" });
+    const charge = (cents: number) => add("keyed", cents, { key: 7, keyRetention: Infinity });
     const [charged, merged] = [await charge(10), await rebuild()];
     assert.equal(await rebuild(), merged);
     const keys: unknown[] = [];
@@ -80,7 +84,7 @@ describe("workers", { concurrency: true }, () => {
 
   test("all attempts at a job have the same effect key, and another job has its own", async () => {
     const [keys, stop] = [new Map<string, string[]>(), new AbortController()];
-    for (const payload of ["same", "same"]) keys.set(await client.enqueue("effects", payload), []);
+    for (const payload of ["same", "same"]) keys.set(await add("effects", payload), []);
     await client.worker("effects", { signal: stop.signal }, (job) => {
       keys.get(job.id)?.push(job.effectKey);
       if (job.attempt === 1) throw new JobError("busy", "10ms");
@@ -94,7 +98,7 @@ describe("workers", { concurrency: true }, () => {
       ["never", "dead"],
       ["1h", "backoff"],
     ] as const) {
-      const [id, stop] = [await client.enqueue("blocked", ""), new AbortController()];
+      const [{ id }, stop] = [await client.enqueue("blocked", ""), new AbortController()];
       await client.worker("blocked", { signal: stop.signal, grace: "100ms" }, async (job) => {
         stop.abort();
         await new Promise((over) => job.signal.addEventListener("abort", over));
@@ -114,7 +118,7 @@ describe("workers", { concurrency: true }, () => {
       return (await client.read<any>("queues:get", { name: "leaving" })).queue.receivers === "1";
     });
     stop.abort();
-    const id = await client.enqueue("leaving", "");
+    const { id } = await client.enqueue("leaving", "");
     const next = new AbortController();
     const working = client.worker("leaving", { signal: next.signal }, (job) => {
       assert.equal(job.attempt, 1);
@@ -138,7 +142,7 @@ describe("workers", { concurrency: true }, () => {
   });
 
   test("a worker that stops lets the job that runs end, and it never runs again", async () => {
-    const id = await client.enqueue("ending", "");
+    const { id } = await client.enqueue("ending", "");
     const stop = new AbortController();
     const working = client.worker("ending", { signal: stop.signal }, async (job) => {
       stop.abort();
@@ -152,7 +156,7 @@ describe("workers", { concurrency: true }, () => {
   });
 
   test("a handler that exceeds the grace period is stopped, and its job loses no attempt", async () => {
-    const id = await client.enqueue("grace", "");
+    const { id } = await client.enqueue("grace", "");
     const stop = new AbortController();
     const working = client.worker("grace", { signal: stop.signal, grace: "100ms" }, async (job) => {
       stop.abort();
@@ -166,7 +170,7 @@ describe("workers", { concurrency: true }, () => {
   test("a worker continues after an outage, and repeats its last report", async () => {
     const proxy = await TestProxy.to(address);
     const cut = new Client({ endpoints: proxy.address });
-    const id = await client.enqueue("outage", "");
+    const { id } = await client.enqueue("outage", "");
     const stop = new AbortController();
     const working = cut.worker("outage", { signal: stop.signal, visibility: LONG }, (job) => {
       if (job.id !== id) return;
@@ -175,7 +179,7 @@ describe("workers", { concurrency: true }, () => {
     });
     await until("the server has the ack, whose response was lost", async () => (await jobOf(id)).state === "done");
     proxy.losesResponses = false;
-    const second = await client.enqueue("outage", "");
+    const { id: second } = await client.enqueue("outage", "");
     await until("the next one is done", async () => (await jobOf(second)).state === "done");
     stop.abort();
     assert.deepEqual(await working, { done: 2, failed: 0, lost: 0, released: 0 });
@@ -187,7 +191,7 @@ describe("workers", { concurrency: true }, () => {
       long: new Error("x".repeat(5_000_000)),
     };
     const ids = new Map<string, string>();
-    for (const name of [...Object.keys(thrown), "generator"]) ids.set(name, await client.enqueue("thrown", name));
+    for (const name of [...Object.keys(thrown), "generator"]) ids.set(name, await add("thrown", name));
     const stop = new AbortController();
     const seen = new Set<string>();
     const working = client.worker("thrown", { signal: stop.signal }, (job) => {
@@ -204,7 +208,7 @@ describe("workers", { concurrency: true }, () => {
   });
 
   test("an error is logged with its stack, and passed to a hook that may fail", async () => {
-    const ids = [await client.enqueue("bugs", {}), await client.enqueue("bugs", {})];
+    const ids = [await add("bugs", {}), await add("bugs", {})];
     const [seen, stop]: [string[], AbortController] = [[], new AbortController()];
     const onError = async (error: unknown, job: Job) => {
       assert(error instanceof TypeError);
@@ -255,7 +259,7 @@ describe("the time limit", { concurrency: true }, () => {
 
   /** Runs one attempt with a short limit, on a worker that is stopping. */
   async function attempt(queue: string, handler: (job: Job) => unknown) {
-    const [id, stop, errors] = [await client.enqueue(queue, ""), new AbortController(), [] as any[]];
+    const [{ id }, stop, errors] = [await client.enqueue(queue, ""), new AbortController(), [] as any[]];
     const onError = (error: unknown) => errors.push(error);
     const options = { jobTimeout: "10ms", grace: LONG, visibility: LONG, signal: stop.signal, onError };
     const stats = await client.worker(queue, options, (job) => {
@@ -393,7 +397,7 @@ test("a job that blocks the process past its visibility runs once", async () => 
     });
     const receivers = async () => (await client.read<any>("queues:get", { name: queue })).queue.receivers;
     await until("it waits", async () => (await receivers()) === String(concurrency));
-    const id = await client.enqueue(queue, "");
+    const { id } = await client.enqueue(queue, "");
     await until("it is done", async () => (await jobOf(id)).state === "done").finally(() => stop.abort());
     await working;
     assert.equal(runs, 1);
@@ -476,7 +480,7 @@ describe("once", { concurrency: true }, () => {
 
 test("a long job is extended, and its handler can be cancelled", async () => {
   const proxy = await TestProxy.to(address);
-  const id = await client.enqueue("long", "");
+  const { id } = await client.enqueue("long", "");
   const stop = new AbortController();
   let received: Job | undefined;
   const options = { visibility: LONG, signal: stop.signal };
@@ -553,4 +557,73 @@ test("each try of a receive has its own number, and a longer limit after two tim
     [4, 3, 8000],
   ]);
   assert.equal(proxy.count('"sequence":5,"last_received":3'), 1, "the last cancel-wait");
+});
+
+describe("steps and results", () => {
+  /** Runs a worker until the test ends. */
+  function startWorker(t: TestContext, handlers: Record<string, Handler>): void {
+    const stop = new AbortController();
+    const working = client.worker(handlers, { signal: stop.signal, visibility: "1h" });
+    t.after(() => {
+      stop.abort();
+      return working;
+    });
+  }
+  const resultOf = async (queue: string) =>
+    (await client.enqueue(queue, "", { maxAttempts: 1 })).result({ wait: Infinity });
+
+  test("a step that has failed can be called again, and returns its stored form", async (t) => {
+    const again = async (job: Job) => {
+      await assert.rejects(job.step("charge", () => Promise.reject(new RetryableError("busy"))));
+      return typeof (await job.step("charge", () => new Date()));
+    };
+    startWorker(t, { again });
+    assert.equal(await resultOf("again"), "string");
+  });
+
+  test("if a step's result cannot be stored, its job is dead at once", async (t) => {
+    startWorker(t, { unstored: (job) => job.step("charge", () => new Map()) });
+    const job = await client.enqueue("unstored", "");
+    await assert.rejects(job.result({ wait: Infinity }), { name: "JobFailedError", lastError: /instance of Map/ });
+    assert.equal((await jobOf(job.id)).attempt, 1);
+  });
+
+  test("a fenced step stops its handler", async (t) => {
+    await add("fenced", "");
+    const job = await new Promise<Job>((resolve) => {
+      const fenced = async (job: Job) => {
+        await client.change("queues:cancel", { id: job.id, force: true });
+        await job.step("charge", () => "paid").finally(() => resolve(job));
+      };
+      startWorker(t, { fenced });
+    });
+    assert(job.signal.reason instanceof LostError);
+    assert.doesNotMatch(job.signal.reason.message, /settled/);
+  });
+
+  test("a snooze clears only the innermost work, and is not logged", async (t) => {
+    const busy = () => Promise.reject(new Error("busy", { cause: new Snooze("2h") }));
+    startWorker(t, { snoozed: (job) => job.step("outer", () => job.step("inner", busy)) });
+    const id = await add("snoozed", "");
+    await until("it is snoozed", async () => (await jobOf(id)).state === "backoff");
+    const { attempt, remaining_ms, steps } = await jobOf(id);
+    const unknown = steps.map(({ state }: any) => state === "needs-reconcile");
+    assert.deepEqual([attempt, remaining_ms > 3_600_000, unknown], [0, true, [true, false]]);
+    assert.doesNotMatch(logOf("snoozed").join(), /has failed/);
+  });
+
+  test("each queue has its handler, and results that JSON cannot hold cause one warning", async (t) => {
+    const warnings = t.mock.method(process, "emitWarning", () => {});
+    startWorker(t, { maps: () => new Map(), zeros: () => 0 });
+    for (let run = 0; run < 2; run++) await assert.rejects(resultOf("maps"), { name: "NotRetainedError" });
+    assert.equal(await resultOf("zeros"), 0);
+    assert.equal(warnings.mock.callCount(), 1);
+  });
+
+  test("a handle finds its job after a cancellation has freed the key", async () => {
+    await client.configureQueue("freed", { paused: true, inFlight: 1, backoffFirst: "1s", retention: "1h" });
+    const job = await client.enqueue("freed", "", { key: 7 });
+    await client.change("queues:cancel", { id: job.id });
+    await assert.rejects(job.result(), { name: "JobFailedError", id: job.id, state: "cancelled" });
+  });
 });

@@ -217,7 +217,7 @@ describe("recipes", { concurrency: true }, () => {
     const queue = async () => (await client.read<any>("queues:get", { name: "charges" })).queue;
     await shortenBackoff("charges");
     const first = start("charge-queue", "dies");
-    const order = () => client.enqueue("charges", "lamp", { key: "order-43" });
+    const order = async () => (await client.enqueue("charges", "lamp", { key: "order-43" })).id;
     assert.equal(await order(), await order());
     await first.says("paused");
     first.kill("SIGKILL");
@@ -229,6 +229,20 @@ describe("recipes", { concurrency: true }, () => {
     second.kill("SIGTERM");
     assert.equal(await second.ended, 0, second.out);
     assert.equal(charges("lamp").length, 1);
+  });
+
+  test("checkout: a decline returns the last lamp, and the next customer gets it", async () => {
+    const stock = client.pool("lamps");
+    await stock.create(1);
+    const own = mkdtempSync(join(directory, "checkout-"));
+    const worker = new Program([join(recipes, "checkout.js")], "survives", { TENURE_ENDPOINTS: address }, own);
+    const buy = async (order: string) => (await client.enqueue("checkouts", { order })).result({ wait: Infinity });
+    assert.equal(await buy("declined"), "declined");
+    await stock.giveBack("declined");
+    assert.equal(await stock.take("declined"), false);
+    assert.deepEqual([await buy("1"), await stock.take("1"), await buy("2")], ["paid", true, "sold out"]);
+    worker.kill("SIGTERM");
+    assert.equal(await worker.ended, 0, worker.out);
   });
 
   test("enqueue on commit: only the committed transaction makes a job", async (t) => {

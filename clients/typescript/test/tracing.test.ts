@@ -42,7 +42,7 @@ async function attempt(queue: string, handler: (job: Job) => unknown, options: W
 }
 
 test("a trace follows a request into its job", async () => {
-  const id = await inRequest(() => client.enqueue("mails", ""));
+  const { id } = await inRequest(() => client.enqueue("mails", ""));
   let current: string | undefined;
   const processed = await attempt("mails", (job) => job.progress("half").then(() => (current = currentId())));
   const sent = last("send mails");
@@ -110,7 +110,7 @@ test("a retried enqueue adds one job, with one span", async () => {
   const adding = new Client({ endpoints: proxy.address }).enqueue("retried", "");
   await until("a retry", () => proxy.count("queues:enqueue") > 1);
   proxy.losesResponses = false;
-  const job = await jobOf(await adding);
+  const job = await jobOf((await adding).id);
   assert.equal(proxy.count(job.traceparent), proxy.count("queues:enqueue"));
   assert.equal(spans("send retried").length, 1);
 });
@@ -125,7 +125,8 @@ test("a context that the server would refuse is left out", async () => {
   ] as const) {
     const headers = { é: "x".repeat(headerBytes - 2) };
     const traceState = { serialize: () => state } as TraceState;
-    const job = await jobOf(await inRequest(() => client.enqueue("full", "", { headers }), traceState));
+    const { id } = await inRequest(() => client.enqueue("full", "", { headers }), traceState);
+    const job = await jobOf(id);
     assert.deepEqual([job.traceparent.length, job.tracestate.length], lengths);
   }
 });
