@@ -10,14 +10,18 @@ from urllib.parse import parse_qsl
 import tenure
 import tenure.testing
 
+REFUND_PERIOD = 90 * 86400
+
 
 def checkout(job):
     order, card = job.key, job.json()["card"]
     stock = tenure.pool("lamps")
     # The pool and the bank have keys, so these steps are safe to retry.
-    if not job.step("stock", lambda step: stock.take(key=order), on_unknown="retry"):
+    taken = job.step("stock", lambda step: stock.take(key=order, key_retention=REFUND_PERIOD), on_unknown="retry")
+    if taken is False:
         return "sold out"
-    if not job.step("charge", lambda step: pay(order, card, step.effect_key), on_unknown="retry"):
+    paid = job.step("charge", lambda step: pay(order, card, step.effect_key), on_unknown="retry")
+    if paid is False:
         stock.give_back(key=order)
         return "declined"
     job.step("mail", lambda step: send_mail(order))

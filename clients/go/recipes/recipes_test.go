@@ -4,6 +4,7 @@ package recipes
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"net"
@@ -328,9 +329,23 @@ func TestCheckout(t *testing.T) {
 		check(t, err)
 		return added
 	}
+	// An operator can complete a step without a value, which is no refusal.
+	decided := order("decided")
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	check(t, client.Worker("checkouts", func(ctx context.Context, job *tenure.Job) error {
+		defer stop()
+		for _, name := range []string{"stock", "charge", "mail"} {
+			tenure.Step(ctx, job, name, func(context.Context, tenure.Attempt) (string, error) { return "", nil })
+		}
+		return tenure.Snooze(time.Millisecond)
+	}).Run(ctx))
 	worker := start(t, directory, "checkout")
+	var result string
+	if err := decided.Result(t.Context(), &result, tenure.Wait(time.Minute)); result != "paid" {
+		t.Fatal(result, err)
+	}
 	for _, test := range [][2]string{{"declined", "declined"}, {"1", "paid"}, {"2", "sold out"}} {
-		var result string
 		check(t, order(test[0]).Result(t.Context(), &result, tenure.Wait(time.Minute)))
 		if result != test[1] {
 			t.Fatal(test, result)

@@ -5,14 +5,17 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import runpy
 import shutil
 import signal
 import sqlite3
 import subprocess
+import sys
 import tempfile
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Dict, Iterator
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -103,6 +106,15 @@ def test_checkout_as_in_the_guide(programs: Programs, client: tenure.Client) -> 
     client.pool("lamps").create(1)
     programs.start(recipe("checkout"))
     assert programs.run("-c", producer) == "paid\npaid\n"
+
+
+def test_checkout_takes_no_empty_value_for_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "tenure", Mock())
+    monkeypatch.setitem(sys.modules, "tenure.testing", Mock())
+    monkeypatch.setitem(sys.modules, "shop", Mock())
+    job = Mock(json=lambda: {"order": "1", "card": "good"}, step=Mock(return_value=""))
+    for path in (recipe("checkout"), HERE.parents[2] / "examples/checkout/app.py"):
+        assert runpy.run_path(str(path))["checkout"](job) == "paid"
 
 
 def test_the_example_shop(programs: Programs) -> None:

@@ -3,10 +3,10 @@ import { chargeIdempotently, sendMail } from "./provider.js";
 
 const client = new Client();
 await client.worker("checkouts", { signal: stopSignal() }, async (job) => {
-  const { order } = job.json();
-  const stock = client.pool("lamps");
-  if (!(await job.step("stock", { onUnknown: "retry" }, () => stock.take(order)))) return "sold out";
-  if (!(await job.step("charge", { onUnknown: "retry" }, (step) => chargeIdempotently(order, step.effectKey)))) {
+  const [{ order }, stock] = [job.json(), client.pool("lamps")];
+  const taken = await job.step("stock", { onUnknown: "retry" }, () => stock.take(order, { keyRetention: "90d" }));
+  if (taken === false) return "sold out";
+  if ((await job.step("charge", { onUnknown: "retry" }, (it) => chargeIdempotently(order, it.effectKey))) === false) {
     await stock.giveBack(order);
     return "declined";
   }

@@ -234,9 +234,20 @@ describe("recipes", { concurrency: true }, () => {
   test("checkout: a decline returns the last lamp, and the next customer gets it", async () => {
     const stock = client.pool("lamps");
     await stock.create(1);
+    // An operator can complete a step without a value, which is no refusal.
+    const decided = await client.enqueue("checkouts", { order: "decided" });
+    const { jobs } = await client.change<any>("queues:receive", { queues: ["checkouts"], visibility_ms: 600_000 });
+    const [{ id, token, step_scope, effect_key }] = jobs;
+    for (const step of ["stock", "charge", "mail"]) {
+      const name = { scope: step_scope, key: `${step}@${effect_key}` };
+      const { granted } = await client.change<any>("idempotency:begin", { ...name, job_id: id, job_token: token });
+      await client.change("idempotency:complete", { ...name, attempt: granted.attempt, result: {} });
+    }
+    await client.change("queues:release", { id, token, stopping: true });
     const own = mkdtempSync(join(directory, "checkout-"));
     const worker = new Program([join(recipes, "checkout.js")], "survives", { TENURE_ENDPOINTS: address }, own);
     const buy = async (order: string) => (await client.enqueue("checkouts", { order })).result({ wait: Infinity });
+    assert.equal(await decided.result({ wait: Infinity }), "paid");
     assert.equal(await buy("declined"), "declined");
     await stock.giveBack("declined");
     assert.equal(await stock.take("declined"), false);

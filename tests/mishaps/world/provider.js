@@ -2,7 +2,7 @@
 
 async function call(action, key = "") {
   const response = await fetch(`${process.env.PROVIDER}/${action}?${key}`, { method: "POST" });
-  if (response.status === 402) return undefined; // The card was declined.
+  if (response.status === 402) return false; // The card was declined.
   if (!response.ok) throw Object.assign(new Error(response.statusText), { status: response.status });
   return response.text();
 }
