@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import pickle
+import sys
 from typing import Any, List
 from unittest.mock import Mock
 
@@ -64,11 +65,75 @@ def test_a_name_is_free_again_only_after_a_failure(client: tenure.Client, name: 
     assert work.call_count == 2
 
 
-def test_a_value_that_cannot_be_stored_ends_the_job(client: tenure.Client, name: str) -> None:
-    handle = Mock(side_effect=lambda job: job.step("mail", lambda step: object(), ttl=LONG))
-    with pytest.raises(tenure.JobFailedError, match="JSON cannot hold it"):
+def test_only_a_later_attempt_misses_a_value_that_cannot_be_stored(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    value, seen = object(), []
+
+    def handle(job: tenure.Job) -> None:
+        seen.append(job.step("mail", lambda step: value, ttl=LONG))
+        raise tenure.Snooze(0)
+
+    with pytest.raises(tenure.JobFailedError, match=r"reconcile mail@.* --body .*job retry"):
         outcome(client, name, handle, attempts=5)
-    handle.assert_called_once()
+    assert seen == [value]
+    assert "JSON cannot hold it" in caplog.text
+
+
+def test_a_step_that_is_still_running_fails_the_job(client: tenure.Client, name: str) -> None:
+    tasks = []
+
+    async def handle(job: tenure.Job) -> None:
+        mail = job.step("mail", lambda step: asyncio.sleep(LONG), on_unknown="retry")
+        tasks.append(asyncio.ensure_future(mail))
+        await asyncio.sleep(0)
+
+    with pytest.raises(tenure.JobFailedError, match="while the step `mail` was running"):
+        outcome(client, name, handle, is_async=True)
+
+
+@pytest.mark.parametrize("code", ["QUOTA", "RATE_LIMITED"])
+def test_a_limit_at_the_begin_of_a_step_uses_no_attempt(
+    client: tenure.Client, name: str, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure._once.begin", Mock(side_effect=tenure.LimitError({"code": code})))
+    job = client.enqueue(name, "", max_attempts=1)
+    with working(name, lambda job: job.step("mail", Mock()), False):
+        until(lambda: read_job(client, job.id)["returned"], "the release")
+
+
+def test_a_step_that_is_refused_as_cancelled_stops_its_handler(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusal = tenure.RefusedError({"code": "CANCELLED"})
+    monkeypatch.setattr("tenure._once.begin", Mock(side_effect=refusal))
+    with pytest.raises(tenure.JobFailedError, match=r": cancelled$"):
+        outcome(client, name, lambda job: job.step("mail", Mock()))
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+@pytest.mark.parametrize("error", [tenure.Snooze(), tenure.InFlightError({"facts": {"step": "a"}})])
+def test_a_job_waits_although_the_error_is_wrapped(
+    client: tenure.Client, name: str, error: Exception, is_grouped: bool
+) -> None:
+    async def handle(job: tenure.Job) -> None:
+        if sys.version_info >= (3, 11) and is_grouped:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(asyncio.to_thread(Mock(side_effect=error)))
+        raise RuntimeError from error
+
+    job, on_error = client.enqueue(name, "", max_attempts=1), Mock()
+    with working(name, handle, True, on_error=on_error):
+        until(lambda: read_job(client, job.id)["returned"], "the release")
+    on_error.assert_not_called()
+
+
+def test_a_snooze_does_not_hide_a_later_failure(client: tenure.Client, name: str) -> None:
+    bug, rejection = KeyError(), tenure.Reject()
+    bug.__context__ = rejection.__cause__ = tenure.Snooze()
+    for error in (bug, rejection):
+        with pytest.raises(tenure.JobFailedError):
+            outcome(client, name, Mock(side_effect=error))
 
 
 def test_errors_of_the_work_are_not_taken_for_those_of_its_step(
@@ -136,7 +201,7 @@ def test_a_wait_outlasts_an_outage(
     assert job.result(wait=SOON) == "42"
 
 
-def test_a_cancelled_job_is_reported_although_its_key_is_free(
+def test_a_cancelled_job_is_reported_although_its_key_is_free_or_reused(
     client: tenure.Client, name: str
 ) -> None:
     job = client.enqueue(name, "", key=1)
@@ -144,6 +209,9 @@ def test_a_cancelled_job_is_reported_although_its_key_is_free(
     with pytest.raises(tenure.JobFailedError) as failure:
         job.result()
     assert pickle.loads(pickle.dumps(failure.value)).state == "cancelled"
+    client.enqueue(name, "another", key=1)
+    with pytest.raises(tenure.JobFailedError):
+        job.result()
 
 
 def test_each_queue_has_its_own_handler(client: tenure.Client, name: str) -> None:

@@ -74,15 +74,16 @@ def releases_key(error: BaseException, began: float, outer: Optional[BaseExcepti
     return did_nothing
 
 
-def with_causes(error: BaseException) -> Iterator[BaseException]:
-    """Yields the error, and all errors that it wraps."""
+def with_causes(error: BaseException, contexts: bool = True) -> Iterator[BaseException]:
+    """Yields the error, and all errors that it wraps or groups. `contexts` includes those that
+    were being handled when it was raised."""
     pending = [error]
     for _ in range(CAUSES_MAX):
         if not pending:
             break
         one = pending.pop()
         yield one
-        cause = one.__cause__ if one.__suppress_context__ else one.__context__
+        cause = one.__cause__ if one.__suppress_context__ or not contexts else one.__context__
         pending += _errors([cause, *one.args])
 
 

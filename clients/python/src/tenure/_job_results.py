@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-from typing import Any, Optional
+from typing import Any, Callable, Optional
 
 from ._core import Core, Json, read_payload
-from ._errors import InvalidError, JobFailedError, NotFoundError, TenureError, is_temporary, refused
+from ._errors import (
+    InvalidError,
+    JobFailedError,
+    NotFoundError,
+    NotRetainedError,
+    TenureError,
+    is_temporary,
+    refused,
+)
 from ._keys import Id, id_text
 from ._lease import now
 from ._results import to_json
@@ -51,10 +58,19 @@ def job_result(
         name = {"queue": queue, "key": id_text(key)}
     else:
         raise InvalidError("name the job by its id, or by its queue and key")
+    return (yield from _poll(lambda: _read(on._core, name), wait))
+
+
+def _read(core: Core, name: Json) -> Steps[Json]:
+    job: Json = (yield from core.read("/v1/jobs:get", name))["job"]
+    return job
+
+
+def _poll(read: Callable[[], Steps[Json]], wait: float) -> Steps[Any]:
     until, pause = now() + wait, POLL_PAUSE_MIN
     while True:
         try:
-            return _result_of((yield from on._core.read("/v1/jobs:get", name))["job"])
+            return _result_of((yield from read()))
         except TenureError as error:
             left = until - now()
             if not (left > 0 and is_temporary(error)):
@@ -99,11 +115,20 @@ class EnqueuedJobBase(HasCore):
 
 def result(job: EnqueuedJobBase, wait: float = 0) -> Steps[Any]:
     """Returns what the job's handler has returned. See `Client.job_result`."""
+    return (yield from _poll(lambda: _read_own(job), wait))
+
+
+def _read_own(job: EnqueuedJobBase) -> Steps[Json]:
+    """Prefers the key, which usually outlives the job. But it may be free again, or reused."""
     if job._key is not None:
-        # A key outlives its job, unless that is cancelled before its first delivery.
-        with contextlib.suppress(NotFoundError):
-            return (yield from job_result(job, queue=job._queue, key=job._key, wait=wait))
-    return (yield from job_result(job, job.id, wait=wait))
+        try:
+            found = yield from _read(job._core, {"queue": job._queue, "key": id_text(job._key)})
+            if found["id"] == job.id:
+                return found
+        except (NotFoundError, NotRetainedError) as error:
+            if error.facts.get("job") == job.id:
+                raise
+    return (yield from _read(job._core, {"id": job.id}))
 
 
 class EnqueuedJob(EnqueuedJobBase):

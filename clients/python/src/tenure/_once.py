@@ -121,7 +121,6 @@ class Progress:
     """How far the work has come. This distinguishes its errors from those of its record."""
 
     has_begun = False
-    has_failed = False
 
 
 def _name(body: Json, granted: Json) -> Json:
@@ -396,7 +395,6 @@ def _run_or_replay(
         result = yield Do(lambda: work(attempt))
         has_run(result)
     except BaseException as error:
-        progress.has_failed = True
         did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
         outcome = {"retryable": True} if did_nothing else unknown(describe(error))
         with contextlib.suppress(TenureError):
@@ -413,12 +411,6 @@ def _run_or_replay(
         raise UnknownError(
             f"`{body['key']}` is done, but this is not stored yet: {error}"
         ) from error
-    if "not_retained" in stored and "job_id" in body:
-        # Otherwise the handler would work until its first retry.
-        detail = f"`{body['key']}` is done, but its result cannot be stored: {encode(result)[1]}"
-        return Once(
-            ran=True, missing=NotRetainedError({"code": "RESULT_NOT_RETAINED", "detail": detail})
-        )
     return Once(result if "not_retained" in stored else decode(stored), ran=True)
 
 

@@ -158,6 +158,7 @@ class Job:
         self._steps: Dict[str, object] = {}
         """The steps of this attempt that are running or done."""
         self._unawaited_steps: Set[str] = set()
+        self._running_steps: Set[str] = set()
         self._final_errors: List[BaseException] = []
         """The errors of steps that no attempt can get past."""
         self._result: Json = {}
@@ -204,9 +205,13 @@ class Job:
         decision. `retry`: the work runs again. `skip`: after a crash, the step returns `None`.
         settle, ttl, allow_transaction: as in `once`.
 
-        Let its errors end the handler. After `InFlightError` and `NeedsReconcileError`, the job
-        waits without using an attempt. After `FailedError`, or `NotRetainedError` for a value that
-        cannot be stored, it is dead. `LostError` means that this delivery has ended.
+        A value that cannot be stored is returned with a warning, and later attempts get
+        `NotRetainedError`. If the handler returns while a step is running, the attempt fails.
+
+        Let its errors end the handler. After `InFlightError`, `NeedsReconcileError`, or
+        `LimitError` from a full or busy server, the job waits without using an attempt. After
+        `FailedError` or `NotRetainedError`, it is dead. `LostError` means that this delivery has
+        ended, or that the job is cancelled.
         """
         if not self._step_scope:
             raise TenureError(f"job {self.id} cannot have steps: upgrade the server")
@@ -234,16 +239,46 @@ class Job:
         if self._steps.setdefault(name, body) is not body:
             raise InvalidError(f"the step `{name}` is used twice: give each step its own name")
         progress = Progress()
+        self._running_steps.add(name)
         try:
             return (yield from run_once(self._core, body, work, settle, 0, progress)).result
         except BaseException as error:
             del self._steps[name]
-            if isinstance(error, FencedError) and not progress.has_begun:
-                self._lease.end(str(error))
-                self.check()
-            if isinstance(error, (FailedError, NotRetainedError)) and not progress.has_failed:
-                self._final_errors.append(error)
+            if not progress.has_begun:
+                self._note_refusal(name, body["key"], error)
             raise
+        finally:
+            self._running_steps.discard(name)
+
+    def _note_refusal(self, name: str, key: str, error: BaseException) -> None:
+        """Records what it means for the job that a step could not begin."""
+        if isinstance(error, (FailedError, NotRetainedError)):
+            self._final_errors.append(error)
+        if not isinstance(error, RefusedError):
+            return
+        if isinstance(error, NotRetainedError):
+            error.detail = (
+                f"the step `{name}` is done, but its value was not stored: supply it with "
+                f"`tenure once reconcile {key} complete --body VALUE`, "
+                f"and continue with `tenure job retry {self.id}`"
+            )
+        elif error.code in ("QUOTA", "RATE_LIMITED"):
+            error.facts = {**error.facts, "step": name}
+        elif error.code == "CANCELLED":
+            self._cancel_requested = True
+            self._stop()
+            self.check()
+        elif isinstance(error, FencedError):
+            self._lease.end(str(error))
+            self.check()
+
+    def _check_steps_ended(self) -> None:
+        for name in sorted(self._unawaited_steps):
+            raise InvalidError(f"the step `{name}` has not run: await it")
+        for name in sorted(self._running_steps):
+            raise InvalidError(
+                f"the handler returned while the step `{name}` was running: wait for it"
+            )
 
     @property
     def cancelled(self) -> bool:
@@ -606,7 +641,7 @@ class WorkerBase(HasCore):
         is_requested = job._is_interrupted or job._cancel_requested
         if is_requested and isinstance(error, LostError) and not isinstance(error, JobTimeoutError):
             return  # The handler stopped on request, which is not a failure.
-        if isinstance(error, Snooze):
+        if _snooze(error, job):
             return
         if _release(error, job):
             message = "job %s of `%s` will run again without using an attempt: %s"
@@ -678,12 +713,22 @@ def _is_final(error: Exception, job: Job) -> bool:
     return isinstance(error, Reject) or any(one in job._final_errors for one in with_causes(error))
 
 
+def _snooze(error: Exception, job: Job) -> Optional[Snooze]:
+    """The snooze that the error is, wraps or groups, unless another decision overrides it."""
+    if isinstance(error, Snooze):
+        return error
+    if isinstance(error, _EXPLICIT) or _is_final(error, job):
+        return None
+    # A bug in an `except Snooze` block must not snooze the job silently forever.
+    return next((it for it in with_causes(error, contexts=False) if isinstance(it, Snooze)), None)
+
+
 def _release(error: Exception, job: Job) -> Optional[Json]:
     """The request that releases the job, if the error only means that it has to wait."""
     if job._cancel_requested:
         return None
-    if isinstance(error, Snooze):
-        delay = {} if error.delay is None else {"delay_ms": milliseconds(error.delay, "delay")}
+    if snooze := _snooze(error, job):
+        delay = {} if snooze.delay is None else {"delay_ms": milliseconds(snooze.delay, "delay")}
         return {**_receipt(job), **delay}
     if isinstance(error, JobTimeoutError) or _is_final(error, job):
         return None
@@ -741,7 +786,9 @@ class Worker(WorkerBase):
             _databases.close_old()
             _databases.close_broken()
             with job._scope.running():
-                self._set_result(job, has_run(self._handlers[job.queue](job)))
+                result = has_run(self._handlers[job.queue](job))
+                job._check_steps_ended()
+                self._set_result(job, result)
             is_done = not job._scope.saw_cancellation
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
@@ -907,8 +954,7 @@ class AsyncWorker(WorkerBase):
             with job._scope.running():
                 result = self._handlers[job.queue](job)
                 result = has_run(await result if inspect.isawaitable(result) else result)
-            if job._unawaited_steps:
-                raise InvalidError(f"the step `{min(job._unawaited_steps)}` has not run: await it")
+            job._check_steps_ended()
             self._set_result(job, result)
         except SystemExit as error:
             # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.
