@@ -80,21 +80,19 @@ export async function jobResult<T>(calls: Calls, name: JobName, { wait, signal }
   }
 }
 
-/** Prefers the key, which outlives the job, and names the same work after a restore. */
+/** Prefers the key, which usually outlives the job. But it may be free again, or reused. */
 async function read(calls: Calls, { id, queue, key }: JobName, signal?: AbortSignal): Promise<StoredJob> {
   const get = async (body: Body) => (await calls.read<{ job: StoredJob }>("/v1/jobs:get", body, { signal })).job;
   if (key === undefined) return get({ id });
   try {
-    return await get({ queue, key });
+    const job = await get({ queue, key });
+    if (!id || job.id === id) return job;
   } catch (error) {
-    if (error instanceof NotRetainedError && willNotRun(error.facts.state)) {
-      throw new JobFailedError(`${error.facts.job}`, error.facts.state, "");
-    }
-    // A job that is cancelled before its first delivery frees its key.
-    const job = error instanceof NotFoundError && id ? await get({ id }) : undefined;
-    if (job?.state === "cancelled") return job;
-    throw error;
+    if (!(error instanceof NotRetainedError || error instanceof NotFoundError)) throw error;
+    const { job, state } = error.facts;
+    if (!id || job === id) throw willNotRun(state) ? new JobFailedError(`${job}`, state, "") : error;
   }
+  return get({ id });
 }
 
 function resultOf({ id, state, reason, result, result_bytes, attempts }: StoredJob): unknown {

@@ -136,12 +136,6 @@ async function runOrReplay<T>(
   const stored = encodeOrWarn(name.key, result);
   if (stored.reason === undefined) result = decode(stored.result) as T;
   await attempt.complete(stored.result, () => true);
-  if (receipt && stored.reason) {
-    // A step fails now, not only after the first crash.
-    const detail = `the step \`${name.key}\` is done, but its result cannot be stored: ${stored.reason}`;
-    const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
-    throw new NotRetainedError({ code: "RESULT_NOT_RETAINED", ...problem });
-  }
   return { ran: true, unconfirmed: false, result };
 }
 

@@ -28,6 +28,7 @@ import {
   FencedError,
   InFlightError,
   InvalidError,
+  LimitError,
   LostError,
   named,
   NeedsReconcileError,
@@ -263,6 +264,8 @@ export class Job {
   resultFields: Body = {};
   /** @internal The errors of steps that can never succeed. */
   readonly permanentErrors = new Set<Error>();
+  /** @internal The names of the steps that have not ended. */
+  readonly runningSteps = new Set<string>();
   /** The steps of this attempt that are running or have succeeded. */
   readonly #stepNames = new Set<string>();
   readonly #stepScope: string;
@@ -346,12 +349,16 @@ export class Job {
    * without commas or control characters, and a job has at most 100. Using a name twice in one
    * attempt throws an `InvalidError`, unless the earlier call has failed.
    *
+   * A result that cannot be stored, such as the `Response` of `fetch`, is returned with a warning,
+   * and later attempts get a `NotRetainedError`. If the handler returns while a step is running,
+   * the attempt fails.
+   *
    * Let errors end the handler, directly or as a `cause`. They decide what happens to the job:
    * - An error of the work fails the attempt. As in `once`, the step's outcome is unknown.
    * - With a `NeedsReconcileError` or an `InFlightError`, the job waits without losing an attempt,
    *   until the outcome is decided or the earlier attempt at the step has ended.
-   * - With a `FailedError` or a `NotRetainedError`, the job becomes a dead letter. Even the first
-   *   attempt gets that error if the result cannot be stored, such as the `Response` of `fetch`.
+   * - With a `LimitError` from a full or busy server, it also waits.
+   * - With a `FailedError` or a `NotRetainedError`, the job becomes a dead letter.
    * - With the reason of `signal`, such as a `LostError`, the step has not begun.
    */
   step<T>(name: string, options: StepOptions<T>, work: (step: Attempt) => T | Promise<T>): Promise<T>;
@@ -370,25 +377,38 @@ export class Job {
     this.#stepNames.add(name);
     const receipt = { job_id: this.id, job_token: this.token };
     const target = { scope: this.#stepScope, key: `${name}@${this.effectKey}`, receipt };
-    let [hasBegun, hasReturned] = [false, false];
+    let hasBegun = false;
+    this.runningSteps.add(name);
     try {
-      const done = await once(this.#calls, target, { onUnknown, settle, ttl }, async (step) => {
+      const done = await once(this.#calls, target, { onUnknown, settle, ttl }, (step) => {
         hasBegun = true;
-        const result = await work(step);
-        hasReturned = true;
-        return result;
+        return work(step);
       });
       return done.result as T;
     } catch (error) {
       this.#stepNames.delete(name);
       // The work's own errors say nothing about the job.
-      if (hasBegun && !hasReturned) throw error;
+      if (hasBegun) throw error;
       if (error instanceof FailedError || error instanceof NotRetainedError) this.permanentErrors.add(error);
-      if (error instanceof FencedError && !hasBegun) {
+      if (!(error instanceof RefusedError)) throw error;
+      if (error instanceof NotRetainedError) {
+        error.message =
+          `the step \`${name}\` is done, but its value was not stored: supply it with ` +
+          `\`tenure once reconcile ${target.key} complete --body VALUE\`, ` +
+          `and continue with \`tenure job retry ${this.id}\``;
+      } else if (["QUOTA", "RATE_LIMITED"].includes(error.code)) {
+        Object.assign(error, { facts: { ...error.facts, step: name } });
+      } else if (error.code === "CANCELLED") {
+        this.isCancelRequested = true;
+        this.stop("it was cancelled");
+        if (this.isCancelled) throw this.stopReason;
+      } else if (error instanceof FencedError) {
         this.#lease.end(error.message);
         this.check();
       }
       throw error;
+    } finally {
+      this.runningSteps.delete(name);
     }
   }
 
@@ -797,6 +817,8 @@ class Worker {
     });
     const running = job.scope.run(async () => {
       const result = await (this.#handlers.get(job.queue) as Handler)(job);
+      const [step] = job.runningSteps;
+      if (step) throw new InvalidError(`the handler returned while the step \`${step}\` was running: await it`);
       job.resultFields = this.#encodeResult(job, result);
       return result;
     });
@@ -902,12 +924,12 @@ function lateKey(job: Job): string {
 }
 
 /**
- * The release of a job whose handler cannot continue until a step has ended, or an unknown outcome
- * is decided.
+ * The release of a job whose handler cannot continue until a step has ended or can begin, or an
+ * unknown outcome is decided.
  */
 function waitForStep(error: unknown): Body | undefined {
   const isStep = (kind: typeof RefusedError) => withCauses(error).some((it) => it instanceof kind && it.facts.step);
-  const mayEndByItself = isUndecided(error) || isStep(InFlightError);
+  const mayEndByItself = isUndecided(error) || isStep(InFlightError) || isStep(LimitError);
   if (!mayEndByItself && !isStep(NeedsReconcileError)) return undefined;
   return { reason: reasonOf(error), awaits_decision: !mayEndByItself };
 }

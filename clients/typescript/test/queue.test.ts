@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
 import { describe, mock, test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { format } from "node:util";
@@ -561,9 +563,9 @@ test("each try of a receive has its own number, and a longer limit after two tim
 
 describe("steps and results", () => {
   /** Runs a worker until the test ends. */
-  function startWorker(t: TestContext, handlers: Record<string, Handler>): void {
+  function startWorker(t: TestContext, handlers: Record<string, Handler>, own = client): void {
     const stop = new AbortController();
-    const working = client.worker(handlers, { signal: stop.signal, visibility: "1h" });
+    const working = own.worker(handlers, { signal: stop.signal, visibility: "1h" });
     t.after(() => {
       stop.abort();
       return working;
@@ -581,12 +583,46 @@ describe("steps and results", () => {
     assert.equal(await resultOf("again"), "string");
   });
 
-  test("if a step's result cannot be stored, its job is dead at once", async (t) => {
-    startWorker(t, { unstored: (job) => job.step("charge", () => new Map()) });
+  test("only a later attempt misses a step's result that cannot be stored", async (t) => {
+    const seen: unknown[] = [];
+    const unstored = async (job: Job) => {
+      seen.push(await job.step("charge", () => new Map()));
+      throw new Snooze("1ms");
+    };
+    startWorker(t, { unstored });
     const job = await client.enqueue("unstored", "");
-    await assert.rejects(job.result({ wait: Infinity }), { name: "JobFailedError", lastError: /instance of Map/ });
-    assert.equal((await jobOf(job.id)).attempt, 1);
+    await assert.rejects(job.result({ wait: Infinity }), { lastError: /reconcile charge@.* --body .*job retry/ });
+    assert.deepEqual([seen, (await jobOf(job.id)).attempt], [[new Map()], 1]);
   });
+
+  test("a handler that returns while a step is running has failed", async (t) => {
+    startWorker(t, { hasty: (job) => void job.step("charge", { onUnknown: "retry" }, () => "paid").catch(() => {}) });
+    await assert.rejects(resultOf("hasty"), { lastError: /while the step `charge` was running/ });
+  });
+
+  for (const code of ["QUOTA", "RATE_LIMITED", "CANCELLED"]) {
+    test(`a step whose begin gets ${code} is no failure of the handler`, async (t) => {
+      const proxy = http.createServer((request, response) => {
+        const { url, method, headers } = request;
+        if (url?.endsWith(":begin")) {
+          response.writeHead(429, { "content-type": "application/problem+json" });
+          return void response.end(JSON.stringify({ code, detail: "no", facts: {}, outcome: "not_applied" }));
+        }
+        const forwarded = http.request(`http://${address}${url}`, { method, headers }, (reply) => {
+          reply.pipe(response.writeHead(reply.statusCode as number, reply.headers));
+        });
+        request.pipe(forwarded).on("error", () => response.destroy());
+      });
+      await new Promise<void>((ready) => proxy.listen(0, "127.0.0.1", ready));
+      const own = new Client({ endpoints: [`127.0.0.1:${(proxy.address() as AddressInfo).port}`] });
+      startWorker(t, { [code]: (job) => job.step("charge", () => "paid") }, own);
+      t.after(() => proxy.close().closeAllConnections());
+      const job = await client.enqueue(code, "", { maxAttempts: 1 });
+      if (code === "CANCELLED") await assert.rejects(job.result({ wait: Infinity }), /cancelled/);
+      else await until("the release", async () => (await jobOf(job.id)).returned > 0);
+      assert.doesNotMatch(logOf(code).join(), /has failed/);
+    });
+  }
 
   test("a fenced step stops its handler", async (t) => {
     await add("fenced", "");
@@ -625,5 +661,7 @@ describe("steps and results", () => {
     const job = await client.enqueue("freed", "", { key: 7 });
     await client.change("queues:cancel", { id: job.id });
     await assert.rejects(job.result(), { name: "JobFailedError", id: job.id, state: "cancelled" });
+    await client.enqueue("freed", "another", { key: 7 });
+    await assert.rejects(job.result(), { name: "JobFailedError", id: job.id });
   });
 });
