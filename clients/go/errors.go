@@ -90,8 +90,8 @@ func (r *RefusedError) Is(target error) bool {
 	switch target {
 	case errUndecided:
 		return r.Facts["undecided"] == "true"
-	case errStepRunning:
-		return r.Code == ErrInFlight && r.Facts["step"] != ""
+	case errStepBlocked:
+		return isAny(r.Code, ErrInFlight, ErrQuota, ErrRateLimited) && r.Facts["step"] != ""
 	case errStepUnknown:
 		return r.Code == ErrNeedsReconcile && r.Facts["step"] != ""
 	}
@@ -101,15 +101,17 @@ func (r *RefusedError) Is(target error) bool {
 // These match the refusals for which a job waits, instead of failing.
 var (
 	errUndecided   = errors.New("a Settle function has not decided")
-	errStepRunning = errors.New("a step is still running")
+	errStepBlocked = errors.New("a step is still running, or the server is at a limit")
 	errStepUnknown = errors.New("a step's outcome is unknown")
 )
 
-func (r *RefusedError) markUndecided() {
+func (r *RefusedError) markUndecided() { r.setFact("undecided", "true") }
+
+func (r *RefusedError) setFact(name, value string) {
 	if r.Facts == nil {
 		r.Facts = map[string]string{}
 	}
-	r.Facts["undecided"] = "true"
+	r.Facts[name] = value
 }
 
 // UnmarshalJSON decodes application/problem+json.

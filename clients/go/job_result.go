@@ -121,7 +121,7 @@ type storedJob struct {
 	Attempts                  []struct{ Error string }
 }
 
-// read prefers the key, which outlives the job, and names the same work after a restore.
+// read prefers the key, which usually outlives the job. But it may be free again, or reused.
 func (j EnqueuedJob) read(ctx context.Context) (storedJob, error) {
 	get := func(body Fields) (storedJob, error) {
 		ctx, cancel := context.WithTimeout(ctx, j.client.timeout)
@@ -135,14 +135,16 @@ func (j EnqueuedJob) read(ctx context.Context) (storedJob, error) {
 	}
 	job, err := get(Fields{"queue": j.queue, "key": j.key})
 	var refused *RefusedError
-	if errors.As(err, &refused) && willNotRun(refused.Facts["state"]) {
-		return storedJob{ID: refused.Facts["job"], State: refused.Facts["state"]}, nil
+	if errors.As(err, &refused) && isAny(err, ErrResultNotRetained, ErrNotFound) {
+		job = storedJob{ID: refused.Facts["job"], State: refused.Facts["state"]}
+	} else if err != nil {
+		return job, err
 	}
-	if errors.Is(err, ErrNotFound) && j.ID != "" {
-		// A job that is cancelled before its first delivery frees its key.
-		if job, err := get(Fields{"id": j.ID}); err != nil || job.State == "cancelled" {
-			return job, err
-		}
+	if j.ID != "" && job.ID != j.ID {
+		return get(Fields{"id": j.ID})
+	}
+	if willNotRun(job.State) {
+		return job, nil
 	}
 	return job, err
 }

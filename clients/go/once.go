@@ -218,10 +218,6 @@ func runOnce[T any](
 	if err := a.complete(ctx, Fields{}, content, len(body), digest[:]); err != nil {
 		return Done[T]{}, fmt.Errorf("tenure: %s was done, but this could not be stored: %w", name, err)
 	}
-	if isStep := o.scope != ""; isStep && err != nil { // fail now, not only after the first crash
-		return Done[T]{}, Reject(&RefusedError{Code: ErrResultNotRetained,
-			Detail: fmt.Sprintf("the step %s is done, but its result cannot be stored: %v", name, err)})
-	}
 	return Done[T]{Result: result, Ran: true}, nil
 }
 

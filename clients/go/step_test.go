@@ -6,6 +6,10 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"strings"
 	"testing"
 	"time"
@@ -34,14 +38,80 @@ func TestAStepThatHasFailedCanBeCalledAgain(t *testing.T) {
 	}
 }
 
-func TestAStepWhoseResultCannotBeStoredFailsAtOnce(t *testing.T) {
+func TestOnlyALaterAttemptMissesAResultThatCannotBeStored(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), Returning(func(ctx context.Context, job *Job) (float64, error) {
-		return Step(ctx, job, "charge", returning(math.NaN()))
-	}))
-	if err := added.Result(t.Context(), nil, Forever); !errors.As(err, new(*JobFailedError)) {
+	seen := make(chan float64, 1)
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		value, err := Step(ctx, job, "charge", returning(math.NaN()))
+		if err != nil {
+			return err
+		}
+		seen <- value
+		return Snooze(time.Millisecond)
+	})
+	err := added.Result(t.Context(), nil, Forever)
+	if !strings.Contains(fmt.Sprint(err), "once reconcile charge@") || len(seen) != 1 || !math.IsNaN(<-seen) {
 		t.Fatal(err)
 	}
+}
+
+func TestAHandlerThatReturnsDuringAStepHasFailed(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		begun := make(chan struct{})
+		go Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
+			close(begun)
+			<-t.Context().Done()
+			return "", nil
+		}, Retry)
+		<-begun
+		return nil
+	})
+	if err := added.Result(t.Context(), nil, Forever); !strings.Contains(fmt.Sprint(err), "a step was running") {
+		t.Fatal(err)
+	}
+}
+
+// refusingSteps returns a client for which every begin is refused.
+func refusingSteps(t *testing.T, code Code) *Client {
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !strings.HasSuffix(r.URL.Path, ":begin") {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		w.Header().Set("Content-Type", "application/problem+json")
+		w.WriteHeader(http.StatusTooManyRequests)
+		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied"}`, code)
+	}))
+	server.Config.Protocols = new(http.Protocols)
+	server.Config.Protocols.SetHTTP1(true)
+	server.Config.Protocols.SetUnencryptedHTTP2(true)
+	server.Start()
+	t.Cleanup(server.Close)
+	return connect(t, server.Listener.Addr().String())
+}
+
+func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
+	t.Parallel()
+	for _, code := range []Code{ErrQuota, ErrRateLimited} {
+		client := refusingSteps(t, code)
+		added := working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+			return Step(ctx, job, "charge", returning("paid"))
+		}))
+		awaitState(t, client, added.ID, "backoff")
+	}
+}
+
+func TestAStepThatIsRefusedAsCancelledStopsItsHandler(t *testing.T) {
+	t.Parallel()
+	causes := make(chan error, 1)
+	working(t, refusingSteps(t, ErrCancelled), func(ctx context.Context, job *Job) error {
+		_, err := Step(ctx, job, "charge", returning("paid"))
+		causes <- context.Cause(ctx)
+		return err
+	})
+	wants(t, <-causes, ErrCancelled)
 }
 
 func TestAFencedStepStopsItsHandler(t *testing.T) {
@@ -110,6 +180,11 @@ func TestAHandleFindsItsJobAfterACancellationHasFreedTheKey(t *testing.T) {
 	check(t, client.Change(ctx, "queues:cancel", Fields{"id": added.ID}, nil))
 	var failed *JobFailedError
 	if err := added.Result(ctx, nil); !errors.As(err, &failed) || failed.State != "cancelled" {
+		t.Fatal(err)
+	}
+	_, err = client.Enqueue(ctx, queue, []byte("another"), IdempotencyKey(7))
+	check(t, err)
+	if err := added.Result(ctx, nil); !errors.As(err, &failed) || failed.ID != added.ID {
 		t.Fatal(err)
 	}
 }

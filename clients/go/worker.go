@@ -546,6 +546,9 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		if err == nil && stopped != nil {
 			err = job.handler.lateOutcome(stopped)
 		}
+		if err == nil && job.runningSteps.Load() > 0 {
+			err = invalid("the handler returned while a step was running: wait for its goroutine")
+		}
 		if err != nil && stopped != nil {
 			job.handler.isAbandoned.Store(true) // it may have left goroutines behind
 		}
@@ -703,12 +706,13 @@ type Job struct {
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
 
-	client    *Client
-	lease     workLease
-	stepScope string
-	stepNames sync.Map // the steps of this attempt that are running or have succeeded
-	result    []byte   // JSON, or nil if there is none
-	resultErr error    // why the result cannot be stored
+	client       *Client
+	lease        workLease
+	stepScope    string
+	stepNames    sync.Map // the steps of this attempt that are running or have succeeded
+	runningSteps atomic.Int32
+	result       []byte // JSON, or nil if there is none
+	resultErr    error  // why the result cannot be stored
 	// These are nil until the attempt starts.
 	handler       *handlerRun
 	stopHeartbeat func()
