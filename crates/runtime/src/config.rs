@@ -36,8 +36,8 @@ pub const SET_ASIDE_PREFIX: &str = "set-aside-";
 /// Where the continuous backup of this cluster is, or will be.
 pub trait BackupLocation: std::fmt::Debug + Send + Sync {
     /// Why no cluster may be founded: the location has a backup, or cannot be read. Returns within
-    /// seconds.
-    fn founding_obstacle(&self) -> futures_util::future::BoxFuture<'_, Option<String>>;
+    /// seconds. `member` is for the advice.
+    fn founding_obstacle(&self, member: &Config) -> futures_util::future::BoxFuture<'_, Option<String>>;
 }
 
 /// All settings of `tenure serve`.

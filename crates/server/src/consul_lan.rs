@@ -54,7 +54,7 @@ use tenure_machine::MemberId;
 use tenure_replica::Alarm;
 use tenure_runtime::backup::RestoredCopy;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router};
-use tenure_runtime::config::{AWAITED_FILE, BackupLocation, ConsulLan, HttpConfig, PortProtocol};
+use tenure_runtime::config::{AWAITED_FILE, ConsulLan, HttpConfig, PortProtocol};
 use tenure_runtime::driver::disk_fs::{FsDisk, replace_file};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::listener::ClientInfo;
@@ -201,7 +201,7 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     }
     let id = getrandom::u64().map_err(StartError::Random)?;
     let own = Candidate { id, expect, copy_ms: copy.map(|it| it.time_ms) };
-    let backup = config.backup.clone().filter(|_| copy.is_none());
+    let member = config.clone();
     let obstacle = Mutex::new(founding::first_obstacle(config).filter(|_| copy.is_none()));
     let lobby = Arc::new(Lobby { lan, own, obstacle, known: Mutex::default() });
     let settings =
@@ -222,7 +222,7 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
         let _stop = stop;
         tokio::select! {
             found = lobby.wait(config) => found,
-            Some(never) = lobby.watch_backup(backup) => match never {},
+            Some(never) = lobby.watch_backup(&member), if copy.is_none() => match never {},
         }
     };
     tokio::join!(waiting, join_all(serving)).0
@@ -244,9 +244,9 @@ fn set_awaited_voters(config: &Config, lan: &ConsulLan, voters: usize) -> Result
 pub(crate) const LAN_FLAG: &str = "ports.serf_lan";
 
 impl Lobby {
-    async fn watch_backup(&self, location: Option<Arc<dyn BackupLocation>>) -> Option<Infallible> {
+    async fn watch_backup(&self, config: &Config) -> Option<Infallible> {
         loop {
-            let obstacle = location.as_ref()?.founding_obstacle().await;
+            let obstacle = config.backup.as_ref()?.founding_obstacle(config).await;
             *lock(&self.obstacle) = obstacle;
             sleep(founding::CHECK_INTERVAL).await;
         }
@@ -270,6 +270,10 @@ impl Lobby {
                     )),
                     Greeting::Member { .. } => match self.join(config, address).await? {
                         Ok(()) => return Ok(()),
+                        Err(reason) if reason.contains("requires a login") && self.lan.login.is_none() => problems.push(format!(
+                            "{address}: {reason}. To join, this server needs TENURE_USER and TENURE_PASSWORD_FILE of a \
+                             user who may manage members"
+                        )),
                         Err(reason) => problems.push(format!("{address}: {reason}")),
                     },
                     Greeting::Waiting { candidate, known } => {
@@ -541,13 +545,22 @@ impl LanApi {
 
     /// Opens the API once the new cluster has its voters.
     pub(crate) async fn await_voters(self: Arc<Self>, data_dir: PathBuf) {
-        let (awaited, mut logged) = (self.lan.awaited_voters.load(Ordering::Relaxed), 0);
+        let (mut awaited, mut logged) = (self.lan.awaited_voters.load(Ordering::Relaxed), 0);
         if awaited == 0 {
             return;
         }
+        let mut expected_before = 0;
         loop {
-            let voters = |view: &View<'_>| view.member.status().voters.len();
-            let voters = self.context.handle.query(Consistency::Stale, voters).await.unwrap_or(0);
+            let count = |view: &View<'_>| {
+                (view.member.status().voters.len(), view.machine.voters_to_restore(), view.machine.missing_voters() > 0)
+            };
+            let counted = self.context.handle.query(Consistency::Stale, count).await;
+            let (voters, expected, is_restoring) = counted.unwrap_or((0, expected_before, true));
+            // `tenure member expect` has lowered the number.
+            if expected < expected_before {
+                awaited = expected as usize;
+            }
+            expected_before = if is_restoring { expected } else { 0 };
             if voters >= awaited {
                 // If the file survives a crash, the next start only counts again.
                 let _ = std::fs::remove_file(data_dir.join(AWAITED_FILE));

@@ -14,11 +14,11 @@ pub(crate) fn first_obstacle(config: &Config) -> Option<String> {
 
 /// Keeps the member's obstacle up to date, until it has data.
 pub(crate) async fn watch_backup(config: Config, handle: Handle) {
-    let Some(location) = config.backup else { return };
+    let Some(location) = &config.backup else { return };
     while !matches!(handle.query(Consistency::Stale, |view| view.member.is_empty()).await, Ok(false))
         && !handle.is_stopping()
     {
-        handle.set_founding_obstacle(location.founding_obstacle().await).await;
+        handle.set_founding_obstacle(location.founding_obstacle(&config).await).await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

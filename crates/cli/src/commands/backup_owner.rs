@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tenure_backup::chain::Chain;
 use tenure_backup::store::Store;
-use tenure_server::BackupLocation;
+use tenure_server::{BackupLocation, Config};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -60,16 +60,18 @@ impl Location {
 }
 
 impl BackupLocation for Location {
-    fn founding_obstacle(&self) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
+    fn founding_obstacle(&self, member: &Config) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
+        let (directory, name) = (quoted(&member.data_dir.display().to_string()), quoted(&member.name));
+        let flags = format!("--data-dir {directory} --name {name} --cluster-token {}", quoted(&member.cluster_token));
         Box::pin(async move {
             let location = &self.0;
             let source = if self.is_port() { "BACKUP".to_owned() } else { quoted(location).to_string() };
             Some(match timeout(TIMEOUT, self.owner()).await.unwrap_or_else(|_| Err("no response".into())) {
                 Ok(owner) => format!(
                     "{location} has a backup of cluster {}, whose finished work would run again. If that cluster is \
-                     lost, stop this member, empty its directory, and run `tenure restore {source} --data-dir DIR \
-                     --name NAME --replace`; the Helm chart's README has its own steps. To start afresh instead, give \
-                     the backup an empty location",
+                     lost, restore ONE member, and the others get its data: stop it, empty its directory, and run \
+                     `tenure restore {source} {flags} --replace`. The Helm chart's README has its own steps. To start \
+                     afresh instead, give the backup an empty location",
                     owner?
                 ),
                 Err(error) => format!(

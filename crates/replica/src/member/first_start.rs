@@ -49,10 +49,18 @@ fn elects_empty_log(message: &Message) -> bool {
 }
 
 /// Whether a restored cluster accepts a transaction while it waits for voters: an operator needs it
-/// to log in and add them, or a member to start.
+/// to log in, to repeat a revocation or to add them, or a member to start.
 pub(super) fn allowed_while_awaiting(txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).all(|op| match op {
-        Op::Call(logged) => matches!(logged.call, Call::RestoreConfigure(_)),
+        Op::Call(logged) => matches!(
+            logged.call,
+            Call::RestoreConfigure(_)
+                | Call::AccessDisable(_)
+                | Call::UserSetPassword(_)
+                | Call::UserDelete(_)
+                | Call::UserRevoke(_)
+                | Call::RoleRevoke(_)
+        ),
         _ => matches!(
             op,
             Op::SetTokenKey { .. }

@@ -54,8 +54,9 @@ fn fatal(reason: String) -> Result<(), PeerRefusal> {
 /// Explains why a member with a restored copy waits for a member of the old cluster.
 fn keep_one(restored: &str, old: &str) -> String {
     format!(
-        "`{restored}` was restored, but `{old}` has a directory of the old cluster. To continue the restore, start \
-         `{old}` with an empty directory. To keep the old cluster, start `{restored}` with an empty one"
+        "`{restored}` was restored, but `{old}` has run, and may have newer writes. To keep them, start `{restored}` \
+         with an empty directory, or, if no majority is left, restore from `tenure backup save --stale FILE` at \
+         `{old}`. To give them up, start `{old}` with an empty directory"
     )
 }
 
