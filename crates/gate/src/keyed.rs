@@ -424,13 +424,22 @@ impl GateState {
             let error = match begun {
                 Ok(BeginOutcome::Granted(attempt)) => {
                     if let Some(url) = keyed.route.settle.as_ref().filter(|_| attempt.since_restore().is_some()) {
-                        let ask = |unknown| ask_hook(url, keyed, UnknownOutcome { reason: String::new(), ..unknown });
+                        // The application will not see this request if the hook completes it.
+                        let mut denial = None;
+                        let slot = &mut denial;
+                        let ask = |unknown| async move {
+                            if keyed.route.check.is_some() {
+                                *slot = self.check(&keyed.route, &keyed.parts).await.err();
+                            }
+                            let unknown = UnknownOutcome { reason: String::new(), ..unknown };
+                            if slot.is_some() { Ok(None) } else { ask_hook(url, keyed, unknown).await }
+                        };
                         match Box::pin(records.settle_grant(attempt.clone(), ask)).await {
                             Ok(Some(_)) => {}
                             Ok(None) => continue,
                             Err(error) => {
                                 release_second(second.as_ref()).await;
-                                return Err(self.refuse(Rejection::of(&error)));
+                                return Err(denial.unwrap_or_else(|| self.refuse(Rejection::of(&error))));
                             }
                         }
                     }
