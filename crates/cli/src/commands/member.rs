@@ -362,7 +362,8 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     // If the new member runs on this machine, the default client port is already in use. Derive
     // another from the peer port, so that members added at the same time get different ports.
     let peer_port = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
-    let mut ports = (1..600).map(|n| peer_port.checked_add(100 * n).unwrap_or(peer_port - 100 * (n % 100 + 1)));
+    let mut ports = (1..600)
+        .map(|n| peer_port.checked_add(100 * n).unwrap_or_else(|| peer_port.saturating_sub(100 * (n % 100 + 1))));
     let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
     let port = port.unwrap_or(2379);
     let directory = |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
