@@ -21,9 +21,10 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Decision, Error, EventKind, Fingerprint, Idempotent, LeaseState,
-    LockGuard, MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration, Reservation, RunError, ServiceCheck,
-    Session, Settlement, Step, StoredResult, TlsOptions, UnknownOutcome, Watch,
+    Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind, Fingerprint, Idempotent,
+    JobResultError, LeaseState, LockGuard, MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration,
+    Reservation, RunError, ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions, UnknownOutcome,
+    Watch, v1,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -92,6 +93,13 @@ fn client(options: ClientOptions) -> Result<Client, Error> {
 }
 
 fn describe(failure: &(dyn std::error::Error + Send + Sync + 'static)) -> Value {
+    match failure.downcast_ref() {
+        Some(JobResultError::Failed { state, .. }) => {
+            return json!({"kind": "job_failed", "state": state, "detail": failure.to_string()});
+        }
+        Some(JobResultError::Service(error)) => return describe(error),
+        None => {}
+    }
     let cause = match failure.downcast_ref() {
         Some(RunError::Service(error)) => Some(error),
         Some(RunError::Work(error)) if error.is::<Error>() => error.downcast_ref(),
@@ -345,6 +353,19 @@ impl Driver {
                 )
             }
             "enqueue.options" => Ok(json!({"id": client.queue(text("queue")).enqueue(job_of(args)?).await?.id})),
+            "queue.configure" => {
+                let [rate_limit, rate_period_ms] = ["rate_limit", "rate_period_ms"].map(|field| args[field].as_u64());
+                let settings = v1::QueueSettings { rate_limit, rate_period_ms, ..Default::default() };
+                done(client.queue(text("queue")).configure(settings).await)
+            }
+            "job.result" => {
+                let queue = client.queue(text("queue"));
+                let read =
+                    args["id"].as_str().map_or_else(|| queue.job_result(text("key")), |id| client.job_result(id));
+                let result = read.wait(time("wait_ms")).await?;
+                let text = (!result.is_empty()).then(|| String::from_utf8_lossy(&result));
+                Ok(json!({"result": serde_json::from_slice(&result).unwrap_or_else(|_| json!(text))}))
+            }
             "schedule.put" => {
                 let schedule = client.schedule(text("name"));
                 let put = schedule.put(text("calendar"), text("queue"), job_of(args)?);
@@ -457,12 +478,22 @@ fn job_of(args: &Value) -> Result<NewJob, Failure> {
 fn work(client: &Client, args: &Value) -> Worker {
     let [bodies, traces] = [(); 2].map(|()| Arc::new(Mutex::new(Vec::new())));
     let shared = (Arc::clone(&bodies), Arc::clone(&traces), args.clone(), client.clone());
-    let mut work = client.queue(name(&args["queue"])).work(move |job| {
+    let mut queues = args["queues"].as_array().into_iter().flatten().map(name);
+    let mut work = client.queue(queues.next().unwrap_or(name(&args["queue"]))).work(move |job| {
         let (bodies, traces, args, client) = shared.clone();
         async move {
             let trace = opentelemetry::Context::current().span().span_context().trace_id();
             traces.lock().expect("no panic").push(trace.to_string());
             let body = job.payload_str().unwrap_or_default();
+            let mut values = Vec::new();
+            for step in args["steps"].as_array().into_iter().flatten() {
+                values.push(run_step(&job, step).await?);
+            }
+            let result = match (&args["returns"], args["repeat"].as_u64()) {
+                (Value::String(text), Some(count)) => text.repeat(count.try_into()?).into(),
+                (Value::Null, _) if !values.is_empty() => values.into(),
+                (other, _) => other.clone(),
+            };
             let work_ms = args["work_ms"].as_u64().filter(|_| args["slow"].as_str().is_none_or(|slow| slow == body));
             let time = Duration::from_millis(work_ms.unwrap_or_default());
             let block = |time| tokio::task::block_in_place(|| std::thread::sleep(time));
@@ -470,7 +501,7 @@ fn work(client: &Client, args: &Value) -> Worker {
                 while !job.must_stop() && job.check().is_ok() {
                     block(Duration::from_millis(20));
                 }
-                return Ok(());
+                return Ok(result);
             } else if let Some(key) = args["once"].as_str() {
                 let ttl = Duration::from_millis(args["visibility_ms"].as_u64().unwrap_or_default());
                 let send = |_| async {
@@ -491,9 +522,10 @@ fn work(client: &Client, args: &Value) -> Worker {
                 }
             }
             bodies.lock().expect("no panic").push(body.to_owned());
-            if args["fail"] == true { Err(Failure::from("it fails, as requested")) } else { Ok(()) }
+            if args["fail"] == true { Err(Failure::from("it fails, as requested")) } else { Ok(result) }
         }
     });
+    work = queues.fold(work, |work, queue| work.also(queue));
     if let Some(ms) = args["job_timeout_ms"].as_u64() {
         work = work.job_timeout(Duration::from_millis(ms));
     }
@@ -503,6 +535,22 @@ fn work(client: &Client, args: &Value) -> Worker {
     let (stop, stopped) = oneshot::channel();
     let running = tokio::spawn(async move { work.run_until(async { drop(stopped.await) }).await.map(drop) });
     Worker { bodies, traces, stop, running }
+}
+
+async fn run_step(job: &Delivery, args: &Value) -> Result<String, RunError> {
+    let mut step = job.step(name(&args["name"])).attempt_ttl(Duration::from_secs(600)).on_unknown(on_unknown(args));
+    if let Some(url) = args["settle"].as_str().map(str::to_owned) {
+        step = step.settle(move |unknown| query_provider(url.clone(), unknown));
+    }
+    let work = |step: Attempt| async move {
+        let request = Request::post(name(&args["url"])).header("effect-key", step.effect_key()).body(Body::empty())?;
+        match send(request).await.map_err(tenure_client::Failure::of)? {
+            (StatusCode::TOO_MANY_REQUESTS, _) => Err(Snooze(Duration::from_millis(100)).into()),
+            (status, body) if status.is_success() => Ok(body),
+            (status, _) => Err(tenure_client::Failure::of(format!("the provider responded with {status}"))),
+        }
+    };
+    step.run_json(work).await
 }
 
 fn with_settle(records: Idempotent, args: &Value) -> Idempotent {

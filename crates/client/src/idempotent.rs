@@ -358,7 +358,8 @@ impl Failure {
     /// If the other system accepts idempotency keys, an unknown outcome needs no person: send it
     /// the [effect key](Attempt::effect_key), and set [`OnUnknown::Retry`].
     pub fn of(error: impl Into<BoxError>) -> Self {
-        Self::Unknown(error.into())
+        let error = error.into();
+        if error.is::<crate::Snooze>() { Self::Retryable(error) } else { Self::Unknown(error) }
     }
 
     /// Declares that nothing was done if the error or one of its sources shows that no connection
@@ -371,7 +372,7 @@ impl Failure {
         let error = error.into();
         // Nested work only knows that its own effect did not happen.
         let is_nested = chain(&*error).any(|source| source.is::<RunError>());
-        if !is_nested && did_nothing(&*error) { Self::Retryable(error) } else { Self::Unknown(error) }
+        if !is_nested && did_nothing(&*error) { Self::Retryable(error) } else { Self::of(error) }
     }
 
     /// Declares that the work has done nothing.

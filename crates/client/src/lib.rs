@@ -69,6 +69,7 @@ mod hints;
 #[cfg(feature = "http")]
 pub mod http;
 mod idempotent;
+mod job_result;
 #[cfg(feature = "json")]
 mod json_result;
 mod kv;
@@ -85,6 +86,7 @@ mod requests;
 mod reservation;
 mod schedule;
 mod session;
+mod step;
 mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -112,11 +114,12 @@ pub use idempotent::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Checkpoint, Decision, FOREVER, Failure, Fingerprint, Idempotent,
     InFlight, Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome, derive,
 };
+pub use job_result::{JobResult, JobResultError, ReadJobResult};
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use lease::{LeaseState, LeaseTiming, LostReason};
 pub use lock::{Acquire, LockGuard};
 pub use once_key::check_once_key;
-pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive};
+pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive, Snooze};
 pub use record::Record;
 pub use registry::{
     FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache, ServiceCheck,
@@ -128,6 +131,7 @@ pub use remote::TlsOptions;
 pub use reservation::{Pool, Reservation, Reserve};
 pub use schedule::{PutSchedule, Schedule};
 pub use session::{CreateSession, Session};
+pub use step::JobStep;
 /// The messages of the API, for [`Client::change`] and [`Client::read`].
 pub use tenure_wire::tenure::v1;
 #[doc(inline)]

@@ -26,7 +26,7 @@ use crate::abandoned::finish_if_dropped;
 use crate::client::{Client, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::lease::{Lease, LeaseTiming};
 use crate::once_key::check_once_key;
 use crate::requests::random_name;
@@ -35,6 +35,7 @@ use crate::worker::Abandonment;
 
 /// The maximum time that one receive call waits for a job.
 const WAIT_MAX: Duration = Duration::from_secs(20);
+const RESULT_BYTES_MAX: usize = 16 << 10;
 /// The default retention of the key of a job or a reservation.
 pub(crate) const KEY_RETENTION_MS: u64 = 7 * 86_400_000;
 
@@ -103,6 +104,16 @@ impl Queue {
             all => span.set("messaging.batch.message_count", all.len() as i64),
         }
         Ok(enqueued)
+    }
+
+    /// Changes the settings that are set, such as the rate limit, and creates the queue if
+    /// necessary.
+    ///
+    /// # Errors
+    /// INVALID for a value that is out of range.
+    pub async fn configure(&self, settings: v1::QueueSettings) -> Result<(), Error> {
+        let (queue, settings) = (self.name.clone(), Some(settings));
+        self.client.change(v1::QueueConfigureRequest { queue, settings, ..Default::default() }).await.map(drop)
     }
 
     /// Receives jobs. If there are none, the result is empty. If a response is lost, its jobs lose
@@ -304,6 +315,10 @@ pub struct Delivery {
     /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
     pub(crate) has_seen_stop: AtomicBool,
     pub(crate) abandonment: Abandonment,
+    /// The names of the steps that this attempt has run or is running.
+    pub(crate) steps: Mutex<std::collections::BTreeSet<String>>,
+    /// What the worker's handler has returned.
+    pub(crate) result: std::sync::OnceLock<Bytes>,
 }
 
 impl Delivery {
@@ -320,6 +335,8 @@ impl Delivery {
             stopping,
             has_seen_stop,
             abandonment: Abandonment::default(),
+            steps: Mutex::default(),
+            result: Default::default(),
         }
     }
 
@@ -485,7 +502,23 @@ impl Delivery {
     }
 
     fn receipt(&self) -> v1::JobReceipt {
-        v1::JobReceipt { id: self.job.id.clone(), token: self.job.token, ..Default::default() }
+        self.receipt_with(self.result.get().cloned().unwrap_or_default())
+    }
+
+    fn receipt_with(&self, mut result_bytes: Bytes) -> v1::JobReceipt {
+        // The server would refuse the acknowledgement, and the job would run again.
+        let result_dropped = result_bytes.len() > RESULT_BYTES_MAX;
+        if result_dropped {
+            tracing::warn!(job = self.id(), size = result_bytes.len(), "the result of a job is too large to store");
+            result_bytes.clear();
+        }
+        v1::JobReceipt {
+            id: self.job.id.clone(),
+            token: self.job.token,
+            result_bytes,
+            result_dropped,
+            ..Default::default()
+        }
     }
 
     /// Acknowledges that the job is done. This succeeds even after the deadline.
@@ -494,7 +527,7 @@ impl Delivery {
     /// FENCED if the job was cancelled, or another delivery has done it too. Also the
     /// errors of every change.
     pub async fn ack(&self) -> Result<(), Error> {
-        self.ack_with(b"").await
+        self.ack_with(self.result.get().map_or(&[], |result| result)).await
     }
 
     /// Acknowledges the job, and stores a result of up to 16 KiB with its record.
@@ -508,7 +541,7 @@ impl Delivery {
     }
 
     pub(crate) fn acknowledgement(&self, result_bytes: Bytes) -> v1::AckRequest {
-        let receipt = v1::JobReceipt { result_bytes, ..self.receipt() };
+        let receipt = self.receipt_with(result_bytes);
         v1::AckRequest { receipts: vec![receipt], ..Default::default() }
     }
 
@@ -518,15 +551,25 @@ impl Delivery {
     /// # Errors
     /// FENCED if another delivery has replaced this one, and the errors of every change.
     pub async fn nack(&self, failed: impl Into<JobFailure>) -> Result<(), Error> {
-        let failed = failed.into();
+        let failed = failed.into().classified();
         let (id, token, reason, action) = (self.job.id.clone(), self.job.token, failed.reason(), failed.action);
         let (abandoned, unconfirmed) = (self.abandonment.check().is_err(), action == JobAction::Unconfirmed);
         let (delay_ms, dead) = match action {
             JobAction::Retry(delay) => (delay.map(millis), false),
             JobAction::Reject | JobAction::Unconfirmed => (None, true),
-            JobAction::Release | JobAction::PutBack => {
-                let stopping = action == JobAction::PutBack;
-                let request = v1::JobReleaseRequest { id, token, stopping, abandoned, ..Default::default() };
+            JobAction::Release | JobAction::PutBack | JobAction::Snooze(_) | JobAction::AwaitDecision => {
+                let (stopping, awaits_decision) = (action == JobAction::PutBack, action == JobAction::AwaitDecision);
+                let delay_ms = if let JobAction::Snooze(delay) = action { Some(millis(delay)) } else { None };
+                let request = v1::JobReleaseRequest {
+                    id,
+                    token,
+                    stopping,
+                    abandoned,
+                    delay_ms,
+                    reason,
+                    awaits_decision,
+                    ..Default::default()
+                };
                 return self.client.change(request).await.map(drop);
             }
         };
@@ -546,6 +589,12 @@ pub struct JobFailure {
     pub(crate) action: JobAction,
 }
 
+/// An error that postpones a job by this time, at most 366 days, without using an attempt. In the
+/// work of a step, it also declares that this work has done nothing.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("snoozed for {0:?}")]
+pub struct Snooze(pub Duration);
+
 pub(crate) type DynError = dyn std::error::Error + Send + Sync;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -554,6 +603,8 @@ pub(crate) enum JobAction {
     Reject,
     Unconfirmed,
     Release,
+    Snooze(Duration),
+    AwaitDecision,
     PutBack,
 }
 
@@ -609,10 +660,32 @@ impl JobFailure {
         reason
     }
 
-    /// Whether the job has only failed because a `settle` function has not decided yet.
-    pub(crate) fn is_undecided(&self) -> bool {
-        let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else { return false };
-        crate::causes::chain(error).filter_map(|it| it.downcast_ref::<Error>()?.problem()).any(|it| it.is_undecided())
+    /// Turns a plain error into the action that it stands for: the job only has to wait, or can
+    /// never succeed.
+    pub(crate) fn classified(self) -> Self {
+        let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else { return self };
+        let action = crate::causes::chain(error).find_map(|cause| {
+            if let Some(Snooze(delay)) = cause.downcast_ref() {
+                return Some(JobAction::Snooze(*delay));
+            }
+            if let Some(crate::RunError::Failed { .. }) = cause.downcast_ref() {
+                return Some(JobAction::Reject);
+            }
+            let problem = cause.downcast_ref::<Error>()?.problem()?;
+            match (&problem.code, problem.facts.contains_key("step")) {
+                _ if problem.is_undecided() => Some(JobAction::Release),
+                (Code::NeedsReconcile, true) => Some(JobAction::AwaitDecision),
+                (Code::InFlight | Code::Quota | Code::RateLimited, true) => Some(JobAction::Release),
+                (Code::ResultNotRetained, true) => Some(JobAction::Reject),
+                _ => None,
+            }
+        });
+        Self { action: action.unwrap_or(self.action), ..self }
+    }
+
+    /// Whether the job waits without using an attempt.
+    pub(crate) fn is_release(&self) -> bool {
+        matches!(self.action, JobAction::Release | JobAction::Snooze(_) | JobAction::AwaitDecision)
     }
 
     /// Whether the handler explicitly chose what happens to the job. A plain error may only be a

@@ -46,16 +46,41 @@ impl Pool {
     /// Creates the pool with `size` units, at most 10^15.
     ///
     /// # Errors
-    /// [`Code::Conflict`](crate::Code::Conflict) if it exists.
+    /// [`Code::Conflict`] if it exists.
     pub async fn create(&self, size: u64) -> Result<(), Error> {
         let request = v1::PoolCreateRequest { name: self.name.clone(), capacity: size, ..Default::default() };
         self.client.change(request).await.map(drop)
     }
 
+    /// Reserves and confirms units, once for each key within seven days. Returns whether the key
+    /// has them: false if too few are free, or if it has given them back. For another retention,
+    /// use [`Client::reserve`].
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] for an unknown pool, and [`Code::Mismatch`] for another quantity.
+    pub async fn take(&self, key: impl Into<String>, quantity: u64) -> Result<bool, Error> {
+        match self.client.reserve(&self.name, quantity).key(key).await {
+            Err(error) if matches!(error.code(), Some(Code::Held | Code::Conflict)) => Ok(false),
+            held => held?.confirm().await.map(|()| true),
+        }
+    }
+
+    /// Returns the units that a key has taken or confirmed. A repeat changes nothing.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] if the key has none or has expired, and [`Code::Mismatch`] for another
+    /// quantity.
+    pub async fn give_back(&self, key: impl Into<String>, quantity: u64) -> Result<(), Error> {
+        let request =
+            v1::PoolReturnRequest { name: self.name.clone(), key: key.into(), quantity, ..Default::default() };
+        crate::check_once_key(&request.key)?;
+        retry_until_response(|| self.client.change(request.clone())).await.map(drop)
+    }
+
     /// The number of units that are neither held nor confirmed.
     ///
     /// # Errors
-    /// [`Code::NotFound`](crate::Code::NotFound).
+    /// [`Code::NotFound`].
     pub async fn available(&self) -> Result<u64, Error> {
         let request = v1::PoolGetRequest { name: self.name.clone(), limit: Some(1), ..Default::default() };
         Ok(self.client.read(request).await?.pool.unwrap_or_default().available)
@@ -385,9 +410,7 @@ impl Reservation {
         if self.key.is_empty() {
             return Err(Error::Invalid("only a reservation with a key can be given back".to_owned()));
         }
-        let (name, key, quantity) = (self.hold.grant.pool.clone(), self.key.clone(), self.hold.grant.quantity);
-        let request = v1::PoolReturnRequest { name, key, quantity, ..Default::default() };
-        retry_until_response(|| self.hold.client.change(request.clone())).await.map(drop)
+        self.hold.client.pool(self.pool()).give_back(&self.key, self.quantity()).await
     }
 
     pub(crate) fn confirmation(&self) -> v1::ReservationConfirmRequest {

@@ -27,6 +27,7 @@ use crate::client::retry_until_response;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error, Problem};
+use crate::job_result::JobResult;
 use crate::lease::LostReason;
 use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, cancel_wait};
 use crate::requests::{jitter, random_name};
@@ -52,10 +53,10 @@ impl Queue {
     /// Creates a worker that runs `handler` for each job. Configure it, then call
     /// [`Work::run_until`].
     ///
-    /// `Ok` acknowledges the job. `Err` decides what happens to it: an error or a panic means
-    /// another attempt, and is logged with `tracing`. The delivery is extended while the handler
-    /// runs. If the delivery is lost, the job is cancelled or [`Work::job_timeout`] has passed, the
-    /// handler is dropped at its next `.await`.
+    /// `Ok` acknowledges the job with its [result](JobResult). `Err` decides what happens to it: an
+    /// error or a panic means another attempt, and is logged with `tracing`. The delivery is
+    /// extended while the handler runs. If the delivery is lost, the job is cancelled or
+    /// [`Work::job_timeout`] has passed, the handler is dropped at its next `.await`.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -72,15 +73,16 @@ impl Queue {
     /// # Ok(()) }
     /// ```
     #[must_use = "a worker does nothing before it runs"]
-    pub fn work<F, R, E>(&self, handler: F) -> Work
+    pub fn work<F, R, T, E>(&self, handler: F) -> Work
     where
         F: Fn(Arc<Delivery>) -> R + Send + Sync + 'static,
-        R: Future<Output = Result<(), E>> + Send + 'static,
+        R: Future<Output = Result<T, E>> + Send + 'static,
+        T: JobResult,
         E: Into<JobFailure> + Send + 'static,
     {
         let handler: Handler = Arc::new(move |job| {
-            let running = handler(job);
-            Box::pin(async move { running.await.map_err(Into::into) })
+            let running = handler(job.clone());
+            Box::pin(async move { running.await.map(|it| _ = job.result.set(it.into_bytes())).map_err(Into::into) })
         });
         let uname = rustix::system::uname();
         Work {
@@ -145,6 +147,10 @@ impl WorkStats {
 setters! { impl Work;
     /// How many jobs to run at the same time. Default: 1.
     fn concurrency(it, concurrency: usize) { it.concurrency = concurrency.max(1) }
+
+    /// Also serves this queue, in turn with the others: at most 64. [`Delivery::queue`] has the
+    /// queue of a job.
+    fn also(it, queue: impl Into<String>) { it.receive.request.queues.push(queue.into()) }
 
     /// The name of the worker's process. Default: the host name and the process id.
     fn worker(it, worker: impl Into<String>) { it.receive.request.worker = worker.into() }
@@ -243,6 +249,8 @@ impl Work {
         // Also stop if the sender was dropped, because nothing could stop the worker any more.
         while stopped.borrow().is_none() && stopped.has_changed().is_ok() {
             receive.request.sequence += 1;
+            // The server prefers the first queue.
+            receive.request.queues.rotate_left(1);
             // After two timeouts, the cluster or the network may just be slow.
             let slack = if timeouts < 2 { RECEIVE_SLACK } else { RECEIVE_SLACK + self.queue.client.timeout() };
             receive.single_try = Some(RECEIVE_WAIT + slack);
@@ -296,10 +304,10 @@ impl Work {
                 match self.attempt(&job, &mut stopped).await {
                     JobOutcome::Done => finished = Some(job),
                     JobOutcome::Failed(failed) => {
-                        let is_release = failed.action == JobAction::Release;
+                        let is_release = failed.is_release();
                         done.released += u64::from(is_release);
                         done.failed += u64::from(!is_release);
-                        let stops = is_release && stopped.borrow().is_some();
+                        let stops = failed.action == JobAction::Release && stopped.borrow().is_some();
                         self.nack(&job, if stops { &put_back } else { &failed }, &mut stopped).await;
                     }
                     JobOutcome::TimedOut(failed) => {
@@ -520,11 +528,7 @@ async fn handle(
                 return Err(JobFailure::retry("the handler returned after it was asked to stop"));
             }
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(failed)) if failed.is_undecided() => {
-                tracing::info!(queue = job.queue(), job = job.id(), reason = %failed.reason(), "a job is postponed");
-                JobFailure::release()
-            }
-            Ok(Err(failed)) => failed,
+            Ok(Err(failed)) => failed.classified(),
             Err(panic) => JobFailure::retry(format!("the handler panicked: {}", message(&*panic))),
         },
         _ = given_up => JobFailure::release(),
@@ -537,6 +541,9 @@ async fn handle(
 fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
     if let Some(error) = failed.error.as_deref() {
         let (queue, id, attempt) = (job.queue(), job.id(), job.attempt());
+        if failed.is_release() {
+            return tracing::info!(queue, job = id, reason = %failed.reason(), "a job is postponed");
+        }
         // With `anyhow`, the details contain the backtrace.
         tracing::error!(queue, job = id, attempt, error = %failed.reason(), details = ?error, "a job has failed");
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {

@@ -123,14 +123,14 @@ impl Machine {
     }
 
     /// Advances every counter that issues unique numbers by `gap`, and every index that clients
-    /// poll to the current revision. Unfinished attempts begin anew.
+    /// poll to the current revision. Unfinished attempts lose their decisions.
     fn advance_numbers(&mut self, gap: u64) {
         let now = self.revision;
         self.gap = self.gap.saturating_add(gap);
         self.first_znode_sequence = skip_names(self.first_znode_sequence, gap);
         let numbered = self.objects.table.iter().filter_map(|(key, object)| {
             let after = match object {
-                Object::IdempotencyRecord(it) => it.after_restore(self.stamp)?.into_object(),
+                Object::IdempotencyRecord(it) => it.after_restore()?.into_object(),
                 Object::Sequence(it) => it.after_gap(gap).into_object(),
                 Object::Config(it) => Config::clone(it).after_gap(gap).into_object(),
                 Object::Pool(it) => Pool { granted: it.granted.saturating_add(gap), ..**it }.into_object(),

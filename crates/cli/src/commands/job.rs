@@ -1,12 +1,14 @@
 //! `tenure job`: shows, cancels, retries and deletes single jobs, and lists the jobs of queues.
 
+use std::time::Duration;
+
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
-use tenure_client::Client;
+use tenure_client::{Client, JobResultError};
 use tenure_wire::tenure::v1;
 
 use crate::commands::queue;
-use crate::common::{print_deleted, quoted, text_or_bytes};
+use crate::common::{duration, print_deleted, quoted, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::{self, format_duration_ms, preview, report_limit, show, show_fields};
@@ -14,6 +16,7 @@ use crate::output::{self, format_duration_ms, preview, report_limit, show, show_
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure job list mails
   tenure job get 5-0      its payload, its attempts and their errors
+  tenure job result 5-0 --wait 10s
   tenure job retry 5-0    if it is dead
   tenure job cancel 5-0
   tenure job delete 5-0";
@@ -29,8 +32,25 @@ pub(crate) enum JobCommand {
     Put(Box<queue::EnqueueArgs>),
     /// List jobs in every state, without taking them
     List(JobListArgs),
-    /// Show a job with its attempts
+    /// Show a job with its attempts and its steps
     Get { job: String },
+    /// Print what the handler of a job has returned
+    ///
+    /// Exits with 14 if the job has not finished, with 1 and its error if it is dead, with 20 if it
+    /// was cancelled, and with 21 if its result was not kept.
+    Result {
+        #[arg(required_unless_present = "key", conflicts_with_all = ["queue", "key"])]
+        job: Option<String>,
+        /// Queue to which the job with --key was added
+        #[arg(long, requires = "key")]
+        queue: Option<String>,
+        /// Idempotency key of the job, instead of its id
+        #[arg(long, requires = "queue")]
+        key: Option<String>,
+        /// Wait this long for the job to finish
+        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        wait: Option<Duration>,
+    },
     /// Try a dead job again
     #[command(alias = "redrive")]
     Retry { job: String },
@@ -69,6 +89,17 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
         JobCommand::Get { job } => {
             get(&job).await?;
             show_fields::<v1::JobGetReply>(job)
+        }
+        JobCommand::Result { job, queue, key, wait } => {
+            let (queue, name) = (queue.map(|name| client.queue(name)), job.or(key).unwrap_or_default());
+            let read = queue.as_ref().map_or_else(|| client.job_result(&name), |queue| queue.job_result(&name));
+            let result = read.wait(wait.unwrap_or_default()).await.map_err(|error| match error {
+                JobResultError::Service(error) => error.into(),
+                JobResultError::Failed { ref state, .. } => {
+                    Failure::new(if state == "dead" { exit::FAILURE } else { exit::CANCELLED }, error.to_string())
+                }
+            })?;
+            show::<v1::JobGetReply>(name, || out!("{}", String::from_utf8_lossy(&result)))
         }
         JobCommand::Retry { job: id } => {
             let job = get(&id).await?.job.unwrap_or_default();

@@ -247,7 +247,7 @@ pub(crate) struct ResultArgs {
     /// An exit code, or the HTTP status of a request [default: 0, or 200 for a request]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N", add = ZeroIsAValue)]
     status: u32,
-    /// The output that later runs get
+    /// The output that later runs get; for the step of a job, its value as JSON or text
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT", conflicts_with = "file", add = ZeroIsAValue)]
     body: String,
     /// Read the output from this file; `-` is standard input
@@ -346,7 +346,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
         OnceCommand::Reconcile { key, decision, scope, token, result } => {
             let decision = decision.with(result)?;
             let scope = find_scope(&client, &key, scope).await?;
-            client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
+            client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), for_scope(&scope, decision)).await?;
             let location = if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
         }
@@ -370,6 +370,18 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
     }
 }
 
+/// A handler branches on the value of its step, so `false` must not reach it as text.
+fn for_scope(scope: &str, mut decision: Decision) -> Decision {
+    if let Decision::Complete(result) = &mut decision
+        && scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX)
+        && result.headers.is_empty()
+        && serde_json::from_slice::<serde_json::Value>(&result.body).is_ok()
+    {
+        result.headers.push(("Content-Type".to_owned(), "application/json".to_owned()));
+    }
+    decision
+}
+
 async fn reconcile_all(client: &Client, decision: Decision, filter: &UnknownFilter, yes: bool) -> CommandResult {
     if filter.since.zip(filter.until).is_some_and(|(since, until)| since > until) {
         return Err(Failure::usage("--since must be earlier than --until"));
@@ -378,7 +390,11 @@ async fn reconcile_all(client: &Client, decision: Decision, filter: &UnknownFilt
     let mut decided = 0;
     for record in records.iter().filter(|_| yes) {
         // With the token, a newer attempt is left alone.
-        match client.idempotent(&record.scope).reconcile(&record.key, record.attempt, decision.clone()).await {
+        match client
+            .idempotent(&record.scope)
+            .reconcile(&record.key, record.attempt, for_scope(&record.scope, decision.clone()))
+            .await
+        {
             Ok(()) => decided += 1,
             Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
             Err(error) => {

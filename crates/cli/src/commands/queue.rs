@@ -217,6 +217,12 @@ pub(crate) struct ConfigureArgs {
     /// Parallel deliveries of the whole queue; 0 means no limit
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     in_flight: Option<u64>,
+    /// Deliveries in any --rate-period, over all workers and evenly spread; 0 means no limit
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    rate_limit: Option<u64>,
+    /// The period of --rate-limit, 1s at first
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    rate_period: Option<Duration>,
     /// Deliver nothing
     #[arg(long, conflicts_with = "resume")]
     pause: bool,
@@ -247,6 +253,9 @@ is the same for all attempts of a job.
 {}", supervise::BACKGROUND_HELP))]
 pub(crate) struct WorkArgs {
     queue: String,
+    /// Also serve this queue, in turn with the others; can be repeated
+    #[arg(long, value_name = "QUEUE")]
+    also: Vec<String>,
     /// Number of jobs to run at the same time
     #[arg(long, short = 'j', default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     concurrency: u16,
@@ -393,6 +402,8 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
         retention_ms: args.retention,
         jobs_max: args.jobs_max,
         in_flight: args.in_flight,
+        rate_limit: args.rate_limit,
+        rate_period_ms: args.rate_period.map(|it| it.as_millis() as u64),
         paused: (args.pause || args.resume).then_some(args.pause),
         ..Default::default()
     };
@@ -599,6 +610,7 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         }
     };
     let work = client.queue(&args.queue).work(handler).concurrency(args.concurrency.into()).stop_time(STOP_TIMEOUT);
+    let work = args.also.iter().fold(work, Work::also);
     // The runner enforces the time limit itself, so that it can report the command's last output.
     let work = work
         .job_timeout(None)

@@ -237,7 +237,7 @@ fn count(response: &v1::TxnOpReply) -> i64 {
 #[tokio::test]
 async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let queue = client.queue("orders");
     queue.enqueue(NewJob::new("order 42")).await.unwrap();
     let job = queue.receive().await.unwrap().pop().unwrap();
@@ -302,7 +302,7 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
 #[tokio::test]
 async fn a_client_runs_steps_once_and_the_rest_in_any_case() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let mails = client.idempotent("mails").note("job-1");
     let deliver = || {
         let mail = Step::once(&mails, "type=welcome,user=42", [Step::enqueue("mail", NewJob::new("welcome 42"))]);
@@ -323,7 +323,7 @@ async fn a_client_runs_steps_once_and_the_rest_in_any_case() {
 #[tokio::test]
 async fn a_client_reserves_and_confirms_in_one_commit_with_other_steps() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let name = || "seats".to_owned();
     client.change(v1::PoolCreateRequest { name: name(), capacity: 3, ..Default::default() }).await.unwrap();
     let flags = |content: &str| {
@@ -484,4 +484,24 @@ fn a_refused_copy_of_an_acquire_ends_nothing() {
     let lock: Value = serde_json::from_str(&server.get("/v1/locks/mm%2Fa").body).unwrap();
     assert_eq!(acquire(first)["token"], granted["token"]);
     assert_eq!(lock["lock"]["holders"][0]["token"], granted["token"], "{lock}");
+}
+
+#[tokio::test]
+async fn a_key_takes_and_returns_its_units_once() {
+    let server = Server::start(&[]);
+    let pool = connect(&server).pool("lamps");
+    pool.create(3).await.unwrap();
+    for (key, has_units) in [("ann", true), ("ann", true), ("bob", false)] {
+        assert_eq!(pool.take(key, 2).await.unwrap(), has_units);
+    }
+    for _ in 0..2 {
+        pool.give_back("ann", 2).await.unwrap();
+    }
+    assert_eq!((pool.take("ann", 2).await.unwrap(), pool.available().await.unwrap()), (false, 3));
+}
+
+/// `Client::connect` gives up after a second, which a busy machine can exceed.
+fn connect(server: &Server) -> Client {
+    let options = tenure_client::ClientOptions::default().timeout(std::time::Duration::from_secs(60));
+    Client::with_options([&server.address], options).unwrap()
 }

@@ -130,7 +130,7 @@ macro_rules! list_of_reads {
             ScheduleList(ScheduleListRequest): list;
             QueueGet(QueueGetRequest): read Queues name;
             QueueList(QueueListRequest): list;
-            JobGet(JobGetRequest): read job;
+            JobGet(JobGetRequest): itself;
             JobList(JobListRequest): read Queues queue;
             ConfigGet(ConfigGetRequest): read Configs key;
             ConfigHistory(ConfigHistoryRequest): read Configs key;

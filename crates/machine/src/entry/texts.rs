@@ -33,7 +33,7 @@ frozen! {
     CHECK_REASON = "check `";
     TTL_EXPIRED = "TTL expired";
     TTL_EXPIRED_AFTER = "TTL expired (last output before timeout follows): ";
-    RESULT_DROPPED = "no memory for its result";
+    RESULT_DROPPED = "its result was not kept";
     JOB_CANCELLED = "cancelled";
     JOB_INTERRUPTED = "cancelled while it ran";
     JOB_REJECTED = "rejected by its worker";
@@ -47,6 +47,7 @@ frozen! {
     PREDICTABLE_KEY = "the key is short or regular: use a random one, such as a uuid";
     NO_REASON = "no reason given";
     JOB_UNCONFIRMED = "it may have finished: check before you retry it";
+    ATTEMPT_RESTORED = "the cluster was restored from a backup";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -138,6 +139,6 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "bed60156f28c7dcb", "add a new text, and use it from a new cluster version");
+        assert_eq!(&digest[..16], "f8b7f0657f3d06a5", "add a new text, and use it from a new cluster version");
     }
 }

@@ -73,7 +73,7 @@ use v1::idempotency_reconcile_request::Decision;
 use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
 use crate::entry::codec::hex;
-use crate::entry::command::{Limit, RecordName, ServerInput};
+use crate::entry::command::{JobId, Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
 use crate::entry::texts;
@@ -81,6 +81,7 @@ use crate::release::NextChange;
 use crate::rules::archive::FinishedRecord;
 use crate::rules::calls::Rule;
 use crate::rules::pages::{PAGE_BYTES, page, page_limit};
+use crate::rules::queues::steps::{check_ordinary_scope, check_step, step_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
@@ -90,7 +91,7 @@ use crate::tables::memory::Tier;
 use crate::tables::record_index::{file_id, short_hash};
 use crate::tables::schema::{
     AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, Kind, ObjectKey, OpenRecord, PreviousAttempt, RecordFile,
-    RecordState, RecordTombstone, Stored, Tracked,
+    RecordState, RecordTombstone, Stored, Tracked, is_step,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -109,7 +110,7 @@ const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=60 * 60 * 1_000;
 const LEASE_DEFAULT_MS: u64 = 60_000;
 /// The allowed retention of a record: from a minute to a hundred years.
 pub(super) const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
-const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
+pub(super) const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 const REASON_BYTES: usize = 1_024;
 /// The names of the states that [`IdempotencyRecord::state_at`] returns.
 const STATES: [&str; 7] = ["running", "abandoned", "needs-reconcile", "skipped", "released", "completed", "failed"];
@@ -154,6 +155,7 @@ impl Rule for Begin {
 
     fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
+        check_step(self)?;
         check_lease(self.attempt_ttl_ms)?;
         check_retention(self.retention_ms)?;
         let in_range = self.key_retention_ms <= *RETENTION_MS.end();
@@ -205,45 +207,54 @@ impl Rule for Begin {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
-        // A disconnect cancels a named wait, and a retry by id would then get the undone attempt.
-        let has_one_name = commit.txn.request.is_none() || self.waiter.is_empty() || !self.may_wait();
-        ensure(has_one_name, "waiter", "a call that waits can have a request id or a `waiter`, not both")?;
-        let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let now = commit.m.stamp;
-        commit.keeps_changes = commit.extend_retention(&key, self) && commit.alone;
-        let record = commit.m.record(&key);
-        let record = record.as_deref();
-        // A replay grows by this much when the member has read the record.
-        record.and_then(IdempotencyRecord::archived).iter().for_each(|it| commit.meter.charge(it.bytes as usize));
-        if let Some((record, refusal)) = record.and_then(|record| Some((record, record.fingerprint_mismatch(self)?))) {
-            if let Some((first, done)) = record.corrected(self, now) {
-                return Ok(begin_reply(self, replay(&self.key, first, done, now)?));
-            }
-            if !record.is_replaceable() {
-                return Err(refusal);
-            }
-            let first = Arc::new(record.clone());
-            return Ok(begin_reply(self, BeginResult::Granted(commit.grant_correction(&key, self, first)?)));
+        if self.job_id.is_empty() {
+            return run_begin(self, commit);
         }
-        let result = match record.map(|record| (record, &record.state)) {
-            Some((record, RecordState::Done(done))) => replay(&self.key, record, done, now)?,
-            Some((record, RecordState::Open(open))) => match open.phase {
-                AttemptPhase::Running if self.wait_ms == 0 => BeginResult::InFlight(record.in_flight(now)),
-                AttemptPhase::Running => {
-                    commit.wait_for_attempt(&key, self)?;
-                    return Ok(v1::IdempotencyBeginReply::default());
-                }
-                AttemptPhase::Released => BeginResult::Granted(commit.grant_attempt(&key, self)?),
-                AttemptPhase::Abandoned if may_repeat(self) => BeginResult::Granted(commit.grant_attempt(&key, self)?),
-                AttemptPhase::Skipped => record.skipped(now),
-                AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile => {
-                    return Err(needs_reconcile(&self.key, record, now));
-                }
-            },
-            None => BeginResult::Granted(commit.grant_attempt(&key, self)?),
-        };
-        Ok(begin_reply(self, result))
+        let step = commit.add_step(self)?;
+        run_begin(&step, commit)
     }
+}
+
+fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
+    // A disconnect cancels a named wait, and a retry by id would then get the undone attempt.
+    let has_one_name = commit.txn.request.is_none() || begin.waiter.is_empty() || !begin.may_wait();
+    ensure(has_one_name, "waiter", "a call that waits can have a request id or a `waiter`, not both")?;
+    let key = commit.idempotency_key(&begin.scope, &begin.key)?;
+    let now = commit.m.stamp;
+    commit.keeps_changes = commit.extend_retention(&key, begin) && commit.alone;
+    let record = commit.m.record(&key);
+    let record = record.as_deref();
+    // A replay grows by this much when the member has read the record.
+    record.and_then(IdempotencyRecord::archived).iter().for_each(|it| commit.meter.charge(it.bytes as usize));
+    if let Some((record, refusal)) = record.and_then(|record| Some((record, record.fingerprint_mismatch(begin)?))) {
+        if let Some((first, done)) = record.corrected(begin, now) {
+            return Ok(begin_reply(begin, replay(&begin.key, first, done, now)?));
+        }
+        if !record.is_replaceable() {
+            return Err(refusal);
+        }
+        let first = Arc::new(record.clone());
+        return Ok(begin_reply(begin, BeginResult::Granted(commit.grant_correction(&key, begin, first)?)));
+    }
+    let result = match record.map(|record| (record, &record.state)) {
+        Some((record, RecordState::Done(done))) => replay(&begin.key, record, done, now)?,
+        Some((record, RecordState::Open(open))) => match open.phase {
+            AttemptPhase::Running if !begin.job_id.is_empty() => return Err(running(&begin.key, record, now)),
+            AttemptPhase::Running if begin.wait_ms == 0 => BeginResult::InFlight(record.in_flight(now)),
+            AttemptPhase::Running => {
+                commit.wait_for_attempt(&key, begin)?;
+                return Ok(v1::IdempotencyBeginReply::default());
+            }
+            AttemptPhase::Released => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
+            AttemptPhase::Abandoned if may_repeat(begin) => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
+            AttemptPhase::Skipped => record.skipped(now),
+            AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile => {
+                return Err(needs_reconcile(&begin.key, record, now));
+            }
+        },
+        None => BeginResult::Granted(commit.grant_attempt(&key, begin)?),
+    };
+    Ok(begin_reply(begin, result))
 }
 
 impl Rule for v1::IdempotencyOnceRequest {
@@ -254,6 +265,7 @@ impl Rule for v1::IdempotencyOnceRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
+        check_ordinary_scope(&self.scope)?;
         check_retention(self.retention_ms)?;
         check_note(&self.note)?;
         self.fingerprint.iter().try_for_each(check_fingerprint)?;
@@ -554,7 +566,9 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 let reason = format!("it was already decided that `{name}` may be tried again");
                 return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
             }
-            RecordState::Open(open) => (**open).clone(),
+            RecordState::Open(open) => Some((**open).clone()),
+            // A job cannot continue without the value of its step, so an operator may supply it.
+            RecordState::Done(done) if is_step(&key) && done.stored_result().not_retained.is_some() => None,
             RecordState::Done(_) => {
                 let reason = format!("`{name}` already has a result, so there is nothing to decide");
                 return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
@@ -571,6 +585,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 reply.not_retained = result.not_retained.is_some();
             }
             Some(Decision::Release(_)) | None => {
+                let reason = "this step has run, and only its value is missing: use `complete`";
+                let open = open.ok_or_else(|| RuleError::invalid("decision", reason))?;
                 let open = OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
                 commit.stop_attempt(&key, record, open, AttemptPhase::Released)?;
             }
@@ -852,12 +868,17 @@ impl IdempotencyRecord {
         }
     }
 
-    /// The record after a restore at `now`, unless it is finished. A later attempt may be lost, so
-    /// earlier decisions no longer count, and neither does the age of this attempt.
-    pub(crate) fn after_restore(&self, now: LogTime) -> Option<Self> {
+    /// The record after a restore, unless it is finished. A later attempt may be lost, so
+    /// earlier decisions no longer count, and neither does the error of this attempt.
+    pub(crate) fn after_restore(&self) -> Option<Self> {
         let RecordState::Open(open) = &self.state else { return None };
-        let before = open.before.clone().map(|before| PreviousAttempt { was_settled: false, ..before });
-        let open = OpenRecord { began: now, is_settled: false, before, ..(**open).clone() };
+        let replaced = |reason: &Option<Box<str>>| reason.as_ref().map(|_| texts::ATTEMPT_RESTORED.into());
+        let before = open.before.clone().map(|it| PreviousAttempt {
+            was_settled: false,
+            given_up: replaced(&it.given_up),
+            ..it
+        });
+        let open = OpenRecord { given_up: replaced(&open.given_up), is_settled: false, before, ..(**open).clone() };
         Some(Self { state: RecordState::Open(Box::new(open)), ..self.clone() })
     }
 
@@ -1046,7 +1067,9 @@ impl IdempotencyRecord {
     /// Adds the record's name, state and attempt to an error.
     fn add_details(&self, refusal: RuleError, key: &str, now: LogTime) -> RuleError {
         let refusal = refusal.fact("name", key).fact("state", self.state_at(now).unwrap_or("absent"));
-        refusal.fact("attempt", self.attempt).fact("attempt_no", self.number)
+        let refusal = refusal.fact("attempt", self.attempt).fact("attempt_no", self.number);
+        let is_open_step = matches!(&self.state, RecordState::Open(open) if open.job.is_some());
+        if is_open_step { refusal.fact("step", step_name(key)) } else { refusal }
     }
 }
 
@@ -1224,6 +1247,7 @@ impl Commit<'_> {
                 waiter: begin.waiter.as_str().into(),
                 before: followed,
                 corrects,
+                job: JobId::parse(&begin.job_id).map(Box::new),
                 is_settled: was_settled || (granted.may_have_run && begin.has_settle),
             })),
         };
@@ -1291,7 +1315,8 @@ impl Commit<'_> {
             return Ok((record.remaining_ms(self.m.stamp), done.stored_result().not_retained.is_some()));
         }
         let (record, _) = self.attempt_of(key, name, attempt)?;
-        let (stored, not_retained) = match self.strip_body_if_full(&record, result, Tier::Data) {
+        let tier = if is_step(key) { Tier::Request } else { Tier::Data };
+        let (stored, not_retained) = match self.strip_body_if_full(&record, result, tier) {
             Some(spared) => (spared.encode_to_vec().into(), true),
             None => (encoded, result.not_retained.is_some()),
         };
@@ -1306,6 +1331,7 @@ impl Commit<'_> {
         result: Arc<[u8]>,
     ) -> u64 {
         let now = self.m.stamp;
+        self.wake_job_of_step(key);
         let done = DoneRecord { at: now, failed, result, archived: None };
         let has_fingerprint = !record.fingerprint.is_empty();
         self.set_record(key, Some(IdempotencyRecord { state: RecordState::Done(done.clone()), ..record }));
@@ -1340,6 +1366,7 @@ impl Commit<'_> {
         open.phase = phase;
         if phase == AttemptPhase::Released {
             (open.given_up, open.before) = (None, None);
+            self.wake_job_of_step(key);
         }
         open.until = now.plus(record.retention_ms);
         let record = IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record };
@@ -1394,6 +1421,7 @@ impl Commit<'_> {
     /// request was correcting. Waiters get that result, or start the next correction.
     fn forget_attempts(&mut self, key: &ObjectKey, corrects: Option<Arc<IdempotencyRecord>>) -> Result<(), Rejection> {
         let now = self.m.stamp;
+        self.wake_job_of_step(key);
         let Some(first) = corrects.filter(|first| first.state_at(now).is_some()) else {
             self.set_record(key, None);
             return self.grant_first_attempt(key, |_| true).map(drop);
@@ -1610,7 +1638,11 @@ impl Machine {
     fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
         let name = String::from_utf8_lossy(key.name());
         let (scope, name) = name.split_once('\0').unwrap_or(("", &name));
-        let message = record.to_message(scope, name, self.stamp);
+        let mut message = record.to_message(scope, name, self.stamp);
+        if record.phase().is_some() {
+            // A restore may have lost a later attempt.
+            message.since_ms = message.since_ms.min(self.stamp.0.saturating_sub(self.recovery.began.0));
+        }
         match record.archived() {
             Some(_) => v1::IdempotencyRecord { fingerprint: None, ..message },
             None => v1::IdempotencyRecord { effect_key: record.effect_key(key, self), ..message },

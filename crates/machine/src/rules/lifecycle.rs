@@ -47,7 +47,7 @@ impl Commit<'_> {
             Znode::KIND => self.delete_znode(key),
             ConsulKey::KIND => self.consul_key_due(key),
             CheckDeadline::KIND => self.heartbeat_missed(key),
-            Queue::KIND => self.close_breaker(key),
+            Queue::KIND => self.queue_due(key),
             Service::KIND => self.remove_object(key),
             _ => panic!("{key:?} has a deadline, but no rule for it"),
         }

@@ -44,7 +44,7 @@ use crate::state::{Machine, Memory};
 use crate::tables::memory::Tier;
 use crate::tables::objects;
 use crate::tables::requests::{BODY_BYTES_MAX, REMEMBERED_BYTES, SERIES_BYTES, outcome};
-use crate::tables::schema::{INDEXED_BYTES, JobState, Object, ObjectKey};
+use crate::tables::schema::{INDEXED_BYTES, JobState, Object, ObjectKey, is_step};
 use crate::types::*;
 
 /// The size of a remembered request without the body of its reply.
@@ -143,6 +143,8 @@ impl Machine {
             Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_) if old.is_none() => {
                 Tier::Coordination
             }
+            // Without their steps, the jobs that have filled the memory could not finish.
+            Object::IdempotencyRecord(_) if is_step(key) => Tier::Request,
             Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_) if old.is_none() => {
                 Tier::Traffic
             }

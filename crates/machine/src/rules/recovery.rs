@@ -52,8 +52,10 @@ impl Machine {
 
     /// Ends the wait for good once the voters have started, so that they can be removed again.
     pub(crate) fn count_awaited_voters(&mut self) {
-        if self.missing_voters() == 0 {
-            self.recovery.awaited_voters = 0;
+        if self.recovery.awaited_voters > 0 && self.missing_voters() == 0 {
+            // Old members are only retired from now on, so they may have granted work until now.
+            let period_ms = self.recovery.settle_until.0.saturating_sub(self.recovery.began.0);
+            self.recovery = Recovery { began: self.stamp, settle_until: self.stamp.plus(period_ms), awaited_voters: 0 };
         }
     }
 
@@ -97,11 +99,13 @@ impl Rule for v1::RestoreConfigureRequest {
         let has_period = self.settle_remaining_ms() == 0 || machine.restored_at.0 > 0;
         ensure(has_period, "settle_remaining_ms", "this cluster was never restored, so it has no settle period")?;
         if let Some(ms) = self.settle_remaining_ms.filter(|_| machine.restored_at.0 > 0) {
-            machine.recovery.settle_until = machine.stamp.plus(ms);
+            // While the cluster waits, the period has not begun.
+            let from = if machine.missing_voters() > 0 { machine.recovery.began } else { machine.stamp };
+            machine.recovery.settle_until = from.plus(ms);
         }
         // A cluster that serves never waits again.
         if let Some(voters) = self.voters.filter(|_| machine.missing_voters() > 0) {
-            machine.await_voters(voters);
+            machine.recovery.awaited_voters = voters;
             machine.count_awaited_voters();
         }
         let Recovery { settle_until, awaited_voters, .. } = machine.recovery;

@@ -13,6 +13,7 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::codec::hex;
+use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::idempotency::RETENTION_MS;
 use crate::state::Machine;
@@ -97,6 +98,17 @@ impl Machine {
     pub(super) fn is_new_key(&self, namespace: NamespaceId, key: &WorkKey) -> bool {
         let record = key.record_key(namespace);
         !self.objects.indexes.open_keys.contains_key(&record) && self.record(&record).is_none()
+    }
+
+    /// The job that has this key, and its state if it has ended.
+    pub(super) fn job_with_key(&self, namespace: NamespaceId, queue: &str, key: &str) -> Option<(JobId, Option<u32>)> {
+        let record_key = WorkKey::new('q', queue, key, b"", None)?.record_key(namespace);
+        if let Some(job) = self.objects.indexes.open_keys.get(&record_key) {
+            return Some((JobId::of_key(job), None));
+        }
+        let record = self.record(&record_key).filter(|it| it.state_at(self.stamp).is_some())?;
+        let RecordState::Done(done) = &record.state else { return None };
+        Some((JobId { revision: record.attempt.0, index: done.stored_result().status }, Some(record.number)))
     }
 
     /// The unfinished job or the active hold that has the key. Refuses other content.

@@ -46,6 +46,8 @@ numbers! {
     tenant_in_flight = 0, 0..=u64::MAX;
     jobs_max = 0, 0..=u64::MAX;
     in_flight = 0, 0..=u64::MAX;
+    rate_limit = 0, 0..=1_000_000;
+    rate_period_ms = 1_000, 100..=DAY_MS;
 }
 
 fn within(field: &str, value: impl Into<u64>, bounds: RangeInclusive<u64>) -> Result<(), RuleError> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
-use crate::tables::schema::{IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState};
+use crate::tables::schema::{IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState, is_step};
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
@@ -80,6 +80,8 @@ impl RecordIndex {
             let RecordState::Done(done) = &record.state else { return None };
             // A correction needs the generation for its effect key, and a slot does not have it.
             let must_stay = record.generation != Revision(0) && done.stored_result().replaceable;
+            // A step is deleted with its job, which would cost a copy of its file's index.
+            let must_stay = must_stay || is_step(key);
             (!must_stay).then(|| ((namespace, done.at, key.clone()), file_bytes(key, record)))
         };
         if let Some((entry, bytes)) = old.and_then(entry) {

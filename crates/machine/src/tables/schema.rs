@@ -640,6 +640,8 @@ coded_struct! {
         pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
         /// Whether a `settle` function or a person has let the work run since the newest restore.
         pub(crate) is_settled: bool,
+        /// The job of which this work is a step.
+        pub(crate) job: Option<Box<JobId>>,
     }
 }
 
@@ -1157,6 +1159,10 @@ coded_struct! {
         pub tripped: Option<LogTime>,
         /// How many consecutive deliveries have bypassed a waiting lower-priority job.
         pub lower_priority_skips: u32,
+        /// When the next delivery is due under the rate limit, in microseconds of log time.
+        pub(crate) next_delivery_us: u64,
+        /// While the rate limit holds deliveries back: when they continue.
+        pub(crate) throttled: Option<LogTime>,
     }
 }
 
@@ -1167,7 +1173,7 @@ impl Tracked for Queue {
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.tripped
+        self.tripped.into_iter().chain(self.throttled).min()
     }
 }
 
@@ -1213,6 +1219,26 @@ coded_struct! {
         /// W3C trace context.
         pub traceparent: Box<str>,
         pub tracestate: Box<str>,
+        pub(crate) steps: Option<Box<JobSteps>>,
+    }
+}
+
+/// Begins the scope of the steps of jobs. The name of a queue follows.
+pub const STEP_SCOPE_PREFIX: &str = "job-steps/";
+
+/// Whether the idempotency record with this key is a step of a job.
+pub(crate) fn is_step(record: &ObjectKey) -> bool {
+    record.name().starts_with(STEP_SCOPE_PREFIX.as_bytes())
+}
+
+coded_struct! {
+    /// The steps that a job has begun: see `rules/queues/steps.rs`.
+    pub(crate) struct JobSteps as "the steps of a job" {
+        /// It is stored because a redrive can move the job to another queue.
+        pub(crate) scope: Box<str>,
+        pub(crate) names: Vec<Box<str>>,
+        /// The token of the last delivery that was released to wait for a step.
+        pub(crate) awaited_by: Revision,
     }
 }
 
@@ -1252,8 +1278,8 @@ coded_struct! {
 coded_enum! {
     /// How a handler has ended after its delivery.
     pub(crate) enum LateReport as "a late report" {
-        /// It has succeeded, with this result.
-        Succeeded(Box<[u8]>) = 1,
+        /// It has succeeded, with this result unless that is lost.
+        Succeeded(Option<Box<[u8]>>) = 1,
         /// It may have stopped halfway.
         Unconfirmed = 2,
     }
@@ -1529,7 +1555,9 @@ impl JobOptions {
         let merge = self.merge.as_ref().map_or(0, |merge| 2 * (merge.key.len() + INDEX_ENTRY_BYTES));
         let headers: usize = self.headers.iter().map(|(k, v)| k.len() + v.len() + INDEX_ENTRY_BYTES).sum();
         let trace = self.traceparent.len() + self.tracestate.len();
-        OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + merge + headers + trace
+        let texts = self.steps.iter().flat_map(|steps| steps.names.iter().chain([&steps.scope]));
+        let steps: usize = texts.map(|text| text.len() + INDEX_ENTRY_BYTES).sum();
+        OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + merge + headers + trace + steps
     }
 }
 
@@ -1540,7 +1568,7 @@ impl Tracked for Job {
             self.past.iter().flat_map(|past| past.iter()).map(|it| PAST_BYTES + it.worker.len() + it.error.len()).sum();
         let state = match &self.state {
             JobState::Leased(lease) => {
-                let result = if let Some(LateReport::Succeeded(result)) = &lease.late { result.len() } else { 0 };
+                let result = if let Some(LateReport::Succeeded(Some(result))) = &lease.late { result.len() } else { 0 };
                 DELIVERY_BYTES
                     + lease.worker.len()
                     + lease.progress.len()

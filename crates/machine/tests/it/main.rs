@@ -12,6 +12,7 @@ mod deadlocks;
 mod frozen;
 mod golden;
 mod growth;
+mod job_steps;
 mod limits;
 mod memory;
 mod native;

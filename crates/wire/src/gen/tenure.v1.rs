@@ -1623,6 +1623,17 @@ pub struct IdempotencyBeginRequest {
     /// key then lack that mark, unless the attempt ends with `nothing_ran`.
     #[prost(bool, tag = "12")]
     pub has_settle: bool,
+    /// Makes this a step of the job with this id. `scope` must be the delivery's `step_scope`, and
+    /// `key` the step's name (1 to 128 bytes, no comma), `@`, and the job's `effect_key`. A job can
+    /// have 100 steps. A finished step is kept as long as its job can run again. A step cannot wait:
+    /// while it runs elsewhere, the call fails with IN_FLIGHT. That error and NEEDS_RECONCILE have the
+    /// fact `step`.
+    #[prost(string, tag = "13")]
+    pub job_id: ::prost::alloc::string::String,
+    /// With `job_id`: the token of the delivery. The call is FENCED once that has ended, and
+    /// CANCELLED if the job is to be cancelled.
+    #[prost(uint64, tag = "16")]
+    pub job_token: u64,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -3978,6 +3989,10 @@ pub struct DeliveredJob {
     /// The idempotency key that the job was enqueued with.
     #[prost(string, optional, tag = "18")]
     pub key: ::core::option::Option<::prost::alloc::string::String>,
+    /// The scope of the job's steps: see `job_id` in IdempotencyBeginRequest. The permission to write
+    /// the queue allows all calls on these records.
+    #[prost(string, tag = "19")]
+    pub step_scope: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettledReceipt {
@@ -4005,6 +4020,9 @@ pub struct JobReceipt {
     /// Replaces `result` for data that is not valid UTF-8.
     #[prost(bytes = "bytes", tag = "4")]
     pub result_bytes: ::prost::bytes::Bytes,
+    /// The job had a result, but it is too large or cannot be encoded.
+    #[prost(bool, tag = "5")]
+    pub result_dropped: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AckRequest {
@@ -4065,6 +4083,15 @@ pub struct JobReleaseRequest {
     /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
     #[prost(bool, tag = "4")]
     pub abandoned: bool,
+    /// Snoozes the job for this many milliseconds: at most 366 days. Default: the growing pause.
+    #[prost(uint64, optional, tag = "5")]
+    pub delay_ms: ::core::option::Option<u64>,
+    /// Why the job waits, for its details. The first 1,024 bytes are stored.
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    /// If a step of the job needs a decision, pause until that is made, but at most ten minutes.
+    #[prost(bool, tag = "7")]
+    pub awaits_decision: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4329,6 +4356,14 @@ pub struct QueueSettings {
     /// call. Default: 0, which means no limit.
     #[prost(uint64, optional, tag = "16")]
     pub in_flight: ::core::option::Option<u64>,
+    /// How many deliveries may begin in any `rate_period_ms`, over all workers and including retries:
+    /// at most 1,000,000. They are spread evenly over the period plus a margin of a tenth, at most one
+    /// second, because workers are not equally fast. Default: 0, which means no limit.
+    #[prost(uint64, optional, tag = "17")]
+    pub rate_limit: ::core::option::Option<u64>,
+    /// The period of `rate_limit`: 100 to 86,400,000 ms (one day). Default: 1,000.
+    #[prost(uint64, optional, tag = "18")]
+    pub rate_period_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueConfigureReply {
@@ -4519,7 +4554,7 @@ pub struct Job {
     /// Cancel was called, and the worker has not stopped yet.
     #[prost(bool, tag = "21")]
     pub cancel_requested: bool,
-    /// Why the job is dead or cancelled.
+    /// Why the job is dead or cancelled. For a done job, it is set only if the result is lost.
     #[prost(string, tag = "22")]
     pub reason: ::prost::alloc::string::String,
     /// The outcome that the worker stored when it acknowledged the job.
@@ -4546,6 +4581,9 @@ pub struct Job {
     /// The idempotency key that the job was enqueued with.
     #[prost(string, optional, tag = "30")]
     pub key: ::core::option::Option<::prost::alloc::string::String>,
+    /// The steps that the job has begun, in order. Empty in lists, and once it is done or cancelled.
+    #[prost(message, repeated, tag = "31")]
+    pub steps: ::prost::alloc::vec::Vec<JobStep>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -4573,12 +4611,33 @@ pub struct PastAttempt {
     pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobStep {
+    /// The name that the handler has given the step.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The state of its record, as named in IdempotencyRecord.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// The scope of its record.
+    #[prost(string, tag = "3")]
+    pub scope: ::prost::alloc::string::String,
+    /// The key of its record.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobGetRequest {
-    /// Required. The job to read, for example `1042-1`.
+    /// The job to read, for example `1042-1`. Set this, or `queue` and `key`.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub stale: bool,
+    /// The queue to which the job was added.
+    #[prost(string, tag = "3")]
+    pub queue: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }

@@ -335,6 +335,13 @@ impl<'a> Caller<'a> {
         if is_covered {
             return Ok(());
         }
+        // A worker decides what happens to its jobs, and so also to their steps.
+        if let (Kind::Idempotency, NameSet::One(scope)) = (kind, names)
+            && let Some(queue) = scope.strip_prefix(crate::tables::schema::STEP_SCOPE_PREFIX.as_bytes())
+            && permissions.covers((namespace, Kind::Queues, Verb::Write), queue, Some(&[queue, &[0]].concat()))
+        {
+            return Ok(());
+        }
         let (scope, fact, name) = match names {
             NameSet::One(name) => ("", "name", name),
             NameSet::Prefix(name) => ("names that begin with ", "prefix", name),

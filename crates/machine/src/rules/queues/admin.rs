@@ -243,8 +243,15 @@ impl Rule for v1::PurgeRequest {
                 named.into_iter().filter(is_meant).collect()
             }
         };
-        let has_more = ids.len() > SWEPT_MAX;
-        ids.truncate(SWEPT_MAX);
+        // A job's steps go with it, so they count too.
+        let mut objects = 0;
+        let fits = |id: &&JobId| {
+            objects += 1 + commit.object::<Job>(&id.key(key.namespace())).map_or(0, Job::step_count);
+            objects <= SWEPT_MAX
+        };
+        let fitting = ids.iter().take_while(fits).count();
+        let has_more = ids.len() > fitting;
+        ids.truncate(fitting);
         let (mut groups, mut count) = (BTreeSet::new(), 0);
         for id in &ids {
             let job_key = id.key(key.namespace());
@@ -254,6 +261,7 @@ impl Rule for v1::PurgeRequest {
             if job.state.finished().is_none() || (job.state.index() == DEAD && job.token == Revision(0)) {
                 commit.end_job_key(&job_key, &job, CANCELLED, 0);
             }
+            commit.forget_steps(&job_key, &job);
             commit.remove_object(&job_key);
             count += 1;
         }

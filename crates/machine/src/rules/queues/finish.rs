@@ -28,6 +28,9 @@ use crate::types::*;
 /// to a minute.
 const RELEASE_PAUSE_FIRST_MS: u64 = 1_000;
 const RELEASE_PAUSE_MAX_MS: u64 = 60_000;
+/// The pause of a job whose step needs a decision. The decision ends it, but a new release of the
+/// worker may settle or drop the step too.
+const DECISION_PAUSE_MS: u64 = 10 * 60_000;
 /// How many past deliveries a job remembers.
 const PAST_MAX: usize = 32;
 /// The limit in bytes for a stored reason or error.
@@ -38,7 +41,7 @@ const ERROR_REPLY_BYTES: u64 = 512;
 const RESULT_MAX: usize = 16 << 10;
 
 impl Receipt {
-    fn new(field: &str, id: &str, token: u64) -> Result<Self, RuleError> {
+    pub(super) fn new(field: &str, id: &str, token: u64) -> Result<Self, RuleError> {
         ensure(token > 0, "token", "specify the token of the delivery")?;
         Ok(Self { id: job_id(field, id)?, token: Revision(token) })
     }
@@ -60,7 +63,7 @@ struct DeliveryEnd<'a> {
 pub(super) enum JobOutcome<'a> {
     /// The job succeeded, with this result.
     Done(&'a [u8]),
-    /// The job succeeded, but its result does not fit into the memory.
+    /// The job succeeded, but its result is lost.
     DoneWithoutResult,
     Dead(&'a str),
     Cancelled(&'a str),
@@ -177,6 +180,7 @@ impl Rule for v1::JobReleaseRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
+        ensure(self.delay_ms() <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
         Receipt::new("id", &self.id, self.token).map(drop)
     }
 
@@ -184,10 +188,17 @@ impl Rule for v1::JobReleaseRequest {
         let receipt = Receipt::new("id", &self.id, self.token)?;
         // If the worker released the job because it is shutting down, the job is not at fault, so
         // redeliver it next, without a delay.
-        let delay_ms = self.stopping.then_some(0);
+        let delay_ms = self.stopping.then_some(0).or(self.delay_ms);
+        // The decision may have been made since the worker looked.
+        let job_key = receipt.id.key(commit.txn.namespace);
+        let is_blocked = self.awaits_decision && commit.has_undecided_step(&job_key, commit.leased_job(&receipt)?.0);
+        if is_blocked || delay_ms.is_none() {
+            commit.await_steps(&job_key);
+        }
+        let (delay_ms, error) = (is_blocked.then_some(DECISION_PAUSE_MS).or(delay_ms), truncate(&self.reason));
         commit.end_delivery(
             &receipt,
-            DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms, dead: false, abandoned: self.abandoned },
+            DeliveryEnd { how: DeliveryOutcome::Released, error, delay_ms, dead: false, abandoned: self.abandoned },
         )
     }
 }
@@ -231,7 +242,7 @@ impl Rule for v1::JobHeartbeatRequest {
 impl Commit<'_> {
     /// The job of a receipt, if the receipt is valid: its delivery is the newest one and still in
     /// progress.
-    fn leased_job(&self, receipt: &Receipt) -> Result<(&Job, &JobLease), RuleError> {
+    pub(super) fn leased_job(&self, receipt: &Receipt) -> Result<(&Job, &JobLease), RuleError> {
         let job = self.object::<Job>(&receipt.id.key(self.txn.namespace));
         match job.map(|job| (job, &job.state)) {
             // A commit issues at most one fencing token per job, so a delivery cannot end in the
@@ -272,7 +283,8 @@ impl Commit<'_> {
         }
         if known.is_some_and(|job| !job.awaits_ack(receipt.token)) {
             let fits = self.m.has_capacity(self.txn.namespace, Tier::Data, result.len() as u64);
-            let report = LateReport::Succeeded(if fits { result.into() } else { Box::default() });
+            let report =
+                LateReport::Succeeded(((fits || result.is_empty()) && !ack.result_dropped).then(|| result.into()));
             if let Some(job) = self.report_late(&receipt, report) {
                 touched.push((self.queue_of(&job), job.group().cloned()));
                 return Ok(false);
@@ -294,7 +306,8 @@ impl Commit<'_> {
         let reserved = if expired_at.is_none() { JOB_RESULT_RESERVED_BYTES } else { 0 };
         let more = result.len().saturating_sub(reserved + job.payload.len());
         let fits = more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more as u64);
-        let outcome = if fits { JobOutcome::Done(result) } else { JobOutcome::DoneWithoutResult };
+        let outcome =
+            if fits && !ack.result_dropped { JobOutcome::Done(result) } else { JobOutcome::DoneWithoutResult };
         self.ended_attempts.push((job.queue, true));
         self.finish_job(&key, receipt.id, job, outcome);
         self.trim_done(&key);
@@ -338,7 +351,7 @@ impl Commit<'_> {
             return DEAD;
         };
         self.ended_attempts.push((job.queue, true));
-        self.finish_job(key, id, job, JobOutcome::Done(result));
+        self.finish_job(key, id, job, result.as_deref().map_or(JobOutcome::DoneWithoutResult, JobOutcome::Done));
         self.trim_done(key);
         DONE
     }
@@ -363,6 +376,8 @@ impl Commit<'_> {
         };
         if !matches!(outcome, JobOutcome::Dead(_)) {
             job.payload = Arc::default();
+            self.forget_steps(&id.key(key.namespace()), &job);
+            job.options.iter_mut().filter(|it| it.steps.is_some()).for_each(|it| Arc::make_mut(it).steps = None);
         }
         let group = job.group().cloned();
         let job_key = id.key(key.namespace());
@@ -442,7 +457,10 @@ impl Commit<'_> {
         let queue = self.queue(key);
         // While the queue's circuit breaker is open, a job that has used all its attempts is still
         // retried.
-        let is_spent = job.attempt >= max_attempts(&job, &queue.settings) && queue.tripped.is_none();
+        let max = max_attempts(&job, &queue.settings);
+        let is_spent = job.attempt >= max && queue.tripped.is_none();
+        // A step with an unknown outcome may have succeeded, so the job gets to use its decision.
+        let is_spent = is_spent && !(job.attempt == max && self.has_undecided_step(&id.key(key.namespace()), &job));
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),
             _ => backoff_ms(&queue.settings, id, job.attempt),
@@ -488,6 +506,7 @@ impl Commit<'_> {
         let group = job.group().cloned();
         match &job.state {
             JobState::Dead(_) => {
+                self.forget_steps(job_key, &job);
                 self.remove_object(job_key);
                 // The dead job may have blocked its group.
                 let Some(group) = &group else { return };
@@ -565,7 +584,7 @@ impl Machine {
     }
 }
 
-fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) -> RuleError {
+pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) -> RuleError {
     let (id, presented, now) = (receipt.id, receipt.token, machine.stamp);
     let start = format!("receipt {presented} of job {id} is stale");
     let refusal = match job {

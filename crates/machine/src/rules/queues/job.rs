@@ -44,6 +44,7 @@ impl JobOptions {
             headers: new.headers.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into())).collect(),
             traceparent: new.traceparent.as_str().into(),
             tracestate: new.tracestate.as_str().into(),
+            steps: None,
         };
         (options != Self::default()).then(|| Arc::new(options))
     }

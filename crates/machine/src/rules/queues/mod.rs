@@ -49,6 +49,7 @@
 //!
 //! - `job`: new jobs, and the names and ids in requests
 //! - `enqueue`, `receive` and `finish`: the life cycle of a job
+//! - `steps`: the parts of a job that each run once
 //! - `ordering`: the order in which jobs are delivered
 //! - `settings` and `admin`: calls for operators
 //! - `reads`: reads of queues and jobs
@@ -61,3 +62,4 @@ mod ordering;
 pub(crate) mod reads;
 mod receive;
 mod settings;
+pub(super) mod steps;

@@ -3,12 +3,14 @@
 use tenure_wire::tenure::v1;
 
 use crate::entry::command::JobId;
-use crate::entry::rule_error::{RuleError, ensure, text, text_or_bytes};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::pages::{page, page_limit};
 use crate::rules::queues::job::{after_job, check_queue_name, job_id, state_index};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::schema::{DueTime, Job, JobState, ObjectKey, Queue, READY};
+use crate::tables::permissions::Verb;
+use crate::tables::schema::{DueTime, JOB_STATES, Job, JobState, Kind, ObjectKey, Queue, READY};
 use crate::types::{Age, NamespaceId};
 
 /// The maximum number of tenants listed in the reply for one queue.
@@ -34,10 +36,34 @@ impl Read for v1::QueueListRequest {
     }
 }
 
+impl CheckPermissions for v1::JobGetRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        match JobId::parse(&self.id) {
+            Some(id) => caller.job(Verb::Read, id),
+            None if self.key.is_empty() => caller.logged_in(),
+            None => caller.may(Kind::Queues, Verb::Read, NameSet::One(self.queue.as_bytes())),
+        }
+    }
+}
+
 impl Read for v1::JobGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobGetReply, RuleError> {
-        let job = job_message(view, job_id("id", &self.id)?, usize::MAX, usize::MAX);
-        let job = Some(job.ok_or_else(|| RuleError::not_found("job", &self.id))?);
+        let (id, ended) = if self.key.is_empty() && self.queue.is_empty() {
+            (job_id("id", &self.id)?, None)
+        } else {
+            ensure(self.id.is_empty() && !self.key.is_empty(), "key", "specify either `id`, or `queue` and `key`")?;
+            check_queue_name("queue", &self.queue)?;
+            let found = view.machine.job_with_key(view.namespace, &self.queue, &self.key);
+            found.ok_or_else(|| RuleError::not_found("job", &self.key))?
+        };
+        let job = job_message(view, id, usize::MAX, usize::MAX).ok_or_else(|| {
+            let Some(state) = ended.map(|it| JOB_STATES[it as usize]) else {
+                return RuleError::not_found("job", &self.id);
+            };
+            let reason = format!("job {id} is {state}, but its details are no longer kept");
+            RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("job", id).fact("state", state)
+        })?;
+        let job = Some(v1::Job { steps: view.machine.step_messages(&id.key(view.namespace)), ..job });
         Ok(v1::JobGetReply { job, ..Default::default() })
     }
 }

@@ -327,6 +327,7 @@ impl Commit<'_> {
         );
         assert!(job.token < self.at, "token {} of job {id} is not newer than {}", self.at, job.token);
         self.count_priority_skip(key, job.rank);
+        self.count_for_rate_limit(key);
         job.attempt = job.attempt.saturating_add(1);
         job.token = self.at;
         job.state = JobState::Leased(Arc::new(lease));
@@ -344,6 +345,7 @@ impl Commit<'_> {
             priority: job.priority(),
             last_error: job.last_error().to_owned(),
             key: job.idempotency_key().map(|key| key.text().to_owned()),
+            step_scope: job.step_scope(key),
             effect_key: job.effect_key(id, self.m),
             ..Default::default()
         };

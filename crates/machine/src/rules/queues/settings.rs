@@ -1,4 +1,5 @@
-//! The settings of a queue, and its breaker, which pauses delivery while too many jobs fail.
+//! The settings of a queue, its rate limit, and its breaker, which pauses delivery while too many
+//! jobs fail.
 //!
 //! The settings are stored as the message that callers send. A new setting needs a field in that
 //! message, the rule that reads it, and, if it is a number, a line in the table in
@@ -33,9 +34,22 @@ fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
 }
 
 impl Queue {
-    /// Whether the queue delivers jobs: it is not paused, and its circuit breaker has not tripped.
+    /// Whether the queue delivers jobs: no pause, circuit breaker or rate limit holds them back.
     pub(super) fn is_open(&self) -> bool {
-        !self.settings.paused() && self.tripped.is_none()
+        !self.settings.paused() && self.tripped.is_none() && self.throttled.is_none()
+    }
+
+    /// Counts a delivery for the rate limit, with the generic cell rate algorithm (ITU-T I.371).
+    ///
+    /// A delivery may be early by a quarter of the margin, so that late timers cost no throughput.
+    /// No more is saved up while the queue is idle, so no period has too many deliveries.
+    fn count_delivery(&mut self, now: LogTime) {
+        let (limit, period_ms) = (self.settings.rate_limit(), self.settings.rate_period_ms());
+        let margin_ms = (period_ms / 10).min(1_000);
+        let interval_us = ((period_ms + margin_ms) * 1_000).div_ceil(limit);
+        self.next_delivery_us = self.next_delivery_us.max(now.0.saturating_mul(1_000)).saturating_add(interval_us);
+        let earliest = LogTime(self.next_delivery_us.div_ceil(1_000).saturating_sub(margin_ms / 4));
+        self.throttled = (earliest > now).then_some(earliest);
     }
 
     /// The maximum number of concurrent deliveries, for the whole queue and per tenant. Zero means
@@ -56,7 +70,12 @@ impl Rule for v1::QueueConfigureRequest {
         let given = self.settings.clone().unwrap_or_default();
         let group_rules = |settings: &v1::QueueSettings| (settings.group_in_flight(), settings.dead_blocks_group());
         let before = group_rules(&queue.settings);
+        let rate = |settings: &v1::QueueSettings| (settings.rate_limit(), settings.rate_period_ms());
+        let old_rate = rate(&queue.settings);
         merge_settings(&mut queue.settings, &given);
+        if rate(&queue.settings) != old_rate {
+            (queue.next_delivery_us, queue.throttled) = (0, None);
+        }
         let affects_groups = group_rules(&queue.settings) != before;
         check_settings(&queue.settings)?;
         if queue.settings.breaker.is_none() {
@@ -77,11 +96,22 @@ impl Rule for v1::QueueConfigureRequest {
 }
 
 impl Commit<'_> {
-    /// Resumes delivery when the circuit breaker's pause is over.
-    pub(crate) fn close_breaker(&mut self, key: &ObjectKey) {
-        let queue = Queue { tripped: None, ..self.queue(key).clone() };
+    /// Resumes delivery when the pause of the circuit breaker or the rate limit is over.
+    pub(crate) fn queue_due(&mut self, key: &ObjectKey) {
+        let mut queue = self.queue(key).clone();
+        for until in [&mut queue.tripped, &mut queue.throttled] {
+            until.take_if(|until| *until <= self.m.stamp);
+        }
         self.put_object(key, queue);
         self.serve_whole_queue(key);
+    }
+
+    pub(super) fn count_for_rate_limit(&mut self, key: &ObjectKey) {
+        if self.queue(key).settings.rate_limit() > 0 {
+            let mut queue = self.queue(key).clone();
+            queue.count_delivery(self.m.stamp);
+            self.put_object(key, queue);
+        }
     }
 
     /// The queue of this name. Creates it if it does not exist.
@@ -90,7 +120,18 @@ impl Commit<'_> {
         if self.object::<Queue>(&key).is_none() {
             let number = self.m.objects.indexes.jobs.free_number(self.at.0);
             let (settings, breaker_stats) = (default_settings(), BreakerStats::default());
-            self.put_object(&key, Queue { number, settings, breaker_stats, tripped: None, lower_priority_skips: 0 });
+            self.put_object(
+                &key,
+                Queue {
+                    number,
+                    settings,
+                    breaker_stats,
+                    tripped: None,
+                    lower_priority_skips: 0,
+                    next_delivery_us: 0,
+                    throttled: None,
+                },
+            );
         }
         key
     }

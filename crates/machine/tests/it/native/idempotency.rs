@@ -505,11 +505,16 @@ fn a_restored_attempt_ages_from_the_restore_and_is_decided_once() {
     log.clock += 3_600_000;
     log.one(v1::RestoreConfigureRequest::default());
     log.restore();
+    // The wait for the other members does not count either.
+    log.machine.await_voters(3);
+    log.clock += 900;
+    log.one(v1::RestoreConfigureRequest { voters: Some(1), ..Default::default() });
     let get = v1::IdempotencyGetRequest { key: "k".into(), ..Default::default() };
     let reply = Query::IdempotencyGet(get).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
     let Ok(QueryReply::IdempotencyGet(reply)) = reply else { panic!() };
     let record = reply.record.unwrap();
     assert_eq!((record.since_ms, record.first_seen_ms / 1_000), (0, 3_600));
+    assert_eq!(record.reason, "the cluster was restored from a backup", "a lost attempt may have succeeded");
     let decision = Some(Decision::Release(true));
     log.one(v1::IdempotencyReconcileRequest { key: "k".into(), decision, ..Default::default() });
     assert_eq!(log.may_have_run(true, UNDONE), None);

@@ -1,0 +1,182 @@
+//! Steps: idempotency records that belong to a job, so that each of its effects happens once.
+//!
+//! A step's key is its name and the job's effect key. So a later attempt finds it in any order, and
+//! a job that a restore has lost gives its steps the same effect keys again. Only the current
+//! delivery can begin a step.
+//!
+//! A step never expires while its job can run, not even if that is dead. It is deleted with the
+//! job's payload. A step that is still running or undecided then remains as an ordinary record.
+//!
+//! A worker that meets a running or undecided step releases the job. The step's end wakes it.
+
+use std::sync::Arc;
+
+use tenure_wire::tenure::v1::{self, IdempotencyBeginRequest as Begin, OnUnknown};
+
+use crate::commit::Commit;
+use crate::entry::command::{JobId, Receipt, RecordName};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::rules::idempotency::{RETENTION_DEFAULT_MS, RETENTION_MS};
+use crate::rules::queues::finish::fenced;
+use crate::state::Machine;
+use crate::tables::schema::{
+    AttemptPhase, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord, RecordState, STEP_SCOPE_PREFIX,
+};
+use crate::types::Revision;
+
+const STEPS_MAX: usize = 100;
+const NAME_BYTES_MAX: usize = 128;
+
+pub(in crate::rules) fn step_name(key: &str) -> &str {
+    key.rsplit_once('@').map_or("", |(name, _)| name)
+}
+
+/// Keeps other work out of the scopes of steps, whose permissions and storage differ.
+pub(in crate::rules) fn check_ordinary_scope(scope: &str) -> Result<(), RuleError> {
+    ensure(!scope.starts_with(STEP_SCOPE_PREFIX), "scope", "scopes that begin with `job-steps/` are for steps of jobs")
+}
+
+pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
+    if begin.job_id.is_empty() {
+        return check_ordinary_scope(&begin.scope);
+    }
+    let name = step_name(&begin.key);
+    let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(',');
+    ensure(is_name, "key", "the name of a step must have 1 to 128 bytes, and no comma")?;
+    // Its delivery could end during the wait.
+    ensure(begin.wait_ms == 0, "wait_ms", "a step cannot wait: release its job instead")?;
+    Receipt::new("job_id", &begin.job_id, begin.job_token).map(drop)
+}
+
+impl Job {
+    fn steps(&self) -> Option<&JobSteps> {
+        self.options.as_ref()?.steps.as_deref()
+    }
+
+    pub(super) fn step_count(&self) -> usize {
+        self.steps().map_or(0, |steps| steps.names.len())
+    }
+
+    pub(super) fn step_scope(&self, queue: &ObjectKey) -> String {
+        self.steps().map_or_else(|| format!("{STEP_SCOPE_PREFIX}{}", text(queue.name())), |it| it.scope.to_string())
+    }
+}
+
+impl Machine {
+    /// The records of a job's steps. A step that was undone has none.
+    fn step_records(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, ObjectKey, &IdempotencyRecord)> {
+        let Some(steps) = job.steps() else { return Vec::new() };
+        let effect_key = job.effect_key(JobId::of_key(job_key), self);
+        let records = steps.names.iter().filter_map(|name| {
+            let name = RecordName::new(&steps.scope, &format!("{name}@{effect_key}"));
+            let key = ObjectKey::of::<IdempotencyRecord>(job_key.namespace(), &name.object_name());
+            self.objects.get(&key).map(|record| (name, key, record))
+        });
+        records.collect()
+    }
+
+    pub(super) fn step_messages(&self, job_key: &ObjectKey) -> Vec<v1::JobStep> {
+        let steps = self.objects.get(job_key).into_iter().flat_map(|job| self.step_records(job_key, job));
+        let messages = steps.map(|(name, _, record)| v1::JobStep {
+            name: step_name(&name.key).to_owned(),
+            state: record.state_at(self.stamp).unwrap_or_default().to_owned(),
+            scope: name.scope.to_string(),
+            key: name.key.to_string(),
+        });
+        messages.collect()
+    }
+}
+
+fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
+    if let RecordState::Open(open) = &record.state { Some(open) } else { None }
+}
+
+fn is_unresolved(record: &IdempotencyRecord) -> bool {
+    open(record).is_some_and(|it| matches!(it.phase, AttemptPhase::Running | AttemptPhase::NeedsReconcile))
+}
+
+impl Commit<'_> {
+    /// Checks the receipt, and adds the step to its job. Returns the request for the record.
+    pub(in crate::rules) fn add_step(&mut self, begin: &Begin) -> Result<Begin, RuleError> {
+        let receipt = Receipt::new("job_id", &begin.job_id, begin.job_token)?;
+        let (id, name) = (receipt.id, step_name(&begin.key));
+        let job_key = id.key(self.txn.namespace);
+        // The caller's permission is for the scope, so it must learn nothing about other jobs.
+        if self.object::<Job>(&job_key).is_none_or(|job| job.step_scope(&self.queue_of(job)) != begin.scope) {
+            return Err(fenced(&receipt, None, self.m));
+        }
+        let (job, lease) = self.leased_job(&receipt)?;
+        if lease.cancel {
+            return Err(RuleError::new(RuleErrorCode::Cancelled, format!("job {id} is cancelled, and begins no step")));
+        }
+        let mut job = job.clone();
+        let is_own = begin.key == format!("{name}@{}", job.effect_key(id, self.m));
+        ensure(is_own, "key", "the key of a step must be its name, `@`, and the effect key of its job")?;
+        if job.steps().is_none_or(|steps| steps.names.iter().all(|known| **known != *name)) {
+            if job.step_count() >= STEPS_MAX {
+                let reason = format!("job {id} already has {STEPS_MAX} steps: enqueue further work as jobs");
+                return Err(RuleError::invalid("key", reason).fact("limit", STEPS_MAX));
+            }
+            // An earlier job with the same key may have left a step. That must end first, but its
+            // result is not this job's.
+            let key = self.object_key::<IdempotencyRecord>(&RecordName::new(&begin.scope, &begin.key).object_name());
+            match self.object::<IdempotencyRecord>(&key).filter(|it| it.retention_ms < *RETENTION_MS.end()) {
+                Some(left) if is_unresolved(left) => return Ok(Begin { retention_ms: None, ..begin.clone() }),
+                Some(_) => self.remove_object(&key),
+                None => {}
+            }
+            let first = || {
+                Box::new(JobSteps { scope: begin.scope.as_str().into(), names: Vec::new(), awaited_by: Revision(0) })
+            };
+            Arc::make_mut(job.options.get_or_insert_default()).steps.get_or_insert_with(first).names.push(name.into());
+            self.put_object(&job_key, job);
+        }
+        let (note, retention_ms) = (format!("a step of job {id}"), Some(*RETENTION_MS.end()));
+        Ok(Begin { note, retention_ms, key_retention_ms: 0, ..begin.clone() })
+    }
+
+    /// Whether a step needs a decision, or will if its worker has died.
+    pub(super) fn has_undecided_step(&self, job_key: &ObjectKey, job: &Job) -> bool {
+        self.meter.charge_reads(job.step_count() as _);
+        self.m.step_records(job_key, job).into_iter().filter_map(|(.., record)| open(record)).any(|open| {
+            matches!(
+                (open.phase, open.on_unknown),
+                (AttemptPhase::NeedsReconcile, _) | (AttemptPhase::Running, OnUnknown::Ask)
+            )
+        })
+    }
+
+    /// Lets the end of a step cut short the pause that follows the current delivery.
+    pub(super) fn await_steps(&mut self, job_key: &ObjectKey) {
+        let Some(mut job) = self.object::<Job>(job_key).filter(|job| job.steps().is_some()).cloned() else { return };
+        let steps = job.options.iter_mut().flat_map(|options| &mut Arc::make_mut(options).steps);
+        steps.for_each(|steps| steps.awaited_by = job.token);
+        self.put_object(job_key, job);
+    }
+
+    /// Ends the pause of the job that waits for this unfinished record, if any. A step that runs
+    /// beside another must not end that one's snooze or backoff.
+    pub(in crate::rules) fn wake_job_of_step(&mut self, key: &ObjectKey) {
+        let Some(OpenRecord { job: Some(id), phase, .. }) = self.object(key).and_then(open) else { return };
+        let job_key = id.key(key.namespace());
+        if let Some(job @ Job { state: JobState::Backoff(_), .. }) = self.object(&job_key)
+            && (*phase == AttemptPhase::NeedsReconcile || job.steps().is_some_and(|it| it.awaited_by == job.token))
+        {
+            self.put_object(&job_key, Job { state: JobState::Backoff(self.m.age()), ..job.clone() });
+        }
+    }
+
+    /// Deletes the steps of a job that will never run again.
+    pub(super) fn forget_steps(&mut self, job_key: &ObjectKey, job: &Job) {
+        let steps = self.m.step_records(job_key, job).into_iter().map(|(_, key, record)| {
+            (
+                key,
+                is_unresolved(record)
+                    .then(|| IdempotencyRecord { retention_ms: RETENTION_DEFAULT_MS, ..record.clone() }),
+            )
+        });
+        for (key, record) in steps.collect::<Vec<_>>() {
+            self.set_record(&key, record);
+        }
+    }
+}

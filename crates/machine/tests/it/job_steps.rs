@@ -1,0 +1,226 @@
+//! The steps and the result of a job, and the pace of a queue.
+
+use tenure_machine::v1::idempotency_begin_reply::Result as Begun;
+use tenure_machine::v1::idempotency_fail_request::How;
+use tenure_machine::v1::idempotency_reconcile_request::Decision;
+use tenure_machine::*;
+
+use crate::work::{Log, m};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// A request about the step `$name` of a job.
+macro_rules! of_step {
+    ($message:ident, $job:expr, $name:expr $(, $field:ident: $value:expr)*) => {
+        m!($message, scope: &$job.step_scope, key: format!("{}@{}", $name, $job.effect_key) $(, $field: $value)*)
+    };
+}
+
+fn call(log: &mut Log, op: impl Into<Op>) -> Result<CallReply, String> {
+    match log.submit(Txn::of(op.into())).map_err(|error| format!("{error:?}"))? {
+        OpReply::Call(reply) => Ok(CallReply::clone(&reply)),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn receive(log: &mut Log, queue: &str) -> Vec<v1::DeliveredJob> {
+    match call(log, m!(ReceiveRequest, queues: [queue.to_owned()], max: 100u32)) {
+        Ok(CallReply::JobReceive(reply)) => reply.jobs,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn started(max_attempts: u32) -> (Log, v1::DeliveredJob) {
+    let mut log = Log::default();
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", max_attempts: max_attempts)]));
+    let job = receive(&mut log, "q").remove(0);
+    (log, job)
+}
+
+fn begin(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> Result<Begun, String> {
+    match call(log, of_step!(IdempotencyBeginRequest, job, name, job_id: &job.id, job_token: job.token))? {
+        CallReply::IdempotencyBegin(reply) => Ok(reply.result.unwrap()),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn granted(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> u64 {
+    match begin(log, job, name) {
+        Ok(Begun::Granted(granted)) => granted.attempt,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn read(log: &Log) -> Result<v1::Job, RuleError> {
+    let query = Query::JobGet(m!(JobGetRequest, queue: "q", key: "k"));
+    match query.run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT))? {
+        QueryReply::JobGet(reply) => Ok(reply.job.unwrap()),
+        _ => panic!(),
+    }
+}
+
+#[test]
+fn a_step_lasts_as_long_as_its_job_can_run() {
+    let (mut log, job) = started(1);
+    log.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, dead_retention_ms: 366 * DAY_MS)));
+    let attempt = granted(&mut log, &job, "charge");
+    log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: attempt));
+    log.run(m!(NackRequest, id: &job.id, token: job.token));
+    log.apply(365 * DAY_MS, Vec::new());
+    let has_step = |log: &Log| {
+        let name = RecordName::new(&job.step_scope, &format!("charge@{}", job.effect_key));
+        log.machine.idempotency_record(NamespaceId::DEFAULT, &name).is_some()
+    };
+    let [mut expired, mut purged, mut cancelled, mut done] = [(); 4].map(|()| log.fork());
+    expired.apply(2 * DAY_MS, Vec::new());
+    purged.run(m!(PurgeRequest, queue: "q", confirm: "q", ids: [job.id.clone()]));
+    cancelled.run(m!(JobCancelRequest, id: &job.id));
+    done.run(m!(RedriveRequest, queue: "q", to: "other"));
+    let again = receive(&mut done, "other").remove(0);
+    assert!(matches!(begin(&mut done, &again, "charge"), Ok(Begun::Replay(_))));
+    done.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &again.id, token: again.token)]));
+    assert_eq!([&log, &expired, &purged, &cancelled, &done].map(has_step), [true, false, false, false, false]);
+}
+
+#[test]
+fn a_stale_delivery_begins_no_step_but_can_finish_one() {
+    let (mut log, stale) = started(3);
+    let attempt = granted(&mut log, &stale, "charge");
+    log.apply(31_000, Vec::new());
+    let job = receive(&mut log, "q").remove(0);
+    assert!(begin(&mut log, &stale, "mail").unwrap_err().contains("Fenced"));
+    let refusal = begin(&mut log, &job, "charge").unwrap_err();
+    assert!(refusal.contains("InFlight") && refusal.contains(r#""step""#), "{refusal}");
+    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token));
+    log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: attempt));
+    log.apply(1, Vec::new());
+    assert_eq!(receive(&mut log, "q")[0].attempt, 2);
+}
+
+#[test]
+fn a_job_waits_for_the_decision_about_its_step_even_after_its_last_attempt() {
+    let (mut log, job) = started(1);
+    let attempt = granted(&mut log, &job, "charge");
+    log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: How::Unknown(true)));
+    log.run(m!(NackRequest, id: &job.id, token: job.token));
+    for _ in 0..40 {
+        log.apply(DAY_MS, Vec::new());
+        let job = receive(&mut log, "q").remove(0);
+        assert!(begin(&mut log, &job, "charge").unwrap_err().contains("NeedsReconcile"));
+        log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
+    }
+    log = log.fork();
+    log.apply(120_000, Vec::new());
+    let waiting = read(&log).unwrap();
+    assert_eq!((&*waiting.state, waiting.attempt, &*waiting.steps[0].state), ("backoff", 1, "needs-reconcile"));
+    log.run(of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Release(true)));
+    log.apply(1, Vec::new());
+    let job = receive(&mut log, "q").remove(0);
+    granted(&mut log, &job, "charge");
+    log.run(m!(NackRequest, id: &job.id, token: job.token));
+    assert_eq!(read(&log).unwrap().state, "dead", "a step that always fails must not keep it alive");
+}
+
+#[test]
+fn a_worker_needs_no_further_permission_and_reaches_only_its_own_steps() {
+    let (mut log, job) = started(1);
+    for name in ["root", "q", "other"] {
+        log.run(m!(UserAddRequest, name: name, no_password: true));
+        if name != "root" {
+            log.run(m!(RoleAddRequest, name: name));
+            log.run(
+                m!(RoleGrantRequest, name: name, permission: m!(Permission, kind: "queues", name: name, write: true)),
+            );
+        }
+        log.run(m!(UserGrantRequest, name: name, role: name));
+    }
+    log.run(m!(AccessEnableRequest));
+    let own = of_step!(IdempotencyBeginRequest, job, "a", job_id: &job.id, job_token: job.token);
+    let elsewhere = v1::IdempotencyBeginRequest { scope: "job-steps/other".into(), ..own.clone() };
+    let without_job = of_step!(IdempotencyBeginRequest, job, "a");
+    for (user, request, is_allowed) in
+        [("other", own.clone(), false), ("other", elsewhere, false), ("q", without_job, false), ("q", own, true)]
+    {
+        assert_eq!(log.submit(Txn { principal: user.into(), ..Txn::of(request.into()) }).is_ok(), is_allowed);
+    }
+}
+
+#[test]
+fn a_lost_result_is_never_taken_for_an_empty_one() {
+    for is_late in [false, true] {
+        let (mut log, job) = started(3);
+        if is_late {
+            log.run(m!(NackRequest, id: &job.id, token: job.token, abandoned: true));
+        }
+        log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token, result_dropped: true)]));
+        assert_eq!(read(&log).unwrap().reason, "its result was not kept");
+        for (days, code) in [(2, RuleErrorCode::ResultNotRetained), (6, RuleErrorCode::NotFound)] {
+            log.apply(days * DAY_MS, Vec::new());
+            assert_eq!(read(&log).unwrap_err().code, code);
+        }
+    }
+}
+
+#[test]
+fn no_period_has_more_deliveries_than_the_rate_limit() {
+    for limit in [1u64, 5, 300] {
+        let (mut log, mut times) = (Log::default(), Vec::new());
+        log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, max_attempts: 1u32); 50]));
+        for round in 0..1_000 {
+            // Each worker that starts may set the limit again.
+            log.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, rate_limit: limit)));
+            for job in receive(&mut log, "q") {
+                times.push(log.machine.stamp().0);
+                log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: 1u64));
+            }
+            if round == 500 {
+                log = log.fork();
+                log.apply(DAY_MS, Vec::new());
+            }
+            log.apply(round % 21, Vec::new());
+        }
+        assert!(times.windows(limit as usize + 1).all(|it| it[limit as usize] - it[0] >= 1_075), "{times:?}");
+        assert!(times.len() as u64 >= 9 * limit, "{} in ten seconds", times.len());
+    }
+}
+
+#[test]
+fn a_job_with_a_reused_key_gets_no_step_of_an_earlier_job() {
+    let (mut log, first) = started(3);
+    granted(&mut log, &first, "charge");
+    log.run(m!(JobCancelRequest, id: &first.id));
+    assert!(begin(&mut log, &first, "mail").unwrap_err().contains("Cancelled"));
+    [1, 8].into_iter().for_each(|days| log.apply(days * DAY_MS, Vec::new()));
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", payload: "another")]));
+    let job = receive(&mut log, "q").remove(0);
+    assert!(begin(&mut log, &job, "charge").unwrap_err().contains("NeedsReconcile"));
+    log.run(of_step!(IdempotencyReconcileRequest, first, "charge", decision: Decision::Complete(Default::default())));
+    granted(&mut log, &job, "charge");
+}
+
+#[test]
+fn a_parallel_step_ends_no_snooze_and_its_lost_value_can_be_supplied() {
+    let (mut log, job) = started(3);
+    let attempt = granted(&mut log, &job, "a");
+    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
+    let lost = m!(IdempotencyResult, not_retained: m!(IdempotencyBodyLost, sha256: vec![0u8; 32]));
+    log.run(of_step!(IdempotencyCompleteRequest, job, "a", attempt: attempt, result: lost));
+    log.apply(DAY_MS - 1, Vec::new());
+    assert_eq!(receive(&mut log, "q"), []);
+    log.apply(1, Vec::new());
+    let job = receive(&mut log, "q").remove(0);
+    assert!(begin(&mut log, &job, "a").unwrap_err().contains("ResultNotRetained"));
+    call(&mut log, of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Release(true))).unwrap_err();
+    log.run(of_step!(IdempotencyReconcileRequest, job, "a", decision: Decision::Complete(Default::default())));
+    assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
+}
+
+#[test]
+fn jobs_that_have_filled_the_memory_can_run_their_steps() {
+    let (mut log, job) = started(3);
+    log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })).unwrap();
+    while call(&mut log, m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: "x".repeat(500))])).is_ok() {}
+    let (attempt, value) = (granted(&mut log, &job, "a"), m!(IdempotencyResult, body: "x".repeat(40_000)));
+    log.run(of_step!(IdempotencyCompleteRequest, job, "a", attempt: attempt, result: value));
+    assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
+}
