@@ -397,23 +397,25 @@ async fn bases_share_record_files_until_a_result_is_erased() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
     (0..12).for_each(|n| pay(&server, &format!("key-{n}"), &format!("result {n:02}.").repeat(25_000)));
     let store = Store::open(&location.url, None, true).unwrap();
-    let copies = || {
+    // The search is slow, and would starve the writer on this thread.
+    let copies = async || {
         let contents = location.objects().into_iter().filter_map(|path| fs::read(path).ok());
-        contents.filter(|bytes| String::from_utf8_lossy(bytes).contains("result 00.")).count()
+        let count = move || contents.filter(|bytes| String::from_utf8_lossy(bytes).contains("result 00.")).count();
+        tokio::task::spawn_blocking(count).await.unwrap()
     };
     let options = Options { retention: FOREVER, ..options(10 * TICK) };
     let writer = Writer::new(store.clone(), InProcess(server.address.clone(), store.clone()), options);
     let has_three = async || put(&server).await > 0 && location.chains().await.iter().any(|it| it.bases.len() >= 3);
     tokio::select! {
         error = writer.run() => panic!("{error}"),
-        () = until(has_three) => assert_eq!(copies(), 1),
+        () = until(has_three) => assert_eq!(copies().await, 1),
     }
     // A killed process has left a copy behind.
     let mut unfinished = fs::File::create(location.objects()[0].with_file_name("part#1")).unwrap();
     std::io::Write::write_all(&mut unfinished, b"result 00.").unwrap();
     unfinished.set_modified(std::time::UNIX_EPOCH).unwrap();
     assert_eq!(server.post("/v1/idempotency:delete", r#"{"key": "key-0"}"#).status, 200);
-    with_writer(&server.address, store.clone(), TICK, until(async || copies() == 0)).await;
+    with_writer(&server.address, store.clone(), TICK, until(async || copies().await == 0)).await;
     let state = replayer(&store).verify(location.chains().await.last().unwrap(), usize::MAX).await.unwrap();
     assert_eq!((state.machine.record_count(), state.records().unwrap().1), (11, 0));
 }
