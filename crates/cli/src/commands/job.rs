@@ -16,7 +16,6 @@ use crate::output::{self, format_duration_ms, preview, report_limit, show, show_
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure job list mails
   tenure job get 5-0      its payload, its attempts and their errors
-  tenure job result 5-0 --wait 10s
   tenure job retry 5-0    if it is dead
   tenure job cancel 5-0
   tenure job delete 5-0";
