@@ -233,3 +233,8 @@ def test_units_are_taken_and_given_back_once(client: tenure.Client, name: str) -
     assert (pool.take(1, 2), pool.available()) == (False, 3)
     with pytest.raises(tenure.NotFoundError):
         pool.give_back(2, 2)
+
+
+def test_an_enqueued_job_prints_as_its_id(client: tenure.Client, name: str) -> None:
+    job = client.enqueue(name, "")
+    assert f"{job}" == job.id

@@ -109,6 +109,9 @@ class EnqueuedJobBase(HasCore):
         self.state: Optional[str] = response.get("state")
         """For a duplicate: the state of the earlier job at the time of the enqueue."""
 
+    def __str__(self) -> str:
+        return self.id
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._queue}>"
 
