@@ -348,20 +348,6 @@ def run_once(
     until: float,
     progress: Progress,
 ) -> Steps[Once]:
-    span = Span("once", {"tenure.once.key": body["key"], "tenure.once.ran": False})
-    with span, span.current():
-        return (yield from _run_or_replay(core, body, work, settle, until, progress, span))
-
-
-def _run_or_replay(
-    core: Core,
-    body: Json,
-    work: Callable[[Attempt], object],
-    settle: Optional[Callable[[UnknownAttempt], SettleResult]],
-    until: float,
-    progress: Progress,
-    span: Span,
-) -> Steps[Once]:
     def ask(attempt: UnknownAttempt) -> Steps[object]:
         return has_run((yield Do(lambda: settle and settle(attempt))))
 
@@ -377,41 +363,43 @@ def _run_or_replay(
             yield Pause(pause)
 
     settler = None if settle is None else Settler(ask, lambda done: _encode(body, done.result))
-    try:
-        begun = yield from begin_or_settle(core, body, begin_waiting, settler)
-    except NotRetainedError as error:
-        if error.facts.get("failed") == "true":
-            raise FailedError(body["key"], error.number("status"), None) from None
-        return Once(missing=error)
-    if not isinstance(begun, Attempt):
-        stored = begun["result"]
-        if begun["failed"]:
-            raise FailedError(body["key"], stored["status"], read_payload(stored, "body"))
-        return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
-    span.set("tenure.once.ran", True)
-    progress.has_begun = True
-    attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
-    try:
-        result = yield Do(lambda: work(attempt))
-        has_run(result)
-    except BaseException as error:
-        did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
-        outcome = {"retryable": True} if did_nothing else unknown(describe(error))
-        with contextlib.suppress(TenureError):
-            yield from end(attempt, "fail", outcome)
-        raise
-    stored = _encode(body, result)
-    try:
-        # Until the lease expires, no other attempt can begin.
-        retry_for = attempt._lease.left()
-        yield from end(attempt, "complete", {"result": stored}, retry_for)
-    except TenureError as error:
-        if not is_temporary(error):
+    span = Span("once", {"tenure.once.key": body["key"], "tenure.once.ran": False})
+    with span, span.current():
+        try:
+            begun = yield from begin_or_settle(core, body, begin_waiting, settler)
+        except NotRetainedError as error:
+            if error.facts.get("failed") == "true":
+                raise FailedError(body["key"], error.number("status"), None) from None
+            return Once(missing=error)
+        if not isinstance(begun, Attempt):
+            stored = begun["result"]
+            if begun["failed"]:
+                raise FailedError(body["key"], stored["status"], read_payload(stored, "body"))
+            return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
+        span.set("tenure.once.ran", True)
+        progress.has_begun = True
+        attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
+        try:
+            result = yield Do(lambda: work(attempt))
+            has_run(result)
+        except BaseException as error:
+            did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
+            outcome = {"retryable": True} if did_nothing else unknown(describe(error))
+            with contextlib.suppress(TenureError):
+                yield from end(attempt, "fail", outcome)
             raise
-        raise UnknownError(
-            f"`{body['key']}` is done, but this is not stored yet: {error}"
-        ) from error
-    return Once(result if "not_retained" in stored else decode(stored), ran=True)
+        stored = _encode(body, result)
+        try:
+            # Until the lease expires, no other attempt can begin.
+            retry_for = attempt._lease.left()
+            yield from end(attempt, "complete", {"result": stored}, retry_for)
+        except TenureError as error:
+            if not is_temporary(error):
+                raise
+            raise UnknownError(
+                f"`{body['key']}` is done, but this is not stored yet: {error}"
+            ) from error
+        return Once(result if "not_retained" in stored else decode(stored), ran=True)
 
 
 def _is_unstarted(result: object, work: object) -> bool:
