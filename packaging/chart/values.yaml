@@ -34,14 +34,16 @@ settings: {}
   # memory-hard-limit: 2GiB
 
 storage:
-  # The volume of one member: eight times the size of the state, plus 1 GiB, plus the record files,
-  # which hold finished idempotency records. See docs/operating/sizing.md.
+  # The volume of one member: eight times the state at its largest, plus 1 GiB, plus the record
+  # files, which hold finished idempotency records. See docs/operating/sizing.md.
   size: 20Gi
   className: null
 
 # The state is kept in memory: at most 4 GiB, or settings.memory-hard-limit. While a member loads
 # the state, it needs twice as much. A pod that exceeds its memory limit is killed again after every
 # restart. So if you set limits.memory, make it 1 GiB more than twice settings.memory-hard-limit.
+# Leave room in the state for a provider's outage: at 25 requests a second, each hour adds 54 MB of
+# unknown outcomes, or 360 MB of failing jobs.
 # The backup gets the same resources, because it loads the state to verify it.
 resources:
   requests:
