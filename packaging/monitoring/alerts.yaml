@@ -236,8 +236,25 @@ groups:
         annotations:
           summary: "Callers of {{ $labels.job }} keep running into deadlocks."
           runbook_url: docs/operating/applications.md#lock-waits
+      # A worker is idle, runs a job, or has ended one between two scrapes. One that waits for a rate
+      # limit is idle. `for` leaves time for a deployment.
+      - alert: TenureQueueWithoutWorker
+        expr: >-
+          min without (instance, pod, state) (tenure_queue_jobs{state="ready"}) > 0
+          unless max without (instance, pod, state) (
+            tenure_queue_paused > 0
+            or tenure_queue_receivers > 0
+            or tenure_queue_jobs{state="leased"} > 0
+            or increase(tenure_queue_jobs_done_total[5m]) > 0
+            or increase(tenure_queue_attempts_failed_total[5m]) > 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs wait in the queue {{ $labels.queue }} of {{ $labels.job }}, which has no worker."
+          runbook_url: docs/operating/applications.md#stuck-queues
       # Not every queue has its own series: there is a limit, and access control may hide them. So
-      # these two rules also fire, without a name, if the named queues do not explain the total.
+      # these three rules also fire, without a name, if the named queues do not explain the total.
       - alert: TenureQueueStuck
         expr: >-
           max without (instance, pod) (
@@ -250,6 +267,18 @@ groups:
         annotations:
           summary: "A job in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} has waited {{ $value | humanizeDuration }} for a worker."
           runbook_url: docs/operating/applications.md#stuck-queues
+      - alert: TenureJobsFailing
+        expr: >-
+          max without (instance, pod) (
+            tenure_queue_jobs_failing
+            or tenure_jobs_failing - on (job, instance) group_left () sum by (job, instance) (tenure_queue_jobs_failing)
+            or tenure_jobs_failing
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} keep failing."
+          runbook_url: docs/operating/applications.md#failing-jobs
       - alert: TenureDeadJobs
         expr: >-
           max without (instance, pod) (
@@ -261,7 +290,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} jobs in {{ with $labels.queue }}the queue {{ . }} of {{ end }}{{ $labels.job }} have used up their attempts."
-          runbook_url: docs/operating/applications.md#stuck-queues
+          runbook_url: docs/operating/applications.md#failing-jobs
       - alert: TenureUndecidedRecords
         expr: max without (instance, pod) (tenure_idempotency_undecided) > 0
         for: 15m

@@ -21,6 +21,7 @@ RULES = ROOT / "packaging/monitoring/alerts.yaml"
 ALERTS = dict(re.findall(r"- alert: (\w+).*?runbook_url: (\S+)", RULES.read_text(), re.DOTALL))
 # Each series has one sample per minute. Alerts are read after the last one.
 MINUTES = 40
+RUNNING_JOBS = 'tenure_queue_jobs{.*state="leased"'
 
 
 def problem(kind):
@@ -66,6 +67,8 @@ CAUSES = {
     "TenureLockWaitsLong": {r'tenure_lock_wait_seconds_bucket{le="\+Inf"': per_minute(1)},
     "TenureDeadlocks": {"tenure_lock_deadlocks_total": per_minute(1)},
     "TenureQueueStuck": {"tenure_job_oldest_ready_seconds": per_minute(60)},
+    "TenureQueueWithoutWorker": {RUNNING_JOBS: 0},
+    "TenureJobsFailing": {"tenure_jobs_failing": 1},
     "TenureDeadJobs": {'tenure_jobs{state="dead"': 1},
     "TenureUndecidedRecords": {"tenure_idempotency_undecided": 1},
     "TenureNativeRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"tenure.v1': per_minute(1)},
@@ -92,7 +95,8 @@ def healthy():
             urllib.request.urlopen(f"http://{cluster[0].endpoint}/{path}", b'{"key": "YQ=="}', launch.WAIT).close()
         calls = {
             "backups:report": {"name": "offsite", "lag_ms": 700, "verification_error": ""},
-            "queues:enqueue": {"queue": "mails", "jobs": [{"payload": "to=ada"}]},
+            "queues:enqueue": {"queue": "mails", "jobs": [{"payload": "to=ada"}, {"payload": "to=bob"}]},
+            "queues:receive": {"queues": ["mails"], "worker": "busy", "visibility_ms": 3_600_000},
         }
         for call, fields in calls.items():
             body, headers = json.dumps(fields).encode(), {"content-type": "application/json"}
@@ -101,7 +105,7 @@ def healthy():
 
         def scrape():
             pages = {member.name: "up 1\n" + member.read("metrics") for member in cluster}
-            lines = "\ntenure_health_level 0\n", "\ntenure_backup_lag_seconds{", "\ntenure_queue_jobs{"
+            lines = "\ntenure_health_level 0\n", "\ntenure_backup_lag_seconds{", '"mails",state="leased"} 1\n'
             return all(line in page for page in pages.values() for line in lines) and pages
 
         pages = launch.until(scrape, "all members to be healthy")
@@ -150,6 +154,7 @@ def test_each_alert_fires(healthy, tmp_path, alert):
     ("alert", "total", "of_queue", "value"),
     [
         ("TenureQueueStuck", "tenure_job_oldest_ready_seconds", "tenure_queue_oldest_ready_seconds", 1000),
+        ("TenureJobsFailing", "tenure_jobs_failing", "tenure_queue_jobs_failing", 1),
         ("TenureDeadJobs", 'tenure_jobs{state="dead"', 'tenure_queue_jobs{.*state="dead"', 1),
     ],
 )
@@ -161,6 +166,27 @@ def test_a_queue_alert_names_the_queue_if_it_has_metrics(healthy, tmp_path, aler
     check(tmp_path, beyond_the_limit, [named, unnamed])
     hidden = {name: it for name, it in series.items() if not name.startswith("tenure_queue_")}
     check(tmp_path, hidden, [unnamed])
+
+
+HARMLESS_QUEUES = {
+    "empty": {"tenure_queue_jobs{": 0},
+    "paused": {"tenure_queue_paused": 1},
+    "rate-limited": {"tenure_queue_receivers": 1},
+    "jobs end between scrapes": {"tenure_queue_jobs_done_total": per_minute(1)},
+    "attempts fail between scrapes": {"tenure_queue_attempts_failed_total": per_minute(1)},
+    "short deployment": {
+        RUNNING_JOBS: f"1x10 0x3 1x{MINUTES}",
+        "tenure_(queue_)?jobs_failing": f"0x10 9x5 0x{MINUTES}",
+    },
+    "one member is behind": {RUNNING_JOBS + '.*"n[12]"': 1},
+}
+
+
+@pytest.mark.parametrize("case", HARMLESS_QUEUES)
+def test_a_queue_may_have_no_running_job_without_an_alert(healthy, tmp_path, case):
+    queues = {name: it for name, it in healthy.items() if name.startswith(("tenure_queue_", "tenure_job"))}
+    series = changed(queues, {RUNNING_JOBS: 0} | HARMLESS_QUEUES[case])
+    check(tmp_path, series, ['absent_over_time(ALERTS{alertstate="firing"}[1h])'])
 
 
 def test_a_successful_repair_fires_no_alert(healthy, tmp_path):
