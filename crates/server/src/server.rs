@@ -267,7 +267,9 @@ impl Server {
 
     /// Lets calls finish, then closes the data directory. Calling it again is harmless.
     pub async fn stop(&self) {
-        // Transfer leadership first, so that the next requests find a leader.
+        // A lone member must keep serving while it writes.
+        self.driver.save_state().await;
+        // Transfer leadership before the ports close, so that the next requests find a leader.
         self.driver.begin_stop().await;
         if let Some(stop) = self.stop_listeners.lock().await.take() {
             let _ = stop.send(());

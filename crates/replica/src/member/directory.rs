@@ -106,7 +106,7 @@ impl DataDirectory {
     /// before a membership change that the stored configuration does not include yet, because the
     /// Raft library must process that entry itself.
     pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<History, OpenError> {
-        let Self { machine, recovered, skipped_entries, records, newest, .. } = self;
+        let Self { machine, recovered, skipped_entries, records, newest, snapshots, .. } = self;
         let mut history = newest.as_ref().map(|it| it.meta.history.clone()).unwrap_or_default();
         let commit = recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
         recovered.hard_state.commit = commit;
@@ -130,6 +130,7 @@ impl DataDirectory {
                         observer.on_idle();
                         return Err(OpenError::Machine(fault));
                     }
+                    snapshots.record_work(applied.work);
                     records.replayed(&mut applied);
                 }
                 _ if entry.index > recovered.conf.0 => break,
@@ -159,8 +160,7 @@ fn read_directory<D: Disk>(
     let skipped_entries = SkippedEntries::read(disk)?;
     if let Some(checkpoint) = Checkpoint::due(disk, &config.release) {
         // Opening the log changes files, so this needs a replay of its own.
-        let machine = Loaded::newest(disk, &indexes)?.machine;
-        let log = Log::inspect(disk, &identity, machine.position().index.0)?;
+        let (machine, log) = load_for_check(disk, &identity, &indexes, &checkpoint)?;
         checkpoint.verify(machine, &log, &skipped_entries, &config.release)?;
     }
     let Loaded { machine, newest, snapshots, damaged } = Loaded::newest(disk, &indexes)?;
@@ -181,6 +181,29 @@ fn read_directory<D: Disk>(
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, since_snapshot.map(log_bytes).sum());
     Ok(DataDirectory { identity, skipped_entries, records, log, recovered, machine, snapshots, newest, damaged })
+}
+
+/// The state and the log with which another release is checked. A snapshot at a stop leaves almost
+/// nothing to replay, so the check then begins one snapshot earlier, if the log reaches back to it.
+fn load_for_check<D: Disk>(
+    disk: &mut D,
+    identity: &Identity,
+    indexes: &[u64],
+    checkpoint: &Checkpoint,
+) -> Result<(Machine, RecoveredLog), OpenError> {
+    let mut load = |indexes| {
+        let machine = Loaded::newest(disk, indexes)?.machine;
+        Log::inspect(disk, identity, machine.position().index.0).map(|log| (machine, log))
+    };
+    if let [older @ .., newest] = indexes
+        && !checkpoint.is_of_majority
+        && checkpoint.at.index.0 < newest + replay_check::ENTRIES_MIN
+        && let Ok((machine, log)) = load(older)
+        && log.before.0 <= machine.position().index.0
+    {
+        return Ok((machine, log));
+    }
+    load(indexes)
 }
 
 /// The state of the newest intact snapshot, or the empty state.

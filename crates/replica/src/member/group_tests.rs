@@ -2406,6 +2406,20 @@ fn only_another_release_must_reach_the_last_checksum() {
 }
 
 #[test]
+fn a_snapshot_at_a_stop_hides_nothing_from_the_check_of_another_release() {
+    let (mut group, id, _) = Group::settled(1, |config| config.release = "old".to_owned());
+    for differs in [false, false, true] {
+        group.done(id, put("a", b"0"));
+        if differs {
+            group.corrupt(id);
+        }
+        let index = group.member(id).request_snapshot();
+        group.until("the snapshot", |g| g.member(id).status().snapshot_index >= index);
+        assert_eq!(group.open_as(id, "new").is_err(), differs);
+    }
+}
+
+#[test]
 fn a_state_that_another_release_has_outvoted_never_runs_again() {
     for has_snapshot in [false, true] {
         let (mut group, _, followers) = Group::settled(3, |config| config.release = format!("r{}", config.member.0));

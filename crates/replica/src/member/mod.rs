@@ -738,6 +738,14 @@ impl<D: Disk> Member<D> {
         applied
     }
 
+    /// Whether to write a snapshot before an orderly stop. A disputed state is not saved, because a
+    /// replay may cure it.
+    pub fn wants_snapshot_at_stop(&self) -> bool {
+        self.snapshots.is_worth_writing()
+            && self.space.free() / 2 > self.machine.memory().used
+            && self.comparison.alarms(view!(self)).next().is_none()
+    }
+
     // One poll.
 
     /// Does everything that can be done now: `handle_messages`, then `propose_and_apply`.
@@ -1516,7 +1524,8 @@ impl<D: Disk> Member<D> {
         }
         let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
         let (interval, more_bytes) = self.snapshots.interval(configured, self.machine.memory().used, free);
-        let is_due = self.log.segments() > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize;
+        let is_due = self.log.segments() > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize
+            || self.snapshots.is_replay_slow(configured);
         self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), self.forks.history(), is_due, interval, free);
     }
 

@@ -29,6 +29,8 @@ use raft::eraftpb::EntryType;
 use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};
 
 pub(super) const FILE: &str = "checksum";
+/// A check should replay at least this many entries.
+pub(super) const ENTRIES_MIN: u64 = 10_000;
 
 /// The checksum that a release has reached after an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +49,7 @@ impl Checkpoint {
         stored.filter(|it| it.is_of_majority || it.release != release)
     }
 
-    /// Replays `log` onto `machine`, which is the newest snapshot, and fails if the result differs.
+    /// Replays `log` onto `machine`, which is a snapshot, and fails if the result differs.
     pub(super) fn verify(
         self,
         mut machine: Machine,

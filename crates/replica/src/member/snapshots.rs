@@ -2,10 +2,10 @@
 //!
 //! # Writing
 //!
-//! A snapshot is due when the log since the last one is long, or when another member needs a newer
-//! one. The state produces it in blocks, a few in each poll, while it keeps changing. Jobs write
-//! them to disk. The last job is issued when all others are done, and gives the file its name: a
-//! file with that name is complete.
+//! A snapshot is due when the log since the last one is long or slow to replay, or when another
+//! member needs a newer one. The state produces it in blocks, a few in each poll, while it keeps
+//! changing. Jobs write them to disk. The last job is issued when all others are done, and gives
+//! the file its name: a file with that name is complete.
 //!
 //! After a failed write or sync, the contents of the file are unknown. So the snapshot is
 //! restarted, never resumed.
@@ -30,6 +30,10 @@ const KEPT: usize = 2;
 const SPARE_BYTES: u64 = 4 << 20;
 /// Above this size, a snapshot determines the interval until the next one.
 const LARGE_BYTES: u64 = 64 << 20;
+/// The work, as the state machine counts it, that a replay does in about three seconds.
+const REPLAY_WORK: u64 = 256 << 20;
+/// A stop needs no snapshot for less work than this.
+const SHORT_REPLAY_WORK: u64 = 4 << 20;
 
 pub(super) struct Snapshots {
     /// The index and size of each snapshot file, oldest first.
@@ -42,6 +46,8 @@ pub(super) struct Snapshots {
     number: u64,
     /// Bytes of log since the newest snapshot began.
     log_bytes: u64,
+    /// The work of applying that log. One unit takes about as long as loading a byte of a snapshot.
+    work: u64,
 }
 
 pub(super) struct SnapshotWrite {
@@ -53,11 +59,12 @@ pub(super) struct SnapshotWrite {
     /// Whether the state machine has produced all blocks of the snapshot.
     complete: bool,
     log_bytes: u64,
+    work: u64,
 }
 
 impl Snapshots {
     pub(super) fn new(files: Vec<(u64, u64)>, log_bytes: u64) -> Self {
-        Self { files, writing: None, wanted: false, is_repair_due: false, number: 0, log_bytes }
+        Self { files, writing: None, wanted: false, is_repair_due: false, number: 0, log_bytes, work: 0 }
     }
 
     /// The log index and file size of the newest snapshot; zeros if there is none.
@@ -113,6 +120,18 @@ impl Snapshots {
     /// Counts an expensive entry as a longer one, so that the replay after a restart stays short.
     pub(super) fn record_work(&mut self, work: u64) {
         self.log_bytes += work.saturating_sub(1 << 20) / 32;
+        self.work += work;
+    }
+
+    /// Whether a start after a crash would mostly replay, for more than a few seconds. Small
+    /// requests get there long before their log has `configured` bytes.
+    pub(super) fn is_replay_slow(&self, configured: u64) -> bool {
+        self.work >= REPLAY_WORK.max(configured).max(4 * self.newest().1)
+    }
+
+    /// Whether a new snapshot would make the next start noticeably faster.
+    pub(super) fn is_worth_writing(&self) -> bool {
+        self.work + self.writing.as_ref().map_or(0, |it| it.work) >= SHORT_REPLAY_WORK.max(self.newest().1 / 4)
     }
 
     /// Starts a snapshot if one was requested, if `is_due` is set, or if the log has grown by
@@ -148,6 +167,7 @@ impl Snapshots {
             jobs: 0,
             complete: false,
             log_bytes: std::mem::take(&mut self.log_bytes),
+            work: std::mem::take(&mut self.work),
         });
     }
 
@@ -194,6 +214,7 @@ impl Snapshots {
         if let Some(writing) = self.writing.take() {
             machine.snapshot_abort();
             self.log_bytes += writing.log_bytes;
+            self.work += writing.work;
         }
     }
 
@@ -231,7 +252,7 @@ impl Snapshots {
     pub(super) fn installed(&mut self, index: u64, bytes: u64) {
         self.files.retain(|(older, _)| *older < index);
         self.push(index, bytes);
-        self.log_bytes = 0;
+        (self.log_bytes, self.work) = (0, 0);
     }
 
     fn push(&mut self, index: u64, bytes: u64) {
@@ -256,6 +277,18 @@ impl Snapshots {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replay_is_weighed_against_loading_the_state() {
+        let verdict = |snapshot_mib: u64, work_mib: u64| {
+            let mut snapshots = Snapshots::new(vec![(1, snapshot_mib << 20)], 0);
+            (0..work_mib).for_each(|_| snapshots.record_work(1 << 20));
+            (snapshots.is_worth_writing(), snapshots.is_replay_slow(256 << 20))
+        };
+        assert_eq!([verdict(0, 1), verdict(600, 100)], [(false, false); 2]);
+        assert_eq!([verdict(0, 10), verdict(600, 300)], [(true, false); 2]);
+        assert_eq!(verdict(60, 300), (true, true));
+    }
 
     #[test]
     fn the_interval_grows_with_the_state_while_the_disk_has_space() {

@@ -54,6 +54,8 @@ use crate::watch::range_index::WatcherId;
 const QUEUE_MAX: usize = 16_384;
 /// How long a stopping leader waits for the leadership transfer.
 const LEADERSHIP_TRANSFER_MS: u64 = 1_500;
+/// How long a stopping member waits for its snapshot. The whole stop has nine seconds.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping member waits for the repair of a damaged file.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The driver's maximum sleep time, so that it sends progress notifications and notices closed
@@ -324,6 +326,20 @@ impl Driver {
         while tokio::time::Instant::now() < limit && self.handle.query(Consistency::Stale, leads).await == Ok(true) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
+    }
+
+    /// Writes a snapshot if that makes the next start faster, and time allows.
+    pub async fn save_state(&self) {
+        let save = async {
+            if self.handle.query(Consistency::Stale, |view| view.member.wants_snapshot_at_stop()).await? {
+                let index = self.handle.request_snapshot().await?;
+                while self.handle.query(Consistency::Stale, |view| view.member.status().snapshot_index).await? < index {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            }
+            Ok::<_, RequestError>(())
+        };
+        let _ = tokio::time::timeout(SNAPSHOT_TIMEOUT, save).await;
     }
 
     /// Stops the driver and joins its threads, which releases the data directory.
