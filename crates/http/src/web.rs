@@ -57,8 +57,8 @@ fn site() -> &'static Site {
     })
 }
 
-/// Strips comments and indentation, which are a quarter of the page. It works line by line, so
-/// strings must not span lines, and trailing comments are kept.
+/// Strips comments and needless white space, which are a quarter of the page. It works line by
+/// line, so strings must not span lines, and trailing comments are kept.
 fn without_comments(text: &str) -> String {
     let mut is_in_block = false;
     let is_code = |line: &&str| {
@@ -66,7 +66,8 @@ fn without_comments(text: &str) -> String {
         is_in_block = is_comment && !line.contains("*/");
         !(is_comment || line.is_empty() || line.starts_with("//"))
     };
-    text.lines().map(str::trim_start).filter(is_code).flat_map(|line| [line, "\n"]).collect()
+    let end = |line: &str| if line.ends_with([',', ';', '{', '(', '[']) && !line.contains("//") { "" } else { "\n" };
+    text.lines().map(str::trim_start).filter(is_code).flat_map(|line| [line, end(line)]).collect()
 }
 
 /// Serves a file under `/ui/`, or the page itself at `/`.
@@ -130,7 +131,7 @@ mod tests {
 
     #[test]
     fn dropping_comments_drops_no_code() {
-        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();\n* { e }\n");
+        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();* { e }\n");
         for line in FILES.iter().flat_map(|(_, text)| text.lines()).map(str::trim) {
             let is_comment = ["//", "/*", "*"].iter().any(|start| line.starts_with(start));
             assert!(!is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()), "{line}");
