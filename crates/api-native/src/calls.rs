@@ -141,6 +141,11 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
         refused.outcome = v1::Outcome::None.into();
         refused
     })?;
+    if let (Query::QueueGet(get), QueryReply::QueueGet(reply)) = (&request, &mut found)
+        && get.samples
+    {
+        reply.samples = context.settings.load.of_queue(namespace, &get.name);
+    }
     records::add_archived(context, namespace, request, &mut found).await?;
     let queues = match &mut found {
         QueryReply::QueueGet(reply) => reply.queue.as_mut_slice(),

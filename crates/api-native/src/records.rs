@@ -6,9 +6,9 @@ use tenure_runtime::driver::handle::{View, with_query_context};
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
+use crate::ApiError;
 use crate::errors::{self, CallKind};
 use crate::sessions::query;
-use crate::{ApiError, to_error};
 
 /// How many files are read for one page of a list. The page may then be empty, and have a `next`.
 const FILES_PER_PAGE: usize = 16;
@@ -44,8 +44,21 @@ pub(crate) async fn add_archived(
                 let extend = move |view: &View<'_>| {
                     with_query_context(view, namespace, |state| state.list_archived(&request, partial, &records))
                 };
-                *page = query(context, Consistency::Stale, extend).await?.map_err(to_error)?;
+                *page = query(context, Consistency::Stale, extend).await?;
             }
+        }
+        (Query::Search(request), QueryReply::Search(page)) => {
+            let (mut found, mut records) = (std::mem::take(page), Vec::new());
+            for candidate in &found.records {
+                if let Some(reference) = RecordRef::of(candidate.result.as_ref()) {
+                    records.extend(read(reference.file, Some(reference.name)).await?);
+                }
+            }
+            *page = query(context, Consistency::Stale, move |view| {
+                with_query_context(view, namespace, |state| state.finish_search(&request, &mut found, &records));
+                found
+            })
+            .await?;
         }
         _ => {}
     }

@@ -6,7 +6,9 @@ use crate::measure::{Histogram, cpu_seconds, rss_mib};
 use crate::member::{Kind, Member, Programs};
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Signal;
+use std::io::{BufRead as _, BufReader};
 use std::ops::Range;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenure_client::Client;
 use tenure_wire::tenure::v1::{self, idempotency_begin_reply::Result as BeginResult};
@@ -32,6 +34,7 @@ pub(crate) async fn run(args: RecordsArgs) -> Result<()> {
     ensure!(disk.f_bavail * disk.f_frsize > needed, "this needs {} GiB of free space in TMPDIR", needed >> 30);
     println!("| Measured | Result |\n|---|---|");
     one_member(&programs, args.records).await?;
+    unknown_outcomes(&programs, args.records.min(1_000_000)).await?;
     expiry(&programs, args.records / 10).await?;
     three_members(&programs, args.records / 10).await
 }
@@ -72,10 +75,68 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
     member.spawn_again(&[])?;
     member.wait_for_write().await?;
     println!("| restart after kill -9, cold cache | {:.1} s |", member.first_write.as_secs_f64());
+    println!("| the CPU time of that start | {:.1} s |", cpu_seconds(member.pid())?);
     println!("| replay with a cold cache | {} |", percentiles(&replay(&endpoint, records).await?));
     let (peak, now) = (each(process_number(&member, "status", "VmHWM:")? * 1_024.0), each(member.rss_mib()? * MIB));
     println!("| resident memory for each record during and after the restart | {peak:.0} and {now:.0} bytes |");
+    member.signal(Signal::TERM)?;
+    member.wait_for_end().await?;
+    member.spawn_again(&[])?;
+    member.wait_for_write().await?;
+    println!("| CPU time of a start after an orderly stop | {:.1} s |", cpu_seconds(member.pid())?);
+    search_and_list(programs, &member, records).await
+}
+
+async fn search_and_list(programs: &Programs, member: &Member, records: u64) -> Result<()> {
+    let (client, before) = (Client::connect([member.endpoint()]).await?, cpu_seconds(member.pid())?);
+    for n in (0..REPLAYS).map(|step| step * records / REPLAYS) {
+        let found = client.read(v1::SearchRequest { key: record(n).0.key, ..Default::default() }).await?;
+        ensure!(found.records.len() == 1, "record {n} is not found");
+    }
+    let each_ms = (cpu_seconds(member.pid())? - before) * 1e3 / REPLAYS as f64;
+    println!("| server CPU to find a key without its scope | {each_ms:.2} ms |");
+    let words = ["--endpoints", &member.endpoint(), "once", "list"];
+    let mut list = Command::new(&programs.tenure).args(words).stdout(Stdio::piped()).spawn()?;
+    let (mut lines, mut sizes) = (0, Vec::new());
+    for line in BufReader::new(list.stdout.take().context("no output")?).lines() {
+        lines += line.map(|_| 1)?;
+        if [records / 10, records * 9 / 10].contains(&lines) {
+            sizes.push(format!("{:.0}", rss_mib(list.id()).unwrap_or(f64::NAN)));
+        }
+    }
+    ensure!(list.wait()?.success() && lines == records + 1, "the list has {lines} lines");
+    println!("| memory of `once list` after 10 % and 90 % of the records | {} MiB |", sizes.join(" and "));
     Ok(())
+}
+
+/// Measures payments that end with an unknown outcome, as during a provider's outage.
+async fn unknown_outcomes(programs: &Programs, records: u64) -> Result<()> {
+    let member = Member::start(Kind::Tenure, programs).await?;
+    let client = Client::connect([member.endpoint()]).await?;
+    in_parallel(records, CALLERS, move |n| {
+        let (client, (begin, _)) = (client.clone(), record(n));
+        async move {
+            let (scope, key, reason) = (begin.scope.clone(), begin.key.clone(), "status 503".to_owned());
+            let (attempt, how) = (grant(&client, begin).await?, Some(v1::idempotency_fail_request::How::Unknown(true)));
+            client
+                .change(v1::IdempotencyFailRequest { scope, key, attempt, how, reason, ..Default::default() })
+                .await?;
+            Ok(())
+        }
+    })
+    .await?;
+    let used = metric(&page(&member.endpoint(), "/metrics").await?, "tenure_memory_used_bytes")?;
+    let [used, resident] = [used, member.rss_mib()? * MIB].map(|bytes| bytes / records as f64);
+    println!("| an unknown outcome: accounted and resident memory | {used:.0} and {resident:.0} bytes |");
+    Ok(())
+}
+
+/// Begins a new record, and returns the token of its attempt.
+async fn grant(client: &Client, begin: v1::IdempotencyBeginRequest) -> Result<u64> {
+    match client.change(begin).await?.result {
+        Some(BeginResult::Granted(granted)) => Ok(granted.attempt),
+        other => bail!("a new key gets {other:?}"),
+    }
 }
 
 /// Measures a lock before and while records expire, all within a few seconds.
@@ -144,10 +205,7 @@ async fn store(
         begin.retention_ms = Some(retention_ms(Instant::now()));
         async move {
             let (scope, key, result) = (begin.scope.clone(), begin.key.clone(), Some(result));
-            let Some(BeginResult::Granted(granted)) = client.change(begin).await?.result else {
-                bail!("{key} is not new")
-            };
-            let attempt = granted.attempt;
+            let attempt = grant(&client, begin).await?;
             client.change(v1::IdempotencyCompleteRequest { scope, key, attempt, result, ..Default::default() }).await?;
             Ok(())
         }

@@ -47,21 +47,22 @@ macro_rules! list {
     ($client:expr, $request:ident { $($field:ident: $value:expr),* } => $items:ident $(if $keep:expr)?,
      $limit:expr, $headings:expr, $row:expr $(,)?) => {{
         type Reply = <tenure_wire::tenure::v1::$request as tenure_wire::Method>::Reply;
-        let page = |after, limit| tenure_wire::tenure::v1::$request {
-            $($field: $value.to_owned(),)*
-            limit: Some(limit),
-            after,
-            ..Default::default()
-        };
-        let has_more = std::cell::Cell::new(false);
-        let split = |reply: Reply| {
-            has_more.set(!$crate::common::is_default(&reply.next));
-            (reply.$items$(.into_iter().filter($keep).collect())?, reply.next)
-        };
-        let items = $client.list($limit.unwrap_or(usize::MAX), page, split).await?;
-        let result = $crate::output::list::<Reply, _>(&items, $headings, $row);
-        $crate::output::report_limit(items.len(), has_more.get());
-        result
+        let mut listing = $crate::output::listing::Listing::new($headings, stringify!($items), $limit);
+        let mut request = tenure_wire::tenure::v1::$request { $($field: $value.to_owned(),)* ..Default::default() };
+        while let limit @ Some(_) = listing.page_size() {
+            request.limit = limit;
+            let reply = $client.read(request.clone()).await?;
+            $(
+                let reply = Reply { $items: reply.$items.into_iter().filter($keep).collect(), ..reply };
+                $crate::output::replace_response(&reply);
+            )?
+            listing.print_response::<Reply>(reply.$items.iter().map($row).collect())?;
+            request.after = reply.next;
+            if $crate::common::is_default(&request.after) {
+                break;
+            }
+        }
+        listing.finish(!$crate::common::is_default(&request.after))
     }};
 }
 

@@ -28,7 +28,7 @@ use tenure_machine::{NextChange, pretend_next_release};
 
 use crate::arguments::{verbs, zero};
 use crate::commands::{
-    access, backup, call, certs, completion, config, counter, gate, guard, job, kv, lock, log, member, migrate,
+    access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock, log, member, migrate,
     namespace, once, pool, queue, reserve, serve, service, session, simulate, snapshot, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
@@ -51,6 +51,9 @@ enum CliCommand {
     Lock(lock::LockArgs),
     /// Run a command once per key, and replay its output afterwards
     Once(once::OnceArgs),
+    /// Show the requests, jobs and reservations that have a key
+    #[command(alias = "search")]
+    Find(find::FindArgs),
     /// Run a command as the only leader
     Elect(lock::ElectArgs),
     /// Add jobs, and run a command for each of them
@@ -195,7 +198,7 @@ const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settl
 
 /// The groups of commands in the help. Each command is in one group.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run a command", &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool"]),
+    ("Run a command", &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool", "find"]),
     ("Protect a service", &["gate", "guard"]),
     (
         "Share data",
@@ -430,6 +433,7 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
 fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
     match command {
         CliCommand::Lock(args) => block_on(lock::run(common, args)),
+        CliCommand::Find(args) => block_on(find::run(common, args)),
         CliCommand::Once(args) => block_on(once::run(common, args)),
         CliCommand::Elect(args) => block_on(lock::elect(common, args)),
         CliCommand::Call(args) => block_on(call::run(common, args)),

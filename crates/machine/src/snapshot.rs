@@ -230,7 +230,7 @@ impl Default for SnapshotLoader {
 impl SnapshotLoader {
     pub fn new() -> Self {
         let mut machine = Machine::new();
-        machine.objects.indexes.records.is_loading = true;
+        machine.objects.indexes.records.begin_load();
         Self {
             machine,
             section: None,

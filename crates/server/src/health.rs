@@ -233,7 +233,7 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
     }
 }
 
-/// Ten series for each queue.
+/// Twelve series for each queue.
 fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
     fn labels(queue: &QueueStats) -> [(&str, &str); 2] {
         let namespace = if queue.namespace_name.is_empty() { "default" } else { &queue.namespace_name };
@@ -248,7 +248,9 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
         }
     }
     type QueueMetric = (&'static str, &'static str, fn(&QueueStats, u64) -> f64);
-    let all: [QueueMetric; 4] = [
+    let all: [QueueMetric; 6] = [
+        ("tenure_queue_jobs_failing", "Unfinished jobs of a queue that keep failing.", |it, _| it.jobs.failing as f64),
+        ("tenure_queue_paused", "1 if an operator or its breaker has paused a queue.", |it, _| it.is_paused.into()),
         (
             "tenure_queue_oldest_ready_seconds",
             "The longest time for which a job of a queue has been ready; 0 if no job is ready.",
@@ -402,6 +404,7 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
     for (state, count) in JOB_STATES.iter().zip(jobs.states) {
         out.gauge("tenure_jobs", "Jobs of all queues by state.", &[("state", state)], count as f64);
     }
+    out.gauge("tenure_jobs_failing", "Unfinished jobs of all queues that keep failing.", &[], jobs.failing as f64);
     let help = "Age of the oldest ready job in all queues.";
     out.gauge("tenure_job_oldest_ready_seconds", help, &[], seconds(jobs.oldest_ready_ms(stats.idle_ms)));
     let help = format!("Queues that have no metrics of their own, because there are more than {QUEUE_STATS_MAX}.");

@@ -72,8 +72,12 @@ const HINTS: [(&str, &str, &str); 30] = [
     ("", "instance instances", "`tenure service get SERVICE --all` lists the instances of a service"),
     ("", "reservation reservations hold holds", "`tenure pool get POOL` lists the holds of a pool"),
     ("counter", "create new make", "`tenure counter add NAME` creates a counter when it first adds to it"),
-    ("job", "release unlock free steal", "a job returns when its visibility ends; `tenure job retry` is for dead jobs"),
-    ("queue", "cancel retry job", "`tenure job --help` lists the commands for a single job"),
+    (
+        "job",
+        "release unlock free steal",
+        "a job returns when its visibility ends; `tenure job retry` is for failed jobs",
+    ),
+    ("queue", "cancel job", "`tenure job --help` lists the commands for a single job"),
     ("queue", "dead failed", "`tenure queue jobs QUEUE --state dead` lists the jobs that failed for good"),
     (
         "reserve",

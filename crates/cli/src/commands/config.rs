@@ -352,8 +352,11 @@ async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
     if !all && of.limit.is_none() {
         let request = v1::ConfigListRequest { prefix: of.prefix.clone(), deleted: true, ..Default::default() };
         let page = |after, limit| v1::ConfigListRequest { after, limit: Some(limit), ..request.clone() };
-        let keys = client.list(usize::MAX, page, |reply| (reply.configs, reply.next)).await?;
-        if keys.iter().any(|it| it.deleted || it.candidate) {
+        crate::output::stop_recording();
+        let hidden = |reply: v1::ConfigListReply| {
+            (reply.configs.iter().filter(|it| it.deleted || it.candidate).map(|_| ()).collect(), reply.next)
+        };
+        if !client.list(usize::MAX, page, hidden).await?.is_empty() {
             err!("note: keys that are deleted or only have a candidate are left out; --all includes them");
         }
     }

@@ -21,12 +21,14 @@ use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
 
-use crate::commands::once::{DecisionArg, ResultArgs, find_records};
+use crate::commands::find::RecordPages;
+use crate::commands::once::{DecisionArg, ResultArgs};
 use crate::commands::serve;
 use crate::common::{duration, print_deleted, quoted};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional};
-use crate::output::{format_duration_ms, print_table};
+use crate::output::listing::Listing;
+use crate::output::{format_duration_ms, print_table, stop_recording};
 
 /// The service registry name under which gates that share idempotency records discover each other.
 const SERVICE: &str = "tenure-gate";
@@ -40,6 +42,10 @@ const SERVERS_FILE: &str = "servers";
 const OWNS_RECORDS: &str = "owns-records";
 /// The state of a request with an unknown outcome.
 const UNKNOWN: &str = "needs-reconcile";
+const HEADINGS: &str = "KEY, REQUEST, STATE, RESPONSE, SINCE, CALLER";
+
+/// The record of a request, and the status of the application's response.
+type Request = (IdempotencyRecord, String);
 
 #[derive(Debug, Args)]
 #[command(
@@ -383,24 +389,25 @@ async fn register_and_find_peers(
 
 async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult {
     let client = common.client()?;
+    stop_recording();
     match verb {
-        GateCommand::List { filter, all: true } => print_requests(&list_requests(&client, &filter, "").await?),
+        GateCommand::List { filter, all: true } => drop(list_requests(&client, &filter, "").await?),
         GateCommand::Get { key } => {
             let matching =
-                list_requests(&client, &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() }, "")
+                find_requests(&client, &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() }, "")
                     .await?;
             found(matching.iter().find(|(it, _)| !is_second_record(it)), "a request with the key", key)?;
-            print_requests(&matching);
+            print_table(HEADINGS, rows(&matching));
             for (record, _) in matching.iter().filter(|(it, _)| !is_second_record(it)) {
                 out!("Tenure-Key: {}", record.effect_key);
             }
         }
         GateCommand::Delete { key, yes } => {
             let matching =
-                list_requests(&client, &RequestFilter { key: Some(key), ..RequestFilter::default() }, "").await?;
+                find_requests(&client, &RequestFilter { key: Some(key), ..RequestFilter::default() }, "").await?;
             let count = matching.iter().filter(|(it, _)| !is_second_record(it)).count();
             if count > 1 && !yes {
-                print_requests(&matching);
+                print_table(HEADINGS, rows(&matching));
                 let reason = format!("{count} requests have this key, and nothing was deleted");
                 return Err(Failure::usage(reason).hint("--yes deletes all of them"));
             }
@@ -411,51 +418,62 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
             print_deleted(count > 0);
         }
         GateCommand::List { filter, all: false } => {
-            let open = list_requests(&client, &filter, UNKNOWN).await?;
-            print_requests(&open);
+            let (count, first) = list_requests(&client, &filter, UNKNOWN).await?;
             err!("note: only requests with an unknown outcome are listed; --all includes the others");
             let again = command_prefix();
-            match open.first() {
-                Some((first, _)) => {
-                    let end = if first.key.starts_with('-') { " --" } else { "" };
-                    let key = quoted(&first.key);
+            match first {
+                Some(first) => {
+                    let end = if first.starts_with('-') { " --" } else { "" };
+                    let key = quoted(&first);
                     err!(
                         "check whether the application did {}, then run one of these:\n  \
                          {again} gate settle complete{end} {key}\n    it did: retries get the result that you give\n  \
                          {again} gate settle release{end} {key}\n    it did not: the next retry runs",
-                        if open.len() == 1 { "it" } else { "them" }
+                        if count == 1 { "it" } else { "them" }
                     );
                 }
                 None => print_owners(common, &client).await,
             }
         }
         GateCommand::Settle { decision, filter, yes, result } => {
-            let open = list_requests(&client, &filter, UNKNOWN).await?;
-            let one = filter.key.as_ref().filter(|_| open.len() <= 1);
-            if open.is_empty() {
-                let of_key =
-                    filter.key.as_ref().map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
-                let reason = format!("no matching request{of_key} has an unknown outcome");
-                print_owners(common, &client).await;
-                return Err(Failure::new(exit::NOT_FOUND, reason));
-            }
-            if one.is_none() && !yes {
-                print_requests(&open);
-                let reason = format!("{} requests match, and nothing was decided", open.len());
+            let (decision, mut count, mut settled) = (decision.with(result)?, 0, 0);
+            let mut settle = async |page: Vec<Request>| {
+                count += page.len();
+                for (record, _) in page {
+                    match client
+                        .idempotent(&record.scope)
+                        .reconcile(&record.key, record.attempt, decision.clone())
+                        .await
+                    {
+                        Ok(()) => settled += 1,
+                        Err(error) if error.code() == Some(Code::NotFound) => {}
+                        Err(error) => err!("warning: {}: {error}", quoted(&record.key)),
+                    }
+                }
+                Ok(())
+            };
+            if yes {
+                for_requests(&client, &filter, UNKNOWN, settle).await?;
+            } else if filter.key.is_some()
+                && let open = find_requests(&client, &filter, UNKNOWN).await?
+                && open.len() <= 1
+            {
+                settle(open).await?;
+            } else if let (open @ 1.., _) = list_requests(&client, &filter, UNKNOWN).await? {
+                let reason = format!("{open} requests match, and nothing was decided");
                 return Err(Failure::usage(reason).hint("--yes settles all of them"));
             }
-            let decision = decision.with(result)?;
-            let mut settled = 0;
-            for (record, _) in &open {
-                let records = client.idempotent(&record.scope);
-                match records.reconcile(&record.key, record.attempt, decision.clone()).await {
-                    Ok(()) => settled += 1,
-                    Err(error) if error.code() == Some(Code::NotFound) => {}
-                    Err(error) => err!("warning: {}: {error}", quoted(&record.key)),
-                }
+            if count == 0 {
+                let of_key =
+                    filter.key.as_ref().map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
+                print_owners(common, &client).await;
+                return Err(Failure::new(
+                    exit::NOT_FOUND,
+                    format!("no matching request{of_key} has an unknown outcome"),
+                ));
             }
-            out!("settled {settled} of {}", open.len());
-            if settled < open.len() {
+            out!("settled {settled} of {count}");
+            if settled < count {
                 return Ok(ExitCode::from(exit::FAILURE));
             }
         }
@@ -477,40 +495,74 @@ async fn print_owners(common: &CommonArgs, client: &Client) {
     err!("{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
 }
 
-/// Lists the requests in `state`, or in any state if it is empty. Each is paired with the status of
-/// the application's response.
-async fn list_requests(
+/// Passes the matching requests to `handle`, page by page. They are in `state`, unless that is
+/// empty.
+async fn for_requests(
     client: &Client,
     filter: &RequestFilter,
     state: &str,
-) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
-    let mut open = Vec::new();
+    mut handle: impl AsyncFnMut(Vec<Request>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let is_match = |record: &IdempotencyRecord| {
         let (method, path) = record.note.split_once(' ').unwrap_or_default();
         record.scope.starts_with(SCOPE_PREFIX)
-            && filter.key.as_ref().is_none_or(|key| *key == record.key || *key == record.effect_key)
             && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
             && filter.route.as_ref().is_none_or(|route| {
                 method.parse().is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
             })
     };
-    for record in find_records(client, state, is_match).await? {
-        // The record may have expired since it was listed.
-        let Some(full_record) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
-        let response_status = tenure_gate::response_status(&full_record.reason).map(str::to_owned);
-        let response_status = full_record.result.map(|result| result.status.to_string()).or(response_status);
-        let response_status = response_status.unwrap_or_else(|| "no response".to_owned());
-        if filter.response_status.as_ref().is_none_or(|wanted| *wanted == response_status) {
-            open.push((record, response_status));
+    let mut pages = RecordPages::new(client, filter.key.as_deref(), state);
+    while let Some(records) = pages.next().await? {
+        let mut requests = Vec::new();
+        for record in records.into_iter().filter(is_match) {
+            let status = if ["completed", "failed"].contains(&&*record.state) {
+                let whole = optional(client.idempotent(&record.scope).get(&record.key).await)?;
+                whole.and_then(|it| it.result).map(|result| result.status.to_string())
+            } else {
+                tenure_gate::response_status(&record.reason).map(str::to_owned)
+            };
+            let status = status.unwrap_or_else(|| "no response".to_owned());
+            if filter.response_status.as_ref().is_none_or(|wanted| *wanted == status) {
+                requests.push((record, status));
+            }
         }
+        handle(requests).await?;
     }
-    Ok(open)
+    Ok(())
 }
 
-fn print_requests(open: &[(IdempotencyRecord, String)]) {
-    let rows = open.iter().filter(|(it, _)| !is_second_record(it)).map(|(it, response_status)| {
+/// Collects the matching requests. The filter must have a key, so that they are few.
+async fn find_requests(client: &Client, filter: &RequestFilter, state: &str) -> Result<Vec<Request>, Failure> {
+    let mut all = Vec::new();
+    let collect = async |page| {
+        all.extend::<Vec<Request>>(page);
+        Ok(())
+    };
+    for_requests(client, filter, state, collect).await?;
+    Ok(all)
+}
+
+/// Prints the matching requests. Returns their number, and the key of the first.
+async fn list_requests(
+    client: &Client,
+    filter: &RequestFilter,
+    state: &str,
+) -> Result<(usize, Option<String>), Failure> {
+    let (mut listing, mut count, mut first) = (Listing::new(HEADINGS, "records", None), 0, None);
+    let print = async |page: Vec<Request>| {
+        count += page.len();
+        first = first.take().or_else(|| Some(page.first()?.0.key.clone()));
+        listing.print_response::<v1::IdempotencyListReply>(rows(&page))
+    };
+    for_requests(client, filter, state, print).await?;
+    listing.finish(false)?;
+    Ok((count, first))
+}
+
+fn rows(requests: &[Request]) -> Vec<Vec<String>> {
+    let rows = requests.iter().filter(|(it, _)| !is_second_record(it)).map(|(it, response_status)| {
         let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
         row![it.key, it.note, it.state, response_status, format_duration_ms(it.since_ms), caller]
     });
-    print_table("KEY, REQUEST, STATE, RESPONSE, SINCE, CALLER", rows);
+    rows.collect()
 }

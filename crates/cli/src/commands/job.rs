@@ -1,17 +1,19 @@
 //! `tenure job`: shows, cancels, retries and deletes single jobs, and lists the jobs of queues.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
-use tenure_client::{Client, JobResultError};
+use tenure_client::{Client, Code, JobResultError};
 use tenure_wire::tenure::v1;
 
 use crate::commands::queue;
-use crate::common::{duration, print_deleted, quoted, text_or_bytes};
+use crate::common::{duration, print_deleted, quoted, readable, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
-use crate::output::{self, format_duration_ms, preview, report_limit, show, show_fields};
+use crate::output::listing::Listing;
+use crate::output::{format_duration_ms, preview, print_extra_table, print_fields, show};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure job list mails
@@ -20,8 +22,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure job cancel 5-0
   tenure job delete 5-0";
 
-/// The job states, in the order in which a job usually passes through them. A listing reads the
-/// states in this order, so it also finds a job that advances in the meantime.
+/// The job states, in the order in which a job usually passes through them.
 pub(crate) const STATES: [&str; 8] = ["scheduled", "held", "backoff", "ready", "leased", "dead", "cancelled", "done"];
 
 #[derive(Debug, Subcommand)]
@@ -50,7 +51,7 @@ pub(crate) enum JobCommand {
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
     },
-    /// Try a dead job again
+    /// Try a dead job again, or end its pause after a failed attempt
     #[command(alias = "redrive")]
     Retry { job: String },
     /// Cancel a job; if it is running, its worker is asked to stop
@@ -86,8 +87,8 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
         JobCommand::Put(args) => queue::put(&client, *args).await,
         JobCommand::List(args) => list(&client, args).await,
         JobCommand::Get { job } => {
-            get(&job).await?;
-            show_fields::<v1::JobGetReply>(job)
+            let found = get(&job).await?.job.unwrap_or_default();
+            show::<v1::JobGetReply>(job, || print_job(&found))
         }
         JobCommand::Result { job, queue, key, wait } => {
             let (queue, name) = (queue.map(|name| client.queue(name)), job.or(key).unwrap_or_default());
@@ -102,12 +103,14 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
         }
         JobCommand::Retry { job: id } => {
             let job = get(&id).await?.job.unwrap_or_default();
-            let request = v1::RedriveRequest { queue: job.queue, ids: vec![id.clone()], ..Default::default() };
+            let backoff = job.state == "backoff";
+            let request = v1::RedriveRequest { queue: job.queue, ids: vec![id.clone()], backoff, ..Default::default() };
             let reply = client.change(request).await?;
             let reason = match &*reply.key_holder {
                 _ if reply.count > 0 => return show::<v1::SweepReply>(&id, || out!("job {id} will be retried")),
                 "" if job.state == "dead" => "its queue is full".to_owned(),
-                "" => format!("its state is {}, and only dead jobs can be retried", job.state),
+                "" if backoff => "it has not failed: its handler has snoozed or released it".to_owned(),
+                "" => format!("its state is {}, and only failed jobs can be retried", job.state),
                 other => format!("job {other} has its key"),
             };
             Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")))
@@ -140,58 +143,122 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
     }
 }
 
-/// The number of jobs in each of [`STATES`].
-fn counts(it: &v1::Queue) -> [u64; 8] {
-    [it.scheduled, it.held, it.backoff, it.ready, it.leased, it.dead, it.cancelled, it.done]
-}
-
 pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
     let queues = match &args.queue {
-        Some(name) => vec![queue::read(client, name).await?],
+        Some(name) => vec![name.clone()],
         None => {
             let page = |after, limit| v1::QueueListRequest { after, limit: Some(limit), ..Default::default() };
-            client.list(usize::MAX, page, |reply| (reply.queues, reply.next)).await?
+            client.list(usize::MAX, page, |it| (it.queues.into_iter().map(|it| it.name).collect(), it.next)).await?
         }
     };
-    let (limit, mut jobs, mut total, mut truncated) = (args.limit.unwrap_or(usize::MAX), Vec::new(), 0, Vec::new());
-    for queue in &queues {
-        let states = STATES.into_iter().zip(counts(queue));
-        for (state, count) in states.filter(|(state, _)| args.state.as_ref().is_none_or(|only| only == state)) {
-            let page = |after, limit| v1::JobListRequest {
-                queue: queue.name.clone(),
-                state: state.to_owned(),
-                limit: Some(limit),
-                after,
-                ..Default::default()
-            };
-            let found = client.list(limit - jobs.len(), page, |reply| (reply.jobs, reply.next)).await?;
-            let listed = found.len() as u64;
-            jobs.extend(found);
-            total += count;
-            // Only one page of ready jobs can be listed. Count again before reporting a truncated
-            // list, because jobs may just have been taken.
-            if state == "ready" && jobs.len() < limit && listed < count {
-                let ready = queue::read(client, &queue.name).await?.ready;
-                truncated.extend((listed < ready).then_some((&queue.name, listed, ready)));
-            }
-        }
-    }
     let has_queue = args.queue.is_none();
     let headings = format!("JOB, {}STATE, ATTEMPT, AGE, PAYLOAD, REASON", if has_queue { "QUEUE, " } else { "" });
-    let exit_code = output::list::<v1::JobListReply, _>(&jobs, &headings, |it| {
-        let error = it.attempts.last().map_or("", |past| &past.error);
-        let detail = if error.is_empty() { &it.reason } else { error };
-        let payload = preview(text_or_bytes(&it.payload, &it.payload_bytes));
-        let mut row =
-            row![it.id, it.state, it.attempt, format_duration_ms(it.age_ms), payload, preview(detail.as_bytes())];
+    let row = |it: &v1::Job| {
+        let error = it.attempts.last().filter(|_| it.state != "done").map_or("", |past| &past.error);
+        let detail = preview(if error.is_empty() { &it.reason } else { error }.as_bytes());
+        let mut row = row![it.id, it.state, it.attempt, format_duration_ms(it.age_ms), preview(payload(it)), detail];
         if has_queue {
             row.insert(1, it.queue.clone());
         }
         row
-    });
-    for (queue, listed, ready) in truncated {
-        err!("note: only the first {listed} of {ready} ready jobs of `{queue}` can be listed");
+    };
+    let (mut listing, state) = (Listing::new(&headings, "jobs", args.limit), args.state.as_deref().unwrap_or("all"));
+    for queue in queues {
+        let mut request = v1::JobListRequest { queue, state: state.to_owned(), ..Default::default() };
+        loop {
+            request.limit = listing.page_size().or(Some(1));
+            let page = match client.read(request.clone()).await {
+                // An empty queue can be removed at any time.
+                Err(error) if has_queue && error.code() == Some(Code::NotFound) => break,
+                page => page?,
+            };
+            if listing.page_size().is_none() && !page.jobs.is_empty() {
+                return listing.finish(true);
+            }
+            listing.print_response::<v1::JobListReply>(page.jobs.iter().map(row).collect())?;
+            request.after = page.next;
+            if request.after.is_empty() {
+                break;
+            }
+        }
     }
-    report_limit(jobs.len(), jobs.len() == limit && total > limit as u64);
-    exit_code
+    listing.finish(false)
+}
+
+/// As much of the payload as the message has.
+fn payload(job: &v1::Job) -> &[u8] {
+    text_or_bytes(if job.payload_start.is_empty() { &job.payload } else { &job.payload_start }, &job.payload_bytes)
+}
+
+/// The start of a value that has `size` bytes.
+fn excerpt(value: &[u8], size: u64) -> String {
+    let start = &value[..value.len().min(1_024)];
+    readable(start, &[]) + &if size > start.len() as u64 { format!("... ({size} bytes)") } else { String::new() }
+}
+
+/// Prints a job's details, and then its attempts and steps in the order in which they began.
+pub(crate) fn print_job(job: &v1::Job) {
+    let result = text_or_bytes(&job.result, &job.result_bytes);
+    let unless_zero = |number: i64| if number == 0 { String::new() } else { number.to_string() };
+    let is_finished = ["done", "dead", "cancelled"].contains(&&*job.state);
+    let remaining = match &*job.state {
+        _ if is_finished => "kept for",
+        "leased" => "visibility left",
+        _ => "ready in",
+    };
+    print_fields(&[
+        ("job", job.id.clone()),
+        ("queue", job.queue.clone()),
+        ("key", job.key().to_owned()),
+        ("state", job.state.clone() + if job.cancel_requested { ", and asked to stop" } else { "" }),
+        ("reason", job.reason.clone()),
+        ("payload", excerpt(payload(job), job.payload_size)),
+        ("progress", job.progress.clone()),
+        ("result", excerpt(result, result.len() as u64)),
+        ("details", if job.details_expired { "no longer kept" } else { "" }.to_owned()),
+        ("attempt", unless_zero(job.attempt.into())),
+        ("token", unless_zero(job.token.cast_signed())),
+        ("priority", unless_zero(job.priority.into())),
+        ("group", job.group.clone()),
+        ("tenant", job.tenant.clone()),
+        ("merge key", job.merge_key.clone()),
+        ("headers", job.headers.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ")),
+        ("traceparent", job.traceparent.clone()),
+        (remaining, if job.remaining_ms == 0 { String::new() } else { format_duration_ms(job.remaining_ms) }),
+        ("effect key", job.effect_key.clone()),
+    ]);
+    let mut events = Vec::new();
+    let mut add = |began: u64, ended: Option<u64>, event: String, outcome: &str, detail: &str| {
+        let took = ended.map(|ended| format_duration_ms(began.saturating_sub(ended))).unwrap_or_default();
+        events.push((Reverse(began), row![format_duration_ms(began) + " ago", event, outcome, took, detail]));
+    };
+    let attempt =
+        |number: u32, worker: &str| format!("attempt {number}{}{worker}", if worker.is_empty() { "" } else { " by " });
+    if !job.details_expired {
+        add(job.age_ms, None, "enqueued".to_owned(), "", "");
+    }
+    for past in &job.attempts {
+        add(past.began_ms, Some(past.ended_ms), attempt(past.attempt, &past.worker), &past.how, &past.error);
+    }
+    if let Some(run_ms) = job.run_ms {
+        let outcome = if job.state == "done" { "succeeded" } else { "cancelled" };
+        add(job.since_ms + run_ms, Some(job.since_ms), attempt(job.attempt, &job.worker), outcome, "");
+    } else if job.state == "leased" {
+        add(job.since_ms, None, attempt(job.attempt, &job.worker), "running", "");
+    }
+    for step in &job.steps {
+        let detail = match step.attempts {
+            _ if step.state == "needs-reconcile" && !step.key.is_empty() => {
+                format!("decide with `{} once reconcile {}`", command_prefix(), quoted(&step.key))
+            }
+            0 | 1 => String::new(),
+            attempts => format!("{attempts} attempts"),
+        };
+        add(step.began_ms, step.ended_ms, format!("  step {}", step.name), &step.state, &detail);
+    }
+    if is_finished {
+        add(job.since_ms, None, job.state.clone(), "", "");
+    }
+    events.sort_by_key(|(began, _)| *began);
+    print_extra_table("WHEN, EVENT, OUTCOME, TOOK, DETAIL", events.into_iter().map(|(_, row)| row));
 }

@@ -15,10 +15,10 @@ use crate::arguments::zero::ZeroIsAValue;
 use crate::common::{BuilderExt as _, payload, print_raw, print_value, quoted_bytes, readable};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, fenced_by_lock, found};
-use crate::output::{OutputFormat, list_names, output_format, preview, print_name, print_table, report_limit, show};
-
-/// The largest number of records that the server returns at once.
-const PAGE_MAX: u32 = 10_000;
+use crate::output::listing::Listing;
+use crate::output::{
+    OutputFormat, list_names, output_format, preview, print_name, report_limit, show, take_latest_response,
+};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KvCommand {
@@ -210,18 +210,19 @@ pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
 }
 
 async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> CommandResult {
-    let range = client.range(prefix).prefix();
-    let found = match limit.and_then(|limit| u32::try_from(limit).ok()) {
-        Some(limit @ 1..=PAGE_MAX) => range.limit(limit).await?,
-        _ => range.all().await?,
-    };
-    let records = &found.records[..found.records.len().min(limit.unwrap_or(usize::MAX))];
-    let exit_code = list_names::<v1::RangeReply>(&keys_of(records), || {
+    let (mut listing, mut next) = (Listing::new("KEY, VERSION, REVISION, VALUE", "records", limit), Default::default());
+    // The pages are not tied to one revision, because a slow reader could outlast it.
+    while let Some(limit) = listing.page_size() {
+        let page = client.range(prefix.clone()).prefix().limit(limit).resume(next).await?;
         let row = |it: &Record| row![readable(&it.key, &[]), it.version, it.mod_revision, preview(&it.value)];
-        print_table("KEY, VERSION, REVISION, VALUE", records.iter().map(row));
-    });
-    report_limit(records.len(), limit.is_some() && found.count > records.len() as u64);
-    exit_code
+        let rows = page.records.iter().map(row).collect();
+        listing.print_page(&keys_of(&page.records), rows, take_latest_response::<v1::RangeReply>)?;
+        if page.next.is_empty() {
+            return listing.finish(false);
+        }
+        next = page.next;
+    }
+    listing.finish(true)
 }
 
 fn keys_of(records: &[Record]) -> Vec<&[u8]> {

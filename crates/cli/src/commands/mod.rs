@@ -9,6 +9,7 @@ pub(crate) mod certs;
 pub(crate) mod completion;
 pub(crate) mod config;
 pub(crate) mod counter;
+pub(crate) mod find;
 pub(crate) mod gate;
 pub(crate) mod guard;
 pub(crate) mod job;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure_client::{
     BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnUnknown,
     Replay, StoredResult, check_once_key,
@@ -30,15 +30,18 @@ use tenure_gate::is_second_record;
 use tenure_wire::tenure::v1;
 
 use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::find::RecordPages;
 use crate::common::{
     BuilderExt as _, default_holder_name, duration, locked, one_of, parse_pair, print_deleted, print_value, quoted,
     read_file, text_or_bytes,
 };
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, found, optional, print_failure};
+use crate::output::listing::Listing;
 use crate::output::waiting::{WaitStatus, with_wait_status};
 use crate::output::{
-    ListArgs, OutputFormat, format_duration_ms, output_format, preview, print_name, print_table, show, show_json,
+    ListArgs, OutputFormat, format_duration_ms, output_format, preview, print_table, show, show_document,
+    take_latest_response,
 };
 use crate::supervise::{self, LeaseStatus, Signals};
 
@@ -143,8 +146,9 @@ enum OnceCommand {
     #[command(alias = "show")]
     Get {
         key: String,
-        #[command(flatten)]
-        scope: ScopeArg,
+        /// The scope of the key [default: none, or else the only scope that has this key]
+        #[arg(long, value_name = "TEXT", add = ZeroIsAValue)]
+        scope: Option<String>,
     },
     /// List keys
     #[command(visible_alias = "ls")]
@@ -320,14 +324,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
     let client = common.client()?;
     match action {
         OnceCommand::Get { key, scope } => {
-            let mut scope = scope.scope;
-            // An operator knows the key of a request that needs a decision, but not its scope.
-            if scope.is_empty()
-                && optional(client.idempotent("").get(&key).await)?.is_none()
-                && let [only] = &*find_records(&client, "needs-reconcile", |record| record.key == key).await?
-            {
-                scope.clone_from(&only.scope);
-            }
+            let (scope, key) = locate(&client, key, scope, "shown").await?;
             show_record(&client.idempotent(scope), &key).await
         }
         OnceCommand::List { of, scope, all_scopes: _, state } => {
@@ -345,7 +342,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
         }
         OnceCommand::Reconcile { key, decision, scope, token, result } => {
             let decision = decision.with(result)?;
-            let scope = find_scope(&client, &key, scope).await?;
+            let (scope, key) = locate(&client, key, scope, "decided").await?;
             client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), for_scope(&scope, decision)).await?;
             let location = if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
@@ -365,6 +362,10 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             }
             let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
             let existed = client.change(request).await?.deleted;
+            // A deletion lets work run again, so its scope is never guessed.
+            if !existed && let others @ [_, ..] = &*records_with_key(&client, &name).await? {
+                err!("note: other scopes have this key; to delete it there, {}", scopes_hint(others));
+            }
             show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
         }
     }
@@ -375,7 +376,7 @@ fn for_scope(scope: &str, mut decision: Decision) -> Decision {
     if let Decision::Complete(result) = &mut decision
         && scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX)
         && result.headers.is_empty()
-        && serde_json::from_slice::<serde_json::Value>(&result.body).is_ok()
+        && serde_json::from_slice::<Value>(&result.body).is_ok()
     {
         result.headers.push(("Content-Type".to_owned(), "application/json".to_owned()));
     }
@@ -386,41 +387,42 @@ async fn reconcile_all(client: &Client, decision: Decision, filter: &UnknownFilt
     if filter.since.zip(filter.until).is_some_and(|(since, until)| since > until) {
         return Err(Failure::usage("--since must be earlier than --until"));
     }
-    let records = find_records(client, "needs-reconcile", |record| filter.matches(record)).await?;
-    let mut decided = 0;
-    for record in records.iter().filter(|_| yes) {
-        // With the token, a newer attempt is left alone.
-        match client
-            .idempotent(&record.scope)
-            .reconcile(&record.key, record.attempt, for_scope(&record.scope, decision.clone()))
-            .await
-        {
-            Ok(()) => decided += 1,
-            Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
-            Err(error) => {
-                return Err(
-                    Failure::from(error).hint(format!("{decided} were decided; repeat the command for the rest"))
-                );
+    let mut pages = RecordPages::new(client, None, "needs-reconcile");
+    let mut listing = Listing::new("KEY, SCOPE, BEGAN, REASON", "records", None);
+    let (mut count, mut decided, mut newest) = (0, 0, Timestamp::UNIX_EPOCH);
+    while let Some(mut records) = pages.next().await? {
+        records.retain(|record| filter.matches(record));
+        for record in records.iter().filter(|_| yes) {
+            let decision = for_scope(&record.scope, decision.clone());
+            // With the token, a newer attempt is left alone.
+            match client.idempotent(&record.scope).reconcile(&record.key, record.attempt, decision).await {
+                Ok(()) => decided += 1,
+                Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
+                Err(error) => {
+                    return Err(
+                        Failure::from(error).hint(format!("{decided} were decided; repeat the command for the rest"))
+                    );
+                }
             }
         }
+        (count, newest) = (count + records.len(), records.iter().map(began).fold(newest, Timestamp::max));
+        let names: Vec<_> = records.iter().map(|it| &it.key).collect();
+        let rows = records.iter().map(|it| row![it.key, it.scope, format!("{:.0}", began(it)), unknown_reason(it)]);
+        let items = records.iter().map(
+            |it| json!({"key": it.key, "scope": it.scope, "effect_key": it.effect_key, "reason": unknown_reason(it)}),
+        );
+        listing.print_page(&names, rows.collect(), || {
+            Ok(json!({"records": items.collect::<Value>(), "decided": decided}))
+        })?;
     }
-    let listed = records
-        .iter()
-        .map(|it| json!({"key": it.key, "scope": it.scope, "effect_key": it.effect_key, "reason": unknown_reason(it)}));
-    match output_format() {
-        OutputFormat::Name => records.iter().for_each(|it| print_name(it.key.as_bytes())),
-        OutputFormat::Table => {
-            let rows = records.iter().map(|it| row![it.key, it.scope, format!("{:.0}", began(it)), unknown_reason(it)]);
-            print_table("KEY, SCOPE, BEGAN, REASON", rows);
-            out!("decided {decided} of {}", records.len());
-        }
-        _ => _ = show_json(&json!({"records": listed.collect::<Vec<_>>(), "decided": decided}))?,
+    listing.finish(false)?;
+    if output_format() == OutputFormat::Table {
+        out!("decided {decided} of {count}");
     }
     match yes {
-        _ if decided == records.len() => Ok(ExitCode::SUCCESS),
+        _ if decided == count => Ok(ExitCode::SUCCESS),
         true => Ok(ExitCode::from(exit::FAILURE)),
         false => {
-            let newest = records.iter().map(began).max().unwrap_or_default();
             let hint = format!(
                 "check the list, then repeat the command with --until {newest} --yes; `-o json` shows the effect keys"
             );
@@ -433,51 +435,48 @@ fn unknown_reason(record: &v1::IdempotencyRecord) -> &str {
     if record.reason.is_empty() { "its process died or lost contact" } else { &record.reason }
 }
 
-/// The scope in which to reconcile a key. An operator usually knows the key of a request, but not
-/// the scope that the middleware gave it.
-async fn find_scope(client: &Client, key: &str, given: Option<String>) -> Result<String, Failure> {
+/// The scope and the key of the record that an operator means. They usually know the key of a
+/// request, or its effect key, but not the scope that the middleware gave it.
+async fn locate(client: &Client, key: String, given: Option<String>, verb: &str) -> Result<(String, String), Failure> {
     let scope = given.clone().unwrap_or_default();
-    let missing = match client.idempotent(&scope).get(key).await {
+    let missing = match client.idempotent(&scope).get(&key).await {
         Err(error) if error.code() == Some(Code::NotFound) => Failure::from(error),
+        Err(error) if error.code() == Some(Code::Denied) && given.is_none() => Failure::from(error),
         // A user may be allowed to decide, but not to read.
-        Err(Error::Refused(_)) | Ok(_) => return Ok(scope),
+        Err(Error::Refused(_)) | Ok(_) => return Ok((scope, key)),
         Err(error) => return Err(error.into()),
     };
     // Finished records count too, or repeating the command would decide for another caller.
-    let mut records = find_records(client, "", |record| record.key == key && !is_second_record(record)).await?;
-    records.sort_by_key(|record| record.state != "needs-reconcile");
-    let choices = records.iter().take(SCOPES_MAX).map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
-    let hint = format!("use one of these:{}", choices.collect::<String>());
+    let records = records_with_key(client, &key).await?;
     match (&records[..], given) {
-        ([], _) => Err(missing),
-        (_, Some(_)) => Err(missing.hint(hint)),
-        ([only], None) => Ok(only.scope.clone()),
+        ([], _) => Ok((scope, key)),
+        ([only], given) if given.as_ref().is_none_or(|given| *given == only.scope) => {
+            Ok((only.scope.clone(), only.key.clone()))
+        }
+        (_, Some(_)) => Err(missing.hint(scopes_hint(&records))),
         (_, None) => {
-            Err(Failure::usage(format!("{} scopes have the key `{key}`, so nothing was decided", records.len()))
-                .hint(hint))
+            let count = if records.len() > SCOPES_MAX { "many".to_owned() } else { records.len().to_string() };
+            let reason = format!("{count} scopes have the key `{key}`, so nothing was {verb}");
+            Err(Failure::usage(reason).hint(scopes_hint(&records)))
         }
     }
 }
 
-/// The matching records of all scopes, in `state` unless it is empty, sorted by scope and key.
-pub(crate) async fn find_records(
-    client: &Client,
-    state: &str,
-    is_match: impl Fn(&v1::IdempotencyRecord) -> bool,
-) -> Result<Vec<v1::IdempotencyRecord>, Error> {
-    let page = |after, limit| v1::IdempotencyListRequest {
-        all_scopes: true,
-        state: state.to_owned(),
-        limit: Some(limit),
-        after,
-        ..Default::default()
-    };
-    let matching = |page: v1::IdempotencyListReply| (page.records.into_iter().filter(&is_match).collect(), page.next);
-    let mut records = client.list(usize::MAX, page, matching).await?;
-    // A record that moves to a file during the search is listed twice.
-    records.sort_by(|a, b| (&a.scope, &a.key).cmp(&(&b.scope, &b.key)));
-    records.dedup_by(|a, b| (&a.scope, &a.key) == (&b.scope, &b.key));
+/// Enough of the records with a key for a hint, the undecided ones first.
+async fn records_with_key(client: &Client, key: &str) -> Result<Vec<v1::IdempotencyRecord>, Error> {
+    let (mut pages, mut records) = (RecordPages::new(client, Some(key), ""), Vec::new());
+    while records.len() <= SCOPES_MAX
+        && let Some(page) = pages.next().await?
+    {
+        records.extend(page.into_iter().filter(|it| !is_second_record(it)));
+    }
+    records.sort_by_key(|it| (it.state != "needs-reconcile", it.scope.clone()));
     Ok(records)
+}
+
+fn scopes_hint(records: &[v1::IdempotencyRecord]) -> String {
+    let choices = records.iter().take(SCOPES_MAX).map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
+    format!("use one of these:{}", choices.collect::<String>())
 }
 
 // ---- Output ----
@@ -491,12 +490,14 @@ fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
 }
 
 async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
-    let record = found(optional(records.get(key).await)?, "record", key)
-        .map_err(|missing| missing.hint(format!("`{} once list` shows the keys of all scopes", command_prefix())))?;
-    show::<v1::IdempotencyGetReply>(key, || print_record(&record))
+    let record = found(optional(records.get(key).await)?, "record", key).map_err(|missing| {
+        missing.hint(format!("`{} find {}` searches all scopes, queues and pools", command_prefix(), quoted(key)))
+    })?;
+    let document = take_latest_response::<v1::IdempotencyGetReply>()?;
+    show_document(key, document, || print_record(&record))
 }
 
-fn print_record(record: &v1::IdempotencyRecord) {
+pub(crate) fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
     if ["needs-reconcile", "abandoned", "skipped"].contains(&&*record.state) {
         out!("outcome unknown: {}", unknown_reason(record));

@@ -75,6 +75,16 @@ pub(crate) enum QueueCommand {
     /// List jobs in every state, without taking them
     #[command(alias = "peek")]
     Jobs(job::JobListArgs),
+    /// Retry the jobs that pause after a failed attempt now, as after a fix
+    Retry {
+        queue: String,
+        /// Only if the last error contains this
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+        contains: String,
+        /// This many a second [default: all at once]
+        #[arg(long, value_name = "N")]
+        rate: Option<u64>,
+    },
     /// Try dead letters again
     Redrive {
         queue: String,
@@ -304,18 +314,23 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
         QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
-            let (name, mut skipped) = (queue.clone(), 0);
-            let mut request = v1::RedriveRequest { queue, ids, contains, group, to, rate, ..Default::default() };
-            loop {
-                let reply = client.change(request.clone()).await?;
-                request.before += reply.count;
-                skipped += reply.skipped;
-                if reply.next.is_empty() {
-                    break;
-                }
-                request.after = reply.next;
+            let request =
+                v1::RedriveRequest { queue: queue.clone(), ids, contains, group, to, rate, ..Default::default() };
+            let all = redrive(&client, request).await?;
+            show::<v1::SweepReply>(queue, || out!("redriven {}, skipped {}", all.count, all.skipped))
+        }
+        QueueCommand::Retry { queue, contains, rate } => {
+            if let dead @ 1.. = read(&client, &queue).await?.dead {
+                err!(
+                    "note: `{} queue redrive {}` retries the dead jobs ({dead})",
+                    crate::connection::command_prefix(),
+                    crate::common::quoted(&queue)
+                );
             }
-            show::<v1::SweepReply>(name, || out!("redriven {}, skipped {skipped}", request.before))
+            let request =
+                v1::RedriveRequest { queue: queue.clone(), contains, rate, backoff: true, ..Default::default() };
+            let all = redrive(&client, request).await?;
+            show::<v1::SweepReply>(queue, || out!("retried {}", all.count))
         }
         QueueCommand::Configure(args) => configure(&client, *args).await,
         QueueCommand::Work(_) => unreachable!("it was handled above"),
@@ -334,6 +349,22 @@ async fn set_paused(client: &Client, name: &str, paused: bool) -> CommandResult 
     let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
     client.change(v1::QueueConfigureRequest { queue: name.to_owned(), settings, ..Default::default() }).await?;
     show::<v1::QueueConfigureReply>(name, || out!("{}", if paused { "paused" } else { "resumed" }))
+}
+
+/// Redrives in as many calls as needed, and returns the combined result.
+async fn redrive(client: &Client, mut request: v1::RedriveRequest) -> Result<v1::SweepReply, Failure> {
+    let mut skipped = 0;
+    loop {
+        let part = client.change(request.clone()).await?;
+        request.before += part.count;
+        skipped += part.skipped;
+        if part.next.is_empty() {
+            let all = v1::SweepReply { count: request.before, skipped, ..part };
+            replace_response(&all);
+            return Ok(all);
+        }
+        request.after = part.next;
+    }
 }
 
 /// Purges a queue in as many calls as needed, and returns the combined result.

@@ -4,6 +4,7 @@
 //! A command selects the message type to show, and prints the table itself. JSON and YAML are
 //! generated from the message descriptor, so they always have the same fields as `/v1`.
 
+pub(crate) mod listing;
 pub(crate) mod waiting;
 
 use std::fmt;
@@ -145,15 +146,13 @@ fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
                 let entries = fields(&kind, item).into_iter().filter(|(_, entry)| !entry.is_empty());
                 (name.to_owned(), entries.map(|(name, entry)| format!("{name} {entry}")).collect::<Vec<_>>().join(", "))
             })),
-            (Value::String(word), _) if name == "how" => all.push(("outcome".to_owned(), word.clone())),
             (Value::String(word), _) if field.kind().as_enum().is_some() => {
                 all.push((name.replace('_', " "), word.to_lowercase().replace('_', " ")));
             }
             _ => all.push(match name.strip_suffix("_ms") {
                 Some(name) => {
                     let ms = value.as_str().and_then(|ms| ms.parse().ok()).unwrap_or(0);
-                    let suffix = if matches!(name, "began" | "ended") { " ago" } else { "" };
-                    (name.replace('_', " "), format_duration_ms(ms) + suffix)
+                    (name.replace('_', " "), format_duration_ms(ms))
                 }
                 None => (name.replace('_', " "), text(value)),
             }),
@@ -308,7 +307,7 @@ pub(crate) fn document_of(kind: &MessageDescriptor, pages: &[Vec<u8>]) -> Result
         .ok_or_else(|| render_failure(&"it is not valid"))
 }
 
-fn descriptor<A: Name>() -> Result<MessageDescriptor, Failure> {
+pub(crate) fn descriptor<A: Name>() -> Result<MessageDescriptor, Failure> {
     let name = A::full_name();
     descriptors().get_message_by_name(&name).ok_or_else(|| render_failure(&format!("no message {name}")))
 }
@@ -329,14 +328,33 @@ pub(crate) fn yaml(value: &Value) -> String {
 
 /// Prints a table. The headings are separated by commas.
 pub(crate) fn print_table(headings: &str, rows: impl IntoIterator<Item = Vec<String>>) {
-    let headings = headings.split(", ").map(str::to_owned).collect();
-    let rows = rows.into_iter().map(|row| row.iter().map(|cell| single_line(cell)).collect());
-    let rows: Vec<Vec<String>> = std::iter::once(headings).chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].width()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
-    for row in &rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.width()));
-        out!("{}", cells.collect::<String>().trim_end());
+    Table::new(headings).print(rows);
+}
+
+/// A table that can be printed in parts. Its columns widen when a later part needs it.
+struct Table {
+    /// `None` once they are printed.
+    headings: Option<Vec<String>>,
+    widths: Vec<usize>,
+}
+
+impl Table {
+    fn new(headings: &str) -> Self {
+        let headings: Vec<String> = headings.split(", ").map(str::to_owned).collect();
+        Self { widths: vec![0; headings.len()], headings: Some(headings) }
+    }
+
+    fn print(&mut self, rows: impl IntoIterator<Item = Vec<String>>) {
+        let rows = rows.into_iter().map(|row| row.iter().map(|cell| single_line(cell)).collect());
+        let rows: Vec<Vec<String>> = self.headings.take().into_iter().chain(rows).collect();
+        for (column, width) in self.widths.iter_mut().enumerate() {
+            *width = rows.iter().map(|row| row[column].width()).fold(*width, usize::max);
+        }
+        for row in &rows {
+            let cells =
+                row.iter().zip(&self.widths).map(|(cell, width)| cell.clone() + &" ".repeat(width + 2 - cell.width()));
+            out!("{}", cells.collect::<String>().trim_end());
+        }
     }
 }
 

@@ -253,7 +253,8 @@ fn records_are_printed_and_deleted() {
     let first = run();
     let record = json(at, &["once", "get", "order-1", "--scope", "shop"])["record"].clone();
     assert_eq!((&record["state"], &record["result"]["body"]), (&"completed".into(), &first.out.as_str().into()));
-    assert_eq!(tenure(at, &["once", "get", "order-1"]).code, 19, "another scope");
+    assert_eq!(tenure(at, &["once", "get", "order-1", "--scope", ""]).code, 19, "another scope");
+    assert_eq!(json(at, &["once", "get", "order-1"])["record"]["scope"], "shop");
     assert!(ok(at, &["once", "list", "--all-scopes", "--state", "completed"]).contains("order-1"));
     assert_eq!(json(at, &["once", "list", "--all-scopes", "--state", "failed"])["records"], json!([]));
 

@@ -71,6 +71,35 @@ fn results_survive_a_kill_and_a_restore() {
 }
 
 #[test]
+fn a_stop_saves_a_state_that_would_take_long_to_replay() {
+    for (mut server, snapshots) in [(Server::start(&[]), 0), (filled(), 1)] {
+        server.stop();
+        // A slow machine may not finish it in time.
+        assert_eq!(files(&server.data, "snapshot").len(), snapshots);
+    }
+}
+
+#[test]
+fn the_pages_of_a_list_form_one_table_or_document() {
+    let server = Server::start(&[]);
+    for first in (0..1_100).step_by(100) {
+        let jobs: Value =
+            (first..first + 100).map(|n| json!({"key": format!("order-{n}"), "payload": "a\nb"})).collect();
+        assert_eq!(server.post("/v1/queues:enqueue", json!({"queue": "q", "jobs": jobs}).to_string()).status, 200);
+    }
+    let list = |format| ok(&server.address, &["job", "list", "--limit", "1050", "-o", format]);
+    assert_eq!(["table", "name", "jsonl"].map(|format| list(format).lines().count()), [1_051, 1_050, 1_050]);
+    let documents: [Value; 2] =
+        [serde_json::from_str(&list("json")).unwrap(), serde_saphyr::from_str(&list("yaml")).unwrap()];
+    for document in documents {
+        assert_eq!(document["jobs"][1_049]["key"], "order-1049");
+        assert_eq!(document["jobs"][1_049]["id"], document["next"]);
+    }
+    let story = ok(&server.address, &["find", "order-1004"]);
+    assert!(["ready", "a\\nb", "enqueued"].iter().all(|part| story.contains(part)), "{story}");
+}
+
+#[test]
 fn a_lost_file_is_reported_and_its_work_does_not_run_again() {
     let server = filled();
     fs::remove_file(&files(&server.data, "records-")[0]).unwrap();
@@ -102,6 +131,11 @@ fn a_list_has_only_the_archived_records_that_its_caller_may_see() {
     ok(at, &["user", "add", "ann", "--role", "reader", "--password-file", password]);
     ok(at, &["access", "enable"]);
     assert_eq!(count(&["--user", "ann", "--password-file", password], json!({ "all_scopes": true })), RECORDS / 2);
+    for command in [&["find"][..], &["once", "get"]] {
+        let finds =
+            |key| tenure(at, &[&["--user", "ann", "--password-file", password], command, &[key]].concat()).code == 0;
+        assert_eq!(["key-0", "key-1"].map(finds), [false, true]);
+    }
 }
 
 #[test]

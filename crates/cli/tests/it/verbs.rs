@@ -196,7 +196,7 @@ fn jobs_are_listed_in_every_state() {
     for list in [&["queue", "jobs", "q"][..], &["job", "list"]] {
         let jobs = crate::common::json(&server.address, list)["jobs"].clone();
         let states: Vec<_> = jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap()).collect();
-        assert_eq!(states, ["scheduled", "held", "backoff", "ready", "leased", "dead", "cancelled", "done"]);
+        assert_eq!(states, ["done", "dead", "backoff", "leased", "cancelled", "scheduled", "ready", "held"]);
     }
     // A command that has changed nothing does not report success.
     for line in [format!("job delete {}", leased.0), format!("job retry {}", done.0), format!("job cancel {}", done.0)]
@@ -208,7 +208,7 @@ fn jobs_are_listed_in_every_state() {
     for _ in 0..11 {
         post(&server, "queues:enqueue", &json!({ "queue": "q", "jobs": vec![json!({}); 100] }));
     }
-    assert!(run(&server, "queue jobs q").err.contains("1000 of 1101 ready jobs"));
+    assert_eq!(out(&server, "queue jobs q --state ready -o name").lines().count(), 1_101);
     assert!(run(&server, "queue delete q").err.contains("--force"), "a job is running");
     assert_eq!(out(&server, "queue delete q --force"), "deleted the queue and 1108 jobs\n");
     assert_eq!(run(&server, "queue get q").code, 19);

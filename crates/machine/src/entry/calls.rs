@@ -126,6 +126,7 @@ macro_rules! list_of_reads {
             ServiceList(ServiceListRequest): list;
             IdempotencyGet(IdempotencyGetRequest): read Idempotency scope;
             IdempotencyList(IdempotencyListRequest): list;
+            Search(SearchRequest): list;
             ScheduleGet(ScheduleGetRequest): read Schedules name;
             ScheduleList(ScheduleListRequest): list;
             QueueGet(QueueGetRequest): read Queues name;

@@ -37,7 +37,7 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::objects;
-use crate::tables::record_index::{file_bytes, file_id, file_key, short_hash};
+use crate::tables::record_index::{file_bytes, file_id, file_key, fingerprint_hash, key_hash, short_hash, split_name};
 use crate::tables::schema::{
     ArchivedResult, DoneRecord, IdempotencyRecord, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState,
     Stored as _, WorkKey,
@@ -70,7 +70,8 @@ impl RecordSlot {
             [(FAILED, done.failed), (REPLACEABLE, result.replaceable), (HAS_RESULT, result.not_retained.is_none())];
         Self {
             name: short_hash(key.as_bytes()),
-            fingerprint: short_hash(&record.fingerprint().unwrap_or_default().digest),
+            fingerprint: fingerprint_hash(&record.fingerprint().unwrap_or_default().digest),
+            key_hash: key_hash(split_name(key.name()).1),
             attempt: record.attempt,
             at: done.at,
             retention_ms: record.retention_ms,
@@ -149,8 +150,8 @@ impl DoneRecord {
     pub fn result(&self) -> v1::IdempotencyResult {
         let mut result = self.stored_result();
         if let Some(archived) = &self.archived {
-            let sha256 = [&archived.name[..], &[result.not_retained.is_none().into()]].concat().into();
-            result.not_retained = Some(v1::IdempotencyBodyLost { size: archived.file, sha256 });
+            let is_retained = result.not_retained.is_none();
+            result.not_retained = Some(RecordRef { file: archived.file, name: archived.name, is_retained }.encode());
         }
         result
     }
@@ -427,6 +428,20 @@ impl RecordRef {
         let v1::IdempotencyBodyLost { size: file, sha256 } = result?.not_retained.as_ref()?;
         let (name, &[is_retained]) = sha256.split_first_chunk()? else { return None };
         Some(Self { file: *file, name: *name, is_retained: is_retained != 0 })
+    }
+
+    fn encode(self) -> v1::IdempotencyBodyLost {
+        v1::IdempotencyBodyLost {
+            size: self.file,
+            sha256: [&self.name[..], &[self.is_retained.into()]].concat().into(),
+        }
+    }
+
+    /// A message that consists of a reference, for a record whose name is not known yet.
+    pub(super) fn placeholder(file: u64, name: NameHash) -> v1::IdempotencyRecord {
+        let not_retained = Some(Self { file, name, is_retained: false }.encode());
+        let result = Some(v1::IdempotencyResult { not_retained, ..Default::default() });
+        v1::IdempotencyRecord { result, ..Default::default() }
     }
 
     fn of_call(reply: &CallReply) -> Option<Self> {

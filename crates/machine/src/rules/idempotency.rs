@@ -58,7 +58,6 @@
 //! still be running. So send the effect key to the other system, or check the token of the attempt.
 
 use std::borrow::Cow;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -72,15 +71,12 @@ use v1::idempotency_reconcile_request::Decision;
 
 use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
-use crate::entry::codec::hex;
 use crate::entry::command::{JobId, Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
 use crate::entry::texts;
 use crate::release::NextChange;
-use crate::rules::archive::FinishedRecord;
 use crate::rules::calls::Rule;
-use crate::rules::pages::{PAGE_BYTES, page, page_limit};
 use crate::rules::queues::steps::{check_ordinary_scope, check_step, step_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::work_keys::is_work_key;
@@ -88,10 +84,10 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
-use crate::tables::record_index::{file_id, short_hash};
+use crate::tables::record_index::{fingerprint_hash, split_name};
 use crate::tables::schema::{
-    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, Kind, ObjectKey, OpenRecord, PreviousAttempt, RecordFile,
-    RecordState, RecordTombstone, Stored, Tracked, is_step,
+    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt,
+    RESULT_RESERVED_BYTES, RecordState, RecordTombstone, Stored, Tracked, is_step,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -112,8 +108,6 @@ const LEASE_DEFAULT_MS: u64 = 60_000;
 pub(super) const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
 pub(super) const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 const REASON_BYTES: usize = 1_024;
-/// The names of the states that [`IdempotencyRecord::state_at`] returns.
-const STATES: [&str; 7] = ["running", "abandoned", "needs-reconcile", "skipped", "released", "completed", "failed"];
 /// The longest wait. A caller that has waited longer has usually disconnected.
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The bounds of the retry delay that is suggested to a caller.
@@ -141,7 +135,7 @@ impl RecordName {
 
 /// The scope, a zero byte, and the key. Neither contains a zero byte, so the records of a scope are
 /// next to one another.
-fn object_name(scope: &str, key: &str) -> Vec<u8> {
+pub(super) fn object_name(scope: &str, key: &str) -> Vec<u8> {
     [scope.as_bytes(), &[0], key.as_bytes()].concat()
 }
 
@@ -380,7 +374,11 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
             return Err(fenced(&self.key, self.attempt, Some(&record), commit.m.stamp));
         }
         // The heartbeat revives an attempt whose lease has expired, because no newer attempt has
-        // replaced it.
+        // replaced it. That reserves the memory for its result again.
+        let reserve = RESULT_RESERVED_BYTES as u64;
+        if open.phase != AttemptPhase::Running && !commit.reclaim_for(Tier::Request, reserve) {
+            return Err(commit.capacity_error(Tier::Request, reserve).into());
+        }
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
         open.on_unknown = self.on_unknown.and_then(|it| OnUnknown::try_from(it).ok()).unwrap_or(open.on_unknown);
@@ -489,7 +487,10 @@ impl Rule for v1::IdempotencyFailRequest {
             return Ok(v1::IdempotencyFailReply::default());
         }
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
-        open.given_up = matches!(self.how, Some(How::Unknown(_))).then(|| self.reason.trim().into());
+        let fits = open.phase == AttemptPhase::Running
+            || commit.m.has_capacity(key.namespace(), Tier::Request, self.reason.len() as u64);
+        let reason = if fits { self.reason.trim() } else { open.given_up.as_deref().unwrap_or_default() };
+        open.given_up = matches!(self.how, Some(How::Unknown(_))).then(|| reason.into());
         match self.how {
             Some(How::NothingRan(_)) => commit.undo_attempt(&key, record, open)?,
             _ if is_retryable => commit.stop_attempt(&key, record, open, AttemptPhase::Released)?,
@@ -601,7 +602,7 @@ impl Read for v1::IdempotencyGetRequest {
         let record = view.machine.idempotency_record(view.namespace, &name);
         let record = &*record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
         let key = ObjectKey::of::<IdempotencyRecord>(view.namespace, &name.object_name());
-        let mut message = with_age(view.machine.record_message(&key, record), view.idle_ms);
+        let mut message = view.record_message(&key, record);
         message.checkpoints = record.checkpoints().iter().map(Checkpoint::to_message).collect();
         if let RecordState::Done(done) = &record.state {
             message.result = Some(done.result());
@@ -610,122 +611,13 @@ impl Read for v1::IdempotencyGetRequest {
     }
 }
 
-impl Read for v1::IdempotencyListRequest {
-    fn read(&self, view: &QueryContext<'_>) -> Result<v1::IdempotencyListReply, RuleError> {
-        let max = page_limit(self.limit)?;
-        let is_one = !self.all_scopes || (self.prefix.is_empty() && self.scope.is_empty());
-        ensure(is_one, "all_scopes", "set `all_scopes`, or one scope and a prefix")?;
-        let is_state = self.state.is_empty() || STATES.contains(&&*self.state);
-        ensure(is_state, "state", &format!("unknown state: use one of {}", STATES.join(", ")))?;
-        if let Some((file, _)) = read_file_token(&self.after) {
-            let next = if view.first_file(Bound::Included(file)) == Some(file) {
-                self.after.clone()
-            } else {
-                view.token_after_file(file)
-            };
-            return Ok(v1::IdempotencyListReply { next, ..Default::default() });
-        }
-        let prefix = name_prefix(self);
-        let found = view.visible::<IdempotencyRecord>(&prefix, &read_page_token(&self.after)?);
-        let found = found.filter(|(key, _)| !is_work_key(key.name()));
-        let (records, mut next) = page(found.map(|(key, record)| view.listed(self, key, record)), max);
-        if next.is_empty() && matches!(&*self.state, "" | "completed" | "failed") {
-            next = view.token_after_file(0);
-        }
-        Ok(v1::IdempotencyListReply { records, next, ..Default::default() })
-    }
-}
-
-fn name_prefix(list: &v1::IdempotencyListRequest) -> Vec<u8> {
-    if list.all_scopes { Vec::new() } else { object_name(&list.scope, &list.prefix) }
-}
-
-/// The record file with which a page continues, unless the page is full or complete. A list has the
-/// records in memory first, and then those of each file. So it misses no record that is archived
-/// meanwhile, but may have it twice.
-pub fn file_of_page(list: &v1::IdempotencyListRequest, page: &v1::IdempotencyListReply) -> Option<u64> {
-    let is_full = page.records.len() >= page_limit(list.limit).ok()? || page.encoded_len() >= PAGE_BYTES;
-    read_file_token(&page.next).filter(|_| !is_full).map(|(file, _)| file)
-}
-
 impl QueryContext<'_> {
-    /// The page token of a record, and its message if the list selects its state.
-    fn listed(
-        &self,
-        list: &v1::IdempotencyListRequest,
-        key: &ObjectKey,
-        record: &IdempotencyRecord,
-    ) -> (String, Option<v1::IdempotencyRecord>) {
-        let is_listed = record.state_at(self.machine.stamp).is_some_and(|it| list.state.is_empty() || list.state == it);
-        (page_token(key.name()), is_listed.then(|| with_age(self.machine.record_message(key, record), self.idle_ms)))
+    /// A record without checkpoints and result. Its ages include the time since the newest entry.
+    pub(super) fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
+        let record = self.machine.record_message(key, record);
+        let (first_seen_ms, since_ms) = (record.first_seen_ms + self.idle_ms, record.since_ms + self.idle_ms);
+        v1::IdempotencyRecord { first_seen_ms, since_ms, ..record }
     }
-
-    fn first_file(&self, from: Bound<u64>) -> Option<u64> {
-        let from = from.map(u64::to_be_bytes);
-        let mut files = self.machine.objects.list::<RecordFile>(self.namespace, &[], from.as_ref().map(|it| &it[..]));
-        files.next().filter(|_| self.caller().sees_namespace(self.namespace)).map(|(key, _)| file_id(key))
-    }
-
-    fn token_after_file(&self, file: u64) -> String {
-        self.first_file(Bound::Excluded(file)).map(|next| format!("{next}/")).unwrap_or_default()
-    }
-
-    /// Adds to a page the matching `records` of the file that [`file_of_page`] has named.
-    ///
-    /// # Errors
-    /// The request has an invalid page token.
-    pub fn list_archived(
-        &self,
-        list: &v1::IdempotencyListRequest,
-        mut reply: v1::IdempotencyListReply,
-        records: &[FinishedRecord],
-    ) -> Result<v1::IdempotencyListReply, RuleError> {
-        let Some((file, after)) = read_file_token(&reply.next) else { return Ok(reply) };
-        let (prefix, after, caller) = (name_prefix(list), read_page_token(after)?, self.caller());
-        let is_wanted = |key: &ObjectKey| {
-            let scope = key.name().split(|byte| *byte == 0).next().unwrap_or_default();
-            key.is_among(IdempotencyRecord::KIND, self.namespace, &prefix)
-                && *key.name() > *after
-                && !is_work_key(key.name())
-                && caller.sees(Kind::Idempotency, scope)
-        };
-        let mut wanted: Vec<_> = records.iter().filter(|it| is_wanted(&it.key)).collect();
-        wanted.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        let index = self.machine.record_file(file);
-        let found =
-            wanted.into_iter().filter_map(|it| Some(self.listed(list, &it.key, &it.current(self.machine, index?)?)));
-        let (more, next) = page(found, page_limit(list.limit)? - reply.records.len());
-        reply.records.extend(more);
-        reply.next = if next.is_empty() { self.token_after_file(file) } else { format!("{file}/{next}") };
-        Ok(reply)
-    }
-}
-
-/// Adds the time since the newest log entry to the ages of a record.
-fn with_age(record: v1::IdempotencyRecord, idle_ms: u64) -> v1::IdempotencyRecord {
-    let (first_seen_ms, since_ms) = (record.first_seen_ms + idle_ms, record.since_ms + idle_ms);
-    v1::IdempotencyRecord { first_seen_ms, since_ms, ..record }
-}
-
-/// The position in a list, in printable form: the length of the scope, the scope, and the key.
-fn page_token(object_name: &[u8]) -> String {
-    let name = String::from_utf8_lossy(object_name);
-    let (scope, key) = name.split_once('\0').unwrap_or(("", &name));
-    format!("{}:{scope}{key}", scope.len())
-}
-
-/// Splits the position in a record file into the file's id and a page token.
-fn read_file_token(token: &str) -> Option<(u64, &str)> {
-    token.split_once('/').and_then(|(file, after)| Some((file.parse().ok()?, after)))
-}
-
-fn read_page_token(token: &str) -> Result<Vec<u8>, RuleError> {
-    if token.is_empty() {
-        return Ok(Vec::new());
-    }
-    let parts = token.split_once(':').and_then(|(len, rest)| rest.split_at_checked(len.parse().ok()?));
-    let (scope, key) = parts.ok_or_else(|| RuleError::invalid("after", "use the `next` of the previous page"))?;
-    Ok(object_name(scope, key))
 }
 
 // ---- Checks ----
@@ -923,7 +815,7 @@ impl IdempotencyRecord {
         let (namespace, generation) = (machine.namespace_name(key.namespace()), self.generation.0.to_be_bytes());
         let parts =
             [&machine.issuer[..], &generation, &[digest.len() as u8], digest, namespace.as_bytes(), &[0], key.name()];
-        hex(&Sha256::digest(parts.concat()))
+        machine.searchable_effect_key(&Sha256::digest(parts.concat()), split_name(key.name()).1)
     }
 
     /// Returns the record with the retention periods from `begin`, if either is longer and `begin`
@@ -977,7 +869,7 @@ impl IdempotencyRecord {
         begin.fingerprint.as_ref()?;
         let stored = self.fingerprint();
         let is_same = |print: &v1::Fingerprint, stored: &v1::Fingerprint| match self.archived() {
-            Some(_) => print.algorithm == stored.algorithm && short_hash(&print.digest) == *stored.digest,
+            Some(_) => print.algorithm == stored.algorithm && fingerprint_hash(&print.digest) == *stored.digest,
             None => print == stored,
         };
         let (algorithm, reason) = match &stored {
@@ -1292,7 +1184,9 @@ impl Commit<'_> {
         result: &v1::IdempotencyResult,
         tier: Tier,
     ) -> Option<v1::IdempotencyResult> {
-        let more = result.encoded_len().saturating_sub(record.reserved_result_bytes().unwrap_or(0));
+        let more = result.encoded_len().saturating_sub(record.reserved_result_bytes());
+        // Unknown outcomes may be what has filled the memory, and their results must still fit.
+        let tier = if result.encoded_len() <= RESULT_RESERVED_BYTES { Tier::Request } else { tier };
         (more > 0 && !self.reclaim_for(tier, more as u64)).then(|| without_body(result))
     }
 
@@ -1668,17 +1562,6 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn page_tokens_round_trip() {
-        for (scope, key) in [("", "k"), ("alice 12:x", "7:k"), ("ä", "b")] {
-            let name = object_name(scope, key);
-            assert_eq!(read_page_token(&page_token(&name)).unwrap(), name);
-        }
-        for wrong in ["k", "3:ab", "x:k", "1:ä"] {
-            assert_eq!(&*read_page_token(wrong).unwrap_err().facts[0].1, "after", "{wrong}");
-        }
-    }
 
     #[test]
     fn fields_may_be_in_any_order() {

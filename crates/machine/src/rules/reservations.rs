@@ -62,7 +62,7 @@ const KEPT_MS: u64 = 60_000;
 const REPEAT_AFTER_MS: u64 = 500;
 /// The values of `WorkEnd::state`.
 const CONFIRMED: u32 = 1;
-const RETURNED: u32 = 2;
+pub(super) const RETURNED: u32 = 2;
 
 impl Pool {
     /// The number of units that can be reserved now, ignoring waiters.
@@ -314,7 +314,8 @@ impl Rule for v1::ReservationConfirmRequest {
         commit.put_object(&key, hold.clone());
         commit.put_object(&pool_of(&key), pool);
         if let Some(work_key) = &hold.key {
-            commit.end_work(key.namespace(), work_key, WorkEnd { revision: hold.token, index: 0, state: CONFIRMED }, 0);
+            let index = hold.quantity.try_into().unwrap_or(0);
+            commit.end_work(key.namespace(), work_key, WorkEnd { revision: hold.token, index, state: CONFIRMED }, 0);
         }
         Ok(commit.hold_reply(at, &hold, pool))
     }

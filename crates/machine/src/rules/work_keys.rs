@@ -12,14 +12,13 @@ use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::codec::hex;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::idempotency::RETENTION_MS;
 use crate::state::Machine;
 use crate::tables::indexes::open_key;
 use crate::tables::queue_settings::KEY_MAX;
-use crate::tables::record_index::short_hash;
+use crate::tables::record_index::{fingerprint_hash, short_hash, split_name};
 use crate::tables::schema::{DoneRecord, IdempotencyRecord, ObjectKey, RecordState, WorkKey};
 use crate::types::*;
 
@@ -31,7 +30,7 @@ const MARK: char = '\x01';
 pub(super) struct WorkEnd {
     /// The revision in a job's id, or the token of a hold.
     pub(super) revision: Revision,
-    /// The index in a job's id.
+    /// The index in a job's id, or the quantity of a hold if it fits.
     pub(super) index: u32,
     /// The last state, as the primitive numbers it.
     pub(super) state: u32,
@@ -40,6 +39,12 @@ pub(super) struct WorkEnd {
 /// Whether a record belongs to a job or a reservation, by its name or its fingerprint's algorithm.
 pub(super) fn is_work_key(name: &[u8]) -> bool {
     name.first() == Some(&(MARK as u8))
+}
+
+/// It follows from names alone, so work that a restore has lost gets the same one again.
+pub(super) fn effect_key_of_work(machine: &Machine, namespace: NamespaceId, record_name: &[u8]) -> String {
+    let parts = [&b"key"[..], &machine.issuer, machine.namespace_name(namespace).as_bytes(), record_name];
+    machine.searchable_effect_key(&Sha256::digest(parts.concat()), split_name(record_name).1)
 }
 
 pub(super) fn check_key(key: &str, retention_ms: Option<u64>) -> Result<(), RuleError> {
@@ -76,10 +81,8 @@ impl WorkKey {
         self.name.split_once('\0').map_or("", |(_, key)| key)
     }
 
-    /// It follows from names alone, so work that a restore has lost gets the same one again.
     pub(super) fn effect_key(&self, machine: &Machine, namespace: NamespaceId) -> String {
-        let namespace = machine.namespace_name(namespace);
-        hex(&Sha256::digest([&b"key"[..], &machine.issuer, namespace.as_bytes(), self.name.as_bytes()].concat()))
+        effect_key_of_work(machine, namespace, self.name.as_bytes())
     }
 
     fn check_content(&self, is_same: bool) -> Result<(), RuleError> {
@@ -129,8 +132,9 @@ impl Machine {
         let record = self.record(&key.record_key(namespace));
         let record = record.as_deref().filter(|it| it.attempt >= since && it.state_at(self.stamp).is_some());
         let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else { return Ok(None) };
-        let expected = if record.archived().is_some() { short_hash(&key.fingerprint) } else { key.fingerprint };
-        key.check_content(record.fingerprint().is_some_and(|it| *it.digest == expected))?;
+        let expected: &[u8] =
+            if record.archived().is_some() { &fingerprint_hash(&key.fingerprint) } else { &key.fingerprint };
+        key.check_content(record.fingerprint().is_some_and(|it| it.digest == expected))?;
         Ok(Some(WorkEnd { revision: record.attempt, index: done.stored_result().status, state: record.number }))
     }
 }

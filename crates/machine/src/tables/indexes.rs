@@ -59,6 +59,9 @@ impl Indexes {
             }
             self.open_keys.extend(new.map(|new| (new.record_key(key.namespace()), key.clone())));
         }
+        if let (Some(object), None) | (None, Some(object)) = (old, new) {
+            self.records.update_keyed(key, object, new.is_some());
+        }
         match key.kind() {
             Access::KIND => self.access.update_settings(new.and_then(Access::of)),
             User::KIND => self.access.update_user(key, new.and_then(User::of)),
@@ -71,6 +74,7 @@ impl Indexes {
                 (_, Some(new)) => {
                     let (cap, is_plain) = (new.settings.tenant_in_flight(), new.settings == default_settings());
                     self.jobs.update_queue(new.number, Some(key), cap, is_plain);
+                    self.jobs.set_all_failing(new.number, new.failure_streak == FAILURE_STREAK_MAX);
                 }
                 (Some(old), None) => self.jobs.update_queue(old.number, None, 0, false),
                 (None, None) => {}

@@ -2,7 +2,7 @@
 //! which merge keys are in use.
 //!
 //! Finding the next job of a queue takes logarithmic time, however many jobs are scheduled, held or
-//! capped. Each job is in one ordered index of its queue at a time; a done job is in two.
+//! capped. Each job is in one ordered index of its queue at a time; a ready or done job is in two.
 //!
 //! The object table reports every change of jobs and queues, including undone ones. The indexes do
 //! not depend on the order in which jobs and queues are loaded.
@@ -14,6 +14,7 @@ use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY, Recei
 use crate::tables::steps::{Map, Set};
 use crate::types::{Age, LogTime, NamespaceId};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The tenant of a job. All jobs without a tenant count as the tenant `None`, which has no
@@ -31,6 +32,8 @@ pub(crate) struct JobIndex {
     unique: Set<(u64, Arc<str>, JobId)>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
     counts: [u64; 8],
+    /// The number of jobs in all queues that keep failing.
+    pub(crate) failing: u64,
     /// Unfinished jobs, by namespace.
     open: ByNamespace,
     /// Deliveries in progress, by namespace.
@@ -75,8 +78,13 @@ pub(crate) struct QueueJobs {
     cap: u64,
     /// Whether the queue has default settings.
     has_default_settings: bool,
-    /// All jobs that are not ready, keyed by a tag for their state and then by id.
-    others: Set<(u8, JobId)>,
+    /// The numbers of unfinished jobs that have failed at least once, and `MANY_FAILURES` times.
+    failed_once: u64,
+    failed_often: u64,
+    /// Whether the queue's recent attempts have all failed.
+    is_all_failing: bool,
+    /// All jobs, by the position of their state in `JOB_STATES`.
+    by_state: Set<(u8, JobId)>,
     /// Done jobs by the time when they ended. That order can differ from id order, because a slow
     /// job may end after thousands of later ones.
     ended: Set<(LogTime, JobId)>,
@@ -139,18 +147,20 @@ impl Group {
     }
 }
 
-/// A job's position in its queue's indexes: among the ready jobs, with its sequence number, or
-/// among the other jobs, with the tag for its state.
-#[derive(PartialEq)]
-enum JobSlot {
-    Ready(u64),
-    Other(u8),
+/// A job that has failed this often keeps failing, even if the other jobs of its queue succeed.
+const MANY_FAILURES: u32 = 5;
+
+/// The sequence number of a ready job.
+fn sequence(job: &Job) -> Option<u64> {
+    if let JobState::Ready { sequence, .. } = job.state { Some(sequence) } else { None }
 }
 
-fn slot(job: &Job) -> JobSlot {
-    match &job.state {
-        JobState::Ready { sequence, .. } => JobSlot::Ready(*sequence),
-        state => JobSlot::Other(state.index() as u8),
+/// How many attempts of an unfinished job have failed.
+fn failures(job: &Job) -> u32 {
+    match job.state.index() {
+        ..LEASED => job.attempt,
+        LEASED => job.attempt.saturating_sub(1),
+        _ => 0,
     }
 }
 
@@ -290,6 +300,13 @@ impl JobIndex {
         self.update_idle(number);
     }
 
+    pub(crate) fn set_all_failing(&mut self, queue: u64, is_all_failing: bool) {
+        let Some(queued) = self.queues.get_mut(&queue) else { return };
+        subtract(&mut self.failing, queued.failing());
+        queued.is_all_failing = is_all_failing;
+        self.failing += queued.failing();
+    }
+
     pub(crate) fn update_job(&mut self, key: &ObjectKey, (old, new): (Option<&Job>, Option<&Job>)) {
         let id = JobId::of_key(key);
         self.count_open(key.namespace(), old, new);
@@ -310,7 +327,9 @@ impl JobIndex {
             subtract(&mut self.counts[old.state.index()], 1);
             if let Some(queued) = self.queues.get_mut(&old.queue) {
                 let before = queued.bytes();
+                subtract(&mut self.failing, queued.failing());
                 queued.take(id, old, new);
+                self.failing += queued.failing();
                 self.bytes.add(key.namespace(), queued.bytes());
                 self.bytes.remove(key.namespace(), before);
                 if queued.is_empty() && new.is_none_or(|new| new.queue != old.queue) {
@@ -334,7 +353,9 @@ impl JobIndex {
             let queued = self.queues.entry(new.queue).or_default();
             let is_first = queued.is_empty() && old.is_none_or(|old| old.queue != new.queue);
             let before = queued.bytes();
+            subtract(&mut self.failing, queued.failing());
             queued.put(id, new, old);
+            self.failing += queued.failing();
             self.bytes.add(key.namespace(), queued.bytes());
             self.bytes.remove(key.namespace(), before);
             if is_first {
@@ -351,7 +372,9 @@ impl JobIndex {
 
 /// Whether both jobs have the same position in the same index.
 fn same_slot(a: &Job, b: Option<&Job>) -> bool {
-    b.is_some_and(|b| a.queue == b.queue && a.rank == b.rank && slot(a) == slot(b))
+    b.is_some_and(|b| {
+        a.queue == b.queue && a.rank == b.rank && a.state.index() == b.state.index() && sequence(a) == sequence(b)
+    })
 }
 
 impl QueueJobs {
@@ -417,18 +440,24 @@ impl QueueJobs {
         self.ready.get(&(rank, tenant.clone()))?.last().map(|(sequence, _)| *sequence)
     }
 
-    /// Jobs of one state after `after`. Ready jobs are ordered by rank, tenant and sequence number,
-    /// all others by id.
-    pub(crate) fn of_state(&self, state: usize, after: Option<JobId>) -> Box<dyn Iterator<Item = JobId> + '_> {
-        let from = after.unwrap_or(FIRST_ID);
-        let of = move |tag: u8| {
-            let range = self.others.range((tag, from)..);
-            range.take_while(move |(t, _)| *t == tag).map(|(_, id)| *id).filter(move |id| Some(*id) != after)
-        };
-        match state {
-            READY => Box::new(self.ready.values().flatten().map(|(_, id)| *id)),
-            state => Box::new(of(state as u8)),
-        }
+    /// Jobs of one state after `after`, by id.
+    pub(crate) fn of_state(&self, state: usize, after: Option<JobId>) -> impl Iterator<Item = JobId> {
+        let range = self.by_state.range((state as u8, after.unwrap_or(FIRST_ID))..(state as u8 + 1, FIRST_ID));
+        range.map(|(_, id)| *id).filter(move |id| Some(*id) != after)
+    }
+
+    /// Jobs of several states after `after`, by id. So a list has each job once, even if it
+    /// advances.
+    pub(crate) fn of_states(&self, states: Range<usize>, after: Option<JobId>) -> impl Iterator<Item = JobId> {
+        let mut all: Vec<_> = states.map(|state| self.of_state(state, after).peekable()).collect();
+        std::iter::from_fn(move || {
+            all.iter_mut().filter_map(|it| Some((*it.peek()?, it))).min_by_key(|it| it.0)?.1.next()
+        })
+    }
+
+    /// The number of unfinished jobs that keep failing.
+    pub(crate) fn failing(&self) -> u64 {
+        if self.is_all_failing { self.failed_once } else { self.failed_often }
     }
 
     /// The oldest done job, if there are more than `max`.
@@ -464,10 +493,12 @@ impl QueueJobs {
         if let JobState::Ready { since, .. } = &old.state {
             self.ready_since.remove(since, 1);
         }
+        subtract(&mut self.failed_once, u64::from(failures(old) > 0));
+        subtract(&mut self.failed_often, u64::from(failures(old) >= MANY_FAILURES));
         if !same_slot(old, new) {
-            match slot(old) {
-                JobSlot::Ready(sequence) => self.take_ready(id, old, sequence),
-                JobSlot::Other(tag) => assert!(self.others.remove(&(tag, id)), "job {id} is in no order of its queue"),
+            assert!(self.by_state.remove(&(old.state.index() as u8, id)), "job {id} is in no order of its queue");
+            if let Some(sequence) = sequence(old) {
+                self.take_ready(id, old, sequence);
             }
         }
         let leased = matches!(old.state, JobState::Leased(_));
@@ -495,10 +526,12 @@ impl QueueJobs {
         if let JobState::Ready { since, .. } = new.state {
             self.ready_since.add(since, 1);
         }
+        self.failed_once += u64::from(failures(new) > 0);
+        self.failed_often += u64::from(failures(new) >= MANY_FAILURES);
         if !same_slot(new, old) {
-            match slot(new) {
-                JobSlot::Ready(sequence) => self.put_ready(id, new, sequence),
-                JobSlot::Other(tag) => drop(self.others.insert((tag, id))),
+            self.by_state.insert((new.state.index() as u8, id));
+            if let Some(sequence) = sequence(new) {
+                self.put_ready(id, new, sequence);
             }
         }
         let leased = matches!(new.state, JobState::Leased(_));

@@ -1,22 +1,81 @@
-//! The index of finished idempotency records: which record file has a name, and which records are
-//! still in memory. It is derived from the object table. `rules/archive.rs` has the rules.
+//! The index of idempotency records: which record file has a name, which records are
+//! still in memory, and what has a given key. It is derived from the object table.
+//! `rules/archive.rs` has the rules.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::entry::codec;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
-use crate::tables::schema::{IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState, is_step};
+use crate::tables::schema::{
+    Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState, Stored as _,
+    is_step,
+};
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
-/// SHA-256, cut to 128 bits. A client cannot find bytes that collide with those of another client.
-pub(crate) fn short_hash(bytes: &[u8]) -> NameHash {
+/// The start of a SHA-256 digest.
+pub(crate) fn short_hash<const N: usize>(bytes: &[u8]) -> [u8; N] {
     *Sha256::digest(bytes).first_chunk().expect("SHA-256 has 32 bytes")
 }
 
-fn hash_prefix(name: &NameHash) -> u64 {
-    (u128::from_be_bytes(*name) >> 64) as u64
+/// What a slot keeps of a fingerprint: enough that no client can match that of another's request.
+pub(crate) fn fingerprint_hash(digest: &[u8]) -> [u8; 12] {
+    short_hash(digest)
+}
+
+/// The hash of a key without its scope. A collision only costs a search one more candidate.
+pub(crate) fn key_hash(key: &[u8]) -> u32 {
+    codec::fold(0, key) as u32
+}
+
+/// The scope and the key in the name of a record.
+pub(crate) fn split_name(name: &[u8]) -> (&[u8], &[u8]) {
+    name.iter().position(|byte| *byte == 0).map_or((&[], name), |at| (&name[..at], &name[at + 1..]))
+}
+
+/// The key of the record that an object is, or that it will leave when its work ends.
+pub(crate) fn record_key_of(key: &ObjectKey, object: &Object) -> Option<ObjectKey> {
+    match object {
+        Object::IdempotencyRecord(_) => Some(key.clone()),
+        Object::Job(job) => Some(job.idempotency_key()?.record_key(key.namespace())),
+        Object::Hold(hold) => Some(hold.key.as_ref()?.record_key(key.namespace())),
+        _ => None,
+    }
+}
+
+fn name_prefix(name: &NameHash) -> u32 {
+    (u128::from_be_bytes(*name) >> 96) as u32
+}
+
+/// Where a record is in the index. Records with the same key are next to one another, whatever
+/// their scopes, and keep their positions when they are archived.
+fn position(namespace: NamespaceId, key_hash: u32, name_prefix: u32) -> u64 {
+    u64::from(key_hash ^ namespace.0) << 32 | u64::from(name_prefix)
+}
+
+fn position_of_key(key: &ObjectKey, name: &NameHash) -> u64 {
+    position(key.namespace(), key_hash(split_name(key.name()).1), name_prefix(name))
+}
+
+fn position_of_slot(namespace: NamespaceId, slot: &RecordSlot) -> u64 {
+    position(namespace, slot.key_hash, name_prefix(&slot.name))
+}
+
+fn slots_at(namespace: NamespaceId, slots: &[RecordSlot], at: u64) -> impl Iterator<Item = &RecordSlot> {
+    let rest = &slots[slots.partition_point(|slot| name_prefix(&slot.name) < at as u32)..];
+    let similar = rest.iter().take_while(move |slot| name_prefix(&slot.name) == at as u32);
+    similar.filter(move |slot| position_of_slot(namespace, slot) == at)
+}
+
+/// Something that may have the key of a search.
+pub(crate) enum Candidate<'a> {
+    /// A record, a job or a hold.
+    InMemory(&'a ObjectKey),
+    /// A record in the file with this id.
+    Archived(u64, NameHash),
 }
 
 pub(crate) fn file_key(namespace: NamespaceId, file: u64) -> ObjectKey {
@@ -37,10 +96,12 @@ pub(crate) fn file_bytes(key: &ObjectKey, record: &IdempotencyRecord) -> u64 {
 #[derive(Default)]
 pub(crate) struct RecordIndex {
     pub(crate) files: Map<u64, Arc<RecordFile>>,
-    /// The first half of the hash of each archived name, and its file. The slot has the whole hash.
+    /// The position of each archived record, and its file. The slot has the whole hash of the name.
     names: Set<(u64, u64)>,
+    /// The records in memory, and the jobs and holds that have a key, by position.
+    keyed: Set<(u64, ObjectKey)>,
     /// Set while a snapshot is loaded. `names` is then built at the end, which is much faster.
-    pub(crate) is_loading: bool,
+    loaded: Option<Vec<(u64, u64)>>,
     pub(crate) archived: u64,
     pub(crate) disk_bytes: ByNamespace,
     /// The finished records in memory that can be archived, by the time of their completion.
@@ -56,8 +117,8 @@ impl RecordIndex {
             return None;
         }
         let name = short_hash(key.as_bytes());
-        let prefix = hash_prefix(&name);
-        self.names.range((prefix, 0)..=(prefix, u64::MAX)).find_map(|&(_, id)| {
+        let at = position_of_key(key, &name);
+        self.names.range((at, 0)..=(at, u64::MAX)).find_map(|&(_, id)| {
             let file = self.files.get(&id)?;
             Some((id, &**file, file.slot(&name)?))
         })
@@ -107,29 +168,78 @@ impl RecordIndex {
         subtract(&mut self.archived, old.len() as u64);
         self.disk_bytes.add(key.namespace(), new.iter().map(RecordSlot::disk_bytes).sum());
         self.disk_bytes.remove(key.namespace(), old.iter().map(RecordSlot::disk_bytes).sum());
-        if !self.is_loading {
-            for prefix in difference(old, new) {
-                self.names.remove(&(prefix, id));
-            }
-            self.names.extend(difference(new, old).map(|prefix| (prefix, id)));
+        let namespace = key.namespace();
+        if let Some(loaded) = &mut self.loaded {
+            loaded.extend(new.iter().map(|slot| (position_of_slot(namespace, slot), id)));
+            return;
         }
+        for at in difference(namespace, old, new) {
+            self.names.remove(&(at, id));
+        }
+        self.names.extend(difference(namespace, new, old).map(|at| (at, id)));
+    }
+
+    /// Notes an object of any kind that was added or removed. The key of an object never changes.
+    pub(super) fn update_keyed(&mut self, key: &ObjectKey, object: &Object, is_added: bool) {
+        let Some(record) = record_key_of(key, object) else { return };
+        let entry = (position_of_key(&record, &short_hash(record.as_bytes())), key.clone());
+        if is_added {
+            self.keyed.insert(entry);
+        } else {
+            self.keyed.remove(&entry);
+        }
+    }
+
+    /// About `max` candidates with one of these key hashes, from a position on, and the position of
+    /// the next. Holds and cancelled jobs can share a position, and only the newest are returned.
+    pub(crate) fn search(
+        &self,
+        namespace: NamespaceId,
+        key_hashes: &BTreeSet<u32>,
+        from: u64,
+        max: usize,
+    ) -> (Vec<Candidate<'_>>, Option<u64>) {
+        let (mut found, mut positions) = (Vec::new(), 0);
+        for start in key_hashes.iter().map(|hash| position(namespace, *hash, 0)).collect::<BTreeSet<_>>() {
+            let mut from = Some(from.max(start));
+            while let Some(at) = from.and_then(|from| self.first_position(from)).filter(|at| at >> 32 == start >> 32) {
+                positions += 1;
+                if found.len() >= max || positions > max {
+                    return (found, Some(at));
+                }
+                // Each kind has its own limit, so that holds and jobs cannot hide their record.
+                for kind in [IdempotencyRecord::KIND, Job::KIND, Hold::KIND] {
+                    let [first, end] = [kind, kind + 1].map(|kind| (at, ObjectKey::new(kind, namespace, b"")));
+                    found.extend(self.keyed.range(first..end).rev().take(max).map(|it| Candidate::InMemory(&it.1)));
+                }
+                for &(_, id) in self.names.range((at, 0)..=(at, u64::MAX)) {
+                    let slots = self.files.get(&id).into_iter().flat_map(|file| slots_at(namespace, &file.slots, at));
+                    found.extend(slots.map(|slot| Candidate::Archived(id, slot.name)));
+                }
+                from = at.checked_add(1);
+            }
+        }
+        (found, None)
+    }
+
+    fn first_position(&self, from: u64) -> Option<u64> {
+        let in_memory = self.keyed.range((from, ObjectKey::first())..).next().map(|it| it.0);
+        in_memory.into_iter().chain(self.names.range((from, 0)..).next().map(|it| it.0)).min()
+    }
+
+    pub(crate) fn begin_load(&mut self) {
+        self.loaded = Some(Vec::new());
     }
 
     pub(crate) fn finish_load(&mut self) {
-        let mut names = Vec::with_capacity(self.archived as usize);
-        for (id, file) in self.files.iter() {
-            names.extend(file.slots.iter().map(|slot| (hash_prefix(&slot.name), *id)));
-        }
+        let Some(mut names) = self.loaded.take() else { return };
         names.sort_unstable();
-        (self.names, self.is_loading) = (names.into_iter().collect(), false);
+        self.names = names.into_iter().collect();
     }
 }
 
-/// The hash prefixes that `slots` has and `others` lacks. Both are sorted.
-fn difference(slots: &[RecordSlot], others: &[RecordSlot]) -> impl Iterator<Item = u64> {
-    let mut others = others.iter().map(|slot| hash_prefix(&slot.name)).peekable();
-    slots.iter().map(|slot| hash_prefix(&slot.name)).filter(move |prefix| {
-        while others.next_if(|other| other < prefix).is_some() {}
-        others.peek() != Some(prefix)
-    })
+/// The positions that `slots` has and `others` lacks.
+fn difference(namespace: NamespaceId, slots: &[RecordSlot], others: &[RecordSlot]) -> impl Iterator<Item = u64> {
+    let positions = slots.iter().map(move |slot| position_of_slot(namespace, slot));
+    positions.filter(move |at| slots_at(namespace, others, *at).next().is_none())
 }

@@ -567,11 +567,11 @@ impl Tracked for ConfigVersion {
 /// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the
 /// request id of the call that ends it.
 const END_RESERVED_BYTES: usize = 448;
-/// The size of an encoded result for which an attempt has memory reserved.
-const RESULT_RESERVED_BYTES: usize = 1_344;
+/// The size of an encoded result for which a running attempt has memory reserved.
+pub(crate) const RESULT_RESERVED_BYTES: usize = 1_344;
 /// The accounted sizes of an unfinished idempotency record, a finished one and a checkpoint,
 /// excluding their contents.
-const OPEN_BYTES: usize = 128;
+const OPEN_BYTES: usize = 224;
 const DONE_BYTES: usize = 48;
 const CHECKPOINT_SLOT: usize = 72;
 
@@ -626,8 +626,7 @@ coded_struct! {
         /// The policy that applies if this attempt's lease expires without a result.
         pub(crate) on_unknown: OnUnknown,
         /// The worker's reason, if it has abandoned this attempt by reporting an unknown outcome.
-        /// The attempt can then only report a result. The text uses the memory that is reserved
-        /// for that result, so that a report always fits.
+        /// The attempt can then only report a result.
         pub(crate) given_up: Option<Box<str>>,
         /// The saved checkpoints, oldest first, with at most one per name.
         pub(crate) checkpoints: Vec<Checkpoint>,
@@ -742,7 +741,9 @@ coded_struct! {
     pub(crate) struct RecordSlot as "a slot of a record file" {
         pub(crate) name: NameHash,
         /// The hash of the fingerprint's digest.
-        pub(crate) fingerprint: [u8; 16],
+        pub(crate) fingerprint: [u8; 12],
+        /// The hash of the key without its scope, for searches.
+        pub(crate) key_hash: u32,
         pub(crate) attempt: Revision,
         /// When the work finished.
         pub(crate) at: LogTime,
@@ -822,10 +823,13 @@ impl WorkKey {
 }
 
 impl IdempotencyRecord {
-    /// The size of the result for which memory is reserved, while an attempt can still complete.
-    pub(crate) fn reserved_result_bytes(&self) -> Option<usize> {
-        matches!(&self.state, RecordState::Open(open) if open.phase != AttemptPhase::Released)
-            .then_some(RESULT_RESERVED_BYTES)
+    /// The size of the result that needs no more memory than the record has now.
+    pub(crate) fn reserved_result_bytes(&self) -> usize {
+        match &self.state {
+            RecordState::Open(open) if open.phase == AttemptPhase::Running => RESULT_RESERVED_BYTES,
+            RecordState::Open(_) => OPEN_BYTES - DONE_BYTES,
+            RecordState::Done(_) => 0,
+        }
     }
 }
 
@@ -835,8 +839,12 @@ impl Tracked for IdempotencyRecord {
             RecordState::Open(open) => {
                 let points = open.checkpoints.iter().map(|c| CHECKPOINT_SLOT + c.name.len() + c.data.len());
                 let corrected = open.corrects.as_ref().map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
-                let reserved = self.reserved_result_bytes().map_or(0, |result| result + END_RESERVED_BYTES);
-                OPEN_BYTES + open.waiter.len() + points.sum::<usize>() + corrected + reserved
+                let reasons = open.given_up.iter().chain(open.before.iter().flat_map(|it| &it.given_up));
+                let rest = match open.phase {
+                    AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
+                    _ => reasons.map(|reason| reason.len()).sum(),
+                };
+                OPEN_BYTES + open.waiter.len() + points.sum::<usize>() + corrected + rest
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
@@ -1163,8 +1171,13 @@ coded_struct! {
         pub(crate) next_delivery_us: u64,
         /// While the rate limit holds deliveries back: when they continue.
         pub(crate) throttled: Option<LogTime>,
+        /// How many attempts have failed since the last success, up to `FAILURE_STREAK_MAX`.
+        pub(crate) failure_streak: u8,
     }
 }
+
+/// After this many failed attempts in a row, the fault is probably not in single jobs.
+pub(crate) const FAILURE_STREAK_MAX: u8 = 10;
 
 impl Tracked for Queue {
     fn bytes(&self) -> u64 {
@@ -1295,6 +1308,31 @@ coded_struct! {
         pub reason: Box<str>,
         /// The result, if the job is done.
         pub result: Box<[u8]>,
+        /// The length of the whole payload.
+        pub(crate) payload_size: u32,
+        /// The worker and the start of the delivery that ended with the job, unless `past` has it.
+        pub(crate) delivery: Option<(Box<str>, LogTime)>,
+        /// What remains of the steps of a done or cancelled job.
+        pub(crate) steps: Vec<StepSummary>,
+    }
+}
+
+coded_struct! {
+    /// A step of a job, without its value.
+    pub(crate) struct StepSummary as "the summary of a step" {
+        pub(crate) name: Box<str>,
+        pub(crate) state: Box<str>,
+        pub(crate) attempts: u32,
+        pub(crate) began: LogTime,
+        pub(crate) ended: Option<LogTime>,
+    }
+}
+
+impl JobEnd {
+    fn bytes(&self) -> usize {
+        let steps: usize = self.steps.iter().map(|step| STEP_SUMMARY_BYTES + step.name.len()).sum();
+        let delivery = self.delivery.as_ref().map_or(0, |(worker, _)| 32 + worker.len());
+        64 + self.reason.len() + self.result.len() + delivery + steps
     }
 }
 
@@ -1433,7 +1471,7 @@ coded_struct! {
     pub struct Job as "a job" {
         /// The number of the job's queue.
         pub queue: u64,
-        /// The job's payload, which is cleared once the job is done or cancelled.
+        /// The job's payload. Only its start remains once the job is done or cancelled.
         pub payload: Arc<[u8]>,
         /// 7 minus the job's priority: lower ranks are delivered first.
         pub rank: u8,
@@ -1538,6 +1576,7 @@ impl Job {
 /// The size of a job's options without their strings.
 const OPTIONS_BYTES: usize = 224;
 pub(crate) const PAST_BYTES: usize = 96;
+const STEP_SUMMARY_BYTES: usize = 80;
 /// The size of a job's result for which a delivery has memory reserved.
 pub(crate) const JOB_RESULT_RESERVED_BYTES: usize = 512;
 /// What a delivery adds to a job, without the name of its worker.
@@ -1556,7 +1595,7 @@ impl JobOptions {
         let headers: usize = self.headers.iter().map(|(k, v)| k.len() + v.len() + INDEX_ENTRY_BYTES).sum();
         let trace = self.traceparent.len() + self.tracestate.len();
         let texts = self.steps.iter().flat_map(|steps| steps.names.iter().chain([&steps.scope]));
-        let steps: usize = texts.map(|text| text.len() + INDEX_ENTRY_BYTES).sum();
+        let steps: usize = texts.map(|text| text.len() + STEP_SUMMARY_BYTES).sum();
         OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + merge + headers + trace + steps
     }
 }
@@ -1574,7 +1613,7 @@ impl Tracked for Job {
                     + lease.progress.len()
                     + result.saturating_sub(JOB_RESULT_RESERVED_BYTES)
             }
-            state => state.finished().map_or(DEAD_RESERVED_BYTES, |end| 64 + end.reason.len() + end.result.len()),
+            state => state.finished().map_or(DEAD_RESERVED_BYTES, JobEnd::bytes),
         };
         (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + self.payload.len() + options + past + state) as u64
             + self.work_key().map_or(0, |key| key.bytes(self.open_key().is_some()))

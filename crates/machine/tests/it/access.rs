@@ -1082,7 +1082,7 @@ fn the_page_cursor_reveals_no_hidden_name() {
             principal: PrincipalRef::User(user),
             ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
         };
-        let after = if user == "root" { "1:aorder-1".to_owned() } else { String::new() };
+        let after = if user == "root" { "99999999:1:1:0:1:a7:order-10:0:".to_owned() } else { String::new() };
         let request = v1::IdempotencyListRequest { all_scopes: true, limit: Some(1), after, ..Default::default() };
         let QueryReply::IdempotencyList(found) = Query::IdempotencyList(request).run(&context).unwrap() else {
             panic!()
@@ -1090,7 +1090,32 @@ fn the_page_cursor_reveals_no_hidden_name() {
         assert_eq!(found.records[0].scope, "app");
         found.next
     };
-    assert_eq!((&*next("bob"), &*next("root")), ("", "3:apporder-1"));
+    assert_eq!((&*next("bob"), &*next("root")), ("", "99999999:1:1:0:3:app7:order-10:0:"));
+}
+
+#[test]
+fn a_search_finds_only_what_its_caller_may_read() {
+    use crate::work::m;
+    let mut log = Log::with_users();
+    log.add_role("app", ["idempotency", "queues", "pools"].map(|kind| may(kind, "app", "read")).into());
+    log.add_user("bob", "app");
+    for name in ["app", "other"] {
+        log.call("root", m!(IdempotencyBeginRequest, scope: name, key: "k")).unwrap();
+        log.call("root", m!(PoolCreateRequest, name: name, capacity: 1u64)).unwrap();
+        log.call("root", m!(ReserveRequest, pool: name, key: "k", quantity: 1u64)).unwrap();
+        log.call("root", m!(EnqueueRequest, queue: name, jobs: [m!(NewJob, key: "k")])).unwrap();
+    }
+    let counts = |user, key: &str| {
+        let view = QueryContext {
+            principal: PrincipalRef::User(user),
+            ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
+        };
+        let Ok(QueryReply::Search(found)) = Query::Search(m!(SearchRequest, key: key)).run(&view) else { panic!() };
+        [found.records.len(), found.jobs.len(), found.reservations.len()]
+    };
+    assert_eq!([counts("root", "k"), counts("bob", "k")], [[2; 3], [1; 3]]);
+    let id = format!("{}-1", log.machine.revision());
+    assert_eq!([counts("root", &id), counts("bob", &id)], [[0, 1, 0], [0; 3]]);
 }
 
 /// An ended login is remembered as long as its tokens could be used. A single user cannot fill the

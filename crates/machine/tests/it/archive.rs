@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::script::{load, snapshot};
+use crate::work::m;
 use proptest::prelude::*;
 use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
 use tenure_machine::v1::idempotency_fail_request::How;
@@ -58,20 +59,39 @@ impl Member {
         replies
     }
 
+    fn page(&self, request: &v1::IdempotencyListRequest) -> v1::IdempotencyListReply {
+        let view = QueryContext::new(&self.machine, NS);
+        let Ok(QueryReply::IdempotencyList(mut page)) = Query::IdempotencyList(request.clone()).run(&view) else {
+            panic!("{request:?} fails")
+        };
+        while let Some(file) = file_of_page(request, &page) {
+            page = view.list_archived(request, page, &self.files[&file]);
+        }
+        assert!(page.records.len() <= request.limit.unwrap() as usize);
+        page
+    }
+
+    /// One page of a search, and the number of records that it has read from files.
+    fn search(&self, key: &str, after: &str) -> (v1::SearchReply, usize) {
+        let (view, request) = (QueryContext::new(&self.machine, NS), m!(SearchRequest, key: key, after: after));
+        let Ok(QueryReply::Search(mut page)) = Query::Search(request.clone()).run(&view) else { panic!() };
+        let read = |at: RecordRef| self.files[&at.file].iter().find(|it| it.name == at.name).cloned();
+        let records: Vec<_> = page.records.iter().filter_map(|it| read(RecordRef::of(it.result.as_ref())?)).collect();
+        view.finish_search(&request, &mut page, &records);
+        (page, records.len())
+    }
+
     fn list(&self, mut request: v1::IdempotencyListRequest) -> Vec<v1::IdempotencyRecord> {
-        let (view, mut all) = (QueryContext::new(&self.machine, NS), Vec::new());
+        let mut all = Vec::new();
         loop {
-            let Ok(QueryReply::IdempotencyList(mut page)) = Query::IdempotencyList(request.clone()).run(&view) else {
-                panic!("{request:?} fails")
-            };
-            while let Some(file) = file_of_page(&request, &page) {
-                page = view.list_archived(&request, page, &self.files[&file]).unwrap();
-            }
-            assert!(page.records.len() <= request.limit.unwrap() as usize);
+            let page = self.page(&request);
             all.extend(page.records);
             request.after = page.next;
             if request.after.is_empty() {
                 all.sort_by(|a, b| a.key.cmp(&b.key));
+                for record in &all {
+                    assert_eq!(self.search(&record.effect_key, "").0.records, std::slice::from_ref(record));
+                }
                 return all;
             }
         }
@@ -327,5 +347,77 @@ fn the_key_of_a_deleted_pool_does_not_keep_its_namespace() {
         let replies = member.apply(ops.map(|op| Txn { namespace, ..Txn::of(op) }).into());
         assert!(replies.iter().all(|reply| reply.result.is_ok()), "{replies:?}");
         member.call(v1::NamespaceDeleteRequest { name: name(), ..Default::default() });
+    }
+}
+
+#[test]
+fn lists_and_searches_have_each_record_once_while_records_move_to_files() {
+    for (limit, is_search) in [(1u32, false), (7, false), (100, false), (0, true)] {
+        let (mut member, mut open) = (Member::new(5), Vec::new());
+        for scope in (0..200).map(|n| format!("{:03}", n * 37 % 200)) {
+            member.call(m!(IdempotencyBeginRequest, scope: &scope, key: "k"));
+            open.push(m!(IdempotencyCompleteRequest, scope: scope, key: "k", attempt: member.machine.revision().0));
+        }
+        let (mut scopes, mut after) = (Vec::new(), String::new());
+        while scopes.is_empty() || !after.is_empty() {
+            open.drain(open.len().saturating_sub(13)..).for_each(|complete| drop(member.call(complete)));
+            let records;
+            (records, after) = if is_search {
+                let (page, _) = member.search("k", &after);
+                (page.records, page.next)
+            } else {
+                let page = member.page(&m!(IdempotencyListRequest, all_scopes: true, limit: limit, after: after));
+                (page.records, page.next)
+            };
+            scopes.extend(records.into_iter().map(|it| it.scope.parse::<u32>().unwrap()));
+            member.clock += 1;
+            member.call(m!(IdempotencyOnceRequest, scope: "later", key: member.clock.to_string()));
+        }
+        scopes.sort_unstable();
+        assert_eq!(scopes, Vec::from_iter(0..200), "{limit}");
+    }
+}
+
+#[test]
+fn a_search_reads_only_the_work_that_has_its_key() {
+    let mut member = Member::new(1);
+    let effect_keys = member.do_keyed_work();
+    (0..100).for_each(|n| drop(member.call(m!(IdempotencyOnceRequest, scope: format!("s{n}"), key: n.to_string()))));
+    for details_expired in [false, true] {
+        let (found, reads) = member.search("7", "");
+        let ([record], [job], [hold]) = (&*found.records, &*found.jobs, &*found.reservations) else {
+            panic!("{found:?}")
+        };
+        assert_eq!((&*record.scope, &*job.state, &*hold.state, reads), ("s7", "done", "confirmed", 3));
+        assert_eq!((job.details_expired, hold.quantity), (details_expired, 1));
+        assert_eq!(member.search(&effect_keys[0], "").0, m!(SearchReply, reservations: found.reservations));
+        assert_eq!(member.search(&effect_keys[1], "").0, m!(SearchReply, jobs: found.jobs));
+        member.clock += 2 * 1_440 * MINUTE;
+        member.apply(Vec::new());
+        member.machine = load(&snapshot(&mut member.machine, 1 << 20));
+    }
+    assert_eq!(member.search("unused", ""), Default::default());
+}
+
+#[test]
+fn unknown_outcomes_are_small_and_can_be_decided_when_they_have_filled_the_memory() {
+    let (mut member, mut count) = (Member::new(1_024), 0);
+    member.run(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 });
+    let (scope, key) = ("shop customer-1234 POST /payments", |n| format!("{n:036}"));
+    while member.run(m!(IdempotencyBeginRequest, scope: scope, key: key(count)))[0].result.is_ok() {
+        let (attempt, how) = (member.machine.revision().0, How::Unknown(true));
+        if count % 2 == 0 {
+            member.call(
+                m!(IdempotencyFailRequest, scope: scope, key: key(count), attempt: attempt, how: how, reason: "503"),
+            );
+        }
+        (member.clock, count) = (member.clock + MINUTE, count + 1);
+    }
+    assert!(member.machine.memory().used / count < 500, "{count}");
+    for n in 0..count {
+        let decision =
+            v1::idempotency_reconcile_request::Decision::Complete(m!(IdempotencyResult, body: "x".repeat(1_200)));
+        let reply = member.call(m!(IdempotencyReconcileRequest, scope: scope, key: key(n), decision: decision));
+        assert!(matches!(reply, CallReply::IdempotencyReconcile(it) if !it.not_retained), "{n}");
     }
 }

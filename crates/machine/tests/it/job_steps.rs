@@ -224,3 +224,57 @@ fn jobs_that_have_filled_the_memory_can_run_their_steps() {
     log.run(of_step!(IdempotencyCompleteRequest, job, "a", attempt: attempt, result: value));
     assert!(matches!(begin(&mut log, &job, "a"), Ok(Begun::Replay(_))));
 }
+
+#[test]
+fn a_done_job_still_shows_its_payload_and_its_steps() {
+    let mut log = Log::default();
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", payload: "x".to_owned() + &"é".repeat(100))]));
+    let job = receive(&mut log, "q").remove(0);
+    log.apply(10, Vec::new());
+    let attempt = granted(&mut log, &job, "charge");
+    log.apply(200, Vec::new());
+    log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: attempt));
+    log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]));
+    let done = read(&log.fork()).unwrap();
+    assert_eq!((done.payload_size, done.payload_start.len(), &*done.payload, done.run_ms), (201, 119, "", Some(210)));
+    let step = m!(JobStep, name: "charge", state: "completed", began_ms: 200u64, ended_ms: 0u64, attempts: 1u32);
+    assert_eq!(done.steps, [step]);
+}
+
+#[test]
+fn failing_jobs_are_counted_and_can_be_retried_at_once() {
+    let (mut log, snoozed) = started(20);
+    log.run(m!(JobReleaseRequest, id: &snoozed.id, token: snoozed.token, delay_ms: DAY_MS));
+    log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 12]));
+    // From the second round on, the last job of each round succeeds.
+    for (round, failing) in [12, 0, 0, 0, 8].into_iter().enumerate() {
+        let mut jobs = receive(&mut log, "q");
+        let last = jobs.pop_if(|_| round > 0);
+        assert_eq!(jobs.len(), 12 - round);
+        jobs.iter().for_each(|it| _ = log.run(m!(NackRequest, id: &it.id, token: it.token, delay_ms: DAY_MS)));
+        last.iter().for_each(|it| _ = log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &it.id, token: it.token)])));
+        assert_eq!([log.fork().machine.job_counts().failing, log.machine.job_counts().failing], [failing; 2]);
+        log.run(m!(RedriveRequest, queue: "q", backoff: true));
+        log.apply(1, Vec::new());
+    }
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    assert_eq!(log.machine.job_counts().failing, 0);
+}
+
+#[test]
+fn a_list_has_each_job_once_while_they_advance() {
+    let (mut log, mut ids) = (Log::default(), Vec::<String>::new());
+    log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 30]));
+    let revision = log.machine.revision();
+    for _ in 0..10 {
+        let list =
+            m!(JobListRequest, queue: "q", state: "all", limit: 3u32, after: ids.last().cloned().unwrap_or_default());
+        let page = Query::JobList(list).run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT));
+        let Ok(QueryReply::JobList(page)) = page else { panic!() };
+        ids.extend(page.jobs.into_iter().map(|it| it.id));
+        for job in receive(&mut log, "q").iter().step_by(2) {
+            log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 0u64));
+        }
+    }
+    assert_eq!(ids, (1..=30).map(|index| format!("{revision}-{index}")).collect::<Vec<_>>());
+}

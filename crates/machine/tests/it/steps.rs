@@ -301,6 +301,8 @@ fn reads(w: &mut World) {
             w.read(bound, m!(LockListRequest, prefix: prefix, waited: waited));
         }
     }
+    w.read(FEW, m!(SearchRequest, key: name));
+    w.read(PAGE, m!(JobListRequest, queue: "failing", state: "all"));
     w.read(PAGE, m!(ServiceListRequest));
     w.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
     w.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));

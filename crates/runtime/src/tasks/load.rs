@@ -1,8 +1,8 @@
 //! Remembers the member's recent load, so that the web page has charts as soon as it opens.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_machine::{NamespaceId, QueueStats};
@@ -14,14 +14,31 @@ use crate::{Context, lock};
 const INTERVAL: Duration = Duration::from_secs(5);
 const PER_MINUTE: usize = 12;
 
-/// The samples of the last hour, and the counters of the queues in the last minute.
+/// The samples of the last hour.
 #[derive(Debug, Default)]
 pub struct LoadHistory(Mutex<Samples>);
 
 #[derive(Debug, Default)]
 struct Samples {
     load: VecDeque<v1::LoadSample>,
-    queues: VecDeque<Arc<[QueueStats]>>,
+    queues: BTreeMap<(NamespaceId, String), QueueHistory>,
+    has_begun: bool,
+}
+
+/// How many attempts of a queue have succeeded and failed.
+#[derive(Debug, Default)]
+struct QueueHistory {
+    totals: [u64; 2],
+    /// One entry for each of the newest samples of the load.
+    steps: VecDeque<[u32; 2]>,
+}
+
+impl QueueHistory {
+    fn growth(&self, now: &QueueStats) -> [u32; 2] {
+        // The counters restart if the queue is created again.
+        let growth = |(now, before): (u64, u64)| now.checked_sub(before).unwrap_or(now).try_into().unwrap_or(u32::MAX);
+        [(now.succeeded, self.totals[0]), (now.failed, self.totals[1])].map(growth)
+    }
 }
 
 impl LoadHistory {
@@ -30,31 +47,48 @@ impl LoadHistory {
         lock(&self.0).load.iter().filter(|sample| sample.unix_ms > unix_ms).copied().collect()
     }
 
+    /// The samples of a queue, oldest first.
+    pub fn of_queue(&self, namespace: NamespaceId, name: &str) -> Vec<v1::QueueSample> {
+        let samples = lock(&self.0);
+        let Some(queue) = samples.queues.get(&(namespace, name.to_owned())) else { return Vec::new() };
+        let times = samples.load.iter().skip(samples.load.len() - queue.steps.len()).map(|it| it.unix_ms);
+        times.zip(&queue.steps).map(|(unix_ms, &[done, failed])| v1::QueueSample { unix_ms, done, failed }).collect()
+    }
+
     /// Fills in how many attempts ended in the last minute. `now` has the current counters.
     pub fn fill_rates(&self, now: &[QueueStats], namespace: NamespaceId, queues: &mut [v1::Queue]) {
-        let Some(before) = lock(&self.0).queues.front().cloned() else { return };
-        let [now, before] = [now, &before].map(|all| {
-            let own = all.iter().filter(|it| it.namespace == namespace);
-            own.map(|it| (&*it.name, (it.succeeded, it.failed))).collect::<std::collections::BTreeMap<_, _>>()
-        });
+        let (samples, empty) = (lock(&self.0), QueueHistory::default());
+        let own = now.iter().filter(|it| it.namespace == namespace && samples.has_begun);
+        let own: BTreeMap<_, _> = own.map(|it| (&it.name, it)).collect();
         for queue in queues {
-            let [now, before] = [&now, &before].map(|all| all.get(&*queue.name).copied().unwrap_or_default());
-            // The counters restart if the queue is created again.
-            let growth = |now: u64, before| now.checked_sub(before).unwrap_or(now);
-            (queue.done_last_minute, queue.failed_last_minute) = (growth(now.0, before.0), growth(now.1, before.1));
+            let Some(stats) = own.get(&queue.name) else { continue };
+            let history = samples.queues.get(&(namespace, queue.name.clone())).unwrap_or(&empty);
+            for [done, failed] in history.steps.iter().rev().take(PER_MINUTE - 1).chain([&history.growth(stats)]) {
+                queue.done_last_minute += u64::from(*done);
+                queue.failed_last_minute += u64::from(*failed);
+            }
         }
     }
 
-    fn add(&self, load: Option<v1::LoadSample>, queues: Arc<[QueueStats]>) {
+    fn add(&self, load: Option<v1::LoadSample>, queues: &[QueueStats]) {
         let mut samples = lock(&self.0);
-        samples.load.extend(load);
-        samples.queues.push_back(queues);
-        if samples.load.len() > 60 * PER_MINUTE {
-            samples.load.pop_front();
+        samples.has_begun = true;
+        push(&mut samples.load, load);
+        let mut before = std::mem::take(&mut samples.queues);
+        for stats in queues {
+            let name = (stats.namespace, stats.name.clone());
+            let mut history = before.remove(&name).unwrap_or_default();
+            let step = load.map(|_| history.growth(stats));
+            push(&mut history.steps, step);
+            samples.queues.insert(name, QueueHistory { totals: [stats.succeeded, stats.failed], ..history });
         }
-        if samples.queues.len() > PER_MINUTE {
-            samples.queues.pop_front();
-        }
+    }
+}
+
+fn push<T>(last_hour: &mut VecDeque<T>, sample: Option<T>) {
+    last_hour.extend(sample);
+    if last_hour.len() > 60 * PER_MINUTE {
+        last_hour.pop_front();
     }
 }
 
@@ -75,7 +109,7 @@ pub async fn record(context: Context) {
             let (unix_ms, duration_ms) = ((context.settings.clock)(), (now - then).as_millis() as u64);
             v1::LoadSample { unix_ms, duration_ms, requests, changes, syncs, sync_us }
         });
-        context.settings.load.add(sample, stats.queues);
+        context.settings.load.add(sample, &stats.queues);
         tokio::time::sleep(INTERVAL).await;
     }
 }
@@ -92,15 +126,18 @@ mod tests {
             name: "mails".to_owned(),
             jobs: Default::default(),
             receivers: 0,
+            is_paused: false,
             succeeded,
             failed: 1,
         };
         let history = LoadHistory::default();
         for at in 1..=1_000 {
-            history.add(Some(v1::LoadSample { unix_ms: at, ..Default::default() }), [stats(10 * at)].into());
+            history.add(Some(v1::LoadSample { unix_ms: at, ..Default::default() }), &[stats(10 * at)]);
         }
         assert_eq!([0, 990].map(|after| history.after(after).len()), [720, 10]);
-        for (namespace, succeeded, expected) in [(0, 10_010, 120), (0, 7, 7), (1, 10_010, 0)] {
+        let samples = history.of_queue(NamespaceId::DEFAULT, "mails");
+        assert_eq!((samples.len(), samples[719]), (720, v1::QueueSample { unix_ms: 1_000, done: 10, failed: 0 }));
+        for (namespace, succeeded, expected) in [(0, 10_010, 120), (0, 7, 117), (1, 10_010, 0)] {
             let mut queues = [v1::Queue { name: "mails".to_owned(), ..Default::default() }];
             history.fill_rates(&[stats(succeeded)], NamespaceId(namespace), &mut queues);
             assert_eq!((queues[0].done_last_minute, queues[0].failed_last_minute), (expected, 0));

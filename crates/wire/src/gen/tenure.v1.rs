@@ -1503,6 +1503,1075 @@ impl Outcome {
         }
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NewJob {
+    /// The data for the worker: at most 256 KiB.
+    #[prost(string, tag = "1")]
+    pub payload: ::prost::alloc::string::String,
+    /// Replaces `payload` for data that is not valid UTF-8.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub payload_bytes: ::prost::bytes::Bytes,
+    /// The job becomes ready this many milliseconds after the enqueue, even if the service was down in
+    /// between: at most 366 days. Default: 0.
+    #[prost(uint64, tag = "3")]
+    pub delay_ms: u64,
+    /// The job becomes ready at this time, in milliseconds since 1970 by the leader's clock; at
+    /// most 366 days ahead. A time in the past is ready at once. INVALID with `delay_ms`.
+    #[prost(uint64, tag = "4")]
+    pub run_at_unix_ms: u64,
+    /// -8 to 7. Higher priorities are delivered first, but after 20 deliveries in a row that skipped a
+    /// job of lower priority, the oldest such job is next. Default: 0.
+    #[prost(int32, tag = "5")]
+    pub priority: i32,
+    /// The job's FIFO group: at most 512 bytes. Jobs of one group are delivered in the order in which
+    /// they were enqueued, one at a time unless the queue's `group_in_flight` is higher. Default: no
+    /// group.
+    #[prost(string, tag = "6")]
+    pub group: ::prost::alloc::string::String,
+    /// The customer or team that the job belongs to: at most 512 bytes. Tenants with ready jobs are
+    /// served round robin.
+    #[prost(string, tag = "7")]
+    pub tenant: ::prost::alloc::string::String,
+    /// Merges requests for work that recurs, such as rebuilding an index: while a job of this queue
+    /// has this merge key, no second one is added. At most 512 bytes. INVALID with `key`.
+    #[prost(string, tag = "8")]
+    pub merge_key: ::prost::alloc::string::String,
+    /// How long `merge_key` stays taken. Default: UNTIL_DONE.
+    #[prost(enumeration = "MergeScope", tag = "9")]
+    pub merge_scope: i32,
+    /// How long `key` stays used after the job has ended: a minute to 100 years, in milliseconds.
+    /// Default: 604,800,000 (7 days).
+    #[prost(uint64, optional, tag = "10")]
+    pub key_retention_ms: ::core::option::Option<u64>,
+    /// What happens if `key` or `merge_key` is already taken. Default: RETURN_EXISTING.
+    #[prost(enumeration = "OnDuplicate", tag = "11")]
+    pub on_duplicate: i32,
+    /// How many attempts the job gets before it becomes dead: 1 to 1,000. Default: the queue's
+    /// setting, initially 20.
+    #[prost(uint32, optional, tag = "12")]
+    pub max_attempts: ::core::option::Option<u32>,
+    /// The visibility timeout, which is how long a delivery lasts without a heartbeat: 1,000 to
+    /// 43,200,000 ms (12 hours). Default: the queue's setting, initially 30,000.
+    #[prost(uint64, optional, tag = "13")]
+    pub visibility_ms: ::core::option::Option<u64>,
+    /// How long the job can still be read after it is done or cancelled: at most 2,592,000,000 ms (30
+    /// days). Default: the queue's setting, initially one day.
+    #[prost(uint64, optional, tag = "14")]
+    pub retention_ms: ::core::option::Option<u64>,
+    /// The job becomes dead if it is not delivered within this many milliseconds of the enqueue, even
+    /// if the service was down in between. At most 366 days, and longer than any delay. Default: no
+    /// limit.
+    #[prost(uint64, optional, tag = "15")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// At most 64 headers, 8,192 bytes in total. Commands get each one as an environment
+    /// variable: `TENURE_HEADER_` and the name in capitals, with `_` for everything but letters
+    /// and digits. Two names that result in the same variable are INVALID. No text of a job may
+    /// contain a zero byte, except the payload.
+    #[prost(btree_map = "string, string", tag = "16")]
+    pub headers: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The W3C `traceparent` of the caller's trace, which is passed on to the worker. It counts
+    /// towards the size of `headers`. A retry with the same request id must send the same value.
+    #[prost(string, tag = "17")]
+    pub traceparent: ::prost::alloc::string::String,
+    /// The W3C `tracestate` that goes with `traceparent`. It counts towards the size of `headers`.
+    #[prost(string, tag = "18")]
+    pub tracestate: ::prost::alloc::string::String,
+    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets the
+    /// first job, even after that is done or dead. Another payload is a MISMATCH. Cancelling or
+    /// purging the job frees the key only if the job was never delivered.
+    #[prost(string, tag = "19")]
+    pub key: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EnqueueRequest {
+    /// Required. The queue to add the jobs to: 1 to 255 bytes, without NUL.
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// Required. The jobs to add: 1 to 100.
+    #[prost(message, repeated, tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<NewJob>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EnqueueReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One result for each job, in the order of the request.
+    #[prost(message, repeated, tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<EnqueuedJob>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnqueuedJob {
+    /// Identifies the job, for example `1042-1`. For a duplicate, this is the existing job.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// A job with the same `key` or `merge_key` already existed, so nothing was added.
+    #[prost(bool, tag = "2")]
+    pub duplicate: bool,
+    /// For a duplicate: the state of the existing job, as named in Job.
+    #[prost(string, optional, tag = "3")]
+    pub state: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReceiveRequest {
+    /// Required. The queues to take jobs from: 1 to 64, searched in this order.
+    #[prost(string, repeated, tag = "1")]
+    pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The largest number of jobs: 1 to 100. Default: 1. Do not ask for more than you can work on at
+    /// once, because the visibility timeouts of all of them start now.
+    #[prost(uint32, optional, tag = "2")]
+    pub max: ::core::option::Option<u32>,
+    /// How long to wait for a job (long polling): at most 20,000 ms. Default: 0, which does not wait.
+    #[prost(uint64, tag = "3")]
+    pub wait_ms: u64,
+    /// The visibility timeout of these deliveries: 1,000 to 43,200,000 ms (12 hours). Default: the
+    /// job's setting, or else the queue's.
+    #[prost(uint64, optional, tag = "4")]
+    pub visibility_ms: ::core::option::Option<u64>,
+    /// A name for the worker's process, which appears in the job's details: at most 255 bytes. Jobs
+    /// that have expired at the same worker take their last attempt one at a time.
+    #[prost(string, tag = "5")]
+    pub worker: ::prost::alloc::string::String,
+    /// Only jobs of these FIFO groups, at most 64. Requires a single queue.
+    #[prost(string, repeated, tag = "6")]
+    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A name for this receive loop, at most 255 bytes. Each call ends earlier waits of the
+    /// same receiver, so that no job is delivered to a call that was abandoned. Parallel loops
+    /// need different names. Without a name, the wait ends with its call, or after `wait_ms`.
+    #[prost(string, tag = "7")]
+    pub receiver: ::prost::alloc::string::String,
+    /// Numbers the calls of `receiver` from 1, so that a lost response costs no attempt. Each try
+    /// needs a higher number, and each process new names. A call gets no jobs while a newer one waits
+    /// or has a job.
+    #[prost(uint64, tag = "8")]
+    pub sequence: u64,
+    /// The `sequence` of the newest call whose response was a success, or 0. The caller gives up all
+    /// calls between that one and this one: their jobs are released, unless they have expired.
+    #[prost(uint64, tag = "9")]
+    pub last_received: u64,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    /// With an id, a retry gets the same jobs again, if they fit into 16 KiB.
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReceiveReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The jobs that were delivered to the caller. Empty if none was available in time.
+    #[prost(message, repeated, tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<DeliveredJob>,
+    /// For Ack: the result for each receipt.
+    #[prost(message, repeated, tag = "3")]
+    pub settled: ::prost::alloc::vec::Vec<SettledReceipt>,
+    /// How long the call waited for a job, in milliseconds. A worker's deadline is the time when it
+    /// sent the call, plus `waited_ms` and `visibility_ms`, less a margin.
+    #[prost(uint64, tag = "4")]
+    pub waited_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeliveredJob {
+    /// Identifies the job, for example `1042-1`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The revision of the commit that delivered the job. It is a fencing token, and together
+    /// with `id` the receipt.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// The queue that the job came from.
+    #[prost(string, tag = "3")]
+    pub queue: ::prost::alloc::string::String,
+    /// The data that was enqueued for the worker.
+    #[prost(string, tag = "4")]
+    pub payload: ::prost::alloc::string::String,
+    /// Replaces `payload` for data that is not valid UTF-8.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub payload_bytes: ::prost::bytes::Bytes,
+    /// The number of this attempt, from 1.
+    #[prost(uint32, tag = "6")]
+    pub attempt: u32,
+    /// The job becomes dead after this many failed attempts.
+    #[prost(uint32, tag = "7")]
+    pub max_attempts: u32,
+    /// The visibility timeout: how long this worker has the job, in milliseconds from the delivery.
+    #[prost(uint64, tag = "8")]
+    pub visibility_ms: u64,
+    /// Milliseconds between the enqueue and this delivery.
+    #[prost(uint64, tag = "9")]
+    pub age_ms: u64,
+    /// -8 to 7. Higher priorities are delivered first.
+    #[prost(int32, tag = "10")]
+    pub priority: i32,
+    /// The job's FIFO group, or empty if it has none.
+    #[prost(string, tag = "11")]
+    pub group: ::prost::alloc::string::String,
+    /// The customer or team that the job belongs to, or empty.
+    #[prost(string, tag = "12")]
+    pub tenant: ::prost::alloc::string::String,
+    /// The names and values that were enqueued with the job.
+    #[prost(btree_map = "string, string", tag = "13")]
+    pub headers: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The W3C `traceparent` of the producer's trace, or empty.
+    #[prost(string, tag = "14")]
+    pub traceparent: ::prost::alloc::string::String,
+    /// The W3C `tracestate` that goes with `traceparent`.
+    #[prost(string, tag = "15")]
+    pub tracestate: ::prost::alloc::string::String,
+    /// The error of the previous attempt.
+    #[prost(string, tag = "16")]
+    pub last_error: ::prost::alloc::string::String,
+    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
+    /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and no
+    /// other work has it. A job that a restore has lost gets it again, if it has a `key` or is a
+    /// schedule's tick.
+    #[prost(string, tag = "17")]
+    pub effect_key: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, optional, tag = "18")]
+    pub key: ::core::option::Option<::prost::alloc::string::String>,
+    /// The scope of the job's steps: see `job_id` in IdempotencyBeginRequest. The permission to write
+    /// the queue allows all calls on these records.
+    #[prost(string, tag = "19")]
+    pub step_scope: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SettledReceipt {
+    /// The job that this result is for.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The job was already reported as done with the same receipt.
+    #[prost(bool, tag = "2")]
+    pub again: bool,
+    /// Why this receipt had no effect. Only with `each`.
+    #[prost(message, optional, tag = "3")]
+    pub error: ::core::option::Option<Error>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobReceipt {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// The outcome of the work, which is stored with the job: at most 16 KiB.
+    #[prost(string, tag = "3")]
+    pub result: ::prost::alloc::string::String,
+    /// Replaces `result` for data that is not valid UTF-8.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub result_bytes: ::prost::bytes::Bytes,
+    /// The job had a result, but it is too large or cannot be encoded.
+    #[prost(bool, tag = "5")]
+    pub result_dropped: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AckRequest {
+    /// Required. The deliveries to acknowledge: 1 to 100.
+    #[prost(message, repeated, tag = "1")]
+    pub receipts: ::prost::alloc::vec::Vec<JobReceipt>,
+    /// Handle each receipt separately. Otherwise one invalid receipt refuses the whole call.
+    #[prost(bool, tag = "2")]
+    pub each: bool,
+    /// Receive jobs in the same commit. Its `namespace` and `request` are ignored.
+    #[prost(message, optional, tag = "3")]
+    pub receive: ::core::option::Option<ReceiveRequest>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NackRequest {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// Milliseconds until the next attempt: at most 366 days. Default: the queue's backoff.
+    #[prost(uint64, optional, tag = "3")]
+    pub delay_ms: ::core::option::Option<u64>,
+    /// A human-readable reason. The first 1,024 bytes are stored.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// Do not try again: the job becomes dead.
+    #[prost(bool, tag = "5")]
+    pub dead: bool,
+    /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
+    #[prost(bool, tag = "6")]
+    pub abandoned: bool,
+    /// The handler has returned after it was asked to stop, and may or may not have finished. The job
+    /// becomes dead, so that a person decides. Like Ack, this is accepted late.
+    #[prost(bool, tag = "7")]
+    pub unconfirmed: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobReleaseRequest {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// The worker is stopping, and the job is not the cause: deliver it next, without a pause.
+    #[prost(bool, tag = "3")]
+    pub stopping: bool,
+    /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
+    #[prost(bool, tag = "4")]
+    pub abandoned: bool,
+    /// Snoozes the job for this many milliseconds: at most 366 days. Default: the growing pause.
+    #[prost(uint64, optional, tag = "5")]
+    pub delay_ms: ::core::option::Option<u64>,
+    /// Why the job waits, for its details. The first 1,024 bytes are stored.
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    /// If a step of the job needs a decision, pause until that is made, but at most ten minutes.
+    #[prost(bool, tag = "7")]
+    pub awaits_decision: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The job's state after this call, such as `backoff`, `ready` or `dead`.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// Milliseconds until the job can be delivered again. 0 if it is finished or does not pause.
+    #[prost(uint64, tag = "3")]
+    pub delay_ms: u64,
+    /// How many attempts the job has used. A released delivery does not count.
+    #[prost(uint32, tag = "4")]
+    pub attempt: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobHeartbeatRequest {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// The new visibility timeout, counted from now: 1,000 to 43,200,000 ms (12 hours). Default: the
+    /// timeout that the delivery began with.
+    #[prost(uint64, optional, tag = "3")]
+    pub extend_ms: ::core::option::Option<u64>,
+    /// A human-readable progress report: at most 16,384 bytes.
+    #[prost(string, tag = "4")]
+    pub progress: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobHeartbeatReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// Milliseconds until the extended visibility timeout expires.
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+    /// The job should be cancelled: stop, and nack it.
+    #[prost(bool, tag = "3")]
+    pub cancel_requested: bool,
+    /// The queue was paused, or something more urgent is ready. Release the job if that is cheap.
+    #[prost(bool, tag = "4")]
+    pub should_yield: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueCancelWaitRequest {
+    /// Required. The `receiver` that was passed to Receive: 1 to 255 bytes.
+    #[prost(string, tag = "1")]
+    pub receiver: ::prost::alloc::string::String,
+    /// As in Receive. Default: 0, which releases no job.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    /// As in Receive: the jobs of calls between this number and `sequence` are released.
+    #[prost(uint64, tag = "3")]
+    pub last_received: u64,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueCancelWaitReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The number of waits that ended.
+    #[prost(uint64, tag = "2")]
+    pub waits: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobCancelRequest {
+    /// Required. The job to cancel.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// An explanation, which is stored with the job if this call cancels it at once. The first 1,024
+    /// bytes are kept.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// Cancel the job even while it is being worked on. The receipt of its worker is then
+    /// FENCED.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RedriveRequest {
+    /// Required. The queue that has the dead jobs.
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// Only these jobs, at most 1,000. Default: all that match the other fields.
+    #[prost(string, repeated, tag = "2")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only jobs whose reason or last error contains this text.
+    #[prost(string, tag = "3")]
+    pub contains: ::prost::alloc::string::String,
+    /// Only jobs of this FIFO group.
+    #[prost(string, tag = "4")]
+    pub group: ::prost::alloc::string::String,
+    /// Move the jobs to this queue. Empty: they stay in their queue.
+    #[prost(string, tag = "5")]
+    pub to: ::prost::alloc::string::String,
+    /// How many jobs become ready per second, beginning now: at least 1. Default: all at once.
+    #[prost(uint64, optional, tag = "6")]
+    pub rate: ::core::option::Option<u64>,
+    /// The largest number of jobs in this call: 1 to 1,000. Default: 1,000. Ignored with `ids`.
+    #[prost(uint32, optional, tag = "7")]
+    pub max: ::core::option::Option<u32>,
+    /// `next` of the previous call: continue after this job.
+    #[prost(string, tag = "8")]
+    pub after: ::prost::alloc::string::String,
+    /// With `rate`: how many jobs the previous calls have redriven.
+    #[prost(uint64, tag = "9")]
+    pub before: u64,
+    /// Retry the jobs that pause after a failed attempt, instead of the dead ones. They keep their
+    /// count of attempts and their position. Snoozed jobs are left alone. INVALID with `to`.
+    #[prost(bool, tag = "10")]
+    pub backoff: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SweepReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// How many jobs this call redrove or deleted.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// How many jobs were not redriven, because another job has their `merge_key`, or
+    /// because the target queue is full.
+    #[prost(uint64, tag = "3")]
+    pub skipped: u64,
+    /// Empty if no jobs remain. Otherwise call again: for Redrive, pass this as `after`.
+    #[prost(string, tag = "4")]
+    pub next: ::prost::alloc::string::String,
+    /// For Redrive: the job that has the key of the first skipped job.
+    #[prost(string, tag = "5")]
+    pub key_holder: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgeRequest {
+    /// Required. The queue to delete jobs from. One call deletes at most 1,000.
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// The states of the jobs to delete. Default: all jobs that wait to be delivered or, with `ids`,
+    /// all that are not being worked on.
+    #[prost(string, repeated, tag = "2")]
+    pub states: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Required. The queue's name again, as a safeguard against mistakes.
+    #[prost(string, tag = "3")]
+    pub confirm: ::prost::alloc::string::String,
+    /// Also delete the queue, if it is empty afterwards.
+    #[prost(bool, tag = "4")]
+    pub remove: bool,
+    /// Only these jobs, at most 1,000. Default: all jobs in these states.
+    #[prost(string, repeated, tag = "5")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+/// Pauses the queue when too many deliveries fail, instead of making its jobs dead.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueBreaker {
+    /// Pause if more than this percentage of deliveries fail: 1 to 100. 0 removes the breaker.
+    #[prost(uint32, tag = "1")]
+    pub percent: u32,
+    /// The period over which failures are counted: 1,000 to 86,400,000 ms (one day). Default: 60,000.
+    #[prost(uint64, optional, tag = "2")]
+    pub window_ms: ::core::option::Option<u64>,
+    /// The smallest number of finished deliveries that can trip the breaker: 1 to 1,000,000.
+    /// Default: 10.
+    #[prost(uint64, optional, tag = "3")]
+    pub min: ::core::option::Option<u64>,
+    /// How long the queue pauses: 1,000 to 86,400,000 ms (one day). Default: 60,000.
+    #[prost(uint64, optional, tag = "4")]
+    pub pause_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueConfigureRequest {
+    /// Required. The queue to configure: 1 to 255 bytes, without NUL. It is created if necessary.
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// The settings to change. All others keep their values.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<QueueSettings>,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+/// Settings of a queue. In a request, fields that are left out stay the same. Responses contain
+/// all fields.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueSettings {
+    /// How long a delivery lasts without a heartbeat: 1,000 to 43,200,000 ms (12 hours). Default:
+    /// 30,000.
+    #[prost(uint64, optional, tag = "1")]
+    pub visibility_ms: ::core::option::Option<u64>,
+    /// Attempts before a job becomes dead: 1 to 1,000. Default: 20.
+    #[prost(uint32, optional, tag = "2")]
+    pub max_attempts: ::core::option::Option<u32>,
+    /// The pause after the first failure, in milliseconds. It doubles after each further failure, and
+    /// cannot exceed `backoff_max_ms`. Default: 5,000.
+    #[prost(uint64, optional, tag = "3")]
+    pub backoff_first_ms: ::core::option::Option<u64>,
+    /// The longest pause between attempts: at most 86,400,000 ms (one day). Default: 3,600,000 (one
+    /// hour).
+    #[prost(uint64, optional, tag = "4")]
+    pub backoff_max_ms: ::core::option::Option<u64>,
+    /// Use a random pause between 0 and the backoff. Default: true.
+    #[prost(bool, optional, tag = "5")]
+    pub jitter: ::core::option::Option<bool>,
+    /// How long a job can still be read after it is done or cancelled: at most 2,592,000,000 ms (30
+    /// days). Default: 86,400,000 (one day).
+    #[prost(uint64, optional, tag = "6")]
+    pub retention_ms: ::core::option::Option<u64>,
+    /// The largest number of done jobs to keep: at most 1,000,000. Default: 10,000.
+    #[prost(uint64, optional, tag = "7")]
+    pub done_max: ::core::option::Option<u64>,
+    /// How long dead jobs are kept, in milliseconds: one minute to 366 days. Default: 1,209,600,000
+    /// (14 days).
+    #[prost(uint64, optional, tag = "8")]
+    pub dead_retention_ms: ::core::option::Option<u64>,
+    /// How many jobs of one FIFO group can be worked on at once: 1 to 1,000. Default: 1.
+    #[prost(uint64, optional, tag = "9")]
+    pub group_in_flight: ::core::option::Option<u64>,
+    /// A dead job blocks its group until it is redriven, cancelled or purged. Default: false.
+    #[prost(bool, optional, tag = "10")]
+    pub dead_blocks_group: ::core::option::Option<bool>,
+    /// How many jobs of one tenant can be worked on at once. Default: 0, which means no limit.
+    #[prost(uint64, optional, tag = "11")]
+    pub tenant_in_flight: ::core::option::Option<u64>,
+    /// The round-robin weight of each tenant: 1 to 1,000. Tenants that are not listed keep their
+    /// weights; 1 is the default and removes the entry.
+    #[prost(btree_map = "string, uint32", tag = "12")]
+    pub weights: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u32,
+    >,
+    /// The largest number of unfinished jobs; more are refused with QUOTA. Default: 0, which means no
+    /// limit.
+    #[prost(uint64, optional, tag = "13")]
+    pub jobs_max: ::core::option::Option<u64>,
+    /// A circuit breaker, which pauses the queue when too many deliveries fail. It replaces the
+    /// previous breaker as a whole. Default: none.
+    #[prost(message, optional, tag = "14")]
+    pub breaker: ::core::option::Option<QueueBreaker>,
+    /// Deliver nothing. False resumes the queue, even after the breaker has tripped. Default: false.
+    #[prost(bool, optional, tag = "15")]
+    pub paused: ::core::option::Option<bool>,
+    /// How many jobs of the whole queue can be worked on at once, to protect the systems that they
+    /// call. Default: 0, which means no limit.
+    #[prost(uint64, optional, tag = "16")]
+    pub in_flight: ::core::option::Option<u64>,
+    /// How many deliveries may begin in any `rate_period_ms`, over all workers and including retries:
+    /// at most 1,000,000. They are spread evenly over the period plus a margin of a tenth, at most one
+    /// second, because workers are not equally fast. Default: 0, which means no limit.
+    #[prost(uint64, optional, tag = "17")]
+    pub rate_limit: ::core::option::Option<u64>,
+    /// The period of `rate_limit`: 100 to 86,400,000 ms (one day). Default: 1,000.
+    #[prost(uint64, optional, tag = "18")]
+    pub rate_period_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueConfigureReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// All of the queue's settings after the change.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<QueueSettings>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueGetRequest {
+    /// Required. The queue to read.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub stale: bool,
+    /// Also return the queue's `samples`.
+    #[prost(bool, tag = "3")]
+    pub samples: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueGetReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The queue's settings and job counts.
+    #[prost(message, optional, tag = "2")]
+    pub queue: ::core::option::Option<Queue>,
+    /// The last hour in steps of 5 seconds, oldest first, as far as the responding member has seen it.
+    /// Only if requested, and only for the 500 queues that have metrics.
+    #[prost(message, repeated, tag = "3")]
+    pub samples: ::prost::alloc::vec::Vec<QueueSample>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueSample {
+    /// The end of the step, in milliseconds since 1970 by the member's clock.
+    #[prost(uint64, tag = "1")]
+    pub unix_ms: u64,
+    /// The number of jobs that were acknowledged.
+    #[prost(uint32, tag = "2")]
+    pub done: u32,
+    /// The number of attempts that failed.
+    #[prost(uint32, tag = "3")]
+    pub failed: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Queue {
+    /// Identifies the queue within its namespace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The settings in force, including defaults.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<QueueSettings>,
+    /// The number of jobs that were enqueued for later.
+    #[prost(uint64, tag = "3")]
+    pub scheduled: u64,
+    /// The number of jobs that are pausing before their next attempt.
+    #[prost(uint64, tag = "4")]
+    pub backoff: u64,
+    /// The number of jobs that are waiting for an earlier job of their FIFO group.
+    #[prost(uint64, tag = "5")]
+    pub held: u64,
+    /// The number of jobs that are waiting for a worker.
+    #[prost(uint64, tag = "6")]
+    pub ready: u64,
+    /// The number of jobs that are being worked on.
+    #[prost(uint64, tag = "7")]
+    pub leased: u64,
+    /// The number of acknowledged jobs that are still kept.
+    #[prost(uint64, tag = "8")]
+    pub done: u64,
+    /// The number of dead letters: jobs that ran out of attempts, were rejected or expired.
+    #[prost(uint64, tag = "9")]
+    pub dead: u64,
+    /// The number of cancelled jobs that are still kept.
+    #[prost(uint64, tag = "10")]
+    pub cancelled: u64,
+    /// The number of Receive calls that are waiting for a job.
+    #[prost(uint64, tag = "11")]
+    pub receivers: u64,
+    /// The longest time for which any ready job has been ready, in milliseconds. Delays and backoff do
+    /// not count. 0 if no job is ready.
+    #[prost(uint64, tag = "12")]
+    pub oldest_ready_ms: u64,
+    /// The number of FIFO groups that have jobs.
+    #[prost(uint64, tag = "13")]
+    pub groups: u64,
+    /// Job counts for at most 100 tenants, sorted by name. Omitted in lists.
+    #[prost(message, repeated, tag = "15")]
+    pub tenants: ::prost::alloc::vec::Vec<TenantCount>,
+    /// Milliseconds until the circuit breaker resumes the queue. 0 if it has not tripped.
+    #[prost(uint64, tag = "16")]
+    pub pause_remaining_ms: u64,
+    /// The number of jobs that were acknowledged in the last minute, as far as the responding member
+    /// has seen. Only known for the 500 queues that have metrics, and otherwise 0.
+    #[prost(uint64, tag = "17")]
+    pub done_last_minute: u64,
+    /// Likewise, the number of attempts that failed in the last minute.
+    #[prost(uint64, tag = "18")]
+    pub failed_last_minute: u64,
+    /// The number of unfinished jobs that keep failing: they have failed five times, or at least once
+    /// while the queue's last ten attempts have all failed.
+    #[prost(uint64, tag = "19")]
+    pub failing: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TenantCount {
+    /// The `tenant` that the jobs were enqueued with.
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// The number of its jobs that are waiting for a worker.
+    #[prost(uint64, tag = "2")]
+    pub ready: u64,
+    /// The number of its jobs that are being worked on.
+    #[prost(uint64, tag = "3")]
+    pub leased: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueListRequest {
+    /// Only names with this prefix.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// The largest number of items in a page: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the names after this one.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueListReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One page of queues, sorted by name.
+    #[prost(message, repeated, tag = "2")]
+    pub queues: ::prost::alloc::vec::Vec<Queue>,
+    /// Pass this as `after` to get the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Job {
+    /// Identifies the job, for example `1042-1`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The queue that the job is in.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// `scheduled` (enqueued for later), `held` (behind an earlier job of its group), `ready`,
+    /// `leased` (being worked on), `backoff` (pausing before the next attempt), `done`, `dead` or
+    /// `cancelled`.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// The data for the worker. Empty once the job is done or cancelled.
+    #[prost(string, tag = "4")]
+    pub payload: ::prost::alloc::string::String,
+    /// Replaces `payload` for data that is not valid UTF-8.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub payload_bytes: ::prost::bytes::Bytes,
+    /// How many attempts the job has used, including a running one. Redrive resets it to 0.
+    #[prost(uint32, tag = "6")]
+    pub attempt: u32,
+    /// The token of the newest delivery. 0 before the first one.
+    #[prost(uint64, tag = "7")]
+    pub token: u64,
+    /// -8 to 7. Higher priorities are delivered first.
+    #[prost(int32, tag = "8")]
+    pub priority: i32,
+    /// The job's FIFO group, or empty if it has none.
+    #[prost(string, tag = "9")]
+    pub group: ::prost::alloc::string::String,
+    /// The customer or team that the job belongs to, or empty.
+    #[prost(string, tag = "10")]
+    pub tenant: ::prost::alloc::string::String,
+    /// The merge key that the job was enqueued with, or empty.
+    #[prost(string, tag = "11")]
+    pub merge_key: ::prost::alloc::string::String,
+    /// The names and values that were enqueued with the job.
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub headers: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The W3C `traceparent` of the producer's trace, or empty.
+    #[prost(string, tag = "13")]
+    pub traceparent: ::prost::alloc::string::String,
+    /// The W3C `tracestate` that goes with `traceparent`.
+    #[prost(string, tag = "15")]
+    pub tracestate: ::prost::alloc::string::String,
+    /// Milliseconds since the enqueue.
+    #[prost(uint64, tag = "16")]
+    pub age_ms: u64,
+    /// Milliseconds since the job was last delivered, returned or finished, or else since the enqueue.
+    #[prost(uint64, tag = "17")]
+    pub since_ms: u64,
+    /// Milliseconds until the next automatic change: the job becomes ready, its visibility timeout
+    /// expires, or its record is deleted. 0 while it is `ready` or `held`.
+    #[prost(uint64, tag = "18")]
+    pub remaining_ms: u64,
+    /// The worker that has the job, or that had it when it became done or cancelled.
+    #[prost(string, tag = "19")]
+    pub worker: ::prost::alloc::string::String,
+    /// The progress that the current worker last reported in a heartbeat.
+    #[prost(string, tag = "20")]
+    pub progress: ::prost::alloc::string::String,
+    /// Cancel was called, and the worker has not stopped yet.
+    #[prost(bool, tag = "21")]
+    pub cancel_requested: bool,
+    /// Why the job is dead or cancelled. For a done job, it is set only if the result is lost.
+    #[prost(string, tag = "22")]
+    pub reason: ::prost::alloc::string::String,
+    /// The outcome that the worker stored when it acknowledged the job.
+    #[prost(string, tag = "23")]
+    pub result: ::prost::alloc::string::String,
+    /// Replaces `result` for data that is not valid UTF-8.
+    #[prost(bytes = "bytes", tag = "24")]
+    pub result_bytes: ::prost::bytes::Bytes,
+    /// Past deliveries, the newest last. At most 32.
+    #[prost(message, repeated, tag = "25")]
+    pub attempts: ::prost::alloc::vec::Vec<PastAttempt>,
+    /// How often in a row workers have released the job. 255 means 255 or more.
+    #[prost(uint32, tag = "26")]
+    pub returned: u32,
+    /// Length of the payload in bytes, even if the payload is left out.
+    #[prost(uint64, tag = "27")]
+    pub payload_size: u64,
+    /// The idempotency key that all attempts of this job pass to other systems.
+    #[prost(string, tag = "28")]
+    pub effect_key: ::prost::alloc::string::String,
+    /// If the payload is left out or no longer kept: its first 120 bytes, if they are text.
+    #[prost(string, tag = "29")]
+    pub payload_start: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, optional, tag = "30")]
+    pub key: ::core::option::Option<::prost::alloc::string::String>,
+    /// The steps that the job has begun, in order. Empty in lists.
+    #[prost(message, repeated, tag = "31")]
+    pub steps: ::prost::alloc::vec::Vec<JobStep>,
+    /// How long the last delivery of a done or cancelled job took, in milliseconds, unless that
+    /// delivery is in `attempts`. It ended `since_ms` ago.
+    #[prost(uint64, optional, tag = "32")]
+    pub run_ms: ::core::option::Option<u64>,
+    /// In a search: only the job's key is still kept, with `id`, `queue`, `state`, `effect_key`,
+    /// `since_ms` and `remaining_ms`.
+    #[prost(bool, tag = "33")]
+    pub details_expired: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PastAttempt {
+    /// The number of this attempt, from 1.
+    #[prost(uint32, tag = "1")]
+    pub attempt: u32,
+    /// The fencing token of this delivery.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// The `worker` name that was passed to Receive.
+    #[prost(string, tag = "3")]
+    pub worker: ::prost::alloc::string::String,
+    /// Milliseconds since the attempt began.
+    #[prost(uint64, tag = "4")]
+    pub began_ms: u64,
+    /// Milliseconds since the attempt ended.
+    #[prost(uint64, tag = "5")]
+    pub ended_ms: u64,
+    /// How the attempt ended: `failed` (Nack), `expired` (the visibility timeout passed), `released`
+    /// (Release) or `abandoned`. After a late report: `succeeded` or `unconfirmed`.
+    #[prost(string, tag = "6")]
+    pub how: ::prost::alloc::string::String,
+    /// The `reason` that was passed to Nack, or a note that the visibility timeout expired.
+    #[prost(string, tag = "7")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobStep {
+    /// The name that the handler has given the step.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The state of its record, as named in IdempotencyRecord.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// The scope of its record.
+    #[prost(string, tag = "3")]
+    pub scope: ::prost::alloc::string::String,
+    /// The key of its record. Both are empty if the record was deleted, because the job has ended.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
+    /// Milliseconds since the step's first attempt began.
+    #[prost(uint64, tag = "5")]
+    pub began_ms: u64,
+    /// Milliseconds since the step got its result. Absent if it has none.
+    #[prost(uint64, optional, tag = "6")]
+    pub ended_ms: ::core::option::Option<u64>,
+    /// How many attempts the step has begun.
+    #[prost(uint32, tag = "7")]
+    pub attempts: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobGetRequest {
+    /// The job to read, for example `1042-1`. Set this, or `queue` and `key`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub stale: bool,
+    /// The queue to which the job was added.
+    #[prost(string, tag = "3")]
+    pub queue: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JobGetReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The job with its payload and its past attempts.
+    #[prost(message, optional, tag = "2")]
+    pub job: ::core::option::Option<Job>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobListRequest {
+    /// Required. The queue whose jobs to list.
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// Only jobs in this state, as named in Job, or `all`. Default: `ready`.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// The largest number of items in a page: 1 to 1,000. Default: 100.
+    #[prost(uint32, optional, tag = "3")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the jobs after this one.
+    #[prost(string, tag = "4")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub stale: bool,
+    /// Leave out payloads, and all past attempts but the newest.
+    #[prost(bool, tag = "6")]
+    pub brief: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JobListReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One page of jobs. Payloads above 1,024 bytes are omitted.
+    #[prost(message, repeated, tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// Pass this as `after` to get the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+}
+/// How long a job keeps its `merge_key`, so that another job with this key is a duplicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MergeScope {
+    /// Until the job is done, dead or cancelled.
+    UntilDone = 0,
+    /// Until the first delivery of the job.
+    UntilStarted = 1,
+}
+impl MergeScope {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::UntilDone => "UNTIL_DONE",
+            Self::UntilStarted => "UNTIL_STARTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "UNTIL_DONE" => Some(Self::UntilDone),
+            "UNTIL_STARTED" => Some(Self::UntilStarted),
+            _ => None,
+        }
+    }
+}
+/// What Enqueue does with a duplicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OnDuplicate {
+    /// Returns the existing job, marked as a duplicate.
+    ReturnExisting = 0,
+    /// Also replaces the payload of the job that has the `merge_key`. Refused once that job has been
+    /// delivered, because its effect key may have been used with the old payload.
+    ReplacePayload = 1,
+    /// Refuses the call with DUPLICATE.
+    Error = 2,
+}
+impl OnDuplicate {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::ReturnExisting => "RETURN_EXISTING",
+            Self::ReplacePayload => "REPLACE_PAYLOAD",
+            Self::Error => "ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RETURN_EXISTING" => Some(Self::ReturnExisting),
+            "REPLACE_PAYLOAD" => Some(Self::ReplacePayload),
+            "ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+method!(EnqueueRequest, "/tenure.v1.Queues/Enqueue", EnqueueReply, namespace);
+reply!(EnqueueReply, "tenure.v1", "EnqueueReply", header);
+method!(ReceiveRequest, "/tenure.v1.Queues/Receive", ReceiveReply, namespace);
+reply!(ReceiveReply, "tenure.v1", "ReceiveReply", header);
+method!(AckRequest, "/tenure.v1.Queues/Ack", ReceiveReply, namespace);
+method!(NackRequest, "/tenure.v1.Queues/Nack", MoveReply, namespace);
+reply!(MoveReply, "tenure.v1", "MoveReply", header);
+method!(JobReleaseRequest, "/tenure.v1.Queues/Release", MoveReply, namespace);
+method!(
+    JobHeartbeatRequest, "/tenure.v1.Queues/Heartbeat", JobHeartbeatReply, namespace
+);
+reply!(JobHeartbeatReply, "tenure.v1", "JobHeartbeatReply", header);
+method!(
+    QueueCancelWaitRequest, "/tenure.v1.Queues/CancelWait", QueueCancelWaitReply,
+    namespace
+);
+reply!(QueueCancelWaitReply, "tenure.v1", "QueueCancelWaitReply", header);
+method!(JobCancelRequest, "/tenure.v1.Queues/Cancel", MoveReply, namespace);
+method!(RedriveRequest, "/tenure.v1.Queues/Redrive", SweepReply, namespace);
+reply!(SweepReply, "tenure.v1", "SweepReply", header);
+method!(PurgeRequest, "/tenure.v1.Queues/Purge", SweepReply, namespace);
+method!(
+    QueueConfigureRequest, "/tenure.v1.Queues/Configure", QueueConfigureReply, namespace
+);
+reply!(QueueConfigureReply, "tenure.v1", "QueueConfigureReply", header);
+method!(QueueGetRequest, "/tenure.v1.Queues/Get", QueueGetReply, namespace);
+reply!(QueueGetReply, "tenure.v1", "QueueGetReply", header);
+method!(QueueListRequest, "/tenure.v1.Queues/List", QueueListReply, namespace);
+reply!(QueueListReply, "tenure.v1", "QueueListReply", header);
+method!(JobGetRequest, "/tenure.v1.Queues/GetJob", JobGetReply, namespace);
+reply!(JobGetReply, "tenure.v1", "JobGetReply", header);
+method!(JobListRequest, "/tenure.v1.Queues/ListJobs", JobListReply, namespace);
+reply!(JobListReply, "tenure.v1", "JobListReply", header);
 /// Identifies a request, to detect a different one under the same key. Fingerprints of
 /// different algorithms cannot be compared: then the request is refused with MISMATCH.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2156,6 +3225,65 @@ pub struct IdempotencyListReply {
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SearchRequest {
+    /// Required. A whole idempotency key, the effect key that was derived from one, or the id of a
+    /// job: at most 1,024 bytes.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// The `next` of the previous page.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+/// One page of at most about 50 matches, in no particular order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The matching records, without their checkpoints and results.
+    #[prost(message, repeated, tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<IdempotencyRecord>,
+    /// The matching jobs, as in a `brief` list. GetJob returns their details.
+    #[prost(message, repeated, tag = "3")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// The matching reservations.
+    #[prost(message, repeated, tag = "4")]
+    pub reservations: ::prost::alloc::vec::Vec<KeyedReservation>,
+    /// Pass this as `after` to get the next page, even if this one is empty. Empty on the last page.
+    #[prost(string, tag = "5")]
+    pub next: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyedReservation {
+    /// The pool that the units came from.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// The idempotency key that was passed to Reserve.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// `held`, `confirmed` or `returned`. A hold that is `cancelled` or `expired` is kept for a minute.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// The revision of the commit that granted the hold.
+    #[prost(uint64, tag = "4")]
+    pub token: u64,
+    /// The number of units. 0 if more than 4,294,967,295 were confirmed.
+    #[prost(uint64, tag = "5")]
+    pub quantity: u64,
+    /// Milliseconds since the units were confirmed or returned, or else since the grant.
+    #[prost(uint64, tag = "6")]
+    pub since_ms: u64,
+    /// Milliseconds until the hold expires or, if it has ended, until it is forgotten.
+    #[prost(uint64, tag = "7")]
+    pub remaining_ms: u64,
+    /// The key that was returned for other systems, as in ReserveReply.
+    #[prost(string, tag = "8")]
+    pub effect_key: ::prost::alloc::string::String,
+}
 method!(
     IdempotencyBeginRequest, "/tenure.v1.Idempotency/Begin", IdempotencyBeginReply,
     namespace
@@ -2210,6 +3338,8 @@ method!(
     namespace
 );
 reply!(IdempotencyListReply, "tenure.v1", "IdempotencyListReply", header);
+method!(SearchRequest, "/tenure.v1.Idempotency/Search", SearchReply, namespace);
+reply!(SearchReply, "tenure.v1", "SearchReply", header);
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRequest {
     /// Required. The key to read.
@@ -3753,1032 +4883,6 @@ method!(MemberTokenRequest, "/tenure.v1.Members/Token", MemberTokenReply);
 reply!(MemberTokenReply, "tenure.v1", "MemberTokenReply");
 method!(FinishUpgradeRequest, "/tenure.v1.Members/FinishUpgrade", FinishUpgradeReply);
 reply!(FinishUpgradeReply, "tenure.v1", "FinishUpgradeReply");
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NewJob {
-    /// The data for the worker: at most 256 KiB.
-    #[prost(string, tag = "1")]
-    pub payload: ::prost::alloc::string::String,
-    /// Replaces `payload` for data that is not valid UTF-8.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub payload_bytes: ::prost::bytes::Bytes,
-    /// The job becomes ready this many milliseconds after the enqueue, even if the service was down in
-    /// between: at most 366 days. Default: 0.
-    #[prost(uint64, tag = "3")]
-    pub delay_ms: u64,
-    /// The job becomes ready at this time, in milliseconds since 1970 by the leader's clock; at
-    /// most 366 days ahead. A time in the past is ready at once. INVALID with `delay_ms`.
-    #[prost(uint64, tag = "4")]
-    pub run_at_unix_ms: u64,
-    /// -8 to 7. Higher priorities are delivered first, but after 20 deliveries in a row that skipped a
-    /// job of lower priority, the oldest such job is next. Default: 0.
-    #[prost(int32, tag = "5")]
-    pub priority: i32,
-    /// The job's FIFO group: at most 512 bytes. Jobs of one group are delivered in the order in which
-    /// they were enqueued, one at a time unless the queue's `group_in_flight` is higher. Default: no
-    /// group.
-    #[prost(string, tag = "6")]
-    pub group: ::prost::alloc::string::String,
-    /// The customer or team that the job belongs to: at most 512 bytes. Tenants with ready jobs are
-    /// served round robin.
-    #[prost(string, tag = "7")]
-    pub tenant: ::prost::alloc::string::String,
-    /// Merges requests for work that recurs, such as rebuilding an index: while a job of this queue
-    /// has this merge key, no second one is added. At most 512 bytes. INVALID with `key`.
-    #[prost(string, tag = "8")]
-    pub merge_key: ::prost::alloc::string::String,
-    /// How long `merge_key` stays taken. Default: UNTIL_DONE.
-    #[prost(enumeration = "MergeScope", tag = "9")]
-    pub merge_scope: i32,
-    /// How long `key` stays used after the job has ended: a minute to 100 years, in milliseconds.
-    /// Default: 604,800,000 (7 days).
-    #[prost(uint64, optional, tag = "10")]
-    pub key_retention_ms: ::core::option::Option<u64>,
-    /// What happens if `key` or `merge_key` is already taken. Default: RETURN_EXISTING.
-    #[prost(enumeration = "OnDuplicate", tag = "11")]
-    pub on_duplicate: i32,
-    /// How many attempts the job gets before it becomes dead: 1 to 1,000. Default: the queue's
-    /// setting, initially 20.
-    #[prost(uint32, optional, tag = "12")]
-    pub max_attempts: ::core::option::Option<u32>,
-    /// The visibility timeout, which is how long a delivery lasts without a heartbeat: 1,000 to
-    /// 43,200,000 ms (12 hours). Default: the queue's setting, initially 30,000.
-    #[prost(uint64, optional, tag = "13")]
-    pub visibility_ms: ::core::option::Option<u64>,
-    /// How long the job can still be read after it is done or cancelled: at most 2,592,000,000 ms (30
-    /// days). Default: the queue's setting, initially one day.
-    #[prost(uint64, optional, tag = "14")]
-    pub retention_ms: ::core::option::Option<u64>,
-    /// The job becomes dead if it is not delivered within this many milliseconds of the enqueue, even
-    /// if the service was down in between. At most 366 days, and longer than any delay. Default: no
-    /// limit.
-    #[prost(uint64, optional, tag = "15")]
-    pub ttl_ms: ::core::option::Option<u64>,
-    /// At most 64 headers, 8,192 bytes in total. Commands get each one as an environment
-    /// variable: `TENURE_HEADER_` and the name in capitals, with `_` for everything but letters
-    /// and digits. Two names that result in the same variable are INVALID. No text of a job may
-    /// contain a zero byte, except the payload.
-    #[prost(btree_map = "string, string", tag = "16")]
-    pub headers: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The W3C `traceparent` of the caller's trace, which is passed on to the worker. It counts
-    /// towards the size of `headers`. A retry with the same request id must send the same value.
-    #[prost(string, tag = "17")]
-    pub traceparent: ::prost::alloc::string::String,
-    /// The W3C `tracestate` that goes with `traceparent`. It counts towards the size of `headers`.
-    #[prost(string, tag = "18")]
-    pub tracestate: ::prost::alloc::string::String,
-    /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets the
-    /// first job, even after that is done or dead. Another payload is a MISMATCH. Cancelling or
-    /// purging the job frees the key only if the job was never delivered.
-    #[prost(string, tag = "19")]
-    pub key: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EnqueueRequest {
-    /// Required. The queue to add the jobs to: 1 to 255 bytes, without NUL.
-    #[prost(string, tag = "1")]
-    pub queue: ::prost::alloc::string::String,
-    /// Required. The jobs to add: 1 to 100.
-    #[prost(message, repeated, tag = "2")]
-    pub jobs: ::prost::alloc::vec::Vec<NewJob>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EnqueueReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// One result for each job, in the order of the request.
-    #[prost(message, repeated, tag = "2")]
-    pub jobs: ::prost::alloc::vec::Vec<EnqueuedJob>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnqueuedJob {
-    /// Identifies the job, for example `1042-1`. For a duplicate, this is the existing job.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// A job with the same `key` or `merge_key` already existed, so nothing was added.
-    #[prost(bool, tag = "2")]
-    pub duplicate: bool,
-    /// For a duplicate: the state of the existing job, as named in Job.
-    #[prost(string, optional, tag = "3")]
-    pub state: ::core::option::Option<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReceiveRequest {
-    /// Required. The queues to take jobs from: 1 to 64, searched in this order.
-    #[prost(string, repeated, tag = "1")]
-    pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The largest number of jobs: 1 to 100. Default: 1. Do not ask for more than you can work on at
-    /// once, because the visibility timeouts of all of them start now.
-    #[prost(uint32, optional, tag = "2")]
-    pub max: ::core::option::Option<u32>,
-    /// How long to wait for a job (long polling): at most 20,000 ms. Default: 0, which does not wait.
-    #[prost(uint64, tag = "3")]
-    pub wait_ms: u64,
-    /// The visibility timeout of these deliveries: 1,000 to 43,200,000 ms (12 hours). Default: the
-    /// job's setting, or else the queue's.
-    #[prost(uint64, optional, tag = "4")]
-    pub visibility_ms: ::core::option::Option<u64>,
-    /// A name for the worker's process, which appears in the job's details: at most 255 bytes. Jobs
-    /// that have expired at the same worker take their last attempt one at a time.
-    #[prost(string, tag = "5")]
-    pub worker: ::prost::alloc::string::String,
-    /// Only jobs of these FIFO groups, at most 64. Requires a single queue.
-    #[prost(string, repeated, tag = "6")]
-    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// A name for this receive loop, at most 255 bytes. Each call ends earlier waits of the
-    /// same receiver, so that no job is delivered to a call that was abandoned. Parallel loops
-    /// need different names. Without a name, the wait ends with its call, or after `wait_ms`.
-    #[prost(string, tag = "7")]
-    pub receiver: ::prost::alloc::string::String,
-    /// Numbers the calls of `receiver` from 1, so that a lost response costs no attempt. Each try
-    /// needs a higher number, and each process new names. A call gets no jobs while a newer one waits
-    /// or has a job.
-    #[prost(uint64, tag = "8")]
-    pub sequence: u64,
-    /// The `sequence` of the newest call whose response was a success, or 0. The caller gives up all
-    /// calls between that one and this one: their jobs are released, unless they have expired.
-    #[prost(uint64, tag = "9")]
-    pub last_received: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    /// With an id, a retry gets the same jobs again, if they fit into 16 KiB.
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReceiveReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The jobs that were delivered to the caller. Empty if none was available in time.
-    #[prost(message, repeated, tag = "2")]
-    pub jobs: ::prost::alloc::vec::Vec<DeliveredJob>,
-    /// For Ack: the result for each receipt.
-    #[prost(message, repeated, tag = "3")]
-    pub settled: ::prost::alloc::vec::Vec<SettledReceipt>,
-    /// How long the call waited for a job, in milliseconds. A worker's deadline is the time when it
-    /// sent the call, plus `waited_ms` and `visibility_ms`, less a margin.
-    #[prost(uint64, tag = "4")]
-    pub waited_ms: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeliveredJob {
-    /// Identifies the job, for example `1042-1`.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The revision of the commit that delivered the job. It is a fencing token, and together
-    /// with `id` the receipt.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// The queue that the job came from.
-    #[prost(string, tag = "3")]
-    pub queue: ::prost::alloc::string::String,
-    /// The data that was enqueued for the worker.
-    #[prost(string, tag = "4")]
-    pub payload: ::prost::alloc::string::String,
-    /// Replaces `payload` for data that is not valid UTF-8.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub payload_bytes: ::prost::bytes::Bytes,
-    /// The number of this attempt, from 1.
-    #[prost(uint32, tag = "6")]
-    pub attempt: u32,
-    /// The job becomes dead after this many failed attempts.
-    #[prost(uint32, tag = "7")]
-    pub max_attempts: u32,
-    /// The visibility timeout: how long this worker has the job, in milliseconds from the delivery.
-    #[prost(uint64, tag = "8")]
-    pub visibility_ms: u64,
-    /// Milliseconds between the enqueue and this delivery.
-    #[prost(uint64, tag = "9")]
-    pub age_ms: u64,
-    /// -8 to 7. Higher priorities are delivered first.
-    #[prost(int32, tag = "10")]
-    pub priority: i32,
-    /// The job's FIFO group, or empty if it has none.
-    #[prost(string, tag = "11")]
-    pub group: ::prost::alloc::string::String,
-    /// The customer or team that the job belongs to, or empty.
-    #[prost(string, tag = "12")]
-    pub tenant: ::prost::alloc::string::String,
-    /// The names and values that were enqueued with the job.
-    #[prost(btree_map = "string, string", tag = "13")]
-    pub headers: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The W3C `traceparent` of the producer's trace, or empty.
-    #[prost(string, tag = "14")]
-    pub traceparent: ::prost::alloc::string::String,
-    /// The W3C `tracestate` that goes with `traceparent`.
-    #[prost(string, tag = "15")]
-    pub tracestate: ::prost::alloc::string::String,
-    /// The error of the previous attempt.
-    #[prost(string, tag = "16")]
-    pub last_error: ::prost::alloc::string::String,
-    /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
-    /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and no
-    /// other work has it. A job that a restore has lost gets it again, if it has a `key` or is a
-    /// schedule's tick.
-    #[prost(string, tag = "17")]
-    pub effect_key: ::prost::alloc::string::String,
-    /// The idempotency key that the job was enqueued with.
-    #[prost(string, optional, tag = "18")]
-    pub key: ::core::option::Option<::prost::alloc::string::String>,
-    /// The scope of the job's steps: see `job_id` in IdempotencyBeginRequest. The permission to write
-    /// the queue allows all calls on these records.
-    #[prost(string, tag = "19")]
-    pub step_scope: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SettledReceipt {
-    /// The job that this result is for.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The job was already reported as done with the same receipt.
-    #[prost(bool, tag = "2")]
-    pub again: bool,
-    /// Why this receipt had no effect. Only with `each`.
-    #[prost(message, optional, tag = "3")]
-    pub error: ::core::option::Option<Error>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobReceipt {
-    /// Required. The job's id, as returned by Receive.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Required. The token of the delivery, as returned by Receive.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// The outcome of the work, which is stored with the job: at most 16 KiB.
-    #[prost(string, tag = "3")]
-    pub result: ::prost::alloc::string::String,
-    /// Replaces `result` for data that is not valid UTF-8.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub result_bytes: ::prost::bytes::Bytes,
-    /// The job had a result, but it is too large or cannot be encoded.
-    #[prost(bool, tag = "5")]
-    pub result_dropped: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AckRequest {
-    /// Required. The deliveries to acknowledge: 1 to 100.
-    #[prost(message, repeated, tag = "1")]
-    pub receipts: ::prost::alloc::vec::Vec<JobReceipt>,
-    /// Handle each receipt separately. Otherwise one invalid receipt refuses the whole call.
-    #[prost(bool, tag = "2")]
-    pub each: bool,
-    /// Receive jobs in the same commit. Its `namespace` and `request` are ignored.
-    #[prost(message, optional, tag = "3")]
-    pub receive: ::core::option::Option<ReceiveRequest>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NackRequest {
-    /// Required. The job's id, as returned by Receive.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Required. The token of the delivery, as returned by Receive.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// Milliseconds until the next attempt: at most 366 days. Default: the queue's backoff.
-    #[prost(uint64, optional, tag = "3")]
-    pub delay_ms: ::core::option::Option<u64>,
-    /// A human-readable reason. The first 1,024 bytes are stored.
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-    /// Do not try again: the job becomes dead.
-    #[prost(bool, tag = "5")]
-    pub dead: bool,
-    /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
-    #[prost(bool, tag = "6")]
-    pub abandoned: bool,
-    /// The handler has returned after it was asked to stop, and may or may not have finished. The job
-    /// becomes dead, so that a person decides. Like Ack, this is accepted late.
-    #[prost(bool, tag = "7")]
-    pub unconfirmed: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobReleaseRequest {
-    /// Required. The job's id, as returned by Receive.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Required. The token of the delivery, as returned by Receive.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// The worker is stopping, and the job is not the cause: deliver it next, without a pause.
-    #[prost(bool, tag = "3")]
-    pub stopping: bool,
-    /// The handler is still running. If it succeeds after all, this receipt can acknowledge the job.
-    #[prost(bool, tag = "4")]
-    pub abandoned: bool,
-    /// Snoozes the job for this many milliseconds: at most 366 days. Default: the growing pause.
-    #[prost(uint64, optional, tag = "5")]
-    pub delay_ms: ::core::option::Option<u64>,
-    /// Why the job waits, for its details. The first 1,024 bytes are stored.
-    #[prost(string, tag = "6")]
-    pub reason: ::prost::alloc::string::String,
-    /// If a step of the job needs a decision, pause until that is made, but at most ten minutes.
-    #[prost(bool, tag = "7")]
-    pub awaits_decision: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The job's state after this call, such as `backoff`, `ready` or `dead`.
-    #[prost(string, tag = "2")]
-    pub state: ::prost::alloc::string::String,
-    /// Milliseconds until the job can be delivered again. 0 if it is finished or does not pause.
-    #[prost(uint64, tag = "3")]
-    pub delay_ms: u64,
-    /// How many attempts the job has used. A released delivery does not count.
-    #[prost(uint32, tag = "4")]
-    pub attempt: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobHeartbeatRequest {
-    /// Required. The job's id, as returned by Receive.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Required. The token of the delivery, as returned by Receive.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// The new visibility timeout, counted from now: 1,000 to 43,200,000 ms (12 hours). Default: the
-    /// timeout that the delivery began with.
-    #[prost(uint64, optional, tag = "3")]
-    pub extend_ms: ::core::option::Option<u64>,
-    /// A human-readable progress report: at most 16,384 bytes.
-    #[prost(string, tag = "4")]
-    pub progress: ::prost::alloc::string::String,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobHeartbeatReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// Milliseconds until the extended visibility timeout expires.
-    #[prost(uint64, tag = "2")]
-    pub remaining_ms: u64,
-    /// The job should be cancelled: stop, and nack it.
-    #[prost(bool, tag = "3")]
-    pub cancel_requested: bool,
-    /// The queue was paused, or something more urgent is ready. Release the job if that is cheap.
-    #[prost(bool, tag = "4")]
-    pub should_yield: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueCancelWaitRequest {
-    /// Required. The `receiver` that was passed to Receive: 1 to 255 bytes.
-    #[prost(string, tag = "1")]
-    pub receiver: ::prost::alloc::string::String,
-    /// As in Receive. Default: 0, which releases no job.
-    #[prost(uint64, tag = "2")]
-    pub sequence: u64,
-    /// As in Receive: the jobs of calls between this number and `sequence` are released.
-    #[prost(uint64, tag = "3")]
-    pub last_received: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueCancelWaitReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The number of waits that ended.
-    #[prost(uint64, tag = "2")]
-    pub waits: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobCancelRequest {
-    /// Required. The job to cancel.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// An explanation, which is stored with the job if this call cancels it at once. The first 1,024
-    /// bytes are kept.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// Cancel the job even while it is being worked on. The receipt of its worker is then
-    /// FENCED.
-    #[prost(bool, tag = "3")]
-    pub force: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RedriveRequest {
-    /// Required. The queue that has the dead jobs.
-    #[prost(string, tag = "1")]
-    pub queue: ::prost::alloc::string::String,
-    /// Only these jobs, at most 1,000. Default: all that match the other fields.
-    #[prost(string, repeated, tag = "2")]
-    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Only jobs whose reason or last error contains this text.
-    #[prost(string, tag = "3")]
-    pub contains: ::prost::alloc::string::String,
-    /// Only jobs of this FIFO group.
-    #[prost(string, tag = "4")]
-    pub group: ::prost::alloc::string::String,
-    /// Move the jobs to this queue. Empty: they stay in their queue.
-    #[prost(string, tag = "5")]
-    pub to: ::prost::alloc::string::String,
-    /// How many jobs become ready per second, beginning now: at least 1. Default: all at once.
-    #[prost(uint64, optional, tag = "6")]
-    pub rate: ::core::option::Option<u64>,
-    /// The largest number of jobs in this call: 1 to 1,000. Default: 1,000. Ignored with `ids`.
-    #[prost(uint32, optional, tag = "7")]
-    pub max: ::core::option::Option<u32>,
-    /// `next` of the previous call: continue after this job.
-    #[prost(string, tag = "8")]
-    pub after: ::prost::alloc::string::String,
-    /// With `rate`: how many jobs the previous calls have redriven.
-    #[prost(uint64, tag = "9")]
-    pub before: u64,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SweepReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// How many jobs this call redrove or deleted.
-    #[prost(uint64, tag = "2")]
-    pub count: u64,
-    /// How many jobs were not redriven, because another job has their `merge_key`, or
-    /// because the target queue is full.
-    #[prost(uint64, tag = "3")]
-    pub skipped: u64,
-    /// Empty if no jobs remain. Otherwise call again: for Redrive, pass this as `after`.
-    #[prost(string, tag = "4")]
-    pub next: ::prost::alloc::string::String,
-    /// For Redrive: the job that has the key of the first skipped job.
-    #[prost(string, tag = "5")]
-    pub key_holder: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PurgeRequest {
-    /// Required. The queue to delete jobs from. One call deletes at most 1,000.
-    #[prost(string, tag = "1")]
-    pub queue: ::prost::alloc::string::String,
-    /// The states of the jobs to delete. Default: all jobs that wait to be delivered or, with `ids`,
-    /// all that are not being worked on.
-    #[prost(string, repeated, tag = "2")]
-    pub states: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Required. The queue's name again, as a safeguard against mistakes.
-    #[prost(string, tag = "3")]
-    pub confirm: ::prost::alloc::string::String,
-    /// Also delete the queue, if it is empty afterwards.
-    #[prost(bool, tag = "4")]
-    pub remove: bool,
-    /// Only these jobs, at most 1,000. Default: all jobs in these states.
-    #[prost(string, repeated, tag = "5")]
-    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-/// Pauses the queue when too many deliveries fail, instead of making its jobs dead.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueBreaker {
-    /// Pause if more than this percentage of deliveries fail: 1 to 100. 0 removes the breaker.
-    #[prost(uint32, tag = "1")]
-    pub percent: u32,
-    /// The period over which failures are counted: 1,000 to 86,400,000 ms (one day). Default: 60,000.
-    #[prost(uint64, optional, tag = "2")]
-    pub window_ms: ::core::option::Option<u64>,
-    /// The smallest number of finished deliveries that can trip the breaker: 1 to 1,000,000.
-    /// Default: 10.
-    #[prost(uint64, optional, tag = "3")]
-    pub min: ::core::option::Option<u64>,
-    /// How long the queue pauses: 1,000 to 86,400,000 ms (one day). Default: 60,000.
-    #[prost(uint64, optional, tag = "4")]
-    pub pause_ms: ::core::option::Option<u64>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct QueueConfigureRequest {
-    /// Required. The queue to configure: 1 to 255 bytes, without NUL. It is created if necessary.
-    #[prost(string, tag = "1")]
-    pub queue: ::prost::alloc::string::String,
-    /// The settings to change. All others keep their values.
-    #[prost(message, optional, tag = "2")]
-    pub settings: ::core::option::Option<QueueSettings>,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "15")]
-    pub request: ::core::option::Option<RequestMeta>,
-}
-/// Settings of a queue. In a request, fields that are left out stay the same. Responses contain
-/// all fields.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct QueueSettings {
-    /// How long a delivery lasts without a heartbeat: 1,000 to 43,200,000 ms (12 hours). Default:
-    /// 30,000.
-    #[prost(uint64, optional, tag = "1")]
-    pub visibility_ms: ::core::option::Option<u64>,
-    /// Attempts before a job becomes dead: 1 to 1,000. Default: 20.
-    #[prost(uint32, optional, tag = "2")]
-    pub max_attempts: ::core::option::Option<u32>,
-    /// The pause after the first failure, in milliseconds. It doubles after each further failure, and
-    /// cannot exceed `backoff_max_ms`. Default: 5,000.
-    #[prost(uint64, optional, tag = "3")]
-    pub backoff_first_ms: ::core::option::Option<u64>,
-    /// The longest pause between attempts: at most 86,400,000 ms (one day). Default: 3,600,000 (one
-    /// hour).
-    #[prost(uint64, optional, tag = "4")]
-    pub backoff_max_ms: ::core::option::Option<u64>,
-    /// Use a random pause between 0 and the backoff. Default: true.
-    #[prost(bool, optional, tag = "5")]
-    pub jitter: ::core::option::Option<bool>,
-    /// How long a job can still be read after it is done or cancelled: at most 2,592,000,000 ms (30
-    /// days). Default: 86,400,000 (one day).
-    #[prost(uint64, optional, tag = "6")]
-    pub retention_ms: ::core::option::Option<u64>,
-    /// The largest number of done jobs to keep: at most 1,000,000. Default: 10,000.
-    #[prost(uint64, optional, tag = "7")]
-    pub done_max: ::core::option::Option<u64>,
-    /// How long dead jobs are kept, in milliseconds: one minute to 366 days. Default: 1,209,600,000
-    /// (14 days).
-    #[prost(uint64, optional, tag = "8")]
-    pub dead_retention_ms: ::core::option::Option<u64>,
-    /// How many jobs of one FIFO group can be worked on at once: 1 to 1,000. Default: 1.
-    #[prost(uint64, optional, tag = "9")]
-    pub group_in_flight: ::core::option::Option<u64>,
-    /// A dead job blocks its group until it is redriven, cancelled or purged. Default: false.
-    #[prost(bool, optional, tag = "10")]
-    pub dead_blocks_group: ::core::option::Option<bool>,
-    /// How many jobs of one tenant can be worked on at once. Default: 0, which means no limit.
-    #[prost(uint64, optional, tag = "11")]
-    pub tenant_in_flight: ::core::option::Option<u64>,
-    /// The round-robin weight of each tenant: 1 to 1,000. Tenants that are not listed keep their
-    /// weights; 1 is the default and removes the entry.
-    #[prost(btree_map = "string, uint32", tag = "12")]
-    pub weights: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        u32,
-    >,
-    /// The largest number of unfinished jobs; more are refused with QUOTA. Default: 0, which means no
-    /// limit.
-    #[prost(uint64, optional, tag = "13")]
-    pub jobs_max: ::core::option::Option<u64>,
-    /// A circuit breaker, which pauses the queue when too many deliveries fail. It replaces the
-    /// previous breaker as a whole. Default: none.
-    #[prost(message, optional, tag = "14")]
-    pub breaker: ::core::option::Option<QueueBreaker>,
-    /// Deliver nothing. False resumes the queue, even after the breaker has tripped. Default: false.
-    #[prost(bool, optional, tag = "15")]
-    pub paused: ::core::option::Option<bool>,
-    /// How many jobs of the whole queue can be worked on at once, to protect the systems that they
-    /// call. Default: 0, which means no limit.
-    #[prost(uint64, optional, tag = "16")]
-    pub in_flight: ::core::option::Option<u64>,
-    /// How many deliveries may begin in any `rate_period_ms`, over all workers and including retries:
-    /// at most 1,000,000. They are spread evenly over the period plus a margin of a tenth, at most one
-    /// second, because workers are not equally fast. Default: 0, which means no limit.
-    #[prost(uint64, optional, tag = "17")]
-    pub rate_limit: ::core::option::Option<u64>,
-    /// The period of `rate_limit`: 100 to 86,400,000 ms (one day). Default: 1,000.
-    #[prost(uint64, optional, tag = "18")]
-    pub rate_period_ms: ::core::option::Option<u64>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct QueueConfigureReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// All of the queue's settings after the change.
-    #[prost(message, optional, tag = "2")]
-    pub settings: ::core::option::Option<QueueSettings>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueGetRequest {
-    /// Required. The queue to read.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(bool, tag = "2")]
-    pub stale: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct QueueGetReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The queue's settings and job counts.
-    #[prost(message, optional, tag = "2")]
-    pub queue: ::core::option::Option<Queue>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Queue {
-    /// Identifies the queue within its namespace.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The settings in force, including defaults.
-    #[prost(message, optional, tag = "2")]
-    pub settings: ::core::option::Option<QueueSettings>,
-    /// The number of jobs that were enqueued for later.
-    #[prost(uint64, tag = "3")]
-    pub scheduled: u64,
-    /// The number of jobs that are pausing before their next attempt.
-    #[prost(uint64, tag = "4")]
-    pub backoff: u64,
-    /// The number of jobs that are waiting for an earlier job of their FIFO group.
-    #[prost(uint64, tag = "5")]
-    pub held: u64,
-    /// The number of jobs that are waiting for a worker.
-    #[prost(uint64, tag = "6")]
-    pub ready: u64,
-    /// The number of jobs that are being worked on.
-    #[prost(uint64, tag = "7")]
-    pub leased: u64,
-    /// The number of acknowledged jobs that are still kept.
-    #[prost(uint64, tag = "8")]
-    pub done: u64,
-    /// The number of dead letters: jobs that ran out of attempts, were rejected or expired.
-    #[prost(uint64, tag = "9")]
-    pub dead: u64,
-    /// The number of cancelled jobs that are still kept.
-    #[prost(uint64, tag = "10")]
-    pub cancelled: u64,
-    /// The number of Receive calls that are waiting for a job.
-    #[prost(uint64, tag = "11")]
-    pub receivers: u64,
-    /// The longest time for which any ready job has been ready, in milliseconds. Delays and backoff do
-    /// not count. 0 if no job is ready.
-    #[prost(uint64, tag = "12")]
-    pub oldest_ready_ms: u64,
-    /// The number of FIFO groups that have jobs.
-    #[prost(uint64, tag = "13")]
-    pub groups: u64,
-    /// Job counts for at most 100 tenants, sorted by name. Omitted in lists.
-    #[prost(message, repeated, tag = "15")]
-    pub tenants: ::prost::alloc::vec::Vec<TenantCount>,
-    /// Milliseconds until the circuit breaker resumes the queue. 0 if it has not tripped.
-    #[prost(uint64, tag = "16")]
-    pub pause_remaining_ms: u64,
-    /// The number of jobs that were acknowledged in the last minute, as far as the responding member
-    /// has seen. Only known for the 500 queues that have metrics, and otherwise 0.
-    #[prost(uint64, tag = "17")]
-    pub done_last_minute: u64,
-    /// Likewise, the number of attempts that failed in the last minute.
-    #[prost(uint64, tag = "18")]
-    pub failed_last_minute: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TenantCount {
-    /// The `tenant` that the jobs were enqueued with.
-    #[prost(string, tag = "1")]
-    pub tenant: ::prost::alloc::string::String,
-    /// The number of its jobs that are waiting for a worker.
-    #[prost(uint64, tag = "2")]
-    pub ready: u64,
-    /// The number of its jobs that are being worked on.
-    #[prost(uint64, tag = "3")]
-    pub leased: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueListRequest {
-    /// Only names with this prefix.
-    #[prost(string, tag = "1")]
-    pub prefix: ::prost::alloc::string::String,
-    /// The largest number of items in a page: 1 to 1,000. Default: 100.
-    #[prost(uint32, optional, tag = "2")]
-    pub limit: ::core::option::Option<u32>,
-    /// `next` of the previous page: list the names after this one.
-    #[prost(string, tag = "3")]
-    pub after: ::prost::alloc::string::String,
-    #[prost(bool, tag = "4")]
-    pub stale: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct QueueListReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// One page of queues, sorted by name.
-    #[prost(message, repeated, tag = "2")]
-    pub queues: ::prost::alloc::vec::Vec<Queue>,
-    /// Pass this as `after` to get the next page. Empty on the last page.
-    #[prost(string, tag = "3")]
-    pub next: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Job {
-    /// Identifies the job, for example `1042-1`.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The queue that the job is in.
-    #[prost(string, tag = "2")]
-    pub queue: ::prost::alloc::string::String,
-    /// `scheduled` (enqueued for later), `held` (behind an earlier job of its group), `ready`,
-    /// `leased` (being worked on), `backoff` (pausing before the next attempt), `done`, `dead` or
-    /// `cancelled`.
-    #[prost(string, tag = "3")]
-    pub state: ::prost::alloc::string::String,
-    /// The data for the worker. Empty once the job is done or cancelled.
-    #[prost(string, tag = "4")]
-    pub payload: ::prost::alloc::string::String,
-    /// Replaces `payload` for data that is not valid UTF-8.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub payload_bytes: ::prost::bytes::Bytes,
-    /// How many attempts the job has used, including a running one. Redrive resets it to 0.
-    #[prost(uint32, tag = "6")]
-    pub attempt: u32,
-    /// The token of the newest delivery. 0 before the first one.
-    #[prost(uint64, tag = "7")]
-    pub token: u64,
-    /// -8 to 7. Higher priorities are delivered first.
-    #[prost(int32, tag = "8")]
-    pub priority: i32,
-    /// The job's FIFO group, or empty if it has none.
-    #[prost(string, tag = "9")]
-    pub group: ::prost::alloc::string::String,
-    /// The customer or team that the job belongs to, or empty.
-    #[prost(string, tag = "10")]
-    pub tenant: ::prost::alloc::string::String,
-    /// The merge key that the job was enqueued with, or empty.
-    #[prost(string, tag = "11")]
-    pub merge_key: ::prost::alloc::string::String,
-    /// The names and values that were enqueued with the job.
-    #[prost(btree_map = "string, string", tag = "12")]
-    pub headers: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The W3C `traceparent` of the producer's trace, or empty.
-    #[prost(string, tag = "13")]
-    pub traceparent: ::prost::alloc::string::String,
-    /// The W3C `tracestate` that goes with `traceparent`.
-    #[prost(string, tag = "15")]
-    pub tracestate: ::prost::alloc::string::String,
-    /// Milliseconds since the enqueue.
-    #[prost(uint64, tag = "16")]
-    pub age_ms: u64,
-    /// Milliseconds since the job was last delivered, returned or finished, or else since the enqueue.
-    #[prost(uint64, tag = "17")]
-    pub since_ms: u64,
-    /// Milliseconds until the next automatic change: the job becomes ready, its visibility timeout
-    /// expires, or its record is deleted. 0 while it is `ready` or `held`.
-    #[prost(uint64, tag = "18")]
-    pub remaining_ms: u64,
-    /// The worker that has the job. Empty unless the job is `leased`.
-    #[prost(string, tag = "19")]
-    pub worker: ::prost::alloc::string::String,
-    /// The progress that the current worker last reported in a heartbeat.
-    #[prost(string, tag = "20")]
-    pub progress: ::prost::alloc::string::String,
-    /// Cancel was called, and the worker has not stopped yet.
-    #[prost(bool, tag = "21")]
-    pub cancel_requested: bool,
-    /// Why the job is dead or cancelled. For a done job, it is set only if the result is lost.
-    #[prost(string, tag = "22")]
-    pub reason: ::prost::alloc::string::String,
-    /// The outcome that the worker stored when it acknowledged the job.
-    #[prost(string, tag = "23")]
-    pub result: ::prost::alloc::string::String,
-    /// Replaces `result` for data that is not valid UTF-8.
-    #[prost(bytes = "bytes", tag = "24")]
-    pub result_bytes: ::prost::bytes::Bytes,
-    /// Past deliveries, the newest last. At most 32.
-    #[prost(message, repeated, tag = "25")]
-    pub attempts: ::prost::alloc::vec::Vec<PastAttempt>,
-    /// How often in a row workers have released the job. 255 means 255 or more.
-    #[prost(uint32, tag = "26")]
-    pub returned: u32,
-    /// Length of the payload in bytes, even if the payload is left out.
-    #[prost(uint64, tag = "27")]
-    pub payload_size: u64,
-    /// The idempotency key that all attempts of this job pass to other systems.
-    #[prost(string, tag = "28")]
-    pub effect_key: ::prost::alloc::string::String,
-    /// For a dead job in a list that leaves the payload out: its first 120 bytes, if they are text.
-    #[prost(string, tag = "29")]
-    pub payload_start: ::prost::alloc::string::String,
-    /// The idempotency key that the job was enqueued with.
-    #[prost(string, optional, tag = "30")]
-    pub key: ::core::option::Option<::prost::alloc::string::String>,
-    /// The steps that the job has begun, in order. Empty in lists, and once it is done or cancelled.
-    #[prost(message, repeated, tag = "31")]
-    pub steps: ::prost::alloc::vec::Vec<JobStep>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PastAttempt {
-    /// The number of this attempt, from 1.
-    #[prost(uint32, tag = "1")]
-    pub attempt: u32,
-    /// The fencing token of this delivery.
-    #[prost(uint64, tag = "2")]
-    pub token: u64,
-    /// The `worker` name that was passed to Receive.
-    #[prost(string, tag = "3")]
-    pub worker: ::prost::alloc::string::String,
-    /// Milliseconds since the attempt began.
-    #[prost(uint64, tag = "4")]
-    pub began_ms: u64,
-    /// Milliseconds since the attempt ended.
-    #[prost(uint64, tag = "5")]
-    pub ended_ms: u64,
-    /// How the attempt ended: `failed` (Nack), `expired` (the visibility timeout passed), `released`
-    /// (Release) or `abandoned`. After a late report: `succeeded` or `unconfirmed`.
-    #[prost(string, tag = "6")]
-    pub how: ::prost::alloc::string::String,
-    /// The `reason` that was passed to Nack, or a note that the visibility timeout expired.
-    #[prost(string, tag = "7")]
-    pub error: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobStep {
-    /// The name that the handler has given the step.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The state of its record, as named in IdempotencyRecord.
-    #[prost(string, tag = "2")]
-    pub state: ::prost::alloc::string::String,
-    /// The scope of its record.
-    #[prost(string, tag = "3")]
-    pub scope: ::prost::alloc::string::String,
-    /// The key of its record.
-    #[prost(string, tag = "4")]
-    pub key: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobGetRequest {
-    /// The job to read, for example `1042-1`. Set this, or `queue` and `key`.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    #[prost(bool, tag = "2")]
-    pub stale: bool,
-    /// The queue to which the job was added.
-    #[prost(string, tag = "3")]
-    pub queue: ::prost::alloc::string::String,
-    /// The idempotency key that the job was enqueued with.
-    #[prost(string, tag = "4")]
-    pub key: ::prost::alloc::string::String,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct JobGetReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// The job with its payload and its past attempts.
-    #[prost(message, optional, tag = "2")]
-    pub job: ::core::option::Option<Job>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobListRequest {
-    /// Required. The queue whose jobs to list.
-    #[prost(string, tag = "1")]
-    pub queue: ::prost::alloc::string::String,
-    /// Only jobs in this state, as named in Job. Default: `ready`.
-    #[prost(string, tag = "2")]
-    pub state: ::prost::alloc::string::String,
-    /// The largest number of items in a page: 1 to 1,000. Default: 100.
-    #[prost(uint32, optional, tag = "3")]
-    pub limit: ::core::option::Option<u32>,
-    /// `next` of the previous page: list the jobs after this one. Not for `ready`, where only
-    /// the first jobs are listed.
-    #[prost(string, tag = "4")]
-    pub after: ::prost::alloc::string::String,
-    #[prost(bool, tag = "5")]
-    pub stale: bool,
-    /// Leave out payloads, and all past attempts but the newest.
-    #[prost(bool, tag = "6")]
-    pub brief: bool,
-    #[prost(string, tag = "14")]
-    pub namespace: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct JobListReply {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<Header>,
-    /// One page of jobs. Payloads above 1,024 bytes are omitted.
-    #[prost(message, repeated, tag = "2")]
-    pub jobs: ::prost::alloc::vec::Vec<Job>,
-    /// Pass this as `after` to get the next page. Empty on the last page, and always for `ready`.
-    #[prost(string, tag = "3")]
-    pub next: ::prost::alloc::string::String,
-}
-/// How long a job keeps its `merge_key`, so that another job with this key is a duplicate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum MergeScope {
-    /// Until the job is done, dead or cancelled.
-    UntilDone = 0,
-    /// Until the first delivery of the job.
-    UntilStarted = 1,
-}
-impl MergeScope {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::UntilDone => "UNTIL_DONE",
-            Self::UntilStarted => "UNTIL_STARTED",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "UNTIL_DONE" => Some(Self::UntilDone),
-            "UNTIL_STARTED" => Some(Self::UntilStarted),
-            _ => None,
-        }
-    }
-}
-/// What Enqueue does with a duplicate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum OnDuplicate {
-    /// Returns the existing job, marked as a duplicate.
-    ReturnExisting = 0,
-    /// Also replaces the payload of the job that has the `merge_key`. Refused once that job has been
-    /// delivered, because its effect key may have been used with the old payload.
-    ReplacePayload = 1,
-    /// Refuses the call with DUPLICATE.
-    Error = 2,
-}
-impl OnDuplicate {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::ReturnExisting => "RETURN_EXISTING",
-            Self::ReplacePayload => "REPLACE_PAYLOAD",
-            Self::Error => "ERROR",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "RETURN_EXISTING" => Some(Self::ReturnExisting),
-            "REPLACE_PAYLOAD" => Some(Self::ReplacePayload),
-            "ERROR" => Some(Self::Error),
-            _ => None,
-        }
-    }
-}
-method!(EnqueueRequest, "/tenure.v1.Queues/Enqueue", EnqueueReply, namespace);
-reply!(EnqueueReply, "tenure.v1", "EnqueueReply", header);
-method!(ReceiveRequest, "/tenure.v1.Queues/Receive", ReceiveReply, namespace);
-reply!(ReceiveReply, "tenure.v1", "ReceiveReply", header);
-method!(AckRequest, "/tenure.v1.Queues/Ack", ReceiveReply, namespace);
-method!(NackRequest, "/tenure.v1.Queues/Nack", MoveReply, namespace);
-reply!(MoveReply, "tenure.v1", "MoveReply", header);
-method!(JobReleaseRequest, "/tenure.v1.Queues/Release", MoveReply, namespace);
-method!(
-    JobHeartbeatRequest, "/tenure.v1.Queues/Heartbeat", JobHeartbeatReply, namespace
-);
-reply!(JobHeartbeatReply, "tenure.v1", "JobHeartbeatReply", header);
-method!(
-    QueueCancelWaitRequest, "/tenure.v1.Queues/CancelWait", QueueCancelWaitReply,
-    namespace
-);
-reply!(QueueCancelWaitReply, "tenure.v1", "QueueCancelWaitReply", header);
-method!(JobCancelRequest, "/tenure.v1.Queues/Cancel", MoveReply, namespace);
-method!(RedriveRequest, "/tenure.v1.Queues/Redrive", SweepReply, namespace);
-reply!(SweepReply, "tenure.v1", "SweepReply", header);
-method!(PurgeRequest, "/tenure.v1.Queues/Purge", SweepReply, namespace);
-method!(
-    QueueConfigureRequest, "/tenure.v1.Queues/Configure", QueueConfigureReply, namespace
-);
-reply!(QueueConfigureReply, "tenure.v1", "QueueConfigureReply", header);
-method!(QueueGetRequest, "/tenure.v1.Queues/Get", QueueGetReply, namespace);
-reply!(QueueGetReply, "tenure.v1", "QueueGetReply", header);
-method!(QueueListRequest, "/tenure.v1.Queues/List", QueueListReply, namespace);
-reply!(QueueListReply, "tenure.v1", "QueueListReply", header);
-method!(JobGetRequest, "/tenure.v1.Queues/GetJob", JobGetReply, namespace);
-reply!(JobGetReply, "tenure.v1", "JobGetReply", header);
-method!(JobListRequest, "/tenure.v1.Queues/ListJobs", JobListReply, namespace);
-reply!(JobListReply, "tenure.v1", "JobListReply", header);
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Pool {
     /// Identifies the pool within its namespace.

@@ -18,7 +18,8 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey, Queue, READY,
+    BACKOFF, CANCELLED, DEAD, DeliveryOutcome, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey, Queue,
+    READY,
 };
 use crate::types::*;
 
@@ -67,6 +68,7 @@ impl Rule for v1::RedriveRequest {
     fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
         if !self.to.is_empty() {
+            ensure(!self.backoff, "to", "only dead jobs can move to another queue")?;
             check_queue_name("to", &self.to)?;
         }
         let is_few = self.max.is_none_or(|max| (1..=SWEPT_MAX).contains(&(max as usize)));
@@ -84,7 +86,7 @@ impl Rule for v1::RedriveRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SweepReply, Rejection> {
         let (from, number) = commit.existing_queue(&self.queue)?;
         let to = if self.to.is_empty() { from.clone() } else { commit.queue_for(&self.to) };
-        let (ids, next) = commit.dead_letters(number, self)?;
+        let (ids, next) = commit.jobs_to_redrive(number, self)?;
         let (mut count, mut skipped, mut groups) = (0, 0, BTreeSet::new());
         let (mut key_holder, mut full) = (None, None);
         for id in ids {
@@ -92,6 +94,12 @@ impl Rule for v1::RedriveRequest {
             let group = job.group().cloned();
             let index = self.before.saturating_add(count);
             let delay_ms = index.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0).min(DELAY_MAX_MS);
+            if let JobState::Backoff(until) = job.state {
+                let state = JobState::Backoff(until.min(commit.m.age().plus(delay_ms)));
+                commit.put_object(&id.key(from.namespace()), Job { state, ..job });
+                count += 1;
+                continue;
+            }
             match commit.redrive_job(&to, id, job, delay_ms) {
                 Ok(()) => {
                     count += 1;
@@ -118,6 +126,17 @@ impl Rule for v1::RedriveRequest {
     }
 }
 
+impl Job {
+    /// Whether the last delivery has failed. Otherwise a pause is what the job's handler asked for.
+    fn has_just_failed(&self) -> bool {
+        match self.past.as_ref().and_then(|past| past.last()).filter(|past| past.token == self.token) {
+            Some(past) => past.outcome != DeliveryOutcome::Released,
+            // Memory was too short for the history.
+            None => self.attempt > 0 && self.release_count == 0,
+        }
+    }
+}
+
 /// Why a dead job was not redriven.
 enum RedriveError {
     /// The job with this id has the same merge key.
@@ -139,8 +158,8 @@ impl Commit<'_> {
         Ok((key, number))
     }
 
-    /// The dead jobs that a redrive selects, in id order, and the cursor for the next call.
-    fn dead_letters(
+    /// The jobs that a redrive selects, in id order, and the cursor for the next call.
+    fn jobs_to_redrive(
         &self,
         number: u64,
         redrive: &v1::RedriveRequest,
@@ -148,11 +167,15 @@ impl Commit<'_> {
         let fits = |id: &JobId| {
             self.meter.charge_reads(1);
             let job = self.object::<Job>(&id.key(self.txn.namespace)).filter(|job| job.queue == number);
-            let Some(Job { state: JobState::Dead(end), .. }) = job else { return false };
+            let reason = match job {
+                Some(Job { state: JobState::Dead(end), .. }) if !redrive.backoff => &end.reason,
+                Some(job @ Job { state: JobState::Backoff(_), .. }) if redrive.backoff && job.has_just_failed() => "",
+                _ => return false,
+            };
             let group = job.and_then(Job::group).map_or("", |group| group);
             let is_of_group = redrive.group.is_empty() || redrive.group == group;
             let error = job.map_or("", Job::last_error);
-            is_of_group && (end.reason.contains(&redrive.contains) || error.contains(&redrive.contains))
+            is_of_group && (reason.contains(&redrive.contains) || error.contains(&redrive.contains))
         };
         if !redrive.ids.is_empty() {
             let ids: BTreeSet<JobId> = redrive.ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
@@ -161,8 +184,9 @@ impl Commit<'_> {
         let max = redrive.max.map_or(SWEPT_MAX, |max| max as usize);
         let (mut found, mut last) = (Vec::new(), None);
         let after = after_job(&redrive.after)?;
-        let dead = self.jobs_of_queue(number).into_iter().flat_map(|queued| queued.of_state(DEAD, after));
-        for (examined, id) in dead.enumerate() {
+        let state = if redrive.backoff { BACKOFF } else { DEAD };
+        let all = self.jobs_of_queue(number).into_iter().flat_map(|queued| queued.of_state(state, after));
+        for (examined, id) in all.enumerate() {
             let is_wanted = fits(&id);
             if examined == SCANNED_MAX || (is_wanted && found.len() == max) {
                 return Ok((found, last));

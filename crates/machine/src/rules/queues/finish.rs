@@ -13,7 +13,9 @@ use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_f
 use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::memory_limit::SMALL_BYTES;
-use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_visibility, job_id, max_attempts};
+use crate::rules::queues::job::{
+    DELAY_MAX_MS, JOBS_PER_CALL, PAYLOAD_START_BYTES, check_visibility, job_id, max_attempts,
+};
 use crate::rules::queues::receive::{COST, check_receive};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
@@ -301,14 +303,14 @@ impl Commit<'_> {
         let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m))?;
         let key = self.queue_of(&job);
         let group = job.group().cloned();
-        let expired_at = forget_expiry(&mut job);
+        let expired_at = correct_expiry(&mut job, self.m.stamp);
         // A late acknowledgement has lost its reservation.
         let reserved = if expired_at.is_none() { JOB_RESULT_RESERVED_BYTES } else { 0 };
-        let more = result.len().saturating_sub(reserved + job.payload.len());
+        let more = result.len().saturating_sub(reserved + job.payload.len().saturating_sub(PAYLOAD_START_BYTES));
         let fits = more == 0 || self.m.has_capacity(key.namespace(), Tier::Data, more as u64);
         let outcome =
             if fits && !ack.result_dropped { JobOutcome::Done(result) } else { JobOutcome::DoneWithoutResult };
-        self.ended_attempts.push((job.queue, true));
+        self.count_attempt(&key, true);
         self.finish_job(&key, receipt.id, job, outcome);
         self.trim_done(&key);
         match expired_at {
@@ -350,7 +352,7 @@ impl Commit<'_> {
             self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_UNCONFIRMED));
             return DEAD;
         };
-        self.ended_attempts.push((job.queue, true));
+        self.count_attempt(key, true);
         self.finish_job(key, id, job, result.as_deref().map_or(JobOutcome::DoneWithoutResult, JobOutcome::Done));
         self.trim_done(key);
         DONE
@@ -365,8 +367,24 @@ impl Commit<'_> {
             _ => job.options.as_ref().and_then(|options| options.retention_ms).unwrap_or(settings.retention_ms()),
         };
         let remove_at = at.plus(retention_ms);
+        let (is_dead, payload_size) = (matches!(outcome, JobOutcome::Dead(_)), job.payload.len() as u32);
+        let delivery = match &job.state {
+            JobState::Leased(lease) if !is_dead && job.outcome_of(job.token).is_none() => {
+                Some((lease.worker.clone(), lease.since))
+            }
+            _ => None,
+        };
+        let steps = if is_dead { Vec::new() } else { self.m.step_summaries(&id.key(key.namespace()), &job) };
         let end = |reason: &str, result: &[u8]| {
-            Arc::new(JobEnd { at, remove_at, reason: reason.into(), result: result.into() })
+            Arc::new(JobEnd {
+                at,
+                remove_at,
+                reason: reason.into(),
+                result: result.into(),
+                payload_size,
+                delivery,
+                steps,
+            })
         };
         job.state = match outcome {
             JobOutcome::Done(result) => JobState::Done(end("", result)),
@@ -374,8 +392,10 @@ impl Commit<'_> {
             JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
             JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
         };
-        if !matches!(outcome, JobOutcome::Dead(_)) {
-            job.payload = Arc::default();
+        if !is_dead {
+            if job.payload.len() > PAYLOAD_START_BYTES {
+                job.payload = job.payload[..PAYLOAD_START_BYTES].into();
+            }
             self.forget_steps(&id.key(key.namespace()), &job);
             job.options.iter_mut().filter(|it| it.steps.is_some()).for_each(|it| Arc::make_mut(it).steps = None);
         }
@@ -450,7 +470,7 @@ impl Commit<'_> {
             job.release_count = job.release_count.saturating_add(u8::from(end.delay_ms.is_none()));
         } else {
             job.release_count = 0;
-            self.ended_attempts.push((job.queue, false));
+            self.count_attempt(key, false);
             self.count_for_breaker(key, true);
             self.record_run(key, id, &job, BACKOFF);
         }
@@ -624,13 +644,12 @@ fn record_delivery(job: &mut Job, past: PastDelivery) {
     job.past = Some(Arc::new(all));
 }
 
-/// Removes an expired delivery from a job's history, because the delivery succeeded after all.
+/// Corrects an expired delivery in a job's history, because the delivery succeeded after all.
 /// Returns the time at which it had expired.
-fn forget_expiry(job: &mut Job) -> Option<LogTime> {
+fn correct_expiry(job: &mut Job, now: LogTime) -> Option<LogTime> {
     let ended = job.expired_delivery()?.ended;
-    let mut past = Arc::unwrap_or_clone(job.past.take()?);
-    past.pop();
-    job.past = (!past.is_empty()).then(|| Arc::new(past));
+    let past = Arc::make_mut(job.past.as_mut()?).last_mut()?;
+    (past.outcome, past.ended, past.error) = (DeliveryOutcome::Succeeded, now, Box::default());
     Some(ended)
 }
 

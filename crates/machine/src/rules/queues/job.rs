@@ -17,6 +17,8 @@ use crate::tables::schema::{JOB_STATES, Job, JobOptions, MergeKey, MergeScope, O
 /// The maximum number of jobs in one call.
 pub(super) const JOBS_PER_CALL: usize = 100;
 const PAYLOAD_MAX: usize = 256 << 10;
+/// How much of a payload is shown in lists, and is kept after its job has ended.
+pub(super) const PAYLOAD_START_BYTES: usize = 120;
 const HEADERS_MAX: usize = 64;
 /// The byte limit for header names, header values and the trace context together.
 const HEADER_BYTES_MAX: usize = 8 << 10;

@@ -6,7 +6,7 @@ use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::pages::{page, page_limit};
-use crate::rules::queues::job::{after_job, check_queue_name, job_id, state_index};
+use crate::rules::queues::job::{PAYLOAD_START_BYTES, after_job, check_queue_name, job_id, state_index};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
@@ -17,7 +17,6 @@ use crate::types::{Age, NamespaceId};
 const TENANTS_MAX: usize = 100;
 /// The maximum size of a job payload that is included in listings.
 const LISTED_PAYLOAD_MAX: usize = 1_024;
-const PAYLOAD_START_BYTES: usize = 120;
 
 impl Read for v1::QueueGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::QueueGetReply, RuleError> {
@@ -63,7 +62,7 @@ impl Read for v1::JobGetRequest {
             let reason = format!("job {id} is {state}, but its details are no longer kept");
             RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("job", id).fact("state", state)
         })?;
-        let job = Some(v1::Job { steps: view.machine.step_messages(&id.key(view.namespace)), ..job });
+        let job = Some(v1::Job { steps: view.machine.step_messages(&id.key(view.namespace), view.now()), ..job });
         Ok(v1::JobGetReply { job, ..Default::default() })
     }
 }
@@ -71,17 +70,18 @@ impl Read for v1::JobGetRequest {
 impl Read for v1::JobListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobListReply, RuleError> {
         check_queue_name("queue", &self.queue)?;
-        let state = if self.state.is_empty() { READY } else { state_index("state", &self.state)? };
+        let states = match &*self.state {
+            "" => READY..READY + 1,
+            "all" => 0..JOB_STATES.len(),
+            name => state_index("state", name).map(|state| state..state + 1)?,
+        };
         let (max, after) = (page_limit(self.limit)?, after_job(&self.after)?);
-        let has_pages = state != READY;
-        ensure(has_pages || after.is_none(), "after", "`after` cannot be used when listing ready jobs")?;
         let number = view.get::<Queue>("queue", &self.queue)?.number;
         let queued = view.machine.objects.indexes.jobs.of_queue(number);
-        let ids = queued.into_iter().flat_map(|queued| queued.of_state(state, after));
+        let ids = queued.into_iter().flat_map(|queued| queued.of_states(states.clone(), after));
         let (payload, attempts) = if self.brief { (0, 1) } else { (LISTED_PAYLOAD_MAX, usize::MAX) };
         let jobs = ids.filter_map(|id| job_message(view, id, payload, attempts));
-        let cursor = |job: &v1::Job| if has_pages { job.id.clone() } else { String::new() };
-        let (jobs, next) = page(jobs.map(|job| (cursor(&job), Some(job))), max);
+        let (jobs, next) = page(jobs.map(|job| (job.id.clone(), Some(job))), max);
         Ok(v1::JobListReply { jobs, next, ..Default::default() })
     }
 }
@@ -104,6 +104,7 @@ fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: 
         done,
         dead,
         cancelled,
+        failing: queued.map_or(0, |queued| queued.failing()),
         receivers: machine.receivers(&key),
         oldest_ready_ms: oldest.map_or(0, |since| machine.ms_since(since) + view.idle_ms),
         groups: queued.map_or(0, |queued| queued.groups().len() as u64),
@@ -116,13 +117,19 @@ fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: 
     }
 }
 
-fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_max: usize) -> Option<v1::Job> {
+pub(in crate::rules) fn job_message(
+    view: &QueryContext<'_>,
+    id: JobId,
+    payload_max: usize,
+    attempts_max: usize,
+) -> Option<v1::Job> {
     let (machine, now) = (view.machine, view.now().0);
     let job = machine.objects.get::<Job>(&id.key(view.namespace))?;
     let queue = text(machine.objects.indexes.jobs.name(job.queue)?.name());
-    let payload = if job.payload.len() > payload_max { &[] } else { &job.payload[..] };
+    let payload_size = job.state.finished().map_or(job.payload.len(), |end| end.payload_size as usize);
+    let is_omitted = payload_size > payload_max || matches!(job.state, JobState::Done(_) | JobState::Cancelled(_));
+    let payload = if is_omitted { &[] } else { &job.payload[..] };
     let (payload, payload_bytes) = text_or_bytes(payload);
-    let is_dead = matches!(job.state, JobState::Dead(_));
     let omitted = job.past.as_ref().map_or(0, |past| past.len().saturating_sub(attempts_max));
     let past = job.past.iter().flat_map(|past| past.iter()).skip(omitted).map(|past| v1::PastAttempt {
         attempt: past.attempt,
@@ -139,14 +146,10 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
         state: job.state.name().to_owned(),
         payload,
         payload_bytes,
-        payload_size: job.payload.len() as u64,
+        payload_size: payload_size as u64,
         key: job.idempotency_key().map(|key| key.text().to_owned()),
         effect_key: job.effect_key(id, machine),
-        payload_start: if is_dead && job.payload.len() > payload_max {
-            payload_start(&job.payload)
-        } else {
-            String::new()
-        },
+        payload_start: if is_omitted { payload_start(&job.payload, payload_size) } else { String::new() },
         attempt: job.attempt,
         token: job.token.0,
         priority: job.priority(),
@@ -175,6 +178,9 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
             lease.until.0.saturating_sub(now)
         }
         JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => {
+            if let Some((worker, since)) = &end.delivery {
+                (message.worker, message.run_ms) = (worker.to_string(), Some(end.at.0 - since.0));
+            }
             message.reason = end.reason.to_string();
             (message.result, message.result_bytes) = text_or_bytes(&end.result);
             end.remove_at.0.saturating_sub(now)
@@ -184,16 +190,12 @@ fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_
 }
 
 /// The first bytes of a payload, if they are text.
-fn payload_start(payload: &[u8]) -> String {
+fn payload_start(payload: &[u8], whole_len: usize) -> String {
     let start = &payload[..payload.len().min(PAYLOAD_START_BYTES)];
     let valid = start.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     // The cut may split the last character.
-    if start.len() - valid.len() < 4 && (valid.len() == start.len() || start.len() < payload.len()) {
-        valid
-    } else {
-        ""
-    }
-    .to_owned()
+    if start.len() - valid.len() < 4 && (valid.len() == start.len() || start.len() < whole_len) { valid } else { "" }
+        .to_owned()
 }
 
 /// The number of jobs in one queue, or in all.
@@ -201,6 +203,8 @@ fn payload_start(payload: &[u8]) -> String {
 pub struct JobCounts {
     /// The job count for each state, indexed like `JOB_STATES`.
     pub states: [u64; 8],
+    /// The number of unfinished jobs that keep failing.
+    pub failing: u64,
     oldest_ready_ms: u64,
 }
 
@@ -225,6 +229,8 @@ pub struct QueueStats {
     pub jobs: JobCounts,
     /// The number of calls that are waiting for a job.
     pub receivers: u64,
+    /// Whether an operator or the circuit breaker has paused the queue.
+    pub is_paused: bool,
     /// How many attempts have succeeded and failed since this member loaded its state. An attempt
     /// whose visibility timeout expired has failed.
     pub succeeded: u64,
@@ -242,8 +248,12 @@ impl Machine {
                 namespace: key.namespace(),
                 namespace_name: self.namespace_name(key.namespace()).into(),
                 name: text(key.name()),
-                jobs: JobCounts { states: queued.counts, oldest_ready_ms },
+                jobs: JobCounts { states: queued.counts, failing: queued.failing(), oldest_ready_ms },
                 receivers: self.receivers(key),
+                is_paused: self
+                    .objects
+                    .get::<Queue>(key)
+                    .is_some_and(|it| it.settings.paused() || it.tripped.is_some()),
                 succeeded: queued.succeeded,
                 failed: queued.failed,
             }
@@ -259,7 +269,7 @@ impl Machine {
     pub fn job_counts(&self) -> JobCounts {
         let index = &self.objects.indexes.jobs;
         let oldest_ready_ms = index.ready_since().map_or(0, |since| self.ms_since(since));
-        JobCounts { states: index.counts(), oldest_ready_ms }
+        JobCounts { states: index.counts(), failing: index.failing, oldest_ready_ms }
     }
 
     pub(crate) fn ms_since(&self, since: Age) -> u64 {

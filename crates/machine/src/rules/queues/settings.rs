@@ -15,7 +15,7 @@ use crate::entry::rule_error::RuleError;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::check_queue_name;
 use crate::tables::queue_settings::{MINUTE_MS, check_settings, default_settings};
-use crate::tables::schema::{BreakerStats, ObjectKey, Queue};
+use crate::tables::schema::{BreakerStats, FAILURE_STREAK_MAX, ObjectKey, Queue};
 use crate::types::LogTime;
 
 /// Applies the settings that a call contains, and leaves the other settings unchanged.
@@ -130,6 +130,7 @@ impl Commit<'_> {
                     lower_priority_skips: 0,
                     next_delivery_us: 0,
                     throttled: None,
+                    failure_streak: 0,
                 },
             );
         }
@@ -144,6 +145,16 @@ impl Commit<'_> {
             let mut queue = queue.clone();
             queue.breaker_stats.failed -= 1;
             self.put_object(key, queue);
+        }
+    }
+
+    /// Counts the end of an attempt for the queue's metrics and its health.
+    pub(super) fn count_attempt(&mut self, key: &ObjectKey, succeeded: bool) {
+        self.ended_attempts.push((self.queue(key).number, succeeded));
+        let queue = self.queue(key);
+        let failure_streak = if succeeded { 0 } else { FAILURE_STREAK_MAX.min(queue.failure_streak.saturating_add(1)) };
+        if failure_streak != queue.failure_streak {
+            self.put_object(key, Queue { failure_streak, ..queue.clone() });
         }
     }
 

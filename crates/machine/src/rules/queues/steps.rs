@@ -5,7 +5,8 @@
 //! delivery can begin a step.
 //!
 //! A step never expires while its job can run, not even if that is dead. It is deleted with the
-//! job's payload. A step that is still running or undecided then remains as an ordinary record.
+//! job's payload, and leaves a summary. A step that is still running or undecided then remains as
+//! an ordinary record.
 //!
 //! A worker that meets a running or undecided step releases the job. The step's end wakes it.
 
@@ -21,8 +22,9 @@ use crate::rules::queues::finish::fenced;
 use crate::state::Machine;
 use crate::tables::schema::{
     AttemptPhase, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord, RecordState, STEP_SCOPE_PREFIX,
+    StepSummary,
 };
-use crate::types::Revision;
+use crate::types::{LogTime, Revision};
 
 const STEPS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
@@ -75,15 +77,53 @@ impl Machine {
         records.collect()
     }
 
-    pub(super) fn step_messages(&self, job_key: &ObjectKey) -> Vec<v1::JobStep> {
-        let steps = self.objects.get(job_key).into_iter().flat_map(|job| self.step_records(job_key, job));
-        let messages = steps.map(|(name, _, record)| v1::JobStep {
-            name: step_name(&name.key).to_owned(),
-            state: record.state_at(self.stamp).unwrap_or_default().to_owned(),
+    pub(super) fn step_summaries(&self, job_key: &ObjectKey, job: &Job) -> Vec<StepSummary> {
+        self.step_records(job_key, job).iter().map(|(name, _, it)| StepSummary::of(name, it, self.stamp)).collect()
+    }
+
+    pub(super) fn step_messages(&self, job_key: &ObjectKey, now: LogTime) -> Vec<v1::JobStep> {
+        let Some(job) = self.objects.get::<Job>(job_key) else { return Vec::new() };
+        let of_record = |name: &RecordName, record: &IdempotencyRecord| v1::JobStep {
             scope: name.scope.to_string(),
             key: name.key.to_string(),
-        });
-        messages.collect()
+            ..StepSummary::of(name, record, self.stamp).to_message(now)
+        };
+        let mut steps: Vec<_> =
+            self.step_records(job_key, job).iter().map(|(name, _, it)| of_record(name, it)).collect();
+        for step in job.state.finished().into_iter().flat_map(|end| &end.steps) {
+            // A step that was unresolved when its job ended still has its record.
+            let remaining = || {
+                let scope = job.step_scope(self.objects.indexes.jobs.name(job.queue).filter(|_| step.ended.is_none())?);
+                let key = format!("{}@{}", step.name, job.effect_key(JobId::of_key(job_key), self));
+                let name = RecordName::new(&scope, &key);
+                Some(of_record(&name, &*self.idempotency_record(job_key.namespace(), &name)?))
+            };
+            steps.push(remaining().unwrap_or_else(|| step.to_message(now)));
+        }
+        steps
+    }
+}
+
+impl StepSummary {
+    fn of(name: &RecordName, record: &IdempotencyRecord, now: LogTime) -> Self {
+        Self {
+            name: step_name(&name.key).into(),
+            state: record.state_at(now).unwrap_or_default().into(),
+            attempts: record.number,
+            began: record.first,
+            ended: if let RecordState::Done(done) = &record.state { Some(done.at) } else { None },
+        }
+    }
+
+    fn to_message(&self, now: LogTime) -> v1::JobStep {
+        v1::JobStep {
+            name: self.name.to_string(),
+            state: self.state.to_string(),
+            attempts: self.attempts,
+            began_ms: now.0.saturating_sub(self.began.0),
+            ended_ms: self.ended.map(|ended| now.0.saturating_sub(ended.0)),
+            ..Default::default()
+        }
     }
 }
 
