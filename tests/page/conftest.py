@@ -209,7 +209,8 @@ def serve_index(route):
         url=route.request.url.replace(host, f"127.0.0.1:{host.rsplit(':')[-1]}", 1),
         headers={**route.request.headers, "host": host},
     )
-    if response.status != 200:
+    # The tour has its own page.
+    if response.status != 200 or "/main.js" not in response.text():
         return route.fulfill(response=response)
     build = re.search(r"ui/(\w+)/main.js", response.text())[1]
     text = pathlib.Path(FILES, "index.html").read_text().replace("BUILD", build)
