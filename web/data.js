@@ -655,7 +655,6 @@ const pool = {
                 ["Units", (waiter) => count(waiter.quantity)],
                 ["Since", (waiter) => ago(waiter.waited_ms)],
               ],
-              empty: "",
             }),
           ]
         : null,

@@ -109,6 +109,9 @@ export function span(ms) {
   return smaller && whole < 10 && rest ? `${whole} ${unit} ${rest} ${smaller}` : `${whole} ${unit}`;
 }
 
+/** Like `span`, but in milliseconds if it is short. */
+export const duration = (ms) => (ms < 10_000 ? `${count(Math.max(0, ms))}\u00a0ms` : span(ms));
+
 const WORDS = {
   ago: (ms) => (ms < 1_000 ? "now" : `${span(ms)} ago`),
   for: (ms) => span(ms),
@@ -327,6 +330,9 @@ export const withCode = (text) =>
   text.split(/\x60([^\x60]+)\x60/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
 
 export const state = (tone, text) => h("span", { class: `state ${tone}` }, text);
+
+/** A text that may be long, such as an error. Lists show only its first lines. */
+export const excerpt = (text) => text && h("span", { class: "excerpt" }, text);
 
 /** A description list of name-value pairs. Pairs with an empty value are omitted. */
 export function facts(pairs) {

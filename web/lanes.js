@@ -1,6 +1,6 @@
-// Graphics: timelines with one row per client, and charts of the last hour.
+// Graphics: timelines with one row per client or step, and charts of the last hour.
 
-import { h, now, span } from "./dom.js";
+import { duration, h, now, span } from "./dom.js";
 
 /** Round durations that can serve as the tick interval of a time axis. */
 const STEPS = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 10_800, 21_600, 43_200, 86_400].map(
@@ -12,20 +12,23 @@ const LINES_MAX = 4;
  * A timeline. A row is `{ key, name, bars, marks }`, a bar `{ from, to, tone, text }` and a mark
  * `{ at, tone, text }`. Times are in milliseconds before now; `to` is 0 if the bar has not ended. A
  * name is a text or a link.
+ *
+ * With `start`, the axis counts from the first bar, and `start` is the label of that end. Times are
+ * then relative to the other end, which may be long ago.
  */
-export function lanes(rows, label) {
+export function lanes(rows, label, start) {
   const longest = Math.max(
-    1_000,
+    start ? 1 : 1_000,
     ...rows.flatMap((row) => [...row.bars.map((bar) => bar.from), ...row.marks.map((mark) => mark.at)]),
   );
-  const step = STEPS.find((step) => longest / step <= LINES_MAX) ?? longest / LINES_MAX;
+  const step = start ? longest : (STEPS.find((step) => longest / step <= LINES_MAX) ?? longest / LINES_MAX);
   const part = (ms) => `${((100 * ms) / longest).toFixed(2)}%`;
   const bar = ({ from, to, tone, text }) =>
     h(
       "span",
       {
         class: `bar ${tone}`,
-        title: `${text}, for ${span(from - to)}${to ? `, until ${span(to)} ago` : ""}`,
+        title: `${text}, for ${span(from - to)}${to && !start ? `, until ${span(to)} ago` : ""}`,
         style: { right: part(to), width: part(from - to) },
       },
       h("span", {}, text),
@@ -51,8 +54,8 @@ export function lanes(rows, label) {
     h(
       "figcaption",
       {},
-      h("span", {}, "now"),
-      lines.map((ms) => h("span", { style: { right: part(ms) } }, span(ms))),
+      h("span", {}, start ? `+${duration(longest)}` : "now"),
+      lines.map((ms) => h("span", { style: { right: part(ms) } }, start ?? span(ms))),
     ),
   );
 }

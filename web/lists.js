@@ -278,8 +278,7 @@ export function sortableTable(
  * permissions or the prefix filter hide them.
  */
 export function namedList(kind, route, { prefix = route.prefix, page = "after", ...options }) {
-  // Permissions for idempotency records are by scope, and the filter is by key.
-  const rest = hidden(kind, kind === "idempotency" ? "" : prefix);
+  const rest = hidden(kind, prefix);
   const none = prefix ? ["No name begins with ", h("code", {}, drawName(prefix)), "."] : options.empty;
   const filtered = prefix && `names that begin with “${prefix}”`;
   return [sortableTable(route, { ...options, page, filtered, empty: rest ?? none }), options.rows.length ? rest : null];

@@ -362,7 +362,6 @@ const lock = {
                 ["Waiting for", (waiter) => since(waiter.waited_ms)],
                 ["Gives up", (waiter) => (Number(waiter.wait_remaining_ms) ? left(waiter.wait_remaining_ms) : "")],
               ],
-              empty: "",
             }),
           ]
         : null,
@@ -430,7 +429,6 @@ const recipeLock = (protocol, objectTitle, kind) => ({
                 ["Waiting for", (waiter) => since(waiter.waited_ms)],
                 [objectTitle, object],
               ],
-              empty: "",
             }),
           ]
         : null,

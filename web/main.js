@@ -4,8 +4,20 @@
 // a view when it opens, after each change, and every few seconds, because leases expire. Loading
 // pauses while the page is hidden, and never takes more than a tenth of the time.
 
-import { address, afterPaint, count, h, isDetailParam, patch, plural, showExact, drawName, table } from "./dom.js";
-import { access, cluster, statusKnown, listen } from "./server.js";
+import {
+  address,
+  afterPaint,
+  count,
+  h,
+  isDetailParam,
+  patch,
+  plural,
+  showExact,
+  drawName,
+  table,
+  withCode,
+} from "./dom.js";
+import { access, cluster, statusKnown, listen, namespaceUrl } from "./server.js";
 import { fullLabel, label, drawError } from "./dialog.js";
 import { find } from "./search.js";
 import * as login from "./login.js";
@@ -145,8 +157,8 @@ class Pane {
 const search = h("input", {
   id: "search",
   type: "search",
-  placeholder: "Find a name  /",
-  "aria-label": "Find a name",
+  placeholder: "Find a key, job or name  /",
+  "aria-label": "Find a key, job or name",
   autocomplete: "off",
   spellcheck: "false",
   "data-keep": true,
@@ -311,45 +323,35 @@ let searching = 0;
 
 async function onSearch() {
   const generation = (searching += 1);
-  const text = search.value;
+  const text = search.value.trim();
   found.hidden = !text;
   if (!text) return;
+  found.replaceChildren(h("p", { class: "quiet" }, "Searching…"));
   // Wait until the user stops typing.
   await new Promise((done) => setTimeout(done, PAUSE));
   if (generation !== searching) return;
-  const results = await find(text);
+  const { matches, failed, note } = await find(text, () => generation === searching);
   if (generation !== searching) return;
-  found.replaceChildren();
+  const url = ({ namespace, section, kind, name }) =>
+    `${namespace ? namespaceUrl(namespace) : ""}#${section}?${new URLSearchParams({ kind, name })}`;
   found.replaceChildren(
-    table({
-      id: "results",
-      label: "Search results",
-      rows: results.matches,
-      key: (row) => `${row.kind} ${row.name}`,
-      columns: [
-        [
-          "Name",
-          (row) =>
-            h(
-              "a",
-              { href: `#${row.section}?${new URLSearchParams({ kind: row.kind, name: row.name })}`, onclick: leave },
-              row.displayName ?? row.name,
-            ),
-        ],
-        ["Kind", (row) => DETAIL_VIEWS[row.kind].title],
-      ],
-      empty: results.failed.length
-        ? ""
-        : results.more
-          ? "No match in the first 1,000 names of each kind. To search the rest, type the start of the name."
-          : results.isAll
-            ? "No matching names."
-            : "No matches among the names that you can see.",
-    }),
-    ...results.failed.map((failure) => h("p", { class: "refusal" }, `Could not load ${failure}`)),
-    results.more && results.matches.length
-      ? h("p", { class: "quiet" }, "There may be more. Type more of the name.")
+    matches.length
+      ? table({
+          id: "results",
+          label: "Search results",
+          rows: matches,
+          key: url,
+          columns: [
+            [
+              "Name",
+              (row) => [h("a", { href: url(row), onclick: leave }, row.displayName), h("small", {}, row.summary)],
+            ],
+            ["Kind", (row) => DETAIL_VIEWS[row.kind].title],
+          ],
+        })
       : "",
+    ...failed.map((failure) => h("p", { class: "refusal" }, `Could not load ${failure}`)),
+    note && h("p", { class: "quiet" }, withCode(note)),
   );
 }
 

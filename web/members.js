@@ -54,7 +54,6 @@ function drawBackups(backups) {
             backup.verification_error ? state("wrong", backup.verification_error) : time(backup.verified_unix_ms),
         ],
       ],
-      empty: "",
     }),
   ];
 }
@@ -100,7 +99,6 @@ function drawMembers(sessions, route) {
           (member) => status.has_majority && !member.leader && member.role === "VOTER" && isUp(member) && lead(member),
         ],
       ],
-      empty: "",
     }),
     status
       ? facts([

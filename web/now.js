@@ -1,13 +1,23 @@
 // The start page: overall health, and the problems that need a decision.
 
-import { ago, count, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
+import { ago, count, excerpt, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
 import { chart, lanes } from "./lanes.js";
 import { PROTOCOLS, holder, isNative, lockLink } from "./locks.js";
 import { command, shell } from "./dialog.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
-import { access, all, cluster, get, isUp, namespace, readHistory } from "./server.js";
+import { access, all, cluster, get, isUp, loadNamespaces, namespace, namespaceUrl, readHistory } from "./server.js";
 import { isDown } from "./services.js";
-import { decisions, recordName, scheduleState, unknownReason } from "./work.js";
+import {
+  addLastError,
+  decisions,
+  failure,
+  isFailing,
+  listQueues,
+  listRecords,
+  recordName,
+  scheduleState,
+  unknownReason,
+} from "./work.js";
 
 export const title = "Now";
 
@@ -18,11 +28,6 @@ export const title = "Now";
 const LONG_HELD = 10 * 60_000;
 const HISTORIES_MAX = 20;
 const NAMESPACES_MAX = 100;
-/**
- * A queue without a worker is checked again after this delay, because workers are briefly absent
- * between jobs.
- */
-const RECHECK_DELAY = 300;
 /** Jobs that have waited longer than this are shown under "Waiting". */
 const LONG_READY = 10_000;
 /**
@@ -35,25 +40,10 @@ const WAITS_MAX = 12;
 /** The kinds of objects that are checked for problems. */
 const CHECKED = ["idempotency", "queues", "schedules", "services", "locks"];
 
-const isIdle = (queue) =>
-  Number(queue.ready) &&
-  !queue.settings.paused &&
-  ![queue.leased, queue.receivers, queue.pause_remaining_ms].some(Number);
-
-async function queues(of) {
-  const before = await all("queues", of);
-  const idle = new Map(before.rows.filter(isIdle).map((queue) => [queue.name, queue.ready]));
-  if (!idle.size) return before;
-  await new Promise((done) => setTimeout(done, RECHECK_DELAY));
-  const queues = await all("queues", of);
-  for (const queue of queues.rows) queue.isIdle = isIdle(queue) && Number(queue.ready) >= Number(idle.get(queue.name));
-  return queues;
-}
-
 /** The lists that are read from each namespace. Each can fail independently. */
 const PARTS = {
-  attempts: (of) => all("idempotency", { ...of, all_scopes: true, state: "needs-reconcile" }, "records"),
-  queues,
+  attempts: listRecords,
+  queues: listQueues,
   schedules: (of) => all("schedules", of),
   services: (of) => all("services", of),
   locks: (of) => all("locks", { ...of, waited: true }),
@@ -69,7 +59,7 @@ async function check(name) {
     of[part] = value?.rows ?? [];
     if (value?.more) of.cut.push(part);
     // NOT_FOUND: the namespace has just been deleted.
-    if (reason && reason.code !== "NOT_FOUND") of.failed.push(`${part}: ${reason.message}`);
+    if (reason && reason.code !== "NOT_FOUND") of.failed.push(`${part}${name && ` of ${name}`}: ${reason.message}`);
   });
   // A holder that publishes a value is an elected leader, and is expected to hold its lock for a
   // long time. In the other protocols, any lock may be an election.
@@ -99,13 +89,22 @@ export function badge(section) {
 
 export async function load() {
   const found = await loadProblems();
-  const { services } = found.own;
+  const { services, queues } = found.own;
   const listed = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap((all) =>
     all.slice(0, ROWS_MAX + 1),
   );
-  const [samples] = await Promise.all([readHistory(), ...listed.map(addReason)]);
+  const [samples] = await Promise.all([readHistory(), addLastErrors(queues), ...listed.map(addReason)]);
   return { ...found, samples };
 }
+
+/** Adds the last error to each queue that gets a row for its failures. */
+export const addLastErrors = (queues) =>
+  Promise.all(
+    queues
+      .filter(isFailing)
+      .slice(0, ROWS_MAX + 1)
+      .map(addLastError),
+  );
 
 /** Adds the reason why one of a service's instances is critical. */
 async function addReason(service) {
@@ -114,8 +113,12 @@ async function addReason(service) {
 }
 
 export async function loadProblems() {
-  const names = access.namespaces.filter((name) => name !== (namespace || "default"));
   const [own, others] = [await check(namespace), []];
+  // A verdict needs all namespaces, and the list in `access` may be missing or old.
+  const names = await loadNamespaces().catch((error) => {
+    own.failed.push(`namespaces: ${error.message}`);
+    return [];
+  });
   // Check namespaces sequentially, so that the user's next request does not queue behind all of
   // them.
   for (const name of names.slice(0, NAMESPACES_MAX)) others.push(await check(name));
@@ -193,7 +196,7 @@ function loss(spare) {
 
 function verdict(problems, failed, cut) {
   if (problems)
-    return `${cut.length ? "At least " : ""}${plural(problems, "problem")} ${verb(problems, "need")} attention.`;
+    return `${cut.length || failed.length ? "At least " : ""}${plural(problems, "problem")} ${verb(problems, "need")} attention.`;
   if (failed.length) return "Some data could not be loaded.";
   if (cut.length) return "No problems found, but not everything was checked.";
   if (CHECKED.every((kind) => mayReadAll(kind))) return WELL;
@@ -245,7 +248,7 @@ const critical = (service) => {
   return [
     link("service", service.service),
     state(isDown(service) ? "wrong" : "waiting", message),
-    service.reason && h("span", { class: "excerpt" }, withCode(service.reason)),
+    service.reason && excerpt(withCode(service.reason)),
   ];
 };
 
@@ -260,9 +263,9 @@ const KINDS = [
   [
     "work",
     "queue",
-    "stopped",
-    (of) => of.queues.filter((queue) => Number(queue.pause_remaining_ms)),
-    (queue) => [link("queue", queue.name), wrong("paused: too many failures")],
+    "failing",
+    (of) => of.queues.filter(isFailing),
+    (queue) => [link("queue", queue.name), failure(queue)],
   ],
   [
     "work",
@@ -272,7 +275,7 @@ const KINDS = [
     (record) => [
       link("once", recordName(record), record.key),
       wrong("outcome unknown"),
-      h("span", {}, "for ", since(record.since_ms), record.note && ` · ${record.note}`, ` · ${unknownReason(record)}`),
+      excerpt(["for ", since(record.since_ms), record.note && ` · ${record.note}`, ` · ${unknownReason(record)}`]),
       decisions(record),
     ],
   ],
@@ -324,9 +327,9 @@ const KINDS = [
   ],
 ];
 
-/** The number of problems, and their rows. */
-function problems({ own, others }) {
-  const texts = alarms();
+/** The number of problems, and their list. `only` limits them to one section. */
+export function problems({ own, others }, only) {
+  const texts = only ? [] : alarms();
   const rows = texts.map((text) => [-1, h("li", { key: text }, wrong(withCode(text)))]);
   let all = texts.length;
   // Each namespace other than the selected one gets one summary row, which links to it.
@@ -335,12 +338,13 @@ function problems({ own, others }) {
     const kinds = numbers.filter(([number]) => number);
     if (!kinds.length) continue;
     all += kinds.reduce((sum, [number]) => sum + number, 0);
-    const href = `?${new URLSearchParams(of.name === "default" ? "" : { namespace: of.name })}#now`;
+    const href = `${namespaceUrl(of.name)}#now`;
     const message = kinds.map(([number, kind, problem]) => `${plural(number, kind)} ${problem}`).join(", ");
     const row = h("li", { key: `namespace ${of.name}` }, "Namespace ", h("a", { href }, of.name), wrong(message));
     rows.push([kinds[0][3], row]);
   }
-  KINDS.forEach(([, kind, problem, pick, draw], at) => {
+  KINDS.forEach(([section, kind, problem, pick, draw], at) => {
+    if (only && section !== only) return;
     const found = pick(own);
     all += found.length;
     const visible = found.slice(0, found.length > ROWS_MAX + 1 ? ROWS_MAX : found.length).map(draw);
@@ -349,10 +353,15 @@ function problems({ own, others }) {
       ...visible.map((parts) => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]),
     );
     const rest = found.length - visible.length;
-    const more = `${plural(rest, `more ${kind}`)} ${problem}`;
+    const text = `${own.cut.includes(`${kind}s`) ? "At least " : ""}${plural(rest, `more ${kind}`)} ${problem}`;
+    const more = kind === "attempt" ? h("a", { href: "#work?part=records" }, text) : text;
     if (rest) rows.push([at, h("li", { key: `${at} more`, class: "quiet" }, more)]);
   });
-  return [all, rows.sort(([a], [b]) => a - b).map(([, row]) => row)];
+  const list = rows.sort(([a], [b]) => a - b).map(([, row]) => row);
+  return [
+    all,
+    all ? h("section", { key: "problems", class: "problems", "aria-label": "Problems" }, h("ul", {}, list)) : null,
+  ];
 }
 
 /** What clients and jobs wait for. */
@@ -393,14 +402,14 @@ function waitPanel(title, tone, rows) {
 
 export function draw(data) {
   const every = [data.own, ...data.others];
-  const [all, rows] = problems(data);
+  const [all, list] = problems(data);
   const failed = every.flatMap((of) => of.failed);
   const cut = [...new Set([...every.flatMap((of) => of.cut), ...(data.isCut ? ["namespaces"] : [])])];
   const { samples } = data;
   return [
     h("div", { id: "headline" }, headline(all, { failed, cut })),
-    failed.map((failure) => h("p", { class: "refusal", key: failure }, `Could not load ${failure}`)),
-    all ? h("section", { class: "problems", "aria-label": "Problems" }, h("ul", {}, rows)) : null,
+    failed.map((text) => h("p", { class: "refusal", key: text }, `Could not load ${text}`)),
+    list,
     waiting(data.own),
     isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
     h(

@@ -1,57 +1,32 @@
-// Finds names of all kinds.
+// The search: keys of requests, jobs and reservations, and names of all other kinds.
 //
+// A whole key is looked up in the index of each namespace. Names are from the selected namespace.
 // The first thousand names of each kind are searched by substring, and the rest only by prefix.
 // The member itself searches znodes and Consul keys, a few thousand for each request.
 
+import { ago, valueSize } from "./dom.js";
 import { lockKind } from "./locks.js";
 import { KINDS, OF_CLUSTER, may, mayReadAll } from "./permissions.js";
-import { all, cluster, get, list } from "./server.js";
-import { listRecords, recordName } from "./work.js";
+import { all, cluster, list, loadNamespaces, namespace } from "./server.js";
+import { RESULTS_MAX, keyState, recordName, searchKey } from "./work.js";
 
 const PAGE = 1_000;
-const RESULTS_MAX = 50;
 
 /**
- * For each kind: its section, its name, the list call and its fields, the rows of the response, a
- * row's name, its display name if that differs, and the request field for a prefix.
+ * For each kind: its section, its name, the field with a row's name, and the request field for a
+ * prefix, or null if there is none.
  */
 const LISTS = [
-  ["locks", "lock", "locks", {}, (reply) => reply.locks, (row) => row.name, null, "prefix"],
-  ["work", "queue", "queues", {}, (reply) => reply.queues, (row) => row.name, null, "prefix"],
-  ["work", "schedule", "schedules", {}, (reply) => reply.schedules, (row) => row.name, null, "prefix"],
-  [
-    "work",
-    "once",
-    "idempotency",
-    { all_scopes: true },
-    (reply) => reply.records,
-    recordName,
-    (row) => [row.scope, row.key].filter(Boolean).join(" "),
-  ],
-  [
-    "data",
-    "key",
-    "kv",
-    { prefix: true, keys_only: true },
-    (reply) => reply.records.filter((row) => row.key !== undefined),
-    (row) => row.key,
-    null,
-    "key",
-  ],
-  ["data", "config", "configs", {}, (reply) => reply.configs, (row) => row.key, null, "prefix"],
-  ["data", "counter", "counters", {}, (reply) => reply.counters, (row) => row.name, null, "prefix"],
-  ["data", "sequence", "sequences", {}, (reply) => reply.sequences, (row) => row.name, null, "prefix"],
-  ["data", "pool", "pools", {}, (reply) => reply.pools, (row) => row.name, null, "prefix"],
-  ["services", "service", "services", {}, (reply) => reply.services, (row) => row.service],
-  [
-    "cluster",
-    "session",
-    "sessions",
-    {},
-    (reply) => reply.sessions,
-    (row) => row.id,
-    (row) => [row.name, row.id].filter(Boolean).join(" "),
-  ],
+  ["locks", "lock"],
+  ["work", "queue"],
+  ["work", "schedule"],
+  ["data", "key", "key", "key"],
+  ["data", "config", "key"],
+  ["data", "counter"],
+  ["data", "sequence"],
+  ["data", "pool"],
+  ["services", "service", "service", null],
+  ["cluster", "session", "id", null],
 ];
 
 const SEARCH_PAGES_MAX = 10;
@@ -79,18 +54,74 @@ const SEARCHES = [
   },
 ];
 
-/** Jobs have no names, but users search for the ids that they find in logs. */
-const JOB = /^\d+-\d+$/;
+const KEY_BYTES_MAX = 1_024;
 
-export async function find(typed) {
-  // A copied name often has a space at its end.
-  const text = typed.trim();
+/** Returns the matches, the failed reads, and a sentence about what is missing from the matches. */
+export async function find(typed, isCurrent) {
+  // A copied key often comes with spaces, or with the quotes and the comma of a log line.
+  const exact = typed.trim();
+  const text = exact.replace(/^["'\x60“‘]\s*(.+?)\s*["'\x60”’][,;]?$/, "$1");
+  const failed = [];
+  // The quotes may also be part of the key.
+  const texts = [...new Set([text, exact])].filter((key) => valueSize(key) <= KEY_BYTES_MAX);
+  const [keys, names] = await Promise.all([findKeys(texts, failed, isCurrent), findNames(text, failed)]);
+  const matches = [...keys.matches, ...names.matches];
+  const note = () => {
+    if (keys.more) return "Not everything was searched. For the rest, use `tenure find`.";
+    if (names.more) return "Not all names were searched. To search the rest, type the start of the name.";
+    if (matches.length || failed.length) return "";
+    const isAll = Object.keys(KINDS).every((kind) => OF_CLUSTER.includes(kind) || mayReadAll(kind));
+    return `No match${isAll ? "" : " in what you can see"}. To find a request, job or reservation, paste its whole key.`;
+  };
+  return { matches, failed, note: note() };
+}
+
+/** How many namespaces are searched at once. A browser has six connections to a member. */
+const CONCURRENCY = 4;
+
+/** Searches all namespaces, the selected one first, until the user types something else. */
+async function findKeys(keys, failed, isCurrent) {
+  const others = await loadNamespaces().catch((error) => {
+    failed.push(`namespaces: ${error.message}`);
+    return [];
+  });
+  const queries = [namespace, ...others].flatMap((namespace) => keys.map((key) => ({ namespace, key })));
+  const matches = [];
+  let more = others.length + 1 >= PAGE;
+  const search = async (query) => {
+    try {
+      const found = await searchKey(query);
+      more ||= found.more;
+      return found.rows.map((row) => keyMatch(row, query));
+    } catch (error) {
+      failed.push(`keys of ${query.namespace || "default"}: ${error.message}`);
+      return [];
+    }
+  };
+  while (queries.length && matches.length < RESULTS_MAX && isCurrent())
+    matches.push(...(await Promise.all(queries.splice(0, CONCURRENCY).map(search))).flat());
+  return { matches, more: more || queries.length };
+}
+
+function keyMatch(row, query) {
+  const kind = row.pool ? "reservation" : row.details_expired ? "job-key" : row.queue ? "job" : "once";
+  const scope = row.pool ?? row.queue ?? row.scope;
+  const key = row.key || query.key;
+  const other = query.namespace === namespace ? "" : query.namespace;
+  return {
+    section: "work",
+    kind,
+    name: kind === "job" ? row.id : recordName({ scope, key }),
+    displayName: key,
+    namespace: other,
+    summary: [keyState(row), " · ", ago(row.since_ms), scope && ` · ${scope}`, other && ` · namespace ${other}`],
+  };
+}
+
+async function findNames(text, failed) {
   const wanted = text.toLowerCase();
   const found = new Map();
-  const failed = [];
   let more = false;
-  const job = JOB.test(text) && (await get("jobs", { id: text }).catch(() => null));
-  if (job) found.set(`job ${text}`, { section: "work", kind: "job", name: text, displayName: text });
   // Their permissions have the same names as their rows.
   const searches = SEARCHES.filter(({ api, rows }) => cluster.status?.[api] && may("read", rows));
   const searched = searches.map(async ({ kind, call, rows, name, narrow }) => {
@@ -107,23 +138,21 @@ export async function find(typed) {
     }
   });
   await Promise.all(
-    LISTS.map(async ([section, kind, call, fields, rows, name, displayName, prefix]) => {
+    LISTS.map(async ([section, kind, name = "name", prefix = "prefix"]) => {
+      const [call, fields] = kind === "key" ? ["kv", { prefix: true, keys_only: true }] : [`${kind}s`];
       try {
-        const first = await list(call, { ...fields, limit: PAGE });
-        const isAll = !first.next || first.next === "0";
-        more ||= !isAll;
-        const others = isAll
-          ? []
-          : kind === "once"
-            ? (await listRecords(text, { rows: first.records, more: first.next })).rows
-            : prefix
-              ? rows(await list(call, { ...fields, [prefix]: text, limit: RESULTS_MAX }))
-              : [];
-        for (const row of [...rows(first), ...others]) {
-          const words = (displayName ?? name)(row);
+        const replies = [await list(call, { ...fields, limit: PAGE })];
+        const [{ next }] = replies;
+        if (next && next !== "0") {
+          more = true;
+          if (prefix) replies.push(await list(call, { ...fields, [prefix]: text, limit: RESULTS_MAX }));
+        }
+        for (const row of replies.flatMap((reply) => reply[call] ?? reply.records)) {
+          // A binary key has no name.
+          const words = kind === "session" ? `${row.name} ${row.id}`.trim() : row[name];
           const rowKind = kind === "lock" ? lockKind(row) : kind;
-          if (words.toLowerCase().includes(wanted))
-            found.set(`${rowKind} ${name(row)}`, { section, kind: rowKind, name: name(row), displayName: words });
+          if (words?.toLowerCase().includes(wanted))
+            found.set(`${rowKind} ${row[name]}`, { section, kind: rowKind, name: row[name], displayName: words });
         }
       } catch (error) {
         failed.push(`${call}: ${error.message}`);
@@ -134,6 +163,5 @@ export async function find(typed) {
   const matches = [...found.values()].sort(
     (a, b) => a.displayName.length - b.displayName.length || (a.displayName < b.displayName ? -1 : 1),
   );
-  const isAll = Object.keys(KINDS).every((kind) => OF_CLUSTER.includes(kind) || mayReadAll(kind));
-  return { matches: matches.slice(0, RESULTS_MAX), failed, isAll, more: more || matches.length > RESULTS_MAX };
+  return { matches: matches.slice(0, RESULTS_MAX), more: more || matches.length > RESULTS_MAX };
 }

@@ -119,17 +119,18 @@ export async function loadAccess() {
     // problem.
     setOut(false);
   }
-  if (!access.isOut) {
-    const reply = await send("namespaces?limit=1000&stale=true", {}, false).catch(() => null);
-    if (generation !== accessRequested) return;
-    if (reply) {
-      // New data is refused at 85% of a quota, and usage stops a little below that.
-      const isFull = ({ bytes, quota }) => Number(quota?.bytes) && Number(bytes) >= 0.83 * Number(quota.bytes);
-      access.namespaces = reply.namespaces.map(({ name }) => name);
-      access.full = reply.namespaces.filter(isFull).map(({ name }) => name);
-    }
-  }
-  reportAccess();
+  if (!access.isOut) await loadNamespaces(send).catch(() => {});
+  if (generation === accessRequested) reportAccess();
+}
+
+/** Updates the namespaces in `access`, and returns the names of all but the selected one. */
+export async function loadNamespaces(read = request) {
+  const { namespaces } = await read("namespaces?limit=1000&stale=true", {}, false);
+  // New data is refused at 85% of a quota, and usage stops a little below that.
+  const isFull = ({ bytes, quota }) => Number(quota?.bytes) && Number(bytes) >= 0.83 * Number(quota.bytes);
+  access.namespaces = namespaces.map(({ name }) => name);
+  access.full = namespaces.filter(isFull).map(({ name }) => name);
+  return access.namespaces.filter((name) => name !== (namespace || "default"));
 }
 
 let reported = "";
@@ -179,6 +180,9 @@ const OF_CLUSTER = /^(access|users|roles|namespaces|members|status)\b/;
  * change.
  */
 export const namespace = new URLSearchParams(location.search).get("namespace") ?? "";
+
+/** The query string that selects a namespace. */
+export const namespaceUrl = (name) => `?${new URLSearchParams(name === "default" ? "" : { namespace: name })}`;
 
 const within = (path) => (namespace && !OF_CLUSTER.test(path) ? { namespace } : {});
 

@@ -69,7 +69,6 @@ export function draw(data) {
         rows: namespaces,
         key: (one) => one.name,
         columns: [["Namespace", (one) => link("namespace", one.name)], ...USED],
-        empty: "",
       }),
       more(next),
     ]),

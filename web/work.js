@@ -1,9 +1,13 @@
 // Work: queues with their jobs, schedules, and work that is done only once.
+//
+// There may be millions of finished records, so they have no list. The search finds them by key.
 
 import {
   ago,
   copyButton,
   count,
+  duration,
+  excerpt,
   facts,
   collapsible,
   h,
@@ -14,23 +18,43 @@ import {
   plural,
   since,
   size,
-  span,
   state,
   table,
   valueSize,
 } from "./dom.js";
-import { numberColumn, filter, namedList, sortableTable, tabs, top } from "./lists.js";
+import { chart, lanes } from "./lanes.js";
+import { choice, numberColumn, filter, hidden, namedList, sortableTable, tab, tabs, top } from "./lists.js";
 import { REASON, bulkButton, button, callCommand, command, drawResponse, exportButton, shell } from "./dialog.js";
-import { ApiError, all, batch, get, readLists } from "./server.js";
+import { addLastErrors, problems } from "./now.js";
+import { ApiError, all, batch, change, get, list, readLists } from "./server.js";
 
 export const title = "Work";
 
-export const load = ({ prefix, after, key }) =>
-  readLists({
-    queues: all("queues", { prefix, after }),
+export async function load({ part, prefix, after, state }) {
+  if (part === "records") return listRecords({ state, after });
+  const found = await readLists({
+    queues: listQueues({ prefix, after }),
     schedules: all("schedules", { prefix }),
-    records: listRecords(key),
+    records: listRecords({}),
   });
+  await addLastErrors(found.queues.rows ?? []);
+  return found;
+}
+
+export function draw(data, route) {
+  const isRecords = route.part === "records";
+  return [
+    top(title, isRecords ? null : filter(route, "Names that begin with")),
+    h(
+      "p",
+      { class: "tabs" },
+      tab("#work", !isRecords, "Overview"),
+      tab("#work?part=records", isRecords, "Unfinished records"),
+    ),
+    isRecords ? drawRecords(data, route) : drawOverview(data, route),
+    h("p", { class: "pages" }, "To find a finished request, job or reservation, paste its key into the search."),
+  ];
+}
 
 const later = (queue) => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
 const lastMinute = (queue) => Number(queue.done_last_minute ?? 0) + Number(queue.failed_last_minute ?? 0);
@@ -38,9 +62,17 @@ const rate = ({ done_last_minute: done, failed_last_minute: failed }) =>
   [Number(done) && `${count(done)} done`, Number(failed) && `${count(failed)} failed`].filter(Boolean).join(", ");
 const oldest = (queue) => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
 
-export function draw({ queues, schedules, records }, route) {
+function drawOverview({ queues, schedules, records }, route) {
+  const own = {
+    queues: queues.rows ?? [],
+    schedules: schedules.rows ?? [],
+    attempts: records.rows ?? [],
+    cut: records.more ? ["attempts"] : [],
+  };
   return [
-    top(title, filter(route, "Names that begin with")),
+    drawResponse(records, () => null),
+    route.prefix ? null : problems({ own, others: [] }, "work")[1],
+    h("h2", {}, "Queues"),
     drawResponse(queues, (found) =>
       namedList("queues", route, {
         id: "queues",
@@ -94,32 +126,67 @@ export function draw({ queues, schedules, records }, route) {
         ],
       }),
     ),
-    h("header", { class: "top" }, h("h2", {}, "Done once"), filter(route, "Keys that begin with", "key")),
-    drawResponse(records, (found) =>
-      namedList("idempotency", route, {
-        id: "once",
-        label: "Done once",
-        ...found,
-        prefix: route.key ?? "",
-        page: null,
-        states: (record) => [recordState(record)],
-        age: "since_ms",
-        actions: recordActions,
-        key: recordName,
-        columns: [
-          ["Key", (record) => link("once", recordName(record), record.key), null, (record) => record.key],
-          ["Scope", (record) => record.scope, "less"],
-          ["Note", (record) => record.note],
-          ["When", (record) => ago(record.since_ms), null, "since_ms"],
-        ],
-        empty: [
-          h("p", {}, "Nothing yet. Run a command only once, even if you repeat it:"),
-          shell(command("once", [], ["type=welcome,user=42", "echo", "hello"])),
-        ],
-      }),
-    ),
   ];
 }
+
+/**
+ * A queue without a worker is checked again after this delay, because workers are briefly absent
+ * between jobs.
+ */
+const RECHECK_DELAY = 300;
+
+const isIdle = (queue) => Number(queue.ready) && !stopped(queue) && ![queue.leased, queue.receivers].some(Number);
+
+/** Lists queues, and sets `isIdle` if their jobs wait without a worker. */
+export async function listQueues(query) {
+  const before = await all("queues", query);
+  const idle = new Map(before.rows.filter(isIdle).map((queue) => [queue.name, queue.ready]));
+  if (!idle.size) return before;
+  await new Promise((done) => setTimeout(done, RECHECK_DELAY));
+  const queues = await all("queues", query);
+  for (const queue of queues.rows) queue.isIdle = isIdle(queue) && Number(queue.ready) >= Number(idle.get(queue.name));
+  return queues;
+}
+
+export const isFailing = (queue) => [queue.failing, queue.pause_remaining_ms].some(Number);
+
+/** Sets `lastError` to the newest error on the first page of a queue's unfinished jobs. */
+export async function addLastError(queue) {
+  for (const state of ["backoff", "ready", "leased"]) {
+    if (queue.lastError || !Number(queue[state])) continue;
+    const reply = await list("jobs", { queue: queue.name, state, brief: true }).catch(() => null);
+    const attempts = reply?.jobs.flatMap((job) => job.attempts).filter((attempt) => attempt.error);
+    queue.lastError = attempts?.sort((a, b) => a.ended_ms - b.ended_ms)[0]?.error;
+  }
+}
+
+/** Describes the problem of a failing queue, and offers the action for after the fix. */
+export const failure = (queue) => [
+  queue.failing > 0 && state("wrong", plural(queue.failing, "failing job")),
+  stopped(queue) && state(...stopped(queue)),
+  excerpt(queue.lastError),
+  queue.backoff > 0 && h("div", { class: "buttons" }, retryNow(queue.name)),
+];
+
+/** A button that ends the pause after a failed attempt, for one job or for all of a queue. */
+const retryNow = (queue, id) =>
+  button("Retry now", {
+    title: `Retry ${id ? `job ${id}` : `the waiting jobs of ${queue}`} now?`,
+    confirmLabel: "Retry now",
+    description: "Fix the cause first, because this uses an attempt. A paused queue stays paused.",
+    call: "queues:redrive",
+    shell: command(id ? "job retry" : "queue retry", [], [id ?? queue]),
+    async send(_, report) {
+      let [after, total] = ["", 0];
+      do {
+        const reply = await change("queues:redrive", { queue, ids: id && [id], backoff: true, after });
+        total += Number(reply.count);
+        after = reply.next;
+      } while (after && report(`${plural(total, "job")} retried. Close this to stop.`));
+      return total;
+    },
+    done: (total) => `${plural(total, "job")} will be retried.`,
+  });
 
 const stopped = (queue) =>
   queue.settings.paused
@@ -127,13 +194,19 @@ const stopped = (queue) =>
     : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
 
 function activity(queue) {
+  if (queue.isIdle) return ["waiting", "no worker"];
+  if (Number(queue.failing)) return null;
   if (Number(queue.leased)) return ["held", "working"];
   if (Number(queue.ready)) return ["waiting", "backlog"];
   // Short jobs are rarely running at the moment when the page reads their queue.
   return lastMinute(queue) ? ["held", "working"] : ["plain", "idle"];
 }
 
-const queueStates = (queue) => [Number(queue.dead) && ["wrong", "dead jobs"], stopped(queue) || activity(queue)];
+const queueStates = (queue) => [
+  Number(queue.failing) && ["wrong", "failing"],
+  Number(queue.dead) && ["wrong", "dead jobs"],
+  stopped(queue) || activity(queue),
+];
 
 // ---- Done once: idempotency records ----
 
@@ -172,77 +245,114 @@ function parseRecordName(name) {
   }
 }
 
-const SCOPES_MAX = 20;
-/** Pages per scope in a prefix search. Each page may read up to 16 record files from disk. */
-const SEARCH_PAGES_MAX = 2;
-
 /** The gate keeps a second record of most requests, to recognise a retry with other credentials. */
 const isSecondRecord = (record) => record.scope.startsWith("gate ") && !record.note;
-
-/** One row for each piece of work. A list may also contain a record twice. */
-const distinct = (records) => [
-  ...new Map(
-    records.filter((record) => !isSecondRecord(record)).map((record) => [recordName(record), record]),
-  ).values(),
-];
 
 /** Why the outcome of a record's work is unknown. */
 export const unknownReason = (record) => record.reason || "its process died or lost contact";
 
-/**
- * Lists records. The server can only filter the keys of one scope. So if there are too many to
- * read, a prefix applies to the scopes of the first records, and to records without a scope.
- * That search may stop early, so the prefix is also looked up as a whole key in those scopes.
- * `known` has the first records, if the caller has read them.
- */
-export async function listRecords(prefix, known) {
-  const first = known ?? (await all("idempotency", { all_scopes: true }, "records"));
-  if (!prefix) return { ...first, rows: distinct(first.rows) };
-  if (!first.more) return { rows: distinct(first.rows.filter((record) => record.key.startsWith(prefix))) };
-  const scopes = [...new Set(["", ...first.rows.map((record) => record.scope)])].slice(0, SCOPES_MAX);
-  const ids = scopes.map((scope) => ({ scope, key: prefix }));
-  const [replies, ...found] = await Promise.all([
-    batch("idempotency:get", ids),
-    ...scopes.map((scope) => all("idempotency", { scope, prefix }, "records", SEARCH_PAGES_MAX)),
-  ]);
-  const exact = replies.flatMap((reply) => reply.record ?? []);
-  const listed = [first, ...found].flatMap((one) => one.rows).filter((record) => record.key.startsWith(prefix));
-  return { rows: distinct([...listed, ...exact]), more: first.more };
+/** After this many records, ready jobs or done jobs, a list continues in another part. */
+const PART_SIZE = 1_000;
+
+/** Lists records in an unfinished state, for which the member reads nothing from disk. */
+export async function listRecords({ state, ...query }) {
+  const fields = { ...query, all_scopes: true, state: state || "needs-reconcile" };
+  const { rows, more } = await all("idempotency", fields, "records", undefined, PART_SIZE);
+  return { rows: rows.filter((record) => !isSecondRecord(record)), more };
 }
 
-function recordActions(records, selection) {
+const SEARCH_PAGES_MAX = 10;
+export const RESULTS_MAX = 50;
+
+/**
+ * Finds the records, jobs and reservations that have a key. Only jobs have a `queue`, and only
+ * reservations a `pool`.
+ */
+export async function searchKey(query) {
+  const rows = (reply) => [
+    ...reply.jobs,
+    ...reply.reservations,
+    ...reply.records.filter((record) => !isSecondRecord(record)),
+  ];
+  const found = { rows: [], more: "" };
+  for (let pages = 0; pages < SEARCH_PAGES_MAX && found.rows.length < RESULTS_MAX; pages += 1) {
+    const reply = await list("search", { ...query, after: found.more });
+    found.rows = found.rows.concat(rows(reply));
+    found.more = reply.next;
+    if (!found.more) break;
+  }
+  return found;
+}
+
+function drawRecords(found, route) {
+  const { key = "" } = route;
+  const { abandoned, skipped, released } = WORDS;
+  const states = { "": "needs a decision", running: "running", abandoned, skipped, released };
+  return [
+    h(
+      "div",
+      { class: "tools" },
+      choice(route, "State", "state", states),
+      filter(route, "Keys that begin with", "key", "once.from"),
+    ),
+    sortableTable(route, {
+      id: "once",
+      label: "Unfinished records",
+      ...found,
+      page: "after",
+      matches: (record) => record.key.startsWith(key),
+      filtered: `${key && `keys that begin with “${key}”; `}state: ${states[route.state ?? ""]}`,
+      age: "since_ms",
+      actions: (records, selection) => recordActions(records, selection, key !== ""),
+      key: recordName,
+      columns: [
+        ["Key", (record) => link("once", recordName(record), record.key), null, (record) => record.key],
+        ["Scope", (record) => record.scope, "less"],
+        ["Note", (record) => record.note],
+        ["Reason", (record) => record.reason],
+        ["When", (record) => ago(record.since_ms), null, "since_ms"],
+      ],
+      empty: hidden("idempotency") ?? "No records are in this state.",
+    }),
+    found.rows.length ? hidden("idempotency") : null,
+  ];
+}
+
+/** Forgetting a record allows a second charge, so the user must first select keys. */
+function recordActions(records, selection, isFiltered) {
   const countLabel = plural(records.length, "record");
   const id = ({ scope, key }) => ({ scope, key });
   return [
     exportButton(countLabel, records, "idempotency:get", id, "its result", selection),
-    bulkButton(`Forget ${countLabel}`, records, {
-      ...selection,
-      title: `Forget ${countLabel}?`,
-      confirmLabel: "Forget",
-      harmful: true,
-      description: "Their work can then be done again. Records changed in the meantime are kept.",
-      fields: { reason: REASON },
-      // Check the state here, because the member only compares the attempt, which may have finished
-      // meanwhile.
-      async precondition(part) {
-        const replies = part.length ? await batch("idempotency:get", part.map(id)) : [];
-        const error = replies.find((reply) => reply.code && reply.code !== "NOT_FOUND");
-        if (error) throw error;
-        return part.filter((record, at) => replies[at].record?.state !== record.state);
-      },
-      call: "idempotency:delete",
-      message: ({ reason }, record) => ({ ...id(record), attempt: record.attempt, reason }),
-      past: "deleted",
-      skipped: "changed in the meantime",
-    }),
+    isFiltered &&
+      bulkButton(`Forget ${countLabel}`, records, {
+        ...selection,
+        title: `Forget ${countLabel}?`,
+        confirmLabel: "Forget",
+        harmful: true,
+        description: "Their work can then be done again. Records changed in the meantime are kept.",
+        fields: { reason: REASON },
+        // Check the state here, because the member only compares the attempt, which may have
+        // finished meanwhile.
+        async precondition(part) {
+          const replies = part.length ? await batch("idempotency:get", part.map(id)) : [];
+          const error = replies.find((reply) => reply.code && reply.code !== "NOT_FOUND");
+          if (error) throw error;
+          return part.filter((record, at) => replies[at].record?.state !== record.state);
+        },
+        call: "idempotency:delete",
+        message: ({ reason }, record) => ({ ...id(record), attempt: record.attempt, reason }),
+        past: "deleted",
+        skipped: "changed in the meantime",
+      }),
   ];
 }
 
 /** States in which the attempt may or may not have done its work. */
 const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
 
-/** The buttons for a record: to decide an unknown outcome, and to delete the record. */
-export function decisions(record) {
+/** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
+export function decisions(record, mayForget) {
   const { scope, key, attempt } = record;
   const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
   /** Another user may have decided since the dialog was opened. */
@@ -276,18 +386,19 @@ export function decisions(record) {
           }),
         ]
       : null,
-    button("Forget it", {
-      title: `Forget ${key}?`,
-      confirmLabel: "Forget it",
-      harmful: true,
-      closesDetails: true,
-      description: "The record is deleted, so the work can be done again.",
-      fields: { reason: REASON },
-      precondition,
-      call: "idempotency:delete",
-      message: ({ reason }) => ({ scope, key, attempt, reason }),
-      shell: ({ reason }) => command("once delete", [...flags, "--reason", reason || "…"], [key]),
-    }),
+    mayForget &&
+      button("Forget it", {
+        title: `Forget ${key}?`,
+        confirmLabel: "Forget it",
+        harmful: true,
+        closesDetails: true,
+        description: "The record is deleted, so the work can be done again.",
+        fields: { reason: REASON },
+        precondition,
+        call: "idempotency:delete",
+        message: ({ reason }) => ({ scope, key, attempt, reason }),
+        shell: ({ reason }) => command("once delete", [...flags, "--reason", reason || "…"], [key]),
+      }),
   );
 }
 
@@ -310,16 +421,23 @@ const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key,
 const once = {
   title: "Done once",
   displayName: (name) => parseRecordName(name).key,
-  load: ({ name }) => get("idempotency", parseRecordName(name)),
-  draw({ record }) {
+  async load({ name }) {
+    const { record } = await get("idempotency", parseRecordName(name));
+    // The key of a step ends with the effect key of its job.
+    const key = record.key.match(/@([^@]+)$/)?.[1];
+    const found = key && (await searchKey({ key }).catch(() => null));
+    return { record, job: found?.rows.find((row) => row.queue && row.effect_key === key) };
+  },
+  draw({ record, job }) {
     return [
       h("p", { class: "lead" }, state(...recordState(record))),
       record.state === "needs-reconcile"
         ? h("p", {}, "The outcome is unknown. Find out whether the work was done, and decide:")
         : null,
-      decisions(record),
+      decisions(record, true),
       facts([
         ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
+        ["Step of", job && link("job", job.id, job.key)],
         ["Scope", record.scope],
         ["Note", record.note],
         ["Decided by", record.decided_by === "" ? "an anonymous user" : record.decided_by],
@@ -341,6 +459,47 @@ const once = {
   },
 };
 
+/** The state of anything that `searchKey` returns. */
+export function keyState(row) {
+  if (row.queue) return jobState(row.state);
+  return row.pool
+    ? state({ held: "held", confirmed: "done" }[row.state] ?? "over", row.state)
+    : state(...recordState(row));
+}
+
+/** The first sentence about a job or a reservation. */
+function lead(row, parent, isOpen) {
+  const time = isOpen ? ["for ", since(row.since_ms)] : ago(row.since_ms);
+  return h("p", { class: "lead" }, keyState(row), " ", time, " in ", link(parent, row[parent]), ".");
+}
+
+/**
+ * A view of what only the search returns: a reservation, or a job whose details have expired. It is
+ * named like a record, with its `parent` (a pool or a queue) as the scope.
+ */
+const keyView = (title, parent) => ({
+  title,
+  displayName: once.displayName,
+  async load({ name }) {
+    const { scope, key } = parseRecordName(name);
+    const { rows } = await searchKey({ key });
+    const row = rows.find((row) => row[parent] === scope);
+    if (!row) throw new ApiError({ title: "Not found", detail: "The key may have expired." });
+    return { ...row, key };
+  },
+  draw: (row) => [
+    lead(row, parent, row.state === "held"),
+    facts([
+      ["Job", row.details_expired ? `${row.id}. Its details have expired.` : row.id && link("job", row.id)],
+      ["Units", row.quantity],
+      ["Token", row.pool && copyButton(row.token)],
+      [row.state === "held" ? "Lease" : "Stored", left(row.remaining_ms)],
+      effectKey(row),
+    ]),
+    shell(command("find", [], [row.key])),
+  ],
+});
+
 // ---- Queues and jobs ----
 
 const STATES = ["ready", "leased", "scheduled", "backoff", "held", "dead", "done", "cancelled"];
@@ -357,21 +516,22 @@ const JOB_TONES = {
 const JOB_WORDS = { leased: "running", backoff: "waiting for a retry", held: "waiting for its group" };
 const jobState = (name) => state(JOB_TONES[name], JOB_WORDS[name] ?? name);
 
-const READY_MAX = 1_000;
 const ENDED = ["done", "dead", "cancelled"];
 
 const queue = {
   title: "Queue",
   async load(route) {
     const { name, jobs: after } = route;
-    const { queue } = await get("queues", { name });
+    const { queue, samples } = await get("queues", { name, samples: true });
+    if (isFailing(queue)) await addLastError(queue);
     // Remember the initial tab, so that the buttons do not suddenly act on jobs in another state.
-    route.tab ??= Number(queue.dead) ? "dead" : Number(queue.leased) ? "leased" : "ready";
+    route.tab ??= ["dead", "backoff", "leased"].find((state) => Number(queue[state])) ?? "ready";
     const state = route.tab;
-    const { rows, more } = await all("jobs", { queue: name, state, after, brief: true });
-    return { queue, state, rows, more };
+    const rowsMax = ["ready", "done"].includes(state) ? PART_SIZE : undefined;
+    const { rows, more } = await all("jobs", { queue: name, state, after, brief: true }, "jobs", undefined, rowsMax);
+    return { queue, samples, state, rows, more };
   },
-  draw({ queue, state: selected, rows, more }, route) {
+  draw({ queue, samples, state: selected, rows, more }, route) {
     const { name } = queue;
     const pause = (paused) =>
       button(paused ? "Pause" : "Resume", {
@@ -388,10 +548,17 @@ const queue = {
         { class: "lead" },
         `${plural(queue.ready, "job")} ready, ${count(queue.leased)} running, ${count(queue.dead)} dead. `,
         `${plural(queue.receivers, "worker")} waiting. `,
-        lastMinute(queue) ? `In the last minute: ${rate(queue)}. ` : "",
         stopped(queue) && state(...stopped(queue)),
       ),
-      h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.pause_remaining_ms))),
+      queue.failing > 0 &&
+        h("p", { key: "failing" }, state("wrong", plural(queue.failing, "failing job")), h("pre", {}, queue.lastError)),
+      h("div", { class: "buttons" }, pause(!stopped(queue)), queue.backoff > 0 && retryNow(name)),
+      h(
+        "section",
+        { class: "charts" },
+        minuteChart("Jobs done per minute", samples, "done"),
+        minuteChart("Failures per minute", samples, "failed"),
+      ),
       tabs(
         route,
         STATES.map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
@@ -402,23 +569,22 @@ const queue = {
         id: "jobs",
         label: "Jobs",
         rows,
-        // The member lists only the first jobs in the state `ready`, and has no further pages for
-        // them.
-        more: more || (rows.length === READY_MAX && selected === "ready" && queue.ready > READY_MAX),
-        page: selected !== "ready" && "jobs",
+        more,
+        page: "jobs",
         matches: (job) => !route.reason || errors(job).some((text) => text.includes(route.reason)),
         filtered: route.reason && `reasons that contain “${route.reason}”`,
         age: "age_ms",
         actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
         key: (job) => job.id,
         columns: [
-          ["Job", (job) => link("job", job.id)],
+          ["Job", (job) => link("job", job.id, job.key)],
           ["Age", (job) => since(job.age_ms), null, "age_ms"],
           numberColumn("Attempt", "attempt"),
           ...(selected === "dead"
             ? [
+                // Payloads may be secret, but a user must be able to tell dead jobs apart.
                 ["Payload", payloadStart],
-                ["Last error", (job) => h("span", { class: "excerpt" }, errors(job)[0])],
+                ["Last error", (job) => excerpt(errors(job)[0])],
               ]
             : [
                 ["Payload", (job) => size(job.payload_size), null, "payload_size"],
@@ -431,6 +597,23 @@ const queue = {
     ];
   },
 };
+
+const SAMPLES_PER_MINUTE = 12;
+
+/** Charts the sum of a field over the minute before each sample. */
+function minuteChart(title, samples, field) {
+  let sum = 0;
+  const sums = samples.map((one, at) => {
+    sum += one[field] - (samples[at - SAMPLES_PER_MINUTE]?.[field] ?? 0);
+    return { at: Number(one.unix_ms), sum };
+  });
+  return chart(
+    title,
+    sums,
+    (one) => one.sum,
+    (number) => count(Math.round(number)),
+  );
+}
 
 function jobActions(jobs, selection, queue, selected) {
   const { name } = queue;
@@ -489,7 +672,6 @@ function jobActions(jobs, selection, queue, selected) {
   ];
 }
 
-/** Payloads may be secret, so lists only show those of dead jobs, which a user must tell apart. */
 function payloadStart({ payload_start: start, payload_size: bytes }) {
   if (!start) return size(bytes);
   return h("code", { class: "excerpt" }, start, valueSize(start) < bytes ? "…" : "");
@@ -507,38 +689,63 @@ function retried({ count: retried, skipped, key_holder: holder }) {
   ];
 }
 
+const PREVIEW_LENGTH = 120;
+
+/** Shows the start of a payload or result, and the rest after a click. */
+function preview(text, bytes, label) {
+  const isCut = text?.length > PREVIEW_LENGTH;
+  if (!text) return bytes && secret(text, bytes, label);
+  return [h("code", {}, text.slice(0, PREVIEW_LENGTH), isCut && "…"), isCut && secret(text, bytes, label)];
+}
+
+const ATTEMPT_TONES = { ...JOB_TONES, running: "held", released: "plain", succeeded: "done" };
+const attemptState = ({ how }) => [ATTEMPT_TONES[how] ?? "wrong", how];
+
+/** All deliveries of a job. Its `attempts` lack the one that is running or has finished the job. */
+function deliveries(job) {
+  const { attempts, since_ms: ms, run_ms: run } = job;
+  if (job.state === "leased") return [...attempts, { ...job, how: "running", began_ms: ms, ended_ms: 0 }];
+  return run ? [...attempts, { ...job, how: job.state, began_ms: Number(ms) + Number(run), ended_ms: ms }] : attempts;
+}
+
+/** The attempts and the steps of a job, from its first delivery to the end of its last. */
+function timeline(attempts, steps) {
+  const end = attempts.at(-1).ended_ms;
+  // A step may have been decided after the last attempt.
+  const bar = ({ began_ms: from, ended_ms: to = end }, [tone, text]) => ({
+    from: from - end,
+    to: Math.max(0, to - end),
+    tone,
+    text,
+  });
+  const rows = [
+    { name: "Attempts", bars: attempts.map((attempt) => bar(attempt, attemptState(attempt))), marks: [] },
+    ...steps.map((step) => ({ name: step.name, bars: [bar(step, recordState(step))], marks: [] })),
+  ];
+  return lanes(rows, "Timeline", "start");
+}
+
+const took = ({ began_ms: from, ended_ms: to }) => to !== undefined && duration(from - to);
+
 const job = {
   title: "Job",
   load: ({ name }) => get("jobs", { id: name }),
   draw({ job }) {
     const isOpen = !ENDED.includes(job.state);
+    const attempts = deliveries(job);
     return [
-      h(
-        "p",
-        { class: "lead" },
-        jobState(job.state),
-        " for ",
-        since(job.since_ms),
-        " in ",
-        link("queue", job.queue),
-        ".",
-      ),
+      lead(job, "queue", isOpen),
       facts([
-        ["Worker", job.worker],
-        ["Progress", job.progress],
+        ["Key", job.key && h("strong", {}, job.key)],
+        ["Payload", preview(job.payload, job.payload_bytes, "payload") || payloadStart(job)],
+        ["Result", preview(job.result, job.result_bytes, "result")],
         ["Reason", job.reason],
-        ["Result", (job.result || job.result_bytes) && secret(job.result, job.result_bytes, "result")],
-        [job.state === "leased" ? "Lease" : "In this state", Number(job.remaining_ms) ? left(job.remaining_ms) : ""],
-        ["Age", since(job.age_ms)],
-        ["Attempt", job.attempt],
-        ["Token", Number(job.token) ? copyButton(job.token) : ""],
-        ["Group", job.group],
-        ["Tenant", job.tenant],
-        ["Key", job.key],
-        ["Merge key", job.merge_key],
-        effectKey(job),
-        ["Payload", Number(job.payload_size) ? secret(job.payload, job.payload_bytes, "payload") : "empty"],
-        ...Object.entries(job.headers),
+        ["Progress", job.progress],
+        ["Enqueued", ago(job.age_ms)],
+        [
+          job.state === "leased" ? "Lease" : isOpen ? "Delay" : "Stored",
+          Number(job.remaining_ms) ? left(job.remaining_ms) : "",
+        ],
       ]),
       h(
         "div",
@@ -553,6 +760,7 @@ const job = {
               done: retried,
             })
           : null,
+        job.state === "backoff" && retryNow(job.queue, job.id),
         isOpen
           ? button("Cancel", {
               title: `Cancel job ${job.id}?`,
@@ -571,22 +779,50 @@ const job = {
             })
           : null,
       ),
+      attempts.length ? timeline(attempts, job.steps) : null,
+      job.steps.length
+        ? [
+            h("h3", {}, "Steps"),
+            table({
+              id: "steps",
+              label: "Steps",
+              rows: job.steps,
+              key: (step) => step.name,
+              columns: [
+                ["Step", (step) => (step.key ? link("once", recordName(step), step.name) : step.name)],
+                ["State", keyState],
+                ["Attempts", (step) => step.attempts],
+                ["Took", took],
+              ],
+            }),
+          ]
+        : null,
       h("h3", {}, "Attempts"),
       table({
         id: "attempts",
         label: "Attempts",
-        rows: [...job.attempts].reverse(),
+        rows: [...attempts].reverse(),
         key: (attempt) => attempt.token,
         columns: [
+          [
+            "Attempt",
+            (attempt) => [`${attempt.attempt}. `, state(...attemptState(attempt)), h("pre", {}, attempt.error)],
+          ],
           ["Started", (attempt) => ago(attempt.began_ms)],
-          ["Took", (attempt) => span(attempt.began_ms - attempt.ended_ms)],
+          ["Took", took],
           ["Worker", (attempt) => attempt.worker],
-          ["Outcome", (attempt) => state(attempt.how === "released" ? "plain" : "wrong", attempt.how)],
-          ["Error", (attempt) => h("pre", {}, attempt.error)],
         ],
-        empty: "No attempt has ended yet.",
+        empty: "No worker has received this job.",
       }),
-      shell(callCommand("jobs:get", { id: job.id })),
+      facts([
+        ["Token", Number(job.token) ? copyButton(job.token) : ""],
+        ["Group", job.group],
+        ["Tenant", job.tenant],
+        ["Merge key", job.merge_key],
+        effectKey(job),
+        ...Object.entries(job.headers),
+      ]),
+      shell(command("job get", [], [job.id])),
     ];
   },
 };
@@ -689,4 +925,11 @@ const schedule = {
   },
 };
 
-export const detailViews = { queue, job, schedule, once };
+export const detailViews = {
+  queue,
+  job,
+  schedule,
+  once,
+  reservation: keyView("Reservation", "pool"),
+  "job-key": keyView("Job", "queue"),
+};

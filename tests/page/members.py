@@ -34,6 +34,14 @@ class Calls:
         """`get("locks", prefix="jobs/")` is a GET with a query."""
         return self.send("GET", f"/v1/{path}?{urllib.parse.urlencode(fields)}", None)
 
+    def batch(self, call, messages):
+        """Makes one call for each message, and returns the responses."""
+        calls = [{"path": f"/v1/{call}", "body": body, "idempotency_key": str(uuid.uuid4())} for body in messages]
+        parts = (self.call("batch", calls=calls[at : at + 100]) for at in range(0, len(calls), 100))
+        replies = [reply for part in parts for reply in part["replies"]]
+        assert not [reply for reply in replies if reply["status"] >= 400]
+        return [reply["body"] for reply in replies]
+
     def put(self, key, value):
         return self.call("kv:put", key=key, value=value)
 
@@ -74,6 +82,8 @@ class Member(launch.Member, Calls):
         try:
             body = None if message is None else json.dumps(message)
             headers = {"content-type": "application/json", "idempotency-key": str(uuid.uuid4())} if body else {}
+            if path == "/v1/batch":
+                del headers["idempotency-key"]
             if self.token:
                 headers["authorization"] = f"Bearer {self.token}"
             connection.request(verb, path, body, headers)

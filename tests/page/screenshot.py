@@ -1,4 +1,4 @@
-"""Makes page.png and locks.png in docs/images from a real cluster with a small shop's data.
+"""Makes the pictures in docs/images from a real cluster with a small shop's data.
 
 `cargo xtask page` installs the browser. Then run this in the repository's root:
 
@@ -17,6 +17,7 @@ from members import Cluster
 IMAGES = pathlib.Path(__file__).parents[2] / "docs/images"
 
 with Cluster(3, *traffic.ALL_PORTS) as shop, sync_playwright() as playwright:
+    job = traffic.checkout(shop, "order-10004", lambda: time.sleep(0.4))
     traffic.other_protocols(shop[0])
     shop.hold("jobs/nightly", "web-1", "./nightly.sh --full")
     waiter = shop.session("web-2", "./nightly.sh --full")
@@ -26,11 +27,17 @@ with Cluster(3, *traffic.ALL_PORTS) as shop, sync_playwright() as playwright:
     for part in (traffic.leaders, traffic.queues, traffic.keep_busy):
         time.sleep(6)  # Gives the bars different lengths.
         part(shop)
+    traffic.failing(shop, "receipts", 20)
     browser = Browser(playwright.chromium.launch(**CHROMIUM))
-    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1280, "height": 756}))
+    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1280, "height": 812}))
     page.wait_for_timeout(10_000)  # Lets the page notice the queue that has no worker.
     page.screenshot(path=IMAGES / "page.png")
     page.set_viewport_size({"width": 1440, "height": 462})
     page.goto(f"{shop.url}#locks")
     page.locator("#locks").wait_for()
     page.screenshot(path=IMAGES / "locks.png")
+    page.set_viewport_size({"width": 1280, "height": 1040})
+    page.goto(f"{shop.url}#work?kind=job&name={job['id']}")
+    page.locator("#steps").wait_for()
+    page.evaluate("document.activeElement.blur()")
+    page.locator("#open").screenshot(path=IMAGES / "job.png")

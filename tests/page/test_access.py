@@ -160,6 +160,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
     for fragment, text, nothing in (
         ("locks", "only some locks: names that begin with shop/", "No lock is held"),
         ("work", "do not let you see queues", "No queues yet"),
+        ("work?part=records", "do not let you see idempotency records", "No records"),
         ("data", "shop/key", "Your roles"),
         ("data?part=settings", "do not let you see settings", "No settings yet"),
         ("services", "do not let you see services", "No services are registered"),
@@ -176,7 +177,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
     expect(page.locator("#open")).to_contain_text("user `ann` needs the permission `read locks` for `bank/transfer`")
     expect(page.locator("#open")).to_contain_text("--name bank/transfer")
     page.locator("#search").fill("transfer")
-    expect(page.locator("#found")).to_contain_text("No matches among the names that you can see.")
+    expect(page.locator("#found")).to_contain_text("No match in what you can see.")
     page.keyboard.press("Escape")
     page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'shop/order')}")
     button = page.get_by_role("button", name="Force release")

@@ -34,7 +34,8 @@ def test_action(story, button, reports, fields, cluster, person, shell):
     for way in ("button", "command"):
         steps = story(cluster, f"{story.__name__}-{way}")
         page = person.at(cluster.url, next(steps))
-        page.locator(f'button:text-is("{button}")').first.click()
+        pane = page.locator("#open" if "kind=" in page.url else "#list")
+        pane.locator(f'button:text-is("{button}")').first.click()
         dialog = page.locator("dialog")
         for field, value in fields.items():
             control = dialog.locator(f"#field-{field}")
@@ -116,6 +117,20 @@ def dead_jobs_are_retried(shop, name):
     jobs = dead_jobs(shop, name, "first", "second")
     yield details_url("work", "queue", name)
     assert [state_of(shop, job) for job in jobs] == ["ready", "ready"]
+
+
+@action("Retry now", reports="2 jobs will be retried.")
+def waiting_jobs_are_retried_now(shop, name):
+    jobs = traffic.failing(shop, name, 2)
+    yield details_url("work", "queue", name)
+    assert [state_of(shop, job) for job in jobs] == ["ready", "ready"]
+
+
+@action("Retry now", reports="1 job will be retried.")
+def one_waiting_job_is_retried_now(shop, name):
+    jobs = traffic.failing(shop, name, 2)
+    yield details_url("work", "job", jobs[0])
+    assert [state_of(shop, job) for job in jobs] == ["ready", "backoff"]
 
 
 @action("Retry 1 job")

@@ -18,14 +18,14 @@ FOUND = {
     "scheduler": ("lock", "scheduler"),
     "mai": ("queue", "mails"),
     "nightly-r": ("schedule", "nightly-report"),
-    "WELCOME": ("once", '["","type=welcome,user=42"]'),
-    "colour": ("key", "config/colour"),
+    "user=42,type=welcome": ("once", '["","type=welcome,user=42"]'),
+    "COLOUR": ("key", "config/colour"),
     "limits": ("config", "app/limits"),
     "visits": ("counter", "visits"),
     "invoices": ("sequence", "invoices"),
     "concert": ("pool", "concert"),
     "billing": ("service", "billing"),
-    "order-0046": ("once", RECORD),
+    "order-0046-f9a2": ("once", RECORD),
 }
 
 
@@ -55,7 +55,7 @@ def test_results_stay_while_some_are_opened_in_other_tabs(person, cluster):
 def test_search_reports_no_matches(person, cluster):
     page = person.at(cluster.url)
     page.locator("#search").fill("no such name")
-    page.get_by_text("No matching names.").wait_for()
+    page.get_by_text("No match.").wait_for()
     page.keyboard.press("Escape")
     expect(page.locator("#found")).to_be_hidden()
 

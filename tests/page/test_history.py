@@ -40,7 +40,7 @@ def test_who_had_the_lock_and_who_took_it_away(member, browser):
     page.goto(f"{member.url}#events?of=lock")
     rows = page.locator("#events tbody tr")
     expect(rows).to_contain_text(["root: it hangs", f"{granted:%H:%M:%S}"])
-    page.goto(f"{member.url}#work")
+    page.goto(f"{member.url}#work?part=records&state=released")
     page.get_by_role("link", name="order-7").click()
     expect(page.locator("#open dt:text('Decided by') + dd")).to_have_text("root")
 

@@ -173,12 +173,12 @@ def test_a_click_after_typing_a_filter_only_deletes_what_matches(shop, reader, l
 
 def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     for key in ("test-1", "order-1", "order-2"):
-        member.call("idempotency:once", key=key)
-    page = browser.open(member.url, "work")
-    forget = page.locator(".tools button", has_text="Forget 3 records")
+        traffic.unknown(member, key)
+    page = browser.open(member.url, "work?part=records&key=order-")
+    forget = page.locator(".tools button", has_text="Forget 2 records")
     forget.click()
     dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text("No filter is set.")
+    expect(dialog).to_contain_text("“order-”")
     close_dialog(page)
     held = []
     page.route(re.compile(r"/v1/idempotency\?"), lambda route: held.append(route))
@@ -189,7 +189,7 @@ def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     # Removing Playwright's route handlers releases the requests that they hold back.
     page.unroute_all(behavior="ignoreErrors")
     expect(dialog.get_by_role("heading")).to_have_text("Forget 1 record?")
-    expect(dialog).to_contain_text("Filter: names that begin with “test-”.")
+    expect(dialog).to_contain_text("Filter: keys that begin with “test-”; state: needs a decision.")
 
 
 def test_a_lost_response_is_unknown_until_the_retry(shop, reader):
@@ -237,17 +237,16 @@ def test_jobs_of_all_pages_are_deleted(shop, reader):
 
 def test_a_record_that_was_decided_meanwhile_is_not_forgotten(shop, reader):
     for key in "abc":
-        traffic.unknown(shop, key, "orders")
-    shop.call("idempotency:once", scope="orders", key="done")
-    page = reader.at(shop.url, "work")
-    page.get_by_role("link", name="needs a decision 3").click()
+        traffic.unknown(shop, f"t-{key}", "orders")
+    shop.call("idempotency:once", scope="orders", key="t-done")
+    page = reader.at(shop.url, "work?part=records&key=t-")
     page.locator(".tools button", has_text="Forget 3 records").click()
-    attempt = shop.call("idempotency:get", scope="orders", key="b")["record"]["attempt"]
-    shop.call("idempotency:reconcile", scope="orders", key="b", attempt=attempt, complete={})
+    attempt = shop.call("idempotency:get", scope="orders", key="t-b")["record"]["attempt"]
+    shop.call("idempotency:reconcile", scope="orders", key="t-b", attempt=attempt, complete={})
     page.locator("#field-reason").fill("test orders")
     submit(page)
     expect(page.get_by_role("dialog")).to_contain_text("2 of 3 deleted. 1 skipped: changed in the meantime.")
-    assert [record["key"] for record in shop.get("idempotency", scope="orders")["records"]] == ["b", "done"]
+    assert [record["key"] for record in shop.get("idempotency", scope="orders")["records"]] == ["t-b", "t-done"]
 
 
 def test_a_request_of_the_gate_is_one_row_with_the_reason_for_its_unknown_outcome(member, browser, shot):
@@ -256,9 +255,10 @@ def test_a_request_of_the_gate_is_one_row_with_the_reason_for_its_unknown_outcom
     page = browser.at(member.url, "now")
     expect(page.locator("main")).to_contain_text("status 504")
     shot(page, "unknown-now")
-    page = browser.at(member.url, "work")
-    expect(page.locator("main tr", has_text="order-7")).to_contain_text(["needs a decision"])
-    expect(page.locator("main tr", has_text="order-7")).to_have_count(1)
+    page = browser.at(member.url, "work?part=records&state=running")
+    page.get_by_text("No records are in this state.").wait_for()
+    page.locator("#search").fill("order-7")
+    expect(page.locator("#results tbody tr")).to_have_text([re.compile("needs a decision")])
     page.get_by_role("link", name="order-7").click()
     expect(page.locator("#open")).to_contain_text("status 504")
     expect(page.locator("#open")).not_to_contain_text("died")

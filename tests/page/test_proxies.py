@@ -298,7 +298,7 @@ SECRET = "pass-word-4711"
 
 
 def test_secrets_are_not_in_lists(cluster, browser):
-    """Lists only contain the size of payloads, settings, results and values. Details show them after a click."""
+    """Lists only contain the size of payloads, settings, results and values."""
     cluster.put("secret/key", SECRET)
     cluster.call("configs:publish", key="secret/settings", content=SECRET)
     job = cluster.call("queues:enqueue", queue="secret", jobs=[{"payload": SECRET}])["jobs"][0]["id"]
@@ -325,5 +325,4 @@ def test_secrets_are_not_in_lists(cluster, browser):
     lists = [response for response in responses if not response.url.endswith(":get")]
     assert not [response.url for response in lists if SECRET in response.text()]
     page.goto(f"{cluster.url}#{details_url('work', 'job', job)}")
-    page.get_by_text("Show payload").click()
-    expect(page.locator("#open pre")).to_have_text(SECRET)
+    expect(page.locator("#open code")).to_have_text(SECRET)

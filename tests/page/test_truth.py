@@ -18,8 +18,9 @@ LISTS = {
     "work": {
         "queues": "No queue",
         "schedules": "No schedule",
-        "idempotency": "Nothing yet",
+        "idempotency": "No records",
     },
+    "work?part=records": {"idempotency": "No records"},
     "data": {"kv": "No key"},
     "data?part=settings": {"configs": "No settings"},
     "data?part=counters": {"counters": "No counter"},
@@ -27,7 +28,7 @@ LISTS = {
     "services": {"services": "No service"},
     "cluster": {"sessions": "No client"},
     "events": {"watch:poll": "No recent changes"},
-    "now": {"queues": "All is well", "idempotency": "All is well"},
+    "now": {"queues": "All is well", "idempotency": "All is well", "namespaces": "All is well"},
 }
 REFUSED = {
     "status": 503,
@@ -149,15 +150,16 @@ def test_the_browsers_clock_is_ahead(cluster, browser):
     cluster.call("schedules:put", name="clock", calendar="@every 30m", queue="clock", job={"payload": "a"})
     session = cluster.call("sessions:create", ttl_ms=1_800_000, name="web-1")["id"]
     cluster.call("locks:acquire", name="clock", session=session)
-    cluster.call("idempotency:once", key="name=clock")
+    cluster.call("idempotency:begin", key="name=clock", attempt_ttl_ms=HOUR)
     context = browser.context()
     context.add_init_script(AHEAD)
     leader = cluster.leader().url
     page = browser.open(leader, "locks?prefix=clock", context)
     row = page.locator("#locks tbody tr")
     expect(row).to_contain_text(re.compile(r"(2\d|30) min( \d+ s)? left"))
-    page.goto(f"{leader}#work?prefix=clock&key=name=clock")
+    page.goto(f"{leader}#work?prefix=clock")
     expect(page.locator("#schedules tbody tr")).to_contain_text(re.compile(r"in (2\d|30) min"))
+    page.goto(f"{leader}#work?part=records&state=running&key=name=clock")
     expect(page.locator("#once tbody tr")).to_contain_text(re.compile(r"now| ago"))
     expect(page.locator("#once tbody tr")).not_to_contain_text(re.compile(r"\d\d min"))
 
@@ -382,8 +384,8 @@ def test_a_few_problems_are_found_among_many_records(member, browser):
     page = browser.open(member.url, "services")
 
     def empty_page(route):
-        first = {"records": [], "next": "0:order-1"}
-        route.fallback() if "after=" in route.request.url else route.fulfill(json=first)
+        url, is_next, _ = route.request.url.partition("&after=")
+        route.fallback(url=url) if is_next else route.fulfill(json={"records": [], "next": "more"})
 
     page.route(re.compile("/v1/idempotency[?].*all_scopes"), empty_page)
     page.goto(f"{member.url}#now")
@@ -400,7 +402,7 @@ def test_search_reports_names_that_it_did_not_scan(member, browser):
     page = browser.open(member.url, "services")
     page.locator("#search").fill("order-1000")
     expect(page.locator("#found")).to_contain_text("To search the rest, type the start of the name.")
-    expect(page.locator("#found")).not_to_contain_text("No matching names.")
+    expect(page.locator("#found")).not_to_contain_text("No match")
     page.locator("#search").fill("shop/order-1000")
     page.locator("#found").get_by_role("link", name="shop/order-1000", exact=True).wait_for()
     # A waiter for a lock on the second page of the list is shown, too.

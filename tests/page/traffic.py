@@ -9,7 +9,7 @@ import socket
 import struct
 import urllib.request
 
-from launch import WAIT
+from launch import WAIT, until
 
 # A name that the browser would execute if the page inserted it as HTML.
 NASTY = "<img src=x onerror=alert(1)>"
@@ -151,6 +151,52 @@ def queues(shop):
     ):
         shop.call("schedules:put", name=name, calendar=calendar, time_zone=zone, queue="reports", job={"payload": name})
     shop.call("schedules:pause", name="old-cleanup")
+
+
+def failing(shop, queue, number):
+    """Creates jobs that have failed once and wait for a day. Ten of them make a queue failing."""
+    ids = []
+    while len(ids) < number:
+        size = min(100, number - len(ids))
+        shop.call("queues:enqueue", queue=queue, jobs=[{"payload": "a"}] * size)
+        jobs = shop.call("queues:receive", queues=[queue], worker="w", max=size, visibility_ms=3_600_000)["jobs"]
+        failure = {"reason": "KeyError: 'vat'", "delay_ms": 86_400_000}
+        shop.batch("queues:nack", [{"id": job["id"], "token": job["token"], **failure} for job in jobs])
+        ids += [job["id"] for job in jobs]
+    return ids
+
+
+def checkout(shop, key, work=lambda: None):
+    """Runs a job with three steps. Its first attempt fails in the second step."""
+    shop.call("queues:enqueue", queue="checkouts", jobs=[{"key": key, "payload": '{"item": "lamp", "cents": 4900}'}])
+
+    def run(job, name, call="complete", **outcome):
+        step = begin_step(shop, job, name, on_unknown="RETRY")
+        work()
+        shop.call(f"idempotency:{call}", **step, **outcome)
+
+    job = receive_checkout(shop, "worker-1")
+    run(job, "stock", result={})
+    run(job, "charge", "fail", unknown=True)
+    shop.call("queues:nack", id=job["id"], token=job["token"], reason="the bank did not respond", delay_ms=1)
+    work()
+    job = receive_checkout(shop, "worker-2")
+    for name in ("charge", "mail"):
+        run(job, name, result={})
+    shop.call("queues:ack", receipts=[{"id": job["id"], "token": job["token"], "result": "paid"}])
+    return job
+
+
+def receive_checkout(shop, worker):
+    request = {"queues": ["checkouts"], "worker": worker, "wait_ms": 1_000, "visibility_ms": 3_600_000}
+    return until(lambda: shop.call("queues:receive", **request)["jobs"], "a checkout job")[0]
+
+
+def begin_step(shop, job, name, **more):
+    """Returns the fields that identify the step's attempt."""
+    step = {"scope": job["step_scope"], "key": f"{name}@{job['effect_key']}"}
+    reply = shop.call("idempotency:begin", **step, job_id=job["id"], job_token=job["token"], **more)
+    return {**step, "attempt": reply["granted"]["attempt"]}
 
 
 def records(shop):
