@@ -6,9 +6,9 @@ use tenure_runtime::driver::handle::{View, with_query_context};
 use tenure_runtime::{Consistency, Context};
 use tenure_wire::tenure::v1;
 
-use crate::ApiError;
 use crate::errors::{self, CallKind};
 use crate::sessions::query;
+use crate::{ApiError, to_error};
 
 /// How many files are read for one page of a list. The page may then be empty, and have a `next`.
 const FILES_PER_PAGE: usize = 16;
@@ -55,10 +55,11 @@ pub(crate) async fn add_archived(
                 }
             }
             *page = query(context, Consistency::Stale, move |view| {
-                with_query_context(view, namespace, |state| state.finish_search(&request, &mut found, &records));
-                found
+                with_query_context(view, namespace, |state| state.finish_search(&request, &mut found, &records))
+                    .map(|()| found)
             })
-            .await?;
+            .await?
+            .map_err(to_error)?;
         }
         _ => {}
     }

@@ -363,7 +363,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
             let existed = client.change(request).await?.deleted;
             // A deletion lets work run again, so its scope is never guessed.
-            if !existed && let others @ [_, ..] = &*records_with_key(&client, &name).await? {
+            if !existed && let others @ [_, ..] = &*records_with_key(&client, &name).await.unwrap_or_default() {
                 err!("note: other scopes have this key; to delete it there, {}", scopes_hint(others));
             }
             show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
@@ -465,12 +465,11 @@ async fn locate(client: &Client, key: String, given: Option<String>, verb: &str)
 /// Enough of the records with a key for a hint, the undecided ones first.
 async fn records_with_key(client: &Client, key: &str) -> Result<Vec<v1::IdempotencyRecord>, Error> {
     let (mut pages, mut records) = (RecordPages::new(client, Some(key), ""), Vec::new());
-    while records.len() <= SCOPES_MAX
-        && let Some(page) = pages.next().await?
-    {
+    while let Some(page) = pages.next().await? {
         records.extend(page.into_iter().filter(|it| !is_second_record(it)));
+        records.sort_by_key(|it| (it.state != "needs-reconcile", it.scope.clone()));
+        records.truncate(SCOPES_MAX + 1);
     }
-    records.sort_by_key(|it| (it.state != "needs-reconcile", it.scope.clone()));
     Ok(records)
 }
 

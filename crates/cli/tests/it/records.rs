@@ -104,6 +104,7 @@ fn a_lost_file_is_reported_and_its_work_does_not_run_again() {
     let server = filled();
     fs::remove_file(&files(&server.data, "records-")[0]).unwrap();
     assert!(once(&server, "default", 0, "again").body.contains("RESULT_NOT_RETAINED"));
+    assert!(tenure(&server.address, &["find", "key-0"]).err.contains("no member can read"));
     server.await_log("is missing or damaged");
     let saved =
         tenure(&server.address, &["snapshot", "save", server.directory.path().join("backup").to_str().unwrap()]);

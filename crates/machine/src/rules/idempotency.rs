@@ -376,8 +376,8 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         // The heartbeat revives an attempt whose lease has expired, because no newer attempt has
         // replaced it. That reserves the memory for its result again.
         let reserve = RESULT_RESERVED_BYTES as u64;
-        if open.phase != AttemptPhase::Running && !commit.reclaim_for(Tier::Request, reserve) {
-            return Err(commit.capacity_error(Tier::Request, reserve).into());
+        if open.phase != AttemptPhase::Running && !commit.reclaim_for(Tier::Delivery, reserve) {
+            return Err(commit.capacity_error(Tier::Delivery, reserve).into());
         }
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
@@ -579,8 +579,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
         let mut reply = v1::IdempotencyReconcileReply::default();
         match &self.decision {
             Some(Decision::Complete(result)) => {
-                let spared = commit.strip_body_if_full(&record, result, Tier::Data);
-                let result = spared.as_ref().unwrap_or(result);
+                // Unlike a worker's report, a decision can wait until its result fits.
+                commit.check_result_fits(&record, result, Tier::Data)?;
                 reply.retention_remaining_ms =
                     commit.store_attempt_result(&key, record, false, result.encode_to_vec().into());
                 reply.not_retained = result.not_retained.is_some();
@@ -1184,10 +1184,19 @@ impl Commit<'_> {
         result: &v1::IdempotencyResult,
         tier: Tier,
     ) -> Option<v1::IdempotencyResult> {
-        let more = result.encoded_len().saturating_sub(record.reserved_result_bytes());
+        self.check_result_fits(record, result, tier).is_err().then(|| without_body(result))
+    }
+
+    fn check_result_fits(
+        &mut self,
+        record: &IdempotencyRecord,
+        result: &v1::IdempotencyResult,
+        tier: Tier,
+    ) -> Result<(), RuleError> {
+        let more = result.encoded_len().saturating_sub(record.reserved_result_bytes()) as u64;
         // Unknown outcomes may be what has filled the memory, and their results must still fit.
-        let tier = if result.encoded_len() <= RESULT_RESERVED_BYTES { Tier::Request } else { tier };
-        (more > 0 && !self.reclaim_for(tier, more as u64)).then(|| without_body(result))
+        let tier = if result.encoded_len() <= RESULT_RESERVED_BYTES { Tier::Growth } else { tier };
+        if more == 0 || self.reclaim_for(tier, more) { Ok(()) } else { Err(self.capacity_error(tier, more)) }
     }
 
     /// Stores the result of an attempt. Returns how long it is kept, and whether its body is not.

@@ -149,6 +149,10 @@ impl Machine {
                 Tier::Traffic
             }
             Object::Job(job) if matches!(job.state, JobState::Leased(_)) => Tier::Delivery,
+            // Another attempt reserves the memory for its result again.
+            Object::IdempotencyRecord(it) if matches!(old, Some(Object::IdempotencyRecord(old)) if old.number < it.number) => {
+                Tier::Delivery
+            }
             // An object that gets a deadline grows by its entry in the index.
             _ if old.is_some() && added <= JITTER_BYTES + INDEXED_BYTES => Tier::Upkeep,
             _ if new.tracked().session().is_some_and(is_lock) => Tier::Coordination,
@@ -341,7 +345,7 @@ impl Commit<'_> {
         let refused = match tier {
             Tier::Traffic => "new records and jobs",
             Tier::Data => "new keys and other data",
-            Tier::Delivery => "deliveries of jobs",
+            Tier::Delivery => "deliveries of jobs and further attempts",
             Tier::Request => "new request ids and waiting calls",
             Tier::Growth => "values that grow, and puts with a new request id",
             Tier::Coordination => "new sessions and locks",

@@ -12,7 +12,7 @@ use tenure_wire::tenure::v1;
 
 use crate::entry::codec::hex;
 use crate::entry::command::{JobId, RecordName};
-use crate::entry::rule_error::{RuleError, ensure, text};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::rules::access::checks::NameSet;
 use crate::rules::archive::{FinishedRecord, RecordRef};
 use crate::rules::queues::reads::job_message;
@@ -76,7 +76,23 @@ impl Read for v1::SearchRequest {
 impl QueryContext<'_> {
     /// Replaces the references in a search's reply with the matches among `records`, which the
     /// member has read for them.
-    pub fn finish_search(&self, search: &v1::SearchRequest, reply: &mut v1::SearchReply, records: &[FinishedRecord]) {
+    ///
+    /// # Errors
+    /// A record is missing. Leaving it out would say that its work has never run.
+    pub fn finish_search(
+        &self,
+        search: &v1::SearchRequest,
+        reply: &mut v1::SearchReply,
+        records: &[FinishedRecord],
+    ) -> Result<(), RuleError> {
+        let is_lost = |at: RecordRef| {
+            records.iter().all(|it| it.name != at.name)
+                && self.machine.record_file(at.file).is_some_and(|it| it.slot(&at.name).is_some())
+        };
+        if reply.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())).any(is_lost) {
+            let reason = "work has probably finished under this key, but no member can read its record: look it up with its scope";
+            return Err(RuleError::new(RuleErrorCode::ResultNotRetained, reason));
+        }
         reply.records.retain(|it| it.result.is_none());
         for record in records {
             let archived = || record.current(self.machine, self.machine.objects.indexes.records.find(&record.key)?.1);
@@ -85,6 +101,7 @@ impl QueryContext<'_> {
                 self.add_if_match(search, &record.key, &object, reply);
             }
         }
+        Ok(())
     }
 
     fn visible_job(&self, id: JobId) -> Option<v1::Job> {
@@ -93,7 +110,7 @@ impl QueryContext<'_> {
 
     /// Adds a record, job or hold to the reply, if it has the key and the caller may read it.
     fn add_if_match(&self, search: &v1::SearchRequest, key: &ObjectKey, object: &Object, reply: &mut v1::SearchReply) {
-        let Some(name) = record_key_of(key, object).filter(|it| it.namespace() == self.namespace) else { return };
+        let Some(name) = record_key_of(key, object) else { return };
         let (scope, bare) = split_name(name.name());
         if let Object::IdempotencyRecord(record) = object {
             if record.state_at(self.machine.stamp).is_none() {

@@ -2,7 +2,7 @@
 //! still in memory, and what has a given key. It is derived from the object table.
 //! `rules/archive.rs` has the rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
@@ -52,22 +52,22 @@ fn name_prefix(name: &NameHash) -> u32 {
 
 /// Where a record is in the index. Records with the same key are next to one another, whatever
 /// their scopes, and keep their positions when they are archived.
-fn position(namespace: NamespaceId, key_hash: u32, name_prefix: u32) -> u64 {
-    u64::from(key_hash ^ namespace.0) << 32 | u64::from(name_prefix)
+fn position(key_hash: u32, name_prefix: u32) -> u64 {
+    u64::from(key_hash) << 32 | u64::from(name_prefix)
 }
 
 fn position_of_key(key: &ObjectKey, name: &NameHash) -> u64 {
-    position(key.namespace(), key_hash(split_name(key.name()).1), name_prefix(name))
+    position(key_hash(split_name(key.name()).1), name_prefix(name))
 }
 
-fn position_of_slot(namespace: NamespaceId, slot: &RecordSlot) -> u64 {
-    position(namespace, slot.key_hash, name_prefix(&slot.name))
+fn position_of_slot(slot: &RecordSlot) -> u64 {
+    position(slot.key_hash, name_prefix(&slot.name))
 }
 
-fn slots_at(namespace: NamespaceId, slots: &[RecordSlot], at: u64) -> impl Iterator<Item = &RecordSlot> {
+fn slots_at(slots: &[RecordSlot], at: u64) -> impl Iterator<Item = &RecordSlot> {
     let rest = &slots[slots.partition_point(|slot| name_prefix(&slot.name) < at as u32)..];
     let similar = rest.iter().take_while(move |slot| name_prefix(&slot.name) == at as u32);
-    similar.filter(move |slot| position_of_slot(namespace, slot) == at)
+    similar.filter(move |slot| position_of_slot(slot) == at)
 }
 
 /// Something that may have the key of a search.
@@ -97,11 +97,11 @@ pub(crate) fn file_bytes(key: &ObjectKey, record: &IdempotencyRecord) -> u64 {
 pub(crate) struct RecordIndex {
     pub(crate) files: Map<u64, Arc<RecordFile>>,
     /// The position of each archived record, and its file. The slot has the whole hash of the name.
-    names: Set<(u64, u64)>,
+    names: Map<NamespaceId, Set<(u64, u64)>>,
     /// The records in memory, and the jobs and holds that have a key, by position.
-    keyed: Set<(u64, ObjectKey)>,
+    keyed: Set<(NamespaceId, u64, ObjectKey)>,
     /// Set while a snapshot is loaded. `names` is then built at the end, which is much faster.
-    loaded: Option<Vec<(u64, u64)>>,
+    loaded: Option<BTreeMap<NamespaceId, Vec<(u64, u64)>>>,
     pub(crate) archived: u64,
     pub(crate) disk_bytes: ByNamespace,
     /// The finished records in memory that can be archived, by the time of their completion.
@@ -118,7 +118,7 @@ impl RecordIndex {
         }
         let name = short_hash(key.as_bytes());
         let at = position_of_key(key, &name);
-        self.names.range((at, 0)..=(at, u64::MAX)).find_map(|&(_, id)| {
+        self.files_at(key.namespace(), at).find_map(|id| {
             let file = self.files.get(&id)?;
             Some((id, &**file, file.slot(&name)?))
         })
@@ -168,21 +168,24 @@ impl RecordIndex {
         subtract(&mut self.archived, old.len() as u64);
         self.disk_bytes.add(key.namespace(), new.iter().map(RecordSlot::disk_bytes).sum());
         self.disk_bytes.remove(key.namespace(), old.iter().map(RecordSlot::disk_bytes).sum());
-        let namespace = key.namespace();
         if let Some(loaded) = &mut self.loaded {
-            loaded.extend(new.iter().map(|slot| (position_of_slot(namespace, slot), id)));
+            loaded.entry(key.namespace()).or_default().extend(new.iter().map(|slot| (position_of_slot(slot), id)));
             return;
         }
-        for at in difference(namespace, old, new) {
-            self.names.remove(&(at, id));
+        let names = self.names.entry(key.namespace()).or_default();
+        for at in difference(old, new) {
+            names.remove(&(at, id));
         }
-        self.names.extend(difference(namespace, new, old).map(|at| (at, id)));
+        names.extend(difference(new, old).map(|at| (at, id)));
+        if names.is_empty() {
+            self.names.remove(&key.namespace());
+        }
     }
 
     /// Notes an object of any kind that was added or removed. The key of an object never changes.
     pub(super) fn update_keyed(&mut self, key: &ObjectKey, object: &Object, is_added: bool) {
         let Some(record) = record_key_of(key, object) else { return };
-        let entry = (position_of_key(&record, &short_hash(record.as_bytes())), key.clone());
+        let entry = (key.namespace(), position_of_key(&record, &short_hash(record.as_bytes())), key.clone());
         if is_added {
             self.keyed.insert(entry);
         } else {
@@ -199,21 +202,23 @@ impl RecordIndex {
         from: u64,
         max: usize,
     ) -> (Vec<Candidate<'_>>, Option<u64>) {
-        let (mut found, mut positions) = (Vec::new(), 0);
-        for start in key_hashes.iter().map(|hash| position(namespace, *hash, 0)).collect::<BTreeSet<_>>() {
+        let mut found = Vec::new();
+        for start in key_hashes.iter().map(|hash| position(*hash, 0)) {
             let mut from = Some(from.max(start));
-            while let Some(at) = from.and_then(|from| self.first_position(from)).filter(|at| at >> 32 == start >> 32) {
-                positions += 1;
-                if found.len() >= max || positions > max {
+            while let Some(at) =
+                from.and_then(|from| self.first_position(namespace, from)).filter(|at| at >> 32 == start >> 32)
+            {
+                if found.len() >= max {
                     return (found, Some(at));
                 }
                 // Each kind has its own limit, so that holds and jobs cannot hide their record.
                 for kind in [IdempotencyRecord::KIND, Job::KIND, Hold::KIND] {
-                    let [first, end] = [kind, kind + 1].map(|kind| (at, ObjectKey::new(kind, namespace, b"")));
-                    found.extend(self.keyed.range(first..end).rev().take(max).map(|it| Candidate::InMemory(&it.1)));
+                    let [first, end] =
+                        [kind, kind + 1].map(|kind| (namespace, at, ObjectKey::new(kind, namespace, b"")));
+                    found.extend(self.keyed.range(first..end).rev().take(max).map(|it| Candidate::InMemory(&it.2)));
                 }
-                for &(_, id) in self.names.range((at, 0)..=(at, u64::MAX)) {
-                    let slots = self.files.get(&id).into_iter().flat_map(|file| slots_at(namespace, &file.slots, at));
+                for id in self.files_at(namespace, at) {
+                    let slots = self.files.get(&id).into_iter().flat_map(|file| slots_at(&file.slots, at));
                     found.extend(slots.map(|slot| Candidate::Archived(id, slot.name)));
                 }
                 from = at.checked_add(1);
@@ -222,24 +227,34 @@ impl RecordIndex {
         (found, None)
     }
 
-    fn first_position(&self, from: u64) -> Option<u64> {
-        let in_memory = self.keyed.range((from, ObjectKey::first())..).next().map(|it| it.0);
-        in_memory.into_iter().chain(self.names.range((from, 0)..).next().map(|it| it.0)).min()
+    fn first_position(&self, namespace: NamespaceId, from: u64) -> Option<u64> {
+        let in_memory = self.keyed.range((namespace, from, ObjectKey::first())..).next().filter(|it| it.0 == namespace);
+        let archived = self.names.get(&namespace).and_then(|names| names.range((from, 0)..).next());
+        in_memory.map(|it| it.1).into_iter().chain(archived.map(|it| it.0)).min()
+    }
+
+    fn files_at(&self, namespace: NamespaceId, at: u64) -> impl Iterator<Item = u64> {
+        self.names
+            .get(&namespace)
+            .into_iter()
+            .flat_map(move |names| names.range((at, 0)..=(at, u64::MAX)))
+            .map(|it| it.1)
     }
 
     pub(crate) fn begin_load(&mut self) {
-        self.loaded = Some(Vec::new());
+        self.loaded = Some(BTreeMap::new());
     }
 
     pub(crate) fn finish_load(&mut self) {
-        let Some(mut names) = self.loaded.take() else { return };
-        names.sort_unstable();
-        self.names = names.into_iter().collect();
+        for (namespace, mut names) in self.loaded.take().unwrap_or_default() {
+            names.sort_unstable();
+            self.names.insert(namespace, names.into_iter().collect());
+        }
     }
 }
 
 /// The positions that `slots` has and `others` lacks.
-fn difference(namespace: NamespaceId, slots: &[RecordSlot], others: &[RecordSlot]) -> impl Iterator<Item = u64> {
-    let positions = slots.iter().map(move |slot| position_of_slot(namespace, slot));
-    positions.filter(move |at| slots_at(namespace, others, *at).next().is_none())
+fn difference(slots: &[RecordSlot], others: &[RecordSlot]) -> impl Iterator<Item = u64> {
+    let positions = slots.iter().map(position_of_slot);
+    positions.filter(move |at| slots_at(others, *at).next().is_none())
 }

@@ -1486,6 +1486,8 @@ coded_struct! {
         pub enqueued_wall: WallTime,
         /// How many times in a row workers have released the job.
         pub release_count: u8,
+        /// Whether the last delivery that has ended was a failure, and not a release.
+        pub(crate) has_just_failed: bool,
         pub state: JobState,
         pub options: Option<Arc<JobOptions>>,
         /// A limited number of the job's past deliveries, oldest first.

@@ -77,7 +77,7 @@ impl Member {
         let Ok(QueryReply::Search(mut page)) = Query::Search(request.clone()).run(&view) else { panic!() };
         let read = |at: RecordRef| self.files[&at.file].iter().find(|it| it.name == at.name).cloned();
         let records: Vec<_> = page.records.iter().filter_map(|it| read(RecordRef::of(it.result.as_ref())?)).collect();
-        view.finish_search(&request, &mut page, &records);
+        view.finish_search(&request, &mut page, &records).unwrap();
         (page, records.len())
     }
 
@@ -414,6 +414,11 @@ fn unknown_outcomes_are_small_and_can_be_decided_when_they_have_filled_the_memor
         (member.clock, count) = (member.clock + MINUTE, count + 1);
     }
     assert!(member.machine.memory().used / count < 500, "{count}");
+    let decision =
+        v1::idempotency_reconcile_request::Decision::Complete(m!(IdempotencyResult, body: "x".repeat(200_000)));
+    assert!(
+        member.run(m!(IdempotencyReconcileRequest, scope: scope, key: key(0), decision: decision))[0].result.is_err()
+    );
     for n in 0..count {
         let decision =
             v1::idempotency_reconcile_request::Decision::Complete(m!(IdempotencyResult, body: "x".repeat(1_200)));

@@ -8,7 +8,7 @@
 //!
 //! Every other build counts as another release, whatever its version number. The same build is not
 //! checked, because a restart must cure a state that was wrong only in
-//! memory.
+//! memory. That takes `kill -9`, since an orderly stop may save the state.
 //!
 //! # Outvoted by another release
 //!

@@ -2352,7 +2352,8 @@ pub struct Job {
     /// The idempotency key that all attempts of this job pass to other systems.
     #[prost(string, tag = "28")]
     pub effect_key: ::prost::alloc::string::String,
-    /// If the payload is left out or no longer kept: its first 120 bytes, if they are text.
+    /// If the payload is left out or no longer kept: its first 120 bytes, if they are text. A
+    /// `brief` list has them only for dead jobs.
     #[prost(string, tag = "29")]
     pub payload_start: ::prost::alloc::string::String,
     /// The idempotency key that the job was enqueued with.
@@ -3265,7 +3266,8 @@ pub struct KeyedReservation {
     /// The idempotency key that was passed to Reserve.
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
-    /// `held`, `confirmed` or `returned`. A hold that is `cancelled` or `expired` is kept for a minute.
+    /// `held`, `confirmed` or `returned`. A hold that is `cancelled` or `expired` is kept for a
+    /// minute.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The revision of the commit that granted the hold.

@@ -18,8 +18,7 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DeliveryOutcome, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey, Queue,
-    READY,
+    BACKOFF, CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey, Queue, READY,
 };
 use crate::types::*;
 
@@ -126,17 +125,6 @@ impl Rule for v1::RedriveRequest {
     }
 }
 
-impl Job {
-    /// Whether the last delivery has failed. Otherwise a pause is what the job's handler asked for.
-    fn has_just_failed(&self) -> bool {
-        match self.past.as_ref().and_then(|past| past.last()).filter(|past| past.token == self.token) {
-            Some(past) => past.outcome != DeliveryOutcome::Released,
-            // Memory was too short for the history.
-            None => self.attempt > 0 && self.release_count == 0,
-        }
-    }
-}
-
 /// Why a dead job was not redriven.
 enum RedriveError {
     /// The job with this id has the same merge key.
@@ -169,7 +157,7 @@ impl Commit<'_> {
             let job = self.object::<Job>(&id.key(self.txn.namespace)).filter(|job| job.queue == number);
             let reason = match job {
                 Some(Job { state: JobState::Dead(end), .. }) if !redrive.backoff => &end.reason,
-                Some(job @ Job { state: JobState::Backoff(_), .. }) if redrive.backoff && job.has_just_failed() => "",
+                Some(job @ Job { state: JobState::Backoff(_), .. }) if redrive.backoff && job.has_just_failed => "",
                 _ => return false,
             };
             let group = job.and_then(Job::group).map_or("", |group| group);

@@ -106,6 +106,7 @@ impl Commit<'_> {
             enqueued_age: self.m.age(),
             enqueued_wall: self.m.wall,
             release_count: 0,
+            has_just_failed: false,
             state: JobState::Held,
             options,
             past: None,

@@ -464,6 +464,7 @@ impl Commit<'_> {
         if self.m.has_capacity(key.namespace(), tier, (PAST_BYTES + past.worker.len() + past.error.len()) as u64) {
             record_delivery(&mut job, past);
         }
+        job.has_just_failed = !is_released;
         if is_released {
             job.attempt = job.attempt.saturating_sub(1);
             // A release by a worker that is shutting down does not count against the job.

@@ -149,7 +149,12 @@ pub(in crate::rules) fn job_message(
         payload_size: payload_size as u64,
         key: job.idempotency_key().map(|key| key.text().to_owned()),
         effect_key: job.effect_key(id, machine),
-        payload_start: if is_omitted { payload_start(&job.payload, payload_size) } else { String::new() },
+        // A brief list has no contents, except for the jobs that a person must look at.
+        payload_start: if is_omitted && (payload_max > 0 || matches!(job.state, JobState::Dead(_))) {
+            payload_start(&job.payload, payload_size)
+        } else {
+            String::new()
+        },
         attempt: job.attempt,
         token: job.token.0,
         priority: job.priority(),
