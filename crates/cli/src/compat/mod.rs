@@ -7,6 +7,9 @@ pub(crate) mod zookeeper;
 use crate::commands::serve::ServeArgs;
 use crate::error::Failure;
 
+/// The largest request that the default of `--memory-buffer-limit` allows.
+const REQUEST_BYTES_MAX: u64 = 32 << 20;
+
 /// Whether the name of an unknown setting suggests that it restricts access. etcd and ZooKeeper
 /// ignore unknown keys, and real files have many, so only these are refused.
 fn may_restrict_access(name: &str) -> bool {

@@ -15,7 +15,7 @@ use super::flags::{self, FLAGS, Flag, FlagSupport};
 use super::yaml;
 use crate::commands::serve;
 use crate::common::duration;
-use crate::compat::may_restrict_access;
+use crate::compat::{REQUEST_BYTES_MAX, may_restrict_access};
 use crate::error::Failure;
 
 /// etcd's default storage quota, which differs from the default of `tenure serve`.
@@ -311,6 +311,12 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
             }
             FlagSupport::Forwarded if name == "auto-tls" && has_any(["cert-file", "key-file"]) => {
                 notes.push("--auto-tls has no effect, because there is a certificate".to_owned());
+            }
+            FlagSupport::Forwarded
+                if name == "max-request-bytes" && value.parse().is_ok_and(|it: u64| it > REQUEST_BYTES_MAX) =>
+            {
+                notes.push(format!("--{name}={value} is lowered to {REQUEST_BYTES_MAX}"));
+                words.push(format!("--{name}={REQUEST_BYTES_MAX}"));
             }
             FlagSupport::Forwarded if !*is_switch => words.push(format!("--{name}={value}")),
             FlagSupport::Forwarded => words.extend(parse_bool(name, value)?.then(|| format!("--{name}"))),

@@ -14,12 +14,10 @@ use tenure_server::Config;
 
 use super::jaas;
 use super::properties::{self, Properties};
-use crate::compat::may_restrict_access;
+use crate::compat::{REQUEST_BYTES_MAX, may_restrict_access};
 
 /// ZooKeeper's default `tickTime`.
 const TICK_MS: u64 = 3_000;
-/// The largest request that the default of `--memory-buffer-limit` allows.
-const REQUEST_BYTES_MAX: u64 = 32 << 20;
 const MAX_BUFFER: &str = "jute.maxbuffer";
 const WORDS_KEY: &str = "4lw.commands.whitelist";
 
