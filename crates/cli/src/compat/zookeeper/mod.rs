@@ -15,13 +15,17 @@ mod properties;
 mod settings;
 
 use std::ffi::OsString;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
 
 use tenure_server::{AsZooKeeper, PlainText, PortProtocol};
 
 use crate::commands::serve;
 use crate::common::quoted;
-use crate::error::{CommandResult, Failure};
+use crate::error::{CommandResult, Failure, exit};
 use settings::ZooCfg;
 
 #[derive(Debug, clap::Args)]
@@ -29,7 +33,7 @@ use settings::ZooCfg;
   tenure zookeeper conf/zoo.cfg
   tenure zookeeper conf/zoo.cfg --label production
 
-A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground [FILE]`. \
+A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground [FILE]`, and has `status` too. \
 COMPAT.md lists the keys that work.")]
 pub(crate) struct ZookeeperArgs {
     /// ZooKeeper's configuration file, usually zoo.cfg
@@ -47,15 +51,17 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
         _ => (std::env::var_os("ZOOCFGDIR").filter(|it| !it.is_empty()), words),
     };
     (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {
-        [verb, words @ ..] if verb == "start-foreground" => {
-            let (file, flags) = match words {
+        [verb, words @ ..] if verb == "start-foreground" || verb == "status" => {
+            let (file, flags): (PathBuf, _) = match words {
                 [file, flags @ ..] if !file.to_string_lossy().starts_with('-') => (file.into(), flags),
                 _ => (default_file(Path::new(program), directory), words),
             };
-            run(ZookeeperArgs { file, flags: flags.to_vec() })
+            if verb == "status" { status(&file) } else { run(ZookeeperArgs { file, flags: flags.to_vec() }) }
         }
-        _ => Err(Failure::usage("this is Tenure, which only supports `zkServer.sh start-foreground [FILE]`")
-            .hint("SIGTERM stops a member, and `tenure status` shows its state")),
+        _ => Err(Failure::usage(
+            "this is Tenure, which only supports `zkServer.sh start-foreground [FILE]` and `status`",
+        )
+        .hint("SIGTERM stops a member, and `tenure status` shows its state")),
     })
 }
 
@@ -73,7 +79,7 @@ fn default_file(script: &Path, directory: Option<OsString>) -> PathBuf {
     directory.map_or_else(beside_script, PathBuf::from).join(name)
 }
 
-pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
+fn read_settings(file: &Path) -> Result<ZooCfg, Failure> {
     // Java reads these variables, or gets them from a start script. Later ones win.
     let variables = [
         "JAVA_TOOL_OPTIONS",
@@ -86,8 +92,34 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
         "_JAVA_OPTIONS",
     ];
     let jvm_flags = variables.map(|name| std::env::var(name).unwrap_or_default()).join(" ");
-    let settings =
-        ZooCfg::read(&file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
+
+    ZooCfg::read(file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))
+}
+
+/// `zkServer.sh status`: prints the mode of the member, or fails if it does not serve.
+fn status(file: &Path) -> CommandResult {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let settings = read_settings(file)?;
+    if !settings.plain_clients {
+        return Err(Failure::usage("`zkServer.sh status` needs a `clientPort`").hint("use `tenure status`"));
+    }
+    let address = settings.flags.iter().find(|(flag, _)| *flag == "zookeeper").map_or("", |(_, address)| address);
+    let ask = || {
+        let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(b"srvr")?;
+        stream.take(1 << 16).read_to_string(&mut response).map(|_| response)
+    };
+    let response = ask().unwrap_or_else(|error| error.to_string());
+    let mode = response.lines().find(|line| line.starts_with("Mode: "));
+    let mode =
+        mode.ok_or_else(|| Failure::new(exit::FAILURE, format!("{address} does not serve: {}", response.trim())))?;
+    out!("{mode}");
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
+    let settings = read_settings(&file)?;
     let args = serve::with_defaults(&settings.flags, &flags)?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
