@@ -639,10 +639,19 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms, listeners };
     api::attach(&call.context, agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)), agent, 0)
         .await??;
+    let (servers, is_dev) =
+        (call.api.lan.as_ref().map(|lan| lan.servers.borrow().clone()).unwrap_or_default(), call.api.is_dev);
     let read = move |View { machine, .. }: &View<'_>| {
-        let urls: Vec<_> = machine.members().filter(|it| it.is_live()).flat_map(|it| it.clients.first()).collect();
-        let peers: Vec<_> = machine.members().filter(|it| it.is_live()).map(|it| &it.peer).collect();
-        json!({"Members": urls, "Peers": peers, "Ports": cluster_ports(machine, Some(&source))})
+        let members = || machine.members().filter(|it| it.is_live());
+        let urls: Vec<_> = members().flat_map(|it| it.clients.first()).collect();
+        // The agent sends passwords there, so the host always comes from the table. It adds its own
+        // LAN port if none is known.
+        let lan = members().map(|member| match servers.get(&*member.name).filter(|it| it.is_at(&member.peer)) {
+            Some(server) => server.address.to_string(),
+            None => tenure_runtime::advertise::host_of(&member.peer).to_owned(),
+        });
+        let (cluster, ports) = ((!is_dev).then(|| machine.cluster()), cluster_ports(machine, Some(&source)));
+        json!({"Cluster": cluster, "Members": urls, "Servers": Value::from_iter(lan), "Ports": ports})
     };
     let mut reply = call.query(Consistency::Stale, read).await?;
     reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;

@@ -88,7 +88,7 @@ impl ApiMetrics for ConsulMetrics {
 }
 
 /// The key in the metadata of a member's node that `consul leave` sets.
-const LEFT_META: &str = "tenure-left";
+pub(crate) const LEFT_META: &str = "tenure-left";
 
 /// Serves the Consul API.
 pub struct ConsulApi {
@@ -111,6 +111,9 @@ pub struct ConsulApi {
     is_attached: AtomicBool,
     /// Set by `consul leave`, just before this member stops.
     is_leaving: AtomicBool,
+    /// Keeps a renewal from overwriting a newer value of `is_leaving` in the catalog.
+    attaching: tokio::sync::Mutex<()>,
+    pub(crate) is_dev: bool,
     /// Response digests by query and index, in two generations: the current one, then the previous
     /// one.
     digests: Mutex<[HashMap<u64, u64>; 2]>,
@@ -128,13 +131,12 @@ impl ConsulApi {
             || listens.iter().chain(&settings.client_urls).chain(&settings.peer_urls).map(|url| strip_scheme(url));
         let reached_at = urls().find(|url| !is_loopback(url)).or(urls().next()).unwrap_or_default();
         let host = reached_at.rsplit_once(':').map_or(reached_at, |(host, _)| host).trim_matches(['[', ']']);
-        let id = Uuid { bytes: (u128::from(context.identity.member()) * ((1 << 64) + 1)).to_be_bytes() };
-        let id = config.consul_node_id.clone().unwrap_or(id.to_string());
+        let id = config.consul_node_id.clone().unwrap_or(node_id(context.identity.member()));
         let advertised = config.as_consul.as_ref().and_then(|it| it.advertise).map(|ip| ip.to_string());
         let host = advertised.as_deref().unwrap_or(host);
         Self {
             files: config.as_consul.as_ref().map(|it| it.files.clone()),
-            lan: config.as_consul.as_ref().and_then(|it| it.lan.clone()),
+            lan: config.consul_lan().cloned(),
             datacenter: config.consul_datacenter.to_ascii_lowercase().into(),
             max_wait: config.consul_max_wait,
             request_timeout: config.http.request_timeout,
@@ -143,6 +145,8 @@ impl ConsulApi {
             metrics,
             addresses,
             is_attached: AtomicBool::new(false),
+            attaching: Default::default(),
+            is_dev: config.as_consul.as_ref().is_some_and(|it| it.is_dev),
             is_leaving: AtomicBool::new(false),
             digests: Mutex::default(),
             context,
@@ -152,9 +156,11 @@ impl ConsulApi {
     /// Keeps the node of this member in the catalog, until the server ends.
     pub async fn keep_node_registered(self: Arc<Self>) {
         loop {
+            let attaching = self.attaching.lock().await;
             if let Err(ConsulError(_, reason)) = self.attach_self().await {
                 tracing::debug!("could not register the node of this member: {reason}");
             }
+            drop(attaching);
             tokio::time::sleep(RENEW_INTERVAL).await;
         }
     }
@@ -181,18 +187,16 @@ impl ConsulApi {
         Ok(())
     }
 
-    /// Marks this member's node as having left, until its next start.
-    pub(crate) async fn mark_as_left(&self) -> Result<(), ConsulError> {
-        self.is_leaving.store(true, Ordering::Relaxed);
-        self.attach_self().await.inspect_err(|_| self.is_leaving.store(false, Ordering::Relaxed))
+    /// Marks this member's node as having left, until its next start, or removes that mark.
+    pub(crate) async fn set_left(&self, has_left: bool) -> Result<(), ConsulError> {
+        let _attaching = self.attaching.lock().await;
+        self.is_leaving.store(has_left, Ordering::Relaxed);
+        self.attach_self().await
     }
 
-    /// Whether the member with this name was stopped by `consul leave`, and has not returned.
-    pub async fn has_left(&self, name: &str) -> bool {
-        let name = name.to_owned();
-        let details = move |view: &View<'_>| view.machine.catalog_node(&name).map(|node| node.spec.details.clone());
-        let details = self.context.clone().into_member().query(Consistency::Linearizable, details).await.ok().flatten();
-        details.and_then(|it| serde_json::from_str::<Value>(&it).ok()).is_some_and(|it| it["Meta"][LEFT_META] == "true")
+    /// Reports to the cluster that this member stops for good, if that is possible at once.
+    pub async fn announce_leave(&self) {
+        let _ = tokio::time::timeout(RENEW_INTERVAL, self.set_left(true)).await;
     }
 
     /// Returns once this member has tried to register its node, which proves that it has caught up
@@ -212,6 +216,11 @@ impl ConsulApi {
     pub(crate) fn cached_digest(&self, query_key: u64) -> Option<u64> {
         lock(&self.digests).iter().find_map(|digests| digests.get(&query_key).copied())
     }
+}
+
+/// The id of a member's node, unless `node_id` sets one.
+pub(crate) fn node_id(member: u64) -> String {
+    Uuid { bytes: (u128::from(member) * ((1 << 64) + 1)).to_be_bytes() }.to_string()
 }
 
 /// Builds the catalog entry for a node that runs an agent.

@@ -261,7 +261,7 @@ impl Call {
         if self.params.has("cached") {
             // Always report a cache hit, because a member has its whole state in memory.
             headers.insert("x-cache", text("HIT"));
-            headers.insert("age", text("0"));
+            headers.insert("age", if has_leader { 0 } else { age_ms / 1_000 }.into());
         }
     }
 }

@@ -94,6 +94,8 @@ impl Call {
         if is_stale && self.params.has("consistent") {
             return Err(ConsulError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
         }
+        let is_cached = self.params.has("cached") && crate::is_cacheable(self.path) && !self.params.has("consistent");
+        let is_stale = is_stale || is_cached || (self.path == "agent/service/" && self.agent.is_none());
         let max_age_ms = self.params.duration("max_stale")?.map(|max| max.as_millis() as u64).filter(|max| *max > 0);
         let is_recent = |max| self.context.identity.contact().age_ms() <= max;
         Ok(Consistency::stale_if(is_stale && max_age_ms.is_none_or(is_recent)))

@@ -194,12 +194,21 @@ pub(crate) async fn leave(call: &Call) -> HandlerResult {
         return Outcome::default().finish(call);
     }
     files_of_member(call).await?;
-    let response = apply_files(&Call::own(call.api.clone()), Definitions::read(Value::Null)?).await?;
-    call.api.mark_as_left().await?;
+    // A caller that disconnects must not leave a running server marked.
+    tokio::spawn(stop_member(call.api.clone())).await.map_err(ConsulError::internal)?
+}
+
+async fn stop_member(api: Arc<ConsulApi>) -> HandlerResult {
+    if let Err(refusal) = api.leave().await {
+        // If this fails too, the next renewal removes the mark.
+        let _ = api.set_left(false).await;
+        return Err(refusal);
+    }
+    let response = apply_files(&Call::own(api), Definitions::read(Value::Null)?).await;
     tracing::info!("a client has asked this member to leave");
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
         .map_err(ConsulError::internal)?;
-    Ok(response)
+    response
 }
 
 // ---- The copy that an agent keeps ----

@@ -17,6 +17,7 @@
 
 mod agent;
 mod api;
+mod autopilot;
 mod blocking;
 mod call;
 mod catalog;
@@ -50,13 +51,16 @@ use tenure_http::server::{HttpApi, HttpServer};
 use tenure_runtime::audit::{AuditEntry, OpenRecord};
 use tenure_runtime::auth::AuthError;
 use tenure_runtime::call::{Encoding, RequestMetadata};
+use tenure_runtime::limits::request_budget::RequestBudget;
 use tenure_runtime::listener::ClientInfo;
 use tenure_runtime::listener::ListenerTls;
 
 /// Marks a request on any port as a Consul API request. The value is the node name of the
 /// forwarding agent, or empty if the member itself acts as the agent.
 pub const AGENT_HEADER: &str = "x-tenure-agent";
-/// Proves on the LAN port of `consul agent` that the caller has the `encrypt` key.
+/// The id of the cluster that an agent belongs to, once it has joined one.
+pub const CLUSTER_HEADER: &str = "x-tenure-cluster";
+/// Marks the requests of a node of `consul agent`. The value is [`datacenter_digest`].
 pub const LAN_HEADER: &str = "x-tenure-lan";
 /// The refusal of `consul join` by a node that cannot check the caller's permissions.
 pub const JOIN_LOCALLY: &str =
@@ -111,6 +115,8 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "event/list" => sessions::events;
     GET "status/leader" => agent::leader;
     GET "status/peers" => agent::peers;
+    GET "operator/raft/configuration" => autopilot::raft_configuration;
+    DELETE "operator/raft/peer" => autopilot::remove_peer;
     GET "snapshot" => snapshot::save;
     PUT "snapshot", SNAPSHOT_MAX => snapshot::restore;
     PUT "catalog/register", 512 << 10 => catalog::register;
@@ -222,14 +228,53 @@ pub fn dedicated_server(shared: &HttpServer, api: Arc<dyn HttpApi>, tls: Option<
     shared.dedicated(api, tls, ".consul", IDLE_TIMEOUT)
 }
 
+/// The value of [`LAN_HEADER`].
+pub fn datacenter_digest(datacenter: &str) -> String {
+    format!("{:x}", <sha2::Sha256 as sha2::Digest>::digest(format!("tenure lan {} ", datacenter.to_lowercase())))
+}
+
+/// Keeps the rows of an object that match the `filter` in a URL's query. `None` if that fails.
+pub fn filtered(mut rows: serde_json::Value, query: &str, budget: &mut RequestBudget) -> Option<serde_json::Value> {
+    let filter = filter::Filter::parse(Params::of(query).get("filter").unwrap_or_default(), budget).ok()?;
+    let mut has_failed = false;
+    rows.as_object_mut()?
+        .retain(|_, row| filter.matches(row, budget).inspect_err(|_| has_failed = true).unwrap_or(false));
+    (!has_failed).then_some(rows)
+}
+
+/// Whether Consul's agents serve this path, after `/v1/`, from their cache if a client allows it.
+pub fn is_cacheable(path: &str) -> bool {
+    ["catalog/", "health/", "agent/connect/"].iter().any(|start| path.starts_with(start))
+}
+
+impl ConsulApi {
+    /// Why this member refuses all requests of an agent.
+    fn refusal(&self, headers: &HeaderMap) -> Option<&'static str> {
+        let cluster = self.context.identity.cluster();
+        if self.addresses.http.is_none() {
+            Some("Consul's API is turned off at this member: start it with --consul")
+        } else if headers.get(LAN_HEADER).is_some_and(|it| *it != datacenter_digest(&self.datacenter)) {
+            Some("it has another `datacenter`")
+        } else if headers.get(CLUSTER_HEADER).is_some_and(|it| *it != HeaderValue::from(cluster)) {
+            Some(if cluster == 0 {
+                "it has no cluster yet"
+            } else {
+                "it belongs to another cluster than this agent. To move the agent there, stop it, delete \
+                 tenure-cluster.json in its data directory, and start it"
+            })
+        } else {
+            None
+        }
+    }
+}
+
 impl HttpApi for ConsulApi {
     fn claims(&self, headers: &HeaderMap) -> bool {
         headers.contains_key(AGENT_HEADER)
     }
 
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
-        if self.addresses.http.is_none() {
-            let reason = "Consul's API is turned off at this member: start it with --consul";
+        if let Some(reason) = self.refusal(request.headers()) {
             return std::future::ready(plain(NOT_ADMITTED, reason)).boxed();
         }
         async move {
@@ -244,6 +289,15 @@ impl HttpApi for ConsulApi {
 async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     if let Some(redirect) = redirect_to_tidy_path(request.uri()) {
         return redirect;
+    }
+    if request.uri().path().split('/').nth(1) == Some("ui") {
+        let (url, name) = (api.context.settings.client_urls.first().map_or("", |it| it), &api.node.name);
+        let tunnel = if tenure_replica::is_loopback(tenure_runtime::strip_scheme(url)) {
+            " From another machine, forward that port with `ssh -L`."
+        } else {
+            ""
+        };
+        return plain(StatusCode::OK, format!("This is Tenure. Its page is at {url}/ on the server {name}.{tunnel}\n"));
     }
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
         Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
@@ -343,7 +397,7 @@ fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
 /// Passes any bytes to each decoder of this crate, for the fuzzer.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
-    use tenure_runtime::limits::{memory_budget::MemoryBudget, request_budget::RequestBudget};
+    use tenure_runtime::limits::memory_budget::MemoryBudget;
 
     let budget = || RequestBudget::new(&MemoryBudget::new(64 << 20).connection_budget(), Duration::from_secs(5));
     dns::fuzz(input);

@@ -14,7 +14,9 @@ use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Rejection};
 use tenure_replica::{AdmissionError, PeerStatus, Role, Status, is_loopback, join_digest};
 use tenure_runtime::clock::unix_ms;
 use tenure_runtime::driver::handle::{RequestError, View};
-use tenure_runtime::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
+use tenure_runtime::membership::{
+    CHANGE_TIMEOUT, change, check_quorum_without, host_port, is_removed, is_voter, wait_until,
+};
 use tenure_runtime::peers::join_token::{self, JoinToken};
 use tenure_runtime::tasks::quorum_loss;
 use tenure_runtime::{Consistency, Context, advertise, random_id};
@@ -370,37 +372,12 @@ async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<
     Ok(v1::MemberPromoteReply { done, member: after_change(get_member(&context, id).await)? })
 }
 
-/// Refuses to remove a running voter if the remaining voters would have no quorum. After that, no
-/// change could commit, not even a change that undoes the removal.
-async fn check_quorum_after_removal(context: &Context, leaving: &MemberRecord) -> Result<(), ApiError> {
-    let id = leaving.id;
-    let read = move |view: &View<'_>| {
-        let status = view.member.status();
-        let voters = status.members.iter().filter(|peer| status.voters.contains(&peer.record.id));
-        let is_up = |peer: &PeerStatus| peer.is_connected || peer.record.id == status.member;
-        voters.map(|peer| (peer.record.id, peer.record.name.to_string(), is_up(peer))).collect::<Vec<_>>()
-    };
-    let voters = query(context, Consistency::Stale, read).await?;
-    let others: Vec<_> = voters.iter().filter(|(voter, ..)| *voter != id).collect();
-    let down: Vec<&str> = others.iter().filter(|(.., is_up)| !is_up).map(|(_, name, _)| name.as_str()).collect();
-    let runs = voters.iter().any(|(voter, _, is_up)| *voter == id && *is_up);
-    let up = others.len() - down.len();
-    if runs && !down.is_empty() && up <= others.len() / 2 {
-        let reason = format!(
-            "without member `{}` only {up} of {} voters would be up, which is not a majority: first start, replace or remove {}",
-            leaving.name,
-            others.len(),
-            down.join(", ")
-        );
-        return Err(crate::invalid_field("id", reason));
-    }
-    Ok(())
-}
-
 async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1::MemberRemoveReply, ApiError> {
     let record = record(&context, request.id).await?;
-    check_quorum_after_removal(&context, &record).await?;
     let id = record.id;
+    let checked =
+        query(&context, Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id)).await?;
+    checked.map_err(|reason| crate::invalid_field("id", reason))?;
     apply_change(&context, Op::MemberRemove { id }).await?;
     let limit = if request.wait.unwrap_or(true) { CHANGE_TIMEOUT } else { Duration::ZERO };
     // The removal is committed, so ignore errors here: this member may be the removed one.

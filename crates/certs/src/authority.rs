@@ -29,11 +29,11 @@ const SECRETS_MAX: usize = 4;
 /// The placeholder host name in every member certificate. No real machine has this name.
 pub const MEMBER_NAME: &str = "member.tenure.internal";
 /// Certificates cannot contain a time after the year 9999.
-const TIME_MAX: Duration = Duration::from_secs(250_000_000_000);
+pub(crate) const TIME_MAX: Duration = Duration::from_secs(250_000_000_000);
 
 /// The secret that only the members of a cluster know.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ClusterSecret([u8; 32]);
+pub struct ClusterSecret(pub(crate) [u8; 32]);
 
 /// Omits the secret, so that it never appears in a log.
 impl std::fmt::Debug for ClusterSecret {

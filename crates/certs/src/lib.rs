@@ -13,6 +13,7 @@
 pub mod authority;
 pub mod expiry;
 mod issue;
+pub mod lan;
 
 use std::collections::HashSet;
 use std::fmt::{self, Write as _};

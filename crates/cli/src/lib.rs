@@ -459,7 +459,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Serve(args) => serve::run(*args),
         CliCommand::Etcd { words } => etcd::run(&words),
         CliCommand::Zookeeper(args) => zookeeper::run(args),
-        CliCommand::Agent(args) => block_on(consul::agent::run(common, args)),
+        CliCommand::Agent(args) => block_on(consul::agent::run(common, args, None)),
         CliCommand::Status { check } => block_on(status::run(common, check)),
         CliCommand::Member(args) => block_on(member::run(common, args)),
         CliCommand::Upgrade(args) => block_on(member::upgrade(common, args)),

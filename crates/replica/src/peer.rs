@@ -180,6 +180,8 @@ pub enum DataLoss {
     Accepted = 4,
     /// It is intact, but this release replays it differently than the release that wrote it.
     OtherRelease = 5,
+    /// Its member was removed, and asks to be added again, as the servers of `consul agent` do.
+    Removed = 6,
 }
 
 /// One member's response to a [`RejoinRequest`].
@@ -195,6 +197,8 @@ pub enum RejoinResponse {
     Connected,
     /// A person is needed.
     Refused(String),
+    /// Like `Refused`, but a request with `DataLoss::Removed` may be granted.
+    Removed(String),
     /// The leader knows of no data directory with that name.
     NeverStarted,
     /// This member knows of none, but it has no cluster or another one, or may be behind.
@@ -242,6 +246,7 @@ impl RejoinResponse {
             Self::Wait(reason) => put_text(2, reason),
             Self::Connected => out.push(3),
             Self::Refused(reason) => put_text(4, reason),
+            Self::Removed(reason) => put_text(8, reason),
             Self::NeverStarted => out.push(5),
             Self::Unknown => out.push(6),
             Self::Redirect(name, address) => {
@@ -262,6 +267,7 @@ impl RejoinResponse {
             5 => Some(Self::NeverStarted),
             6 => Some(Self::Unknown),
             7 => Some(Self::Redirect(Field::take(from)?, Field::take(from)?)),
+            8 => Field::take(from).map(Self::Removed),
             _ => None,
         }
     }
@@ -523,7 +529,7 @@ numbers! {
     };
     DataLoss: 0, |loss| *loss as u64, |n| {
         use DataLoss::*;
-        [Empty, Damaged, DamagedAgain, Accepted, OtherRelease].into_iter().find(|loss| *loss as u64 == n)
+        [Empty, Damaged, DamagedAgain, Accepted, OtherRelease, Removed].into_iter().find(|loss| *loss as u64 == n)
     };
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
     ForwardRefusal: 0, |reason| *reason as u64, |n| {
@@ -708,6 +714,7 @@ mod tests {
             (RejoinResponse::Redirect("n".to_owned(), "h".to_owned()), b"\x07\x01n\x01h"),
             (RejoinResponse::Connected, b"\x03"),
             (RejoinResponse::Refused("r".to_owned()), b"\x04\x01r"),
+            (RejoinResponse::Removed("r".to_owned()), b"\x08\x01r"),
             (RejoinResponse::NeverStarted, b"\x05"),
             (RejoinResponse::Unknown, b"\x06"),
         ] {

@@ -26,6 +26,12 @@ pub const TLS_ONLY_FILE: &str = "tls-only";
 pub const PEERS_FILE: &str = "peers";
 /// The file that holds [`ConsulLan::awaited_voters`], unless that is zero.
 pub const AWAITED_FILE: &str = "awaited-voters";
+/// The `encrypt` key of a node of `consul agent`.
+pub const KEYRING_FILE: &str = "encrypt-key";
+/// The servers that a server of `consul agent` knows.
+pub const LAN_SERVERS_FILE: &str = "lan-servers";
+/// Why a server of `consul agent` must not serve the cluster that it has founded.
+pub const SECOND_CLUSTER_FILE: &str = "second-cluster";
 /// The file that holds a [`RestoredCopy`](crate::backup::RestoredCopy).
 pub const RESTORED_FILE: &str = "restored";
 /// The file in which `tenure migrate` notes how many members the source had, if it had several.
@@ -448,6 +454,37 @@ pub struct AsConsul {
     pub files: ConsulFiles,
     /// Set if there is a port of the protocol [`PortProtocol::ConsulLan`].
     pub lan: Option<Arc<ConsulLan>>,
+    /// Whether each start is a new cluster, which agents should therefore not remember.
+    pub is_dev: bool,
+    pub leaves_on_terminate: bool,
+}
+
+impl Config {
+    pub fn consul_lan(&self) -> Option<&Arc<ConsulLan>> {
+        self.as_consul.as_ref()?.lan.as_ref()
+    }
+
+    /// Whether this is a server of `consul agent` that is not listed in a fixed cluster.
+    pub fn returns_after_removal(&self) -> bool {
+        self.consul_lan().is_some() && self.cluster.is_empty()
+    }
+}
+
+/// What a server of `consul agent` says about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LanServer {
+    /// The addresses of its LAN port and its peer port.
+    pub address: SocketAddr,
+    pub peer: String,
+    /// Its `bootstrap_expect`, or 0. `None` if it would not return after a removal.
+    pub expect: Option<usize>,
+}
+
+impl LanServer {
+    /// Whether its LAN port is on the machine with this peer address.
+    pub fn is_at(&self, peer: &str) -> bool {
+        peer.parse::<SocketAddr>().is_ok_and(|peer| peer.ip() == self.address.ip())
+    }
 }
 
 /// How a server of `consul agent` finds the others, and whom it admits.
@@ -455,17 +492,19 @@ pub struct AsConsul {
 pub struct ConsulLan {
     /// Where other nodes reach the LAN port.
     pub address: SocketAddr,
-    /// What each request must have in its header: a digest of the datacenter and the `encrypt` key.
-    pub proof: String,
-    /// Whether the proof is enough. If not, only the addresses in `trusted` may join.
+    /// What each request must have in its header: a digest of the datacenter, which is no secret.
+    pub datacenter_digest: String,
+    /// Set if there is an `encrypt` key. Each connection must then use it.
+    pub tls: Option<tenure_certs::lan::LanTls>,
+    /// Whether that is enough. If not, only the addresses in `trusted` may join.
     pub admits_all: bool,
     pub trusted: Mutex<BTreeSet<IpAddr>>,
     /// How many servers must be waiting before this one may found a cluster. 0: it never does.
     pub expect: usize,
     /// How many voters a new cluster needs before it serves clients. 0 once it has had them.
     pub awaited_voters: std::sync::atomic::AtomicUsize,
-    /// The peer address that each of the seeds has reported, by its name.
-    pub found_peers: tokio::sync::watch::Sender<std::collections::BTreeMap<String, String>>,
+    /// The known servers of this cluster, including this one, by name.
+    pub servers: tokio::sync::watch::Sender<std::collections::BTreeMap<String, LanServer>>,
     /// The `host:port` of other servers, from `retry_join` and `consul join`.
     pub seeds: Mutex<BTreeSet<String>>,
     /// The token with which this server asks to join, if access control is on.

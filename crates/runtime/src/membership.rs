@@ -1,6 +1,6 @@
 //! Changes the table of members, and waits until the leader has carried out the change.
 //!
-//! The native API and etcd's Cluster service share these steps.
+//! The native API, etcd's Cluster service and Consul's operator API share these steps.
 
 use std::time::Duration;
 
@@ -45,6 +45,24 @@ pub async fn wait_until(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Refuses to remove a running voter if the remaining voters would have no quorum. After that, no
+/// change could commit, not even a change that undoes the removal.
+pub fn check_quorum_without(status: &Status, id: MemberId) -> Result<(), String> {
+    let voters = status.members.iter().filter(|peer| is_voter(status, peer.record.id));
+    let (up, down): (Vec<_>, Vec<_>) = voters.partition(|peer| peer.is_connected || peer.record.id == status.member);
+    let Some(leaving) = up.iter().find(|peer| peer.record.id == id) else { return Ok(()) };
+    let (up, down) = (up.len() - 1, down.iter().map(|peer| &*peer.record.name).collect::<Vec<_>>());
+    if down.is_empty() || up > down.len() {
+        return Ok(());
+    }
+    Err(format!(
+        "without member `{}` only {up} of {} voters would be up, which is not a majority: first start, replace or remove {}",
+        leaving.record.name,
+        up + down.len(),
+        down.join(", ")
+    ))
 }
 
 pub fn is_voter(status: &Status, id: MemberId) -> bool {

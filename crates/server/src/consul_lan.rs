@@ -24,8 +24,8 @@
 //!
 //! # Who is admitted
 //!
-//! Each request must have a digest of Consul's `encrypt` key. Without a key, anyone can compute
-//! that digest. Then, unless the API is open to other machines anyway, a server admits only the
+//! With Consul's `encrypt` key, each connection needs mutual TLS: see `tenure_certs::lan`. Without
+//! a key, unless the API is open to other machines anyway, a server admits only the
 //! members, the addresses in its `retry_join`, and the servers that these have admitted while
 //! waiting. To others, a member only responds to `hello`, so that they do not found a cluster
 //! beside it.
@@ -33,8 +33,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -47,6 +47,7 @@ use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tenure_api_consul::{ConsulApi, JOIN_LOCALLY, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
+use tenure_certs::lan::LanTls;
 use tenure_http::body::{Body, plain};
 use tenure_http::pages::{CheckFuture, Health};
 use tenure_http::server::{HttpApi, HttpServer};
@@ -57,28 +58,30 @@ use tenure_runtime::call::{Encoding, RequestMetadata, Router};
 use tenure_runtime::config::{AWAITED_FILE, ConsulLan, HttpConfig, PortProtocol};
 use tenure_runtime::driver::disk_fs::{FsDisk, replace_file};
 use tenure_runtime::driver::handle::View;
-use tenure_runtime::listener::ClientInfo;
+use tenure_runtime::listener::{ClientInfo, ListenerTls};
 use tenure_runtime::metrics::Exposition;
 use tenure_runtime::peers::trust::TrustSource;
-use tenure_runtime::{Config, Consistency, Context, StartError, advertise, lock, strip_scheme};
+use tenure_runtime::{Config, Consistency, Context, StartError, advertise, lock};
 use tenure_wire::tenure::v1;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::founding;
 use crate::rejoin::{check_not_dialled, had_copy, has_had_peers, is_empty, set_copy_aside, store_peers};
 
-const HELLO: &str = "/v1/tenure/hello";
+pub(crate) const HELLO: &str = "/v1/tenure/hello";
 const JOIN: &str = "/v1/tenure/join";
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A server that has been silent for this long no longer keeps the others from founding a cluster.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
-/// How often a member greets the servers in its `retry_join` that have not joined.
-const MEMBER_PAUSE: Duration = Duration::from_secs(2);
-const KNOWN_MAX: usize = 64;
-const BODY_MAX: usize = 16 << 10;
+pub(crate) const KNOWN_MAX: usize = 64;
+const BODY_MAX: usize = 64 << 10;
+const OTHER_KEY: &str = "this server is for nodes with the same `datacenter` and `encrypt` key";
 const CLOSED: &str = "this server's API is closed to other machines, and it has no `encrypt` key. Give all nodes the \
                       same key, or name this node in that server's `retry_join`, or give it TENURE_INSECURE=true";
 
@@ -216,7 +219,8 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
             _ => continue,
         };
         let listener = advertise::listen(advertise::resolve(&port.address)?, flag)?;
-        serving.push(tenure_api_consul::dedicated_server(&http, api, None).serve(listener, stopped.clone().boxed()));
+        let tls = lobby.lan.tls.as_ref().filter(|_| port.protocol == PortProtocol::ConsulLan).map(ListenerTls::of_lan);
+        serving.push(tenure_api_consul::dedicated_server(&http, api, tls).serve(listener, stopped.clone().boxed()));
     }
     let waiting = async {
         let _stop = stop;
@@ -310,7 +314,12 @@ impl Lobby {
     }
 
     async fn greet(&self, address: SocketAddr) -> Greeting {
-        let reply = match timeout(2 * HELLO_TIMEOUT, hello(&self.lan, address)).await {
+        let reply = match timeout(
+            2 * HELLO_TIMEOUT,
+            call(&self.lan, address, HELLO, None, json!({"Address": self.lan.address})),
+        )
+        .await
+        {
             Ok(Ok(reply)) => reply,
             Ok(Err(reason)) => return Greeting::Absent(reason),
             Err(_) => return Greeting::Starting,
@@ -380,7 +389,7 @@ impl Lobby {
 impl HttpApi for Lobby {
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            if let Err(refusal) = check_key(&self.lan, request.headers()) {
+            if let Err(refusal) = check_key(&self.lan, &peer, request.headers()) {
                 return *refusal;
             }
             if !admits(&self.lan, &peer) {
@@ -424,6 +433,9 @@ pub(crate) struct ClientApi {
 
 impl HttpApi for ClientApi {
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        if self.lan.tls.is_some() && request.headers().contains_key(LAN_HEADER) {
+            return Box::pin(std::future::ready(plain(NOT_ADMITTED, OTHER_KEY)));
+        }
         if let Some(consul) = self.consul.as_ref().filter(|_| self.lan.awaited_voters.load(Ordering::Relaxed) == 0) {
             return consul.clone().serve(request, peer);
         }
@@ -431,7 +443,7 @@ impl HttpApi for ClientApi {
         let response = match (path, path.strip_prefix("/v1/agent/join/")) {
             ("/v1/status/leader", _) => respond(&json!("")),
             ("/v1/status/peers", _) => respond(&json!([])),
-            // No permissions can be checked yet, and a seed gets the key and the password.
+            // No permissions can be checked yet, and a seed gets the password.
             (_, Some(_)) if !peer.address.ip().to_canonical().is_loopback() => {
                 plain(StatusCode::FORBIDDEN, JOIN_LOCALLY)
             }
@@ -450,7 +462,9 @@ impl HttpApi for ClientApi {
 /// The LAN port of a member.
 pub(crate) struct LanApi {
     pub(crate) lan: Arc<ConsulLan>,
-    pub(crate) name: String,
+    pub(crate) config: Config,
+    /// Servers to greet in the next round: see `consul_discovery.rs`.
+    pub(crate) mentioned: Mutex<BTreeSet<SocketAddr>>,
     pub(crate) consul: Arc<ConsulApi>,
     pub(crate) services: HttpServer,
     pub(crate) context: Context,
@@ -459,20 +473,13 @@ pub(crate) struct LanApi {
 impl HttpApi for LanApi {
     fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            if let Err(refusal) = check_key(&self.lan, request.headers()) {
+            if let Err(refusal) = check_key(&self.lan, &peer, request.headers()) {
                 return *refusal;
             }
             match request.uri().path() {
                 HELLO => {
-                    let (address, cluster) = (self.lan.address, self.context.identity.cluster());
-                    let (name, peer) = (&self.name, self.context.settings.peer_urls.first().map(|it| strip_scheme(it)));
-                    let is_restored = |view: &View<'_>| view.machine.restored_at().0 > 0;
-                    let is_restoring = self.lan.awaited_voters.load(Ordering::Relaxed) > 0
-                        && self.context.handle.query(Consistency::Stale, is_restored).await.unwrap_or(false);
-                    respond(&json!({
-                        "State": "member", "Address": address, "Cluster": cluster, "Name": name, "Peer": peer,
-                        "Restoring": is_restoring,
-                    }))
+                    let caller = read_json(request).await;
+                    respond(&self.hello(admits(&self.lan, &peer).then_some(caller)).await)
                 }
                 _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
                 JOIN => {
@@ -493,7 +500,7 @@ impl HttpApi for LanApi {
 }
 
 impl LanApi {
-    /// Returns a join token for a new server, which replaces any server that has left. For
+    /// Returns a join token for a new server. For
     /// a known server that has lost its data, returns what it needs to ask for a rejoin. The caller
     /// needs the permissions of `tenure member add`.
     async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
@@ -503,12 +510,8 @@ impl LanApi {
             listed.members.iter().find(|it| it.peer == peer).or(listed.members.iter().find(|it| it.name == name));
         match known {
             None => {
-                let added = match self.member_that_left(&listed.members).await {
-                    Some(id) => self.native(&call, v1::MemberReplaceRequest { id, name: name.clone(), peer }).await?,
-                    None => {
-                        self.native(&call, v1::MemberAddRequest { name: name.clone(), peer, learner: false }).await?
-                    }
-                };
+                let added =
+                    self.native(&call, v1::MemberAddRequest { name: name.clone(), peer, learner: false }).await?;
                 Ok(json!({"Name": name, "Token": added.join_token}))
             }
             Some(known) if !known.started && known.peer == peer => {
@@ -532,19 +535,8 @@ impl LanApi {
         }
     }
 
-    /// A voter that `consul leave` has stopped, and that no other server is replacing.
-    async fn member_that_left(&self, members: &[v1::Member]) -> Option<u64> {
-        let is_replaced = |id| members.iter().any(|it| it.replaces == id);
-        for member in members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter && !it.connected) {
-            if !is_replaced(member.id) && self.consul.has_left(&member.name).await {
-                return Some(member.id);
-            }
-        }
-        None
-    }
-
     /// Opens the API once the new cluster has its voters.
-    pub(crate) async fn await_voters(self: Arc<Self>, data_dir: PathBuf) {
+    pub(crate) async fn await_voters(self: Arc<Self>) {
         let (mut awaited, mut logged) = (self.lan.awaited_voters.load(Ordering::Relaxed), 0);
         if awaited == 0 {
             return;
@@ -563,7 +555,7 @@ impl LanApi {
             expected_before = if is_restoring { expected } else { 0 };
             if voters >= awaited {
                 // If the file survives a crash, the next start only counts again.
-                let _ = std::fs::remove_file(data_dir.join(AWAITED_FILE));
+                let _ = std::fs::remove_file(self.config.data_dir.join(AWAITED_FILE));
                 return self.lan.awaited_voters.store(0, Ordering::Relaxed);
             }
             if std::mem::replace(&mut logged, voters) != voters {
@@ -579,37 +571,6 @@ impl LanApi {
         let response = self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
         Q::Reply::decode(response.map_err(|status| status.message)?.into_bytes()).map_err(|error| error.to_string())
     }
-
-    /// Greets the servers in `retry_join` until the server ends, because they may not know this
-    /// one.
-    pub(crate) async fn greet_seeds(self: Arc<Self>) {
-        let mut warned = BTreeSet::new();
-        loop {
-            let seeds = resolve_seeds(&self.lan).await;
-            let members = self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
-            let members = members.into_iter().flatten().filter_map(|(.., addresses)| addresses.first()?.parse().ok());
-            trust(&self.lan, seeds.iter().copied().chain(members).map(|address| address.ip()));
-            let mut found = BTreeMap::new();
-            let hello = async |seed| (seed, timeout(HELLO_TIMEOUT, hello(&self.lan, seed)).await);
-            for (seed, reply) in join_all(seeds.into_iter().map(hello)).await {
-                let Ok(Ok(reply)) = reply else { continue };
-                let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
-                if !clusters.contains(&0) && clusters[0] != clusters[1] && warned.insert(seed) {
-                    tracing::error!(
-                        "{seed} belongs to another cluster. Choose the one to keep, and start the servers of the other \
-                         with an empty `data_dir` and without `bootstrap`"
-                    );
-                }
-                if let (Some(name), Some(peer)) = (reply["Name"].as_str(), reply["Peer"].as_str()) {
-                    found.insert(name.to_owned(), peer.to_owned());
-                }
-            }
-            if *self.lan.found_peers.borrow() != found {
-                self.lan.found_peers.send_replace(found);
-            }
-            sleep(MEMBER_PAUSE).await;
-        }
-    }
 }
 
 // ---- Requests between servers ----
@@ -620,7 +581,7 @@ fn admits(lan: &ConsulLan, caller: &ClientInfo) -> bool {
 }
 
 /// Admits more addresses. The newest ones replace all others if there are too many.
-fn trust(lan: &ConsulLan, addresses: impl Iterator<Item = IpAddr>) {
+pub(crate) fn trust(lan: &ConsulLan, addresses: impl Iterator<Item = IpAddr>) {
     let mut trusted = lock(&lan.trusted);
     if trusted.len() > 4 * KNOWN_MAX {
         trusted.clear();
@@ -628,14 +589,25 @@ fn trust(lan: &ConsulLan, addresses: impl Iterator<Item = IpAddr>) {
     trusted.extend(addresses);
 }
 
-fn check_key(lan: &ConsulLan, headers: &HeaderMap) -> Result<(), Box<Response<Body>>> {
-    let sent = headers.get(LAN_HEADER).map_or(&[][..], |value| value.as_bytes());
-    // The comparison takes the same time wherever the first difference is.
-    let difference = sent.iter().zip(lan.proof.bytes()).fold(0, |all, (sent, own)| all | (sent ^ own));
-    if difference == 0 && sent.len() == lan.proof.len() {
+fn check_key(lan: &ConsulLan, caller: &ClientInfo, headers: &HeaderMap) -> Result<(), Box<Response<Body>>> {
+    // Only a caller with a certificate has a subject.
+    if (lan.tls.is_none() || caller.subject.is_some())
+        && headers.get(LAN_HEADER).is_some_and(|it| *it == lan.datacenter_digest)
+    {
         return Ok(());
     }
-    Err(plain(NOT_ADMITTED, "this port is for nodes with the same `datacenter` and `encrypt` key").into())
+    Err(plain(NOT_ADMITTED, OTHER_KEY).into())
+}
+
+/// Proves to a LAN port that this node has the key, once that port has proved the same.
+pub(crate) async fn handshake(tls: &LanTls, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    stream.set_nodelay(true)?;
+    let connected = TlsConnector::from(tls.client.clone()).connect(tls.name.clone(), stream).await;
+    connected.map_err(|error| {
+        io::Error::other(format!(
+            "it is not the LAN port of a server with the same `datacenter` and `encrypt` key ({error})"
+        ))
+    })
 }
 
 async fn read_body(mut body: Body) -> Option<Vec<u8>> {
@@ -658,33 +630,37 @@ fn respond(value: &Value) -> Response<Body> {
 }
 
 /// All addresses of the seeds. In Kubernetes and Docker, one name may stand for all servers.
-async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
+pub(crate) async fn resolve_seeds(lan: &ConsulLan) -> BTreeSet<SocketAddr> {
     let seeds = lock(&lan.seeds).clone();
     let found = join_all(seeds.into_iter().map(|seed| timeout(HELLO_TIMEOUT, tokio::net::lookup_host(seed)))).await;
     found.into_iter().flatten().flatten().flatten().take(KNOWN_MAX).collect()
 }
 
-async fn hello(lan: &ConsulLan, address: SocketAddr) -> Result<Value, String> {
-    call(lan, address, HELLO, None, json!({"Address": lan.address})).await
-}
-
-async fn call(
+pub(crate) async fn call(
     lan: &ConsulLan,
     address: SocketAddr,
     path: &str,
     login: Option<&str>,
     body: Value,
 ) -> Result<Value, String> {
-    fn text(error: impl ToString) -> String {
-        error.to_string()
-    }
     let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| "no response")?.map_err(text)?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
-    let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, &lan.proof);
+    let mut request = Request::put(path).header("host", address.to_string()).header(LAN_HEADER, &lan.datacenter_digest);
     if let Some(login) = login {
         request = request.header("x-consul-token", login);
     }
     let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(text)?;
+    match &lan.tls {
+        Some(tls) => exchange(handshake(tls, stream).await.map_err(text)?, request).await,
+        None => exchange(stream, request).await,
+    }
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+async fn exchange(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Full<Bytes>>) -> Result<Value, String> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
     let response = async move {
         let (head, body) = sender.send_request(request).await.map_err(text)?.into_parts();
         let body = read_body(body.map_err(Into::into).boxed_unsync()).await.ok_or("its response is incomplete")?;

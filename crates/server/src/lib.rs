@@ -13,6 +13,8 @@
 
 mod as_etcd;
 mod audit;
+pub mod consul_agent;
+mod consul_discovery;
 mod consul_lan;
 mod founding;
 mod health;

@@ -15,8 +15,10 @@ use tenure_runtime::context::{Context, Settings};
 use tenure_runtime::listener::ListenerTls;
 use tenure_runtime::{StartError, advertise};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::DriverExit;
 use crate::consul_lan::{ClientApi, LAN_FLAG, LanApi};
 
 /// The bound ports, in the order of the settings.
@@ -47,7 +49,7 @@ pub(crate) fn check(config: &Config) -> Result<(), StartError> {
 
 /// Whether a server of `consul agent` can do without its LAN port.
 fn is_lan_optional(config: &Config) -> bool {
-    let lan = config.as_consul.as_ref().and_then(|consul| consul.lan.as_ref());
+    let lan = config.consul_lan();
     !config.cluster.is_empty() || lan.is_some_and(|lan| lan.expect == 1 && tenure_runtime::lock(&lan.seeds).is_empty())
 }
 
@@ -128,6 +130,9 @@ impl Ports {
         for port in &mut self.0 {
             port.tls = match (port.config.protocol, port.config.plain_text) {
                 (PortProtocol::Client, _) => of_clients.clone(),
+                (PortProtocol::ConsulLan, _) => {
+                    config.consul_lan().and_then(|lan| lan.tls.as_ref()).map(ListenerTls::of_lan)
+                }
                 (PortProtocol::Dns, _) | (PortProtocol::Metrics, PlainText::Always) => None,
                 _ => load(&[listener(port)])?,
             };
@@ -136,7 +141,8 @@ impl Ports {
     }
 
     /// Serves each port with its protocol. The returned task ends when the calls have finished that
-    /// were open at `stop`. The tasks that are added to `tasks` run until they are aborted.
+    /// were open at `stop`. The tasks that are added to `tasks` run until they are aborted. They
+    /// set `exit` if the member must not continue.
     pub(crate) fn serve(
         self,
         config: &Config,
@@ -144,12 +150,13 @@ impl Ports {
         http: &HttpServer,
         tasks: &mut Vec<JoinHandle<()>>,
         stop: BoxFuture<'static, ()>,
+        exit: &watch::Sender<Option<DriverExit>>,
     ) -> JoinHandle<io::Result<()>> {
         let first = |protocol| self.of(protocol).next().map(|port| port.address);
         let addresses = ConsulAddresses { http: first(PortProtocol::Consul), dns: first(PortProtocol::Dns) };
         let consul = Arc::new(ConsulApi::new(context.clone(), config, addresses));
         http.mount(consul.clone());
-        let lan = config.as_consul.as_ref().and_then(|it| it.lan.as_ref());
+        let lan = config.consul_lan();
         let (stop, mut serving) = (stop.shared(), Vec::new());
         for BoundPort { config: port, address, socket, tls } in self.0 {
             let stop = stop.clone().boxed();
@@ -168,13 +175,18 @@ impl Ports {
                     tracing::info!("other nodes join at {address}");
                     let api = Arc::new(LanApi {
                         lan: lan.expect("a LAN port has settings").clone(),
-                        name: config.name.clone(),
+                        config: config.clone(),
+                        mentioned: Default::default(),
                         consul: consul.clone(),
                         services: http.clone(),
                         context: context.clone(),
                     });
-                    tasks.push(tokio::spawn(api.clone().greet_seeds()));
-                    tasks.push(tokio::spawn(api.clone().await_voters(config.data_dir.clone())));
+                    let exit = exit.clone();
+                    tasks.push(tokio::spawn(
+                        api.clone().greet_servers().map(move |reason| drop(exit.send_replace(Some(reason)))),
+                    ));
+                    tasks.push(tokio::spawn(consul.clone().run_autopilot()));
+                    tasks.push(tokio::spawn(api.clone().await_voters()));
                     serving.push(tenure_api_consul::dedicated_server(http, api, tls).serve(listener, stop));
                 }
                 (PortProtocol::ZooKeeper, Socket::Tcp(listener)) => {
@@ -191,6 +203,10 @@ impl Ports {
                 }
                 (PortProtocol::Dns, Socket::Tcp(_)) => unreachable!("`bind` gives DNS its own kind of socket"),
             }
+        }
+        if config.as_consul.as_ref().is_some_and(|it| it.leaves_on_terminate) {
+            let consul = consul.clone();
+            serving.push(stop.then(|()| async move { consul.announce_leave().await }).map(Ok).boxed());
         }
         if addresses.is_used() {
             tasks.push(tokio::spawn(consul.clone().keep_files_registered()));

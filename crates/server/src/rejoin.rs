@@ -6,6 +6,8 @@
 //! been given a join token. Record files stay, because the disk may not hold them twice. The member
 //! checks them against the state that it fetches.
 //!
+//! A server of `consul agent` also comes back in this way after it was removed.
+//!
 //! While it waits, it tries its own directory again every few seconds.
 //!
 //! After a crash at any point, the directory has no entries or no identity, so the next start asks
@@ -52,6 +54,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const AGAIN_AFTER_S: u64 = 3_600;
 const SET_ASIDE_MAX: usize = 3;
 const WEEK_S: u64 = 7 * 86_400;
+const REMOVED_LABEL: &str = "removed-";
 const COPY_LABEL: &str = "copy-";
 /// Begins the line with the cluster id in the file of the peers.
 const CLUSTER_LINE: &str = "cluster ";
@@ -92,6 +95,7 @@ pub(crate) struct Rejoin {
     peers: BTreeMap<String, String>,
     /// Whether the data directory has belonged to a member with peers.
     had_peers: bool,
+    returns_after_removal: bool,
     /// When the wait is logged next. `None` before the first request.
     warn_at: Option<Instant>,
     /// Since when the members have responded that the old member is connected.
@@ -110,6 +114,7 @@ enum Outcome {
 enum Verdict {
     Granted(Join, ClientRestrictions),
     Refused(String),
+    Removed(String),
     NeverStarted,
     Connected,
     /// `is_known` means that a member knows the name. `reasons` has a line for each address.
@@ -142,6 +147,8 @@ impl Rejoin {
         let peer = own.map(|(.., address)| address.clone()).unwrap_or_default();
         let known = known.iter().filter_map(|(_, name, addresses)| Some((&**name, &**addresses.first()?)));
         let all = listed.iter().map(|(_, name, address)| (&**name, &**address)).chain(known);
+        let greeted = config.consul_lan().map(|lan| lan.servers.borrow().clone()).unwrap_or_default();
+        let all = all.chain(greeted.iter().map(|(name, server)| (&**name, &*server.peer)));
         let others = all.chain(stored.lines().filter_map(|line| line.split_once('='))).filter(|it| it.0 != config.name);
         let peers: BTreeMap<_, _> = others.map(|(name, address)| (address.to_owned(), name.to_owned())).collect();
         if peers.is_empty() {
@@ -159,12 +166,25 @@ impl Rejoin {
         };
         let credentials = PeerCredentials::of(config)?;
         let (had_peers, is_secure) = (!stored.is_empty(), credentials.is_secure());
-        Ok(is_secure.then_some(Self { credentials, request, peers, had_peers, warn_at: None, connected_since: None }))
+        Ok(is_secure.then_some(Self {
+            credentials,
+            request,
+            peers,
+            had_peers,
+            returns_after_removal: config.returns_after_removal(),
+            warn_at: None,
+            connected_since: None,
+        }))
     }
 
     /// Whether the data directory has belonged to a member. If not, its files must stay.
     pub(crate) fn owns_directory(&self, config: &Config) -> bool {
         self.had_peers || config.data_dir.join(RESERVE_FILE).is_file()
+    }
+
+    /// The leader's words, if it confirms that this member was removed.
+    pub(crate) async fn confirm_removal(mut self) -> Option<String> {
+        if let Verdict::Removed(reason) = self.request_all().await { Some(reason) } else { None }
     }
 
     /// If the data directory is empty although the cluster knows an earlier one, rejoins: puts a
@@ -216,7 +236,8 @@ impl Rejoin {
         }
         let now_s = (config.clock)() / 1_000;
         self.request.loss = match loss {
-            DataLoss::Empty => loss,
+            _ if self.request.loss == DataLoss::Removed => DataLoss::Removed,
+            DataLoss::Empty | DataLoss::Removed => loss,
             _ if config.data_dir.join(FORK_ACCEPTED_FILE).exists() => DataLoss::Accepted,
             _ if is_repeated(&set_aside_times(&config.data_dir), now_s) => DataLoss::DamagedAgain,
             _ => loss,
@@ -229,9 +250,20 @@ impl Rejoin {
         // Without this file, a crash could leave what looks like the directory of a new cluster.
         let peers: Vec<_> = join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
         store_peers(config, join.cluster, &peers);
+        let label = if self.request.loss == DataLoss::Removed {
+            // Each long reboot of a spare server ends here, and must not fill its disk.
+            let earlier: Vec<_> =
+                set_aside_labels(&config.data_dir).filter(|it| it.starts_with(REMOVED_LABEL)).collect();
+            for label in earlier.iter().rev().skip(1) {
+                let _ = fs::remove_dir_all(config.data_dir.join(format!("{SET_ASIDE_PREFIX}{label}")));
+            }
+            format!("{REMOVED_LABEL}{}", (config.clock)())
+        } else {
+            ((config.clock)() / 1_000).to_string()
+        };
         let cleared = match loss {
             DataLoss::Empty => remove_empty_log(&mut disk),
-            _ => set_aside(&mut disk, &config.data_dir, (config.clock)() / 1_000, is_replaced).map(|path| {
+            _ => set_aside(&mut disk, &config.data_dir, label, is_replaced).map(|path| {
                 tracing::warn!("the old files are in {}: delete them when you no longer need them", path.display());
             }),
         };
@@ -267,10 +299,8 @@ impl Rejoin {
             .inherit(config)
             .map_err(|error| StartError::Fault(format!("cannot write to the data directory: {error}")))?;
         let RejoinRequest { cluster_token, name, peer, id: member, .. } = self.request.clone();
-        tracing::warn!(
-            "this member has lost its data. A majority has agreed that it rejoins, with the new id {:016x}",
-            member.0
-        );
+        let cause = if self.request.loss == DataLoss::Removed { "had been removed" } else { "has lost its data" };
+        tracing::warn!("this member {cause}. A majority has agreed that it rejoins, with the new id {:016x}", member.0);
         let Join { cluster, secret, peers: others } = join;
         let token =
             JoinToken { cluster_token, member, name, peer, cluster, secret, others, tls: false, authority: None };
@@ -286,7 +316,11 @@ impl Rejoin {
         while Instant::now() < end {
             let reasons = match self.request_all().await {
                 Verdict::Granted(join, restrictions) => return Ok(Outcome::Granted(join, restrictions)),
-                Verdict::Refused(reason) => return refused(reason),
+                Verdict::Removed(_) if self.returns_after_removal && self.request.loss != DataLoss::Removed => {
+                    self.request.loss = DataLoss::Removed;
+                    continue;
+                }
+                Verdict::Refused(reason) | Verdict::Removed(reason) => return refused(reason),
                 Verdict::NeverStarted => return Ok(Outcome::NeverStarted),
                 Verdict::Open { is_known: false, .. } if may_be_new => return Ok(Outcome::NeverStarted),
                 Verdict::Open { reasons, .. } => {
@@ -328,6 +362,7 @@ impl Rejoin {
                 Ok((RejoinResponse::Granted(join), restrictions)) => return Verdict::Granted(join, restrictions),
                 Ok((RejoinResponse::NeverStarted, _)) => return Verdict::NeverStarted,
                 Ok((RejoinResponse::Refused(reason), _)) => verdict = Some(Verdict::Refused(reason)),
+                Ok((RejoinResponse::Removed(reason), _)) => return Verdict::Removed(reason),
                 Ok((RejoinResponse::Connected, _)) => verdict = verdict.or(Some(Verdict::Connected)),
                 Ok((RejoinResponse::Unknown, _)) => {
                     explain("it does not know this member, or belongs to another cluster")

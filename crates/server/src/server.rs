@@ -15,7 +15,7 @@ use tenure_runtime::audit::Audit;
 use tenure_runtime::auth::Logins;
 use tenure_runtime::backup::RestoredCopy;
 use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
-use tenure_runtime::config::{Config, HttpConfig, MESSAGE_OVERHEAD_BYTES};
+use tenure_runtime::config::{Config, HttpConfig, LanServer, MESSAGE_OVERHEAD_BYTES};
 use tenure_runtime::context::{Context, propose_limits, settings};
 use tenure_runtime::driver::crash_loop::CrashLoopGuard;
 use tenure_runtime::driver::disk_fs::FsDisk;
@@ -32,6 +32,7 @@ use tenure_wire::tenure::v1;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
@@ -43,6 +44,10 @@ use crate::{as_etcd, consul_lan, founding};
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a start waits for a single member to serve, if another cluster may prevent that.
 const CALLED_TIMEOUT: Duration = Duration::from_secs(5);
+/// A server of `consul agent` that has had no contact for this long may be removed as dead. It
+/// learns of that within `PRESENT_TIME` of its return.
+const ABSENT_TIME: Duration = Duration::from_secs(5);
+const PRESENT_TIME: Duration = Duration::from_secs(2);
 /// How often `ready` checks the member.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -54,6 +59,9 @@ pub struct Server {
     peers: Arc<OnceLock<Peers>>,
     /// The members that the driver wants to connect to.
     wanted: tokio::sync::watch::Receiver<PeerList>,
+    /// Set if other servers have shown that this member must not continue.
+    exit: tokio::sync::watch::Sender<Option<DriverExit>>,
+    returns_after_removal: bool,
     /// Background tasks.
     tasks: Vec<JoinHandle<()>>,
     stop_listeners: Mutex<Option<oneshot::Sender<()>>>,
@@ -78,7 +86,10 @@ impl Server {
     pub fn start_unless_dialled(mut config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             consul_lan::keep_name(&mut config)?;
-            let lan = config.as_consul.as_ref().and_then(|consul| consul.lan.clone());
+            let lan = config.consul_lan().cloned();
+            if let Some(lan) = &lan {
+                lan.servers.send_replace(crate::consul_discovery::load(&config)?);
+            }
             if let Some(lan) = lan.filter(|_| config.cluster.is_empty() && config.join.is_none()) {
                 consul_lan::find_cluster(&mut config, lan).await?;
             } else if matches!(TrustSource::of(&config)?, TrustSource::Nothing) {
@@ -207,14 +218,17 @@ impl Server {
 
         let services = http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
-        let listeners = ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed());
+        let exit = tokio::sync::watch::Sender::new(None);
+        let listeners = ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed(), &exit);
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
         Ok(Self {
+            returns_after_removal: config.returns_after_removal(),
             name: config.name,
             address,
             driver,
             peers,
             wanted,
+            exit,
             tasks,
             stop_listeners,
             listeners,
@@ -260,9 +274,33 @@ impl Server {
         self.driver.handle.query(Consistency::Stale, |view| view.machine.memory()).await.ok()
     }
 
-    /// Returns when the member has stopped by itself, which happens only after a fault.
+    /// Returns when the member cannot continue. The caller must then replace it, or exit.
     pub async fn wait(&self) -> DriverExit {
-        self.driver.ended().await
+        let (mut exit, mut present_since) = (self.exit.subscribe(), Instant::now());
+        loop {
+            let began = Instant::now();
+            let ended = tokio::select! {
+                ended = self.driver.ended() => Some(ended),
+                Ok(exit) = exit.wait_for(Option::is_some).map_ok(|exit| exit.clone()) => exit,
+                () = tokio::time::sleep(PRESENT_TIME / 8), if self.returns_after_removal => None,
+            };
+            if began.elapsed().max(Duration::from_millis(self.driver.handle.identity.contact().age_ms())) > ABSENT_TIME
+            {
+                present_since = Instant::now();
+            }
+            return match ended {
+                None => continue,
+                Some(DriverExit::Lost { loss: DataLoss::Removed, reason }) if !self.returns_after_removal => {
+                    DriverExit::Fault(reason)
+                }
+                // The cluster only removes absent servers, so this is an operator's wish.
+                Some(DriverExit::Lost { loss: DataLoss::Removed, .. }) if present_since.elapsed() > PRESENT_TIME => {
+                    tracing::info!("an operator has removed this server. If it is started again, it rejoins");
+                    DriverExit::Stopped
+                }
+                Some(ended) => ended,
+            };
+        }
     }
 
     /// Lets calls finish, then closes the data directory. Calling it again is harmless.
@@ -517,16 +555,16 @@ async fn maintain_peers(
     let may_rejoin = tls.is_some() && config.as_etcd.is_none();
     let peers = Peers::start(listener, tls, PeerLimits::default(), send_event);
     let peers = context.peers.get_or_init(|| peers).clone();
-    let lan = config.as_consul.as_ref().and_then(|consul| consul.lan.as_ref());
-    let mut found =
-        lan.map_or_else(|| tokio::sync::watch::channel(Default::default()).1, |it| it.found_peers.subscribe());
+    let lan = config.consul_lan();
+    let mut found = lan.map_or_else(|| tokio::sync::watch::channel(Default::default()).1, |it| it.servers.subscribe());
     loop {
         let list = wanted.borrow_and_update().clone();
-        // If all servers have new addresses, only `retry_join` leads to them. The handshake checks
-        // who responds there.
+        // If all servers have new addresses, only their greetings lead to them. The handshake
+        // checks who responds there.
         let mut dialled = list.clone();
         for (_, name, addresses) in &mut dialled {
-            let other = found.borrow().get(name).filter(|it| !addresses.contains(it)).cloned();
+            let other =
+                found.borrow().get(name).map(|it: &LanServer| it.peer.clone()).filter(|it| !addresses.contains(it));
             addresses.extend(other);
         }
         peers.set_peers(dialled);

@@ -2139,7 +2139,12 @@ impl Group {
         loop {
             let leader = self.leader();
             let response = self.member(leader).handle_rejoin(request);
-            if self.now >= end || matches!(response, RejoinResponse::Granted(_) | RejoinResponse::Refused(_)) {
+            if self.now >= end
+                || matches!(
+                    response,
+                    RejoinResponse::Granted(_) | RejoinResponse::Refused(_) | RejoinResponse::Removed(_)
+                )
+            {
                 return response;
             }
             self.pass(100);
@@ -2263,8 +2268,23 @@ fn a_member_that_an_operator_removes_or_replaces_does_not_rejoin() {
     group.done(leader, member_add(8, 1, Some(followers[1])));
     for (old, words) in [(followers[0], "was removed"), (followers[1], "by `n8`")] {
         let response = group.request_rejoin(&rejoin_request(old, 9));
-        assert!(matches!(&response, RejoinResponse::Refused(reason) if reason.contains(words)), "{response:?}");
+        assert!(
+            matches!(&response, RejoinResponse::Refused(reason) | RejoinResponse::Removed(reason) if reason.contains(words)),
+            "{response:?}"
+        );
     }
+}
+
+#[test]
+fn a_removed_member_returns_only_if_it_asks_for_that() {
+    let (mut group, leader, followers) = Group::settled(4, |_| {});
+    group.crash(followers[0]);
+    group.done(leader, Txn::of(Op::MemberRemove { id: MemberId(followers[0]) }));
+    group.await_voters(&[leader, followers[1], followers[2]]);
+    assert!(matches!(group.request_rejoin(&rejoin_request(followers[0], 9)), RejoinResponse::Removed(_)));
+    let returning = RejoinRequest { loss: DataLoss::Removed, ..rejoin_request(followers[0], 9) };
+    assert!(matches!(group.request_rejoin(&returning), RejoinResponse::Granted(_)));
+    assert_eq!(group.member(leader).status().voters.len(), 3, "it has not caught up");
 }
 
 #[test]

@@ -43,7 +43,8 @@ impl<D: Disk> Member<D> {
             return RejoinResponse::Wait(fault.to_string());
         }
         self.lead.iter_mut().for_each(|lead| lead.record_rejoin(self.clock.elapsed));
-        self.notices.push(format!("member `{}` has lost its data, and rejoins under a new id", request.name));
+        let cause = if request.loss == DataLoss::Removed { "is back after its removal" } else { "has lost its data" };
+        self.notices.push(format!("member `{}` {cause}, and rejoins under a new id", request.name));
         RejoinResponse::Wait("the leader has proposed it".to_owned())
     }
 
@@ -59,7 +60,10 @@ impl<D: Disk> Member<D> {
             let refused = || RejoinResponse::Refused("the cluster has withdrawn its consent".to_owned());
             return Err(if is_granted { RejoinResponse::Granted(self.join_of(record)) } else { refused() });
         }
-        let old = self.find_rejoining(request)?.clone();
+        let old = match self.find_rejoining(request) {
+            Err(RejoinResponse::Removed(_)) if request.loss == DataLoss::Removed => return self.plan_return(request),
+            found => found?.clone(),
+        };
         // If an earlier replacement has not become a voter yet, this one takes over its task.
         let predecessor = old.replaces.filter(|id| !view!(self).is_removed(*id));
         let is_connected = [old.id].into_iter().chain(predecessor).any(|id| self.is_connected_to_any(id));
@@ -83,6 +87,25 @@ impl<D: Disk> Member<D> {
         }
     }
 
+    /// Adds a removed member again. It is one more voter once it has caught up.
+    fn plan_return(&self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
+        if let Some(other) = self.machine.members().find(|it| it.is_live() && *it.peer == *request.peer) {
+            return Err(RejoinResponse::Refused(format!(
+                "{} is the peer address of member `{}`",
+                other.peer, other.name
+            )));
+        }
+        if request.cluster_version < self.machine.cluster_version() {
+            return Err(RejoinResponse::Refused(format!(
+                "its release is too old: start it with {}",
+                self.config.release
+            )));
+        }
+        self.check_ready_for_rejoin()?;
+        let (id, name, peer) = (request.id, request.name.as_str().into(), request.peer.as_str().into());
+        Ok(vec![Op::MemberAdd { id, name, peer, role: MemberRole::Voter, replaces: None, join: [0; 32] }])
+    }
+
     /// The newest live record with the name of the process. Only the leader refuses, because the
     /// table of another member may be outdated.
     fn find_rejoining(&self, request: &RejoinRequest) -> Result<&MemberRecord, RejoinResponse> {
@@ -94,7 +117,8 @@ impl<D: Disk> Member<D> {
         let Some(record) = named().find(|record| record.is_live() && self.successor_of(record.id).is_none()) else {
             return match named().filter(|it| it.is_live()).find_map(|it| self.successor_of(it.id)) {
                 Some(next) => refuse(format!("an operator is replacing member `{name}` by `{}`", next.name)),
-                None if named().next().is_some() => refuse(removed(name)),
+                None if named().next().is_some() && leads => Err(RejoinResponse::Removed(removed(name))),
+                None if named().next().is_some() => wait("it does not lead"),
                 None => never_started(),
             };
         };

@@ -26,7 +26,8 @@ use rustix::fs::{Access, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use tenure_replica::{Disk, record_file};
 
 use crate::config::{
-    AWAITED_FILE, Config, PEERS_FILE, RESTORED_FILE, REVOKED_FILE, SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
+    AWAITED_FILE, Config, KEYRING_FILE, LAN_SERVERS_FILE, PEERS_FILE, RESTORED_FILE, REVOKED_FILE, SECOND_CLUSTER_FILE,
+    SET_ASIDE_PREFIX, SOURCE_MEMBERS_FILE, TLS_ONLY_FILE,
 };
 use crate::driver::slow_syncs::RecentSyncs;
 use crate::lock;
@@ -39,13 +40,16 @@ const SYNC_BOUNDS: &[f64] =
 /// The file that reserves disk space for this member.
 pub const RESERVE_FILE: &str = "room";
 /// Files that the server owns and the replica must not see. They stay when the member rejoins.
-const SERVER_FILES: [&str; 10] = [
+const SERVER_FILES: [&str; 13] = [
     RESERVE_FILE,
     "applying",
     "cluster-secret",
     "members-without-tls",
     PEERS_FILE,
     AWAITED_FILE,
+    KEYRING_FILE,
+    LAN_SERVERS_FILE,
+    SECOND_CLUSTER_FILE,
     RESTORED_FILE,
     REVOKED_FILE,
     SOURCE_MEMBERS_FILE,

@@ -503,6 +503,7 @@ impl DriverLoop {
             let is_removed = own.is_some_and(|own| !own.is_live());
             return match fault {
                 Fault::Expelled { .. } | Fault::Diverged { .. } if !is_removed => DriverExit::Lost { loss, reason },
+                Fault::Expelled { .. } => DriverExit::Lost { loss: DataLoss::Removed, reason },
                 _ => DriverExit::Fault(reason),
             };
         }

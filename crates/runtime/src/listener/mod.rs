@@ -121,7 +121,10 @@ pub async fn serve<P: Protocol>(
     let mut stop = std::pin::pin!(stop);
     let tls = port.tls.clone();
     let mut changes = tls.as_ref().map(|tls| tls.changes());
-    let reloading = tls.clone().map(|tls| AbortOnDrop(tokio::spawn(tls.reload_periodically()).abort_handle()));
+    let reloading = tls
+        .clone()
+        .filter(|tls| !tls.is_of_lan)
+        .map(|tls| AbortOnDrop(tokio::spawn(tls.reload_periodically()).abort_handle()));
     loop {
         if !slots.is_full()
             && let Some((stream, address)) = waiting.take()
@@ -233,7 +236,8 @@ async fn connection<P: Protocol>(
             match tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await {
                 Ok(Ok((opened, identity))) => {
                     peer.subject = identity.subject();
-                    (peer.certified, peer.rejection) = (identity.owner(), tls.check_client(&identity));
+                    (peer.certified, peer.rejection) =
+                        (identity.owner().filter(|_| !tls.is_of_lan), tls.check_client(&identity));
                     // This is the only place that sets the connection's identity, so `set` cannot
                     // fail.
                     let _ = usage.identity.set(identity);

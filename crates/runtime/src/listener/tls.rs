@@ -101,6 +101,8 @@ pub struct ListenerTls {
     /// Incremented for each configuration change that may require closing open connections.
     changes: watch::Sender<u64>,
     logged: Mutex<HashMap<(IpAddr, String), Instant>>,
+    /// Whether this is a LAN port, whose certificates never change and name no user.
+    pub(super) is_of_lan: bool,
 }
 
 impl fmt::Debug for ListenerTls {
@@ -242,7 +244,15 @@ impl ListenerTls {
     ) -> Result<Arc<Self>, String> {
         let current = TlsState { inputs: TlsInputs::default(), active: None, accepts_plain_text: false };
         let (changes, _) = watch::channel(0);
-        let tls = Self { settings, secrets, hosts, current: Mutex::new(current), changes, logged: Mutex::default() };
+        let tls = Self {
+            settings,
+            secrets,
+            hosts,
+            current: Mutex::new(current),
+            changes,
+            logged: Mutex::default(),
+            is_of_lan: false,
+        };
         let inputs = tls.read_inputs();
         let active = match tls.build(&inputs) {
             Ok(active) => Some(active),
@@ -251,6 +261,20 @@ impl ListenerTls {
         };
         *lock(&tls.current) = TlsState { inputs, active, accepts_plain_text: tls.accepts_plain_text() };
         Ok(Arc::new(tls))
+    }
+
+    /// TLS for the LAN port of `consul agent`. Its API refuses plain text itself, with advice.
+    pub fn of_lan(lan: &tenure_certs::lan::LanTls) -> Arc<Self> {
+        let active = Some(ActiveTls { config: lan.server.clone(), verifier: None, issued_at: Duration::ZERO });
+        Arc::new(Self {
+            settings: TlsSettings::default(),
+            secrets: Box::new(|| None),
+            hosts: Vec::new(),
+            current: Mutex::new(TlsState { inputs: TlsInputs::default(), active, accepts_plain_text: true }),
+            changes: watch::Sender::new(0),
+            logged: Mutex::default(),
+            is_of_lan: true,
+        })
     }
 
     /// Periodically reloads changed TLS files, until the task is aborted.
@@ -442,7 +466,8 @@ impl ListenerTls {
             Ok(stream) => stream,
             Err((error, stream)) => {
                 if let Some(reason) = describe_error(&error) {
-                    self.log(from, reason);
+                    let other_key = || "it has another `encrypt` key or `datacenter`".to_owned();
+                    self.log(from, if self.is_of_lan { other_key() } else { reason });
                 }
                 close_gracefully(stream).await;
                 return Err(error);

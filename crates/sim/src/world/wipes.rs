@@ -158,7 +158,9 @@ impl World {
             self.poll_soon(other);
             match response {
                 RejoinResponse::Granted(join) if self.network.passes(other, node) => grant = Some(join),
-                RejoinResponse::Refused(reason) => return Err(format!("n{node} needs a person: {reason}")),
+                RejoinResponse::Refused(reason) | RejoinResponse::Removed(reason) => {
+                    return Err(format!("n{node} needs a person: {reason}"));
+                }
                 _ => {}
             }
         }

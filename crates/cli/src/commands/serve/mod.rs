@@ -512,6 +512,10 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
                 None => break server,
                 Some(DriverExit::Lost { loss, reason }) => server.rejoin(config.clone(), loss, reason),
                 Some(DriverExit::Superseded(reason)) => server.restart_empty(config.clone(), reason),
+                Some(DriverExit::Stopped) => {
+                    server.stop().await;
+                    return Ok(ExitCode::SUCCESS);
+                }
                 Some(fault) => {
                     tracing::error!("stopped: {fault}");
                     // The last messages of an outvoted member show the others why it has left.

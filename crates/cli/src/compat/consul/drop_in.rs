@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
-use tenure_api_consul::{CONSUL_VERSION, validate_definitions};
+use tenure_api_consul::{CONSUL_VERSION, datacenter_digest, validate_definitions};
+use tenure_certs::lan::LanTls;
 use tenure_replica::is_loopback;
-use tenure_runtime::advertise::{host_of, with_default_port};
-use tenure_runtime::config::{AsConsul, ConsulFiles, ConsulLan, PortConfig, PortProtocol};
+use tenure_runtime::advertise::with_default_port;
+use tenure_runtime::config::{AsConsul, ConsulFiles, ConsulLan, KEYRING_FILE, PortConfig, PortProtocol};
 use tenure_runtime::tasks::probes::CheckTls;
 use tenure_server::Config;
+use tenure_server::consul_agent::{AgentLan, write_private};
 
 use super::agent::{self, AgentArgs};
 use super::hcl::{self, into_list};
@@ -55,7 +56,6 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     Some(match words.split_first() {
         Some((verb, flags)) if verb == "agent" => start(flags).map_err(translate_flag_names),
-        Some((verb, flags)) if ["join", "leave", "reload"].contains(&&**verb) => crate::block_on(control(verb, flags)),
         Some((verb, flags)) if verb == "version" => {
             let revision = format!("tenure-{}", env!("CARGO_PKG_VERSION"));
             match flags.iter().any(|flag| flag.ends_with("json")) {
@@ -64,44 +64,8 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        _ => Err(Failure::usage(
-            "this is Tenure, which only supports `consul agent`, `join`, `leave`, `reload` and `version`",
-        )
-        .hint("Consul's own program works as a client of Tenure")),
+        _ => crate::block_on(super::control::run(&words)),
     })
-}
-
-/// `consul join`, `consul leave` and `consul reload`, which scripts and units of systemd run.
-async fn control(verb: &str, words: &[String]) -> CommandResult {
-    let mut address = std::env::var("CONSUL_HTTP_ADDR").unwrap_or("127.0.0.1:8500".to_owned());
-    let (mut paths, mut words) = (Vec::new(), words.iter().flat_map(|word| word.splitn(2, '=')));
-    while let Some(word) = words.next() {
-        match word.trim_start_matches('-') {
-            "http-addr" if word.starts_with('-') => words.next().unwrap_or_default().clone_into(&mut address),
-            server if verb == "join" && server == word => paths.push(format!("/v1/agent/join/{server}")),
-            _ => return Err(Failure::usage(format!("`consul {verb}` supports only -http-addr and CONSUL_HTTP_TOKEN"))),
-        }
-    }
-    paths.extend((verb != "join").then(|| format!("/v1/agent/{verb}")));
-    if paths.is_empty() {
-        return Err(Failure::usage("`consul join` needs the address of a server"));
-    }
-    for path in paths {
-        let (head, body) =
-            super::migrate::request(http::Method::PUT, address.trim_start_matches("http://"), &path).await?;
-        if !head.status.is_success() {
-            return Err(Failure::new(crate::error::exit::FAILURE, String::from_utf8_lossy(&body).into_owned()));
-        }
-    }
-    out!(
-        "{}",
-        match verb {
-            "join" => "the node tries to join; its log shows the result",
-            "leave" => "the node has left",
-            _ => "the configuration is reloaded",
-        }
-    );
-    Ok(ExitCode::SUCCESS)
 }
 
 fn translate_flag_names(failure: Failure) -> Failure {
@@ -356,10 +320,39 @@ struct Node {
 }
 
 impl Node {
-    /// What this node shows on the LAN port of a server.
-    fn lan_proof(&self) -> String {
-        let datacenter = self.datacenter.as_deref().unwrap_or("dc1").to_lowercase();
-        format!("{:x}", Sha256::digest(format!("tenure lan {datacenter} {}", self.key.as_deref().unwrap_or_default())))
+    fn datacenter(&self) -> String {
+        self.datacenter
+            .clone()
+            .or(std::env::var("TENURE_CONSUL_DATACENTER").ok())
+            .unwrap_or("dc1".to_owned())
+            .to_lowercase()
+    }
+
+    fn lan_tls(&self) -> Result<Option<LanTls>, Failure> {
+        Ok(self.key.as_ref().map(|key| LanTls::new(&self.datacenter(), key)).transpose()?)
+    }
+}
+
+/// Stores the configured `encrypt` key, or else returns the stored one, which may be Consul's own.
+/// As with Consul, operators may pass it at the first start only.
+fn keep_key(directory: &Path, configured: Option<String>) -> Result<Option<String>, Failure> {
+    let failed = |file: &str, reason: String| {
+        Failure::usage(format!("the `encrypt` key in {}: {reason}", directory.join(file).display()))
+    };
+    let read = |file| match std::fs::read(directory.join(file)) {
+        Ok(bytes) => serde_json::from_slice(&bytes)
+            .map(|keys: Vec<String>| keys.into_iter().next())
+            .map_err(|error| failed(file, error.to_string())),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(file, error.to_string())),
+    };
+    match (configured, read(KEYRING_FILE)) {
+        (None, Ok(None)) => read("serf/local.keyring"),
+        (None, stored) => stored,
+        (key, Ok(stored)) if key == stored => Ok(key),
+        (key, _) => write_private(directory, KEYRING_FILE, &json!([key]).to_string())
+            .map(|()| key)
+            .map_err(|error| failed(KEYRING_FILE, error.to_string())),
     }
 }
 
@@ -396,6 +389,11 @@ fn start(flags: &[String]) -> CommandResult {
     let bind = settings
         .take_ip("bind_addr")?
         .unwrap_or(if is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED }.into());
+    let (key, keeps_key) = (settings.take("encrypt"), !settings.is_on("disable_keyring_file") && !is_dev);
+    let key = match settings.0.get("data_dir").and_then(Value::as_str).filter(|it| keeps_key && !it.is_empty()) {
+        Some(directory) => keep_key(Path::new(directory), key)?,
+        None => key,
+    };
     let node = Node {
         name: settings.take("node_name").unwrap_or_else(hostname),
         meta: settings.node_meta(),
@@ -407,7 +405,7 @@ fn start(flags: &[String]) -> CommandResult {
         seeds: settings.take_seeds()?,
         lan_port: settings.take_number("ports.serf_lan")?.unwrap_or(8301),
         datacenter: settings.take("datacenter"),
-        key: settings.take("encrypt"),
+        key,
     };
     if node.http.is_empty() {
         return Err(Failure::usage("`ports.http` is turned off, and `ports.https` is not supported"));
@@ -425,11 +423,10 @@ fn start(flags: &[String]) -> CommandResult {
 }
 
 fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
-    // A member that was started with `tenure serve --consul`, or with TLS, has no LAN port.
-    let on_lan = node.seeds.iter().map(|seed| with_default_port(seed, node.lan_port));
-    let on_http =
-        on_lan.clone().filter(|seed| seed.ends_with(":8301")).map(|seed| with_default_port(host_of(&seed), 8500));
-    let join: Vec<_> = on_lan.chain(on_http).collect();
+    // Servers with TLS for clients have no LAN port. Their certificates identify them instead.
+    let common = CommonArgs::from_env()?;
+    let (port, lan_tls) = if common.tls()?.is_some() { (8500, None) } else { (node.lan_port, node.lan_tls()?) };
+    let join: Vec<_> = node.seeds.iter().map(|seed| with_default_port(seed, port)).collect();
     if join.is_empty() {
         err!("warning: this client has no `retry_join`, and waits for `consul join ADDRESS-OF-A-SERVER`");
     }
@@ -440,7 +437,7 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
     let args = AgentArgs {
         advertise: node.advertise.or(default_address().filter(|_| join.is_empty())),
         join,
-        lan: Some((node.lan_port, node.lan_proof())),
+        lan: Some(AgentLan { port, datacenter: node.datacenter() }),
         name: Some(node.name),
         consul: node.http,
         dns: node.dns,
@@ -454,7 +451,7 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
         insecure: true,
         files: Some(node.files),
     };
-    crate::block_on(agent::run(&CommonArgs::from_env()?, args))
+    crate::block_on(agent::run(&common, args, lan_tls))
 }
 
 /// `expect` is the number of servers that form a new cluster, or 0 if this one may only join.
@@ -503,7 +500,8 @@ fn run_server(
         None => Some(open_ports(&mut config, &node, address, expect)?),
         Some(_) => check_tls(&config, &settings, expect == 1 && node.seeds.is_empty()).map(|()| None)?,
     };
-    config.as_consul = Some(AsConsul { advertise: Some(address), files: node.files, lan });
+    let leaves_on_terminate = settings.is_on("leave_on_terminate");
+    config.as_consul = Some(AsConsul { advertise: Some(address), files: node.files, lan, is_dev, leaves_on_terminate });
     (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), node.meta);
     if config.data_dir.join("raft").exists() && !config.data_dir.join("identity").exists() {
         let reason =
@@ -538,12 +536,13 @@ fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) 
     config.ports.push(PortConfig::new(PortProtocol::ConsulLan, listen).insecure_if(true));
     let lan = ConsulLan {
         address: SocketAddr::new(address, node.lan_port),
-        proof: node.lan_proof(),
+        datacenter_digest: datacenter_digest(&config.consul_datacenter),
+        tls: node.lan_tls()?,
         admits_all: is_open || node.key.is_some(),
         trusted: Default::default(),
         expect,
         awaited_voters: Default::default(),
-        found_peers: Default::default(),
+        servers: Default::default(),
         seeds: Default::default(),
         login: CommonArgs::from_env()?.consul_token()?,
     };
@@ -551,7 +550,7 @@ fn open_ports(config: &mut Config, node: &Node, address: IpAddr, expect: usize) 
     Ok(Arc::new(lan))
 }
 
-/// Refuses what cannot work with TLS. A server then has no LAN port, which uses plain text.
+/// Refuses what cannot work with TLS. A server then has no LAN port, which would bypass it.
 fn check_tls(config: &Config, settings: &ConsulConfig, is_alone: bool) -> Result<(), Failure> {
     if let Some(key) =
         settings.0.keys().find(|key| key.ends_with("tls_min_version") || key.ends_with("tls_cipher_suites"))

@@ -16,10 +16,10 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tenure_client::grpc;
+use tenure_server::consul_agent::{Credentials, MemberPool, percent_encode};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::net::TcpStream;
 
-use super::members::{MemberPool, percent_encode};
 use crate::commands::snapshot::{connect_to_etcd, with_timeout};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
@@ -211,7 +211,8 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source, overwrite 
         return Err(Failure::usage("the Consul must be reached over plain HTTP")
             .hint("or save a snapshot with `consul snapshot save`, and restore it into Tenure"));
     }
-    let tenure = MemberPool::new(common, &common.endpoints, "")?;
+    let credentials = Credentials { tls: common.tls()?, token: common.consul_token()?, lan_tls: None };
+    let tenure = MemberPool::new(credentials, &common.endpoints, "").map_err(Failure::usage)?;
     let at_tenure = |reason: String| Failure::new(exit::FAILURE, format!("Tenure: {reason}"));
     let from_tenure = async |path: &str| match tenure.json(Method::GET, path, &Value::Null).await {
         // Listing a prefix without keys fails with an empty body.

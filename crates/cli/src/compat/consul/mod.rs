@@ -2,10 +2,9 @@
 //! this binary when it is invoked as `consul`.
 
 pub(crate) mod agent;
+mod control;
 pub(crate) mod drop_in;
 mod hcl;
-mod local_health;
-mod members;
 pub(crate) mod migrate;
 mod settings;
 mod templates;

@@ -1,22 +1,28 @@
 //! Sends Consul API requests to the first member that responds.
 
+use std::io;
 use std::sync::Mutex;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt as _, select_ok};
 use http::header::{AUTHORIZATION, HeaderValue};
-use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
+use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tenure_api_consul::{AGENT_HEADER, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
+use tenure_api_consul::{AGENT_HEADER, NO_LEADER, NOT_ADMITTED};
+use tenure_certs::lan::LanTls;
 use tenure_client::{Remote, TlsOptions};
+use tenure_runtime::{lock, strip_scheme};
+use tokio::net::{TcpStream, lookup_host};
+use tokio_rustls::client::TlsStream;
 use tonic::body::Body;
 use tonic::client::GrpcService as _;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 
-use crate::common::locked;
-use crate::connection::CommonArgs;
-use crate::error::Failure;
+use crate::consul_lan::handshake;
 
 /// The interval of HTTP/2 pings. An unresponsive member is abandoned after twice this time, so a
 /// lock holder learns that its machine is cut off long before its session ends.
@@ -26,64 +32,85 @@ const TOKEN_HEADER: &str = "x-consul-token";
 /// Begins the reason of a member that refuses all requests of this agent.
 const REFUSES: &str = "it refuses agents";
 
-/// Connections to members, over HTTP/2. Both ports of a member with `--consul` accept these
-/// requests.
-pub(super) struct MemberPool {
-    tls: Option<TlsOptions>,
-    /// The name of the agent's node. Empty if the requests are not sent by an agent.
-    node: HeaderValue,
+/// How to identify members, and to log in there.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    /// For members whose client ports use TLS.
+    pub tls: Option<TlsOptions>,
+    /// For the LAN ports of servers with an `encrypt` key. No other port is used then.
+    pub lan_tls: Option<LanTls>,
     /// The default token, for requests that do not carry one.
+    pub token: Option<String>,
+}
+
+/// Connections to members, over HTTP/2. Both ports of a member with `--consul` accept these
+/// requests. All errors are messages for people.
+pub struct MemberPool {
+    credentials: Credentials,
     token: Option<HeaderValue>,
-    /// What the LAN ports of `consul agent` ask for.
-    lan_proof: Option<HeaderValue>,
+    /// What each request says about its sender.
+    headers: Mutex<HeaderMap>,
     /// The known members, in the order in which they are tried. The member that responded last is
     /// first.
     known: Mutex<Vec<(Remote, Channel)>>,
 }
 
 impl MemberPool {
-    pub(super) fn new(common: &CommonArgs, addresses: &[String], node: &str) -> Result<Self, Failure> {
+    /// `node` is the name of the agent's node, or empty if the requests are not an agent's.
+    pub fn new(credentials: Credentials, addresses: &[String], node: &str) -> Result<Self, String> {
         let header = |text: &str, label: &str| {
             let value = HeaderValue::try_from(text).ok().filter(|_| text.is_ascii());
-            value.ok_or_else(|| Failure::usage(format!("{label} can only have printable ASCII characters")))
+            value.ok_or_else(|| format!("{label} can only have printable ASCII characters"))
         };
-        let token = common.consul_token()?.map(|token| header(&token, "the login")).transpose()?;
-        let members =
-            Self { tls: common.tls()?, node: header(node, "--name")?, token, lan_proof: None, known: Mutex::default() };
+        let token = credentials.token.as_ref().map(|token| header(token, "the login")).transpose()?;
+        let members = Self { credentials, token, headers: Mutex::default(), known: Mutex::default() };
+        members.set_header(AGENT_HEADER, header(node, "--name")?);
         addresses.iter().try_for_each(|address| members.add(address))?;
         Ok(members)
     }
 
-    pub(super) fn with_lan_proof(self, proof: Option<&str>) -> Self {
-        Self { lan_proof: proof.and_then(|proof| proof.try_into().ok()), ..self }
+    pub(super) fn set_header(&self, name: &'static str, value: HeaderValue) {
+        lock(&self.headers).insert(name, value);
     }
 
     /// Adds a member, unless it is already known.
-    pub(super) fn add(&self, address: &str) -> Result<(), Failure> {
-        let remote = Remote::new(address, self.tls.as_ref())?.with(|it| {
+    pub(super) fn add(&self, address: &str) -> Result<(), String> {
+        let configure = |it: Endpoint| {
             it.connect_timeout(PING_INTERVAL)
                 .http2_keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_INTERVAL)
                 .tcp_nodelay(true)
-        });
-        let mut known = locked(&self.known);
+        };
+        let remote =
+            Remote::new(address, self.credentials.tls.as_ref()).map_err(|error| error.to_string())?.with(configure);
+        let mut known = lock(&self.known);
         if known.len() < KNOWN_MAX && known.iter().all(|(other, _)| other.authority() != remote.authority()) {
-            let channel = remote.connect_lazy();
+            let channel = match self.credentials.lan_tls.clone() {
+                Some(tls) => {
+                    let endpoint = Endpoint::from_shared(format!("http://{}", remote.authority()));
+                    configure(endpoint.map_err(|error| error.to_string())?)
+                        .connect_with_connector_lazy(LanConnector(tls))
+                }
+                None => remote.connect_lazy(),
+            };
             known.push((remote, channel));
         }
         Ok(())
     }
 
+    pub(super) fn remove(&self, address: &str) {
+        lock(&self.known).retain(|(remote, _)| remote.authority() != strip_scheme(address));
+    }
+
     /// Sends a request, and fails over to the next member as long as a retry cannot apply the
     /// request twice. The error is a human-readable message.
-    pub(super) async fn send(
+    pub async fn send(
         &self,
         (method, path): (&Method, &str),
         mut headers: HeaderMap,
         body: Bytes,
     ) -> Result<Response<Body>, String> {
-        headers.insert(AGENT_HEADER, self.node.clone());
-        headers.extend(self.lan_proof.clone().map(|proof| (http::HeaderName::from_static(LAN_HEADER), proof)));
+        headers.extend(lock(&self.headers).clone());
         let has_token = [TOKEN_HEADER, AUTHORIZATION.as_str()]
             .iter()
             .any(|name| headers.get(*name).is_some_and(|it| !it.is_empty()));
@@ -91,7 +118,7 @@ impl MemberPool {
             headers.insert(TOKEN_HEADER, token.clone());
         }
         let may_repeat = method.is_safe() || path.starts_with("/v1/session/renew/") || path.starts_with("/v1/tenure/");
-        let (known, mut reason) = (locked(&self.known).clone(), Vec::new());
+        let (known, mut reason) = (lock(&self.known).clone(), Vec::new());
         for (remote, channel) in known {
             let request = Request::builder().method(method).uri(path).body(Body::new(Full::new(body.clone())));
             let mut request = request.map_err(|error| error.to_string())?;
@@ -107,7 +134,7 @@ impl MemberPool {
                 Err((failed, _)) => reason.push(format!("{}: {}", remote.authority(), remote.explain(failed))),
             }
             // Move the failed member to the end of the list.
-            locked(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
+            lock(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
         if !reason.is_empty() && reason.iter().all(|reason| reason.contains(REFUSES)) {
             return Err(reason.join("; "));
@@ -116,19 +143,46 @@ impl MemberPool {
     }
 
     /// Sends a request and returns the response body. Any status other than 200 is an error.
-    pub(super) async fn call(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Bytes, String> {
+    pub async fn call(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Bytes, String> {
         let (head, body) = self.send((&method, path), HeaderMap::new(), body.into()).await?.into_parts();
         let body = body.collect().await.map_err(|error| error.message().to_owned())?.to_bytes();
         if head.status == StatusCode::OK { Ok(body) } else { Err(String::from_utf8_lossy(&body).into_owned()) }
     }
 
-    pub(super) async fn json(&self, method: Method, path: &str, body: &Value) -> Result<Value, String> {
+    pub async fn json(&self, method: Method, path: &str, body: &Value) -> Result<Value, String> {
         let response = self.call(method, path, body.to_string()).await?;
         if response.is_empty() {
             Ok(Value::Null)
         } else {
             serde_json::from_slice(&response).map_err(|error| error.to_string())
         }
+    }
+}
+
+struct LanConnector(LanTls);
+
+impl tonic::codegen::Service<Uri> for LanConnector {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// A name may stand for several servers, some of which are gone. The first with the key wins.
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let tls = self.0.clone();
+        Box::pin(async move {
+            let tls = &tls;
+            let connect = |address| async move { handshake(tls, TcpStream::connect(address).await?).await }.boxed();
+            let attempts: Vec<_> =
+                lookup_host(uri.authority().map_or("", |it| it.as_str())).await?.map(connect).collect();
+            if attempts.is_empty() {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            Ok(TokioIo::new(select_ok(attempts).await?.0))
+        })
     }
 }
 
@@ -155,7 +209,7 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
 }
 
 /// Percent-encodes a name for use as a segment of a URL path.
-pub(super) fn percent_encode(name: &str) -> String {
+pub fn percent_encode(name: &str) -> String {
     let encode =
         |byte: u8| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     name.bytes().map(encode).collect()

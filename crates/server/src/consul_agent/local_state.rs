@@ -1,4 +1,4 @@
-//! The health of an agent's own services, for times when no member can report it.
+//! What an agent knows about itself, for times when no member can report it.
 //!
 //! Load balancers ask each machine's agent whether its service is healthy. If they all got errors
 //! during an outage of the cluster, every machine would be taken out of service. So the agent keeps
@@ -9,7 +9,12 @@ use std::collections::HashMap;
 
 use http::{StatusCode, Uri};
 use serde_json::Value;
+use tenure_api_consul::filtered;
 use tenure_http::body::percent_decode;
+use tenure_runtime::limits::request_budget::RequestBudget;
+
+/// Where the members describe the agent.
+pub(super) const PATHS: [&str; 3] = ["/v1/tenure/health", "/v1/agent/checks", "/v1/agent/self"];
 
 /// From the worst to the best, with the HTTP status for each.
 const STATUSES: [(&str, StatusCode); 4] = [
@@ -20,27 +25,54 @@ const STATUSES: [(&str, StatusCode); 4] = [
 ];
 
 #[derive(Default)]
-pub(super) struct LocalHealth {
+pub(super) struct LocalState {
     /// The entries of `/v1/agent/health/service`, for all services.
     services: Vec<Value>,
+    checks: Value,
+    agent: Value,
     /// The status and the output of the newest probes, by the id of their check.
     probed: HashMap<String, (&'static str, String)>,
 }
 
-impl LocalHealth {
-    pub(super) fn set_services(&mut self, services: Vec<Value>) {
-        let has = |id: &String| services.iter().flat_map(checks_of).any(|check| check["CheckID"] == **id);
-        self.probed.retain(|id, _| has(id));
-        self.services = services;
+impl LocalState {
+    /// Takes the responses of [`PATHS`].
+    pub(super) fn update(&mut self, [mut services, checks, agent]: [Value; 3]) {
+        self.probed.retain(|id, _| checks.get(id).is_some());
+        self.services = services.as_array_mut().map(std::mem::take).unwrap_or_default();
+        (self.checks, self.agent) = (checks, agent);
     }
 
     pub(super) fn record_probe(&mut self, check: &str, status: &'static str, output: &str) {
         self.probed.insert(check.to_owned(), (status, output.to_owned()));
     }
 
-    /// The response to a request for the health of a service. `None` for other requests, and for
-    /// unknown services.
-    pub(super) fn respond(&self, uri: &Uri) -> Option<(StatusCode, Value)> {
+    /// The response to a read about this agent. `None` for other requests, and for unknown
+    /// services.
+    pub(super) fn respond(&self, uri: &Uri, budget: &mut RequestBudget) -> Option<(StatusCode, Value)> {
+        let mut services =
+            self.services.iter().filter_map(|it| Some((it["Service"]["ID"].as_str()?, it["Service"].clone())));
+        let query = uri.query().unwrap_or_default();
+        let body = match uri.path().strip_prefix("/v1/agent/").filter(|_| self.agent.is_object())? {
+            "self" => {
+                let mut agent = self.agent.clone();
+                *agent.pointer_mut("/Stats/consul/leader_addr")? = "".into();
+                agent
+            }
+            "services" => filtered(services.collect(), query, budget)?,
+            "checks" => {
+                let mut checks = self.checks.clone();
+                checks.as_object_mut()?.values_mut().for_each(|check| self.add_probe(check));
+                filtered(checks, query, budget)?
+            }
+            path => match path.strip_prefix("service/").map(percent_decode) {
+                Some(wanted) => services.find(|(id, _)| id.as_bytes() == wanted)?.1,
+                None => return self.health(uri),
+            },
+        };
+        Some((StatusCode::OK, body))
+    }
+
+    fn health(&self, uri: &Uri) -> Option<(StatusCode, Value)> {
         let (by, name) = uri.path().strip_prefix("/v1/agent/health/service/")?.split_once('/')?;
         let field = [("id", "ID"), ("name", "Service")].into_iter().find(|(known, _)| *known == by)?.1;
         let name = String::from_utf8(percent_decode(name)).ok()?;
@@ -61,12 +93,14 @@ impl LocalHealth {
         ))
     }
 
-    fn updated(&self, mut entry: Value) -> Value {
-        for check in entry["Checks"].as_array_mut().into_iter().flatten() {
-            if let Some((status, output)) = check["CheckID"].as_str().and_then(|id| self.probed.get(id)) {
-                (check["Status"], check["Output"]) = ((*status).into(), output.as_str().into());
-            }
+    fn add_probe(&self, check: &mut Value) {
+        if let Some((status, output)) = check["CheckID"].as_str().and_then(|id| self.probed.get(id)) {
+            (check["Status"], check["Output"]) = ((*status).into(), output.as_str().into());
         }
+    }
+
+    fn updated(&self, mut entry: Value) -> Value {
+        entry["Checks"].as_array_mut().into_iter().flatten().for_each(|check| self.add_probe(check));
         if entry["AggregatedStatus"] != "maintenance" {
             let worst = STATUSES.iter().find(|(status, _)| checks_of(&entry).any(|check| check["Status"] == *status));
             entry["AggregatedStatus"] = worst.map_or("passing", |(status, _)| status).into();
@@ -91,10 +125,10 @@ mod tests {
             let checks = [json!({"CheckID": format!("service:{id}"), "Status": "passing"})];
             json!({"AggregatedStatus": status, "Service": {"ID": id, "Service": "web"}, "Checks": checks})
         };
-        let mut health = LocalHealth::default();
-        health.set_services(vec![entry("a b", "passing"), entry("c", "maintenance")]);
-        let ask = |health: &LocalHealth, path: &str| {
-            let response = health.respond(&format!("/v1/agent/health/service/{path}?format=text").parse().unwrap());
+        let mut health = LocalState::default();
+        health.update([json!([entry("a b", "passing"), entry("c", "maintenance")]), json!({}), json!({})]);
+        let ask = |health: &LocalState, path: &str| {
+            let response = health.health(&format!("/v1/agent/health/service/{path}?format=text").parse().unwrap());
             response.map(|(status, text)| format!("{} {}", status.as_u16(), text.as_str().unwrap()))
         };
         assert_eq!(ask(&health, "id/a%20b").unwrap(), "200 passing");

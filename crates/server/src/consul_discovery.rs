@@ -1,0 +1,209 @@
+//! How the members of a `consul agent` cluster keep track of each other's addresses.
+//!
+//! A member regularly greets its seeds, the servers that it remembers, and those that it has just
+//! heard of. Each response lists the servers that its sender knows, so one common acquaintance is
+//! enough after all addresses have changed.
+//!
+//! Any admitted node can respond to a greeting, so these are hints. The peer port checks who is at
+//! an address, and agents only receive addresses that the table of members confirms.
+//!
+//! A greeting also shows a member that it is on its own:
+//!
+//! - It was removed, and all peers that it knew are gone. It has that confirmed, and rejoins.
+//! - It has founded a cluster alone, but one with the same key misses it. Both would grant locks,
+//!   so it stops, and keeps its files for an operator.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tenure_machine::{AccessMode, MemberId, MemberRecord};
+use tenure_replica::DataLoss;
+use tenure_runtime::config::{LAN_SERVERS_FILE, LanServer, SECOND_CLUSTER_FILE};
+use tenure_runtime::driver::disk_fs::replace_file;
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::tasks::quorum_loss::has_majority;
+use tenure_runtime::{Config, Consistency, StartError, lock, strip_scheme};
+use tokio::time::{sleep, timeout};
+
+use crate::DriverExit;
+use crate::consul_lan::{HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust};
+use crate::rejoin::Rejoin;
+
+const PAUSE: Duration = Duration::from_secs(2);
+/// A member greets more often after its start, so that all others soon know it.
+const FAST_ROUNDS: u64 = 8;
+
+type Servers = BTreeMap<String, LanServer>;
+
+fn to_json((name, server): (&String, &LanServer)) -> Value {
+    json!({"Name": name, "Address": server.address, "Peer": server.peer, "Expect": server.expect})
+}
+
+fn parse(server: &Value) -> Option<(String, LanServer)> {
+    let text = |field: &str| server[field].as_str().filter(|it| it.len() <= 260).map(str::to_owned);
+    let expect = server["Expect"].as_u64().map(|it| it as usize);
+    Some((text("Name")?, LanServer { address: text("Address")?.parse().ok()?, peer: text("Peer")?, expect }))
+}
+
+fn parse_all(servers: &Value) -> impl Iterator<Item = (String, LanServer)> {
+    servers.as_array().into_iter().flatten().take(KNOWN_MAX).filter_map(parse)
+}
+
+/// The servers that the last run knew. Fails if that run has found that it must not serve.
+pub(crate) fn load(config: &Config) -> Result<Servers, StartError> {
+    if let Ok(reason) = std::fs::read_to_string(config.data_dir.join(SECOND_CLUSTER_FILE)) {
+        return Err(StartError::Setting(reason));
+    }
+    let stored = std::fs::read(config.data_dir.join(LAN_SERVERS_FILE)).unwrap_or_default();
+    Ok(parse_all(&serde_json::from_slice(&stored).unwrap_or_default()).collect())
+}
+
+impl LanApi {
+    fn introduction(&self) -> Value {
+        let (identity, peer) = (&self.context.identity, self.context.settings.peer_urls.first());
+        json!({
+            "State": "member", "Cluster": identity.cluster(), "Member": identity.member(), "Name": self.config.name,
+            "Address": self.lan.address, "Peer": peer.map(|it| strip_scheme(it)),
+            "Expect": self.config.returns_after_removal().then_some(self.lan.expect),
+        })
+    }
+
+    /// The response to a greeting. `caller` is its body, if its sender is admitted.
+    pub(crate) async fn hello(&self, caller: Option<Value>) -> Value {
+        let (mut reply, is_forming) = (self.introduction(), self.lan.awaited_voters.load(Ordering::Relaxed) > 0);
+        if let Some(caller) = &caller {
+            reply["Servers"] = self.lan.servers.borrow().iter().map(to_json).collect();
+            self.greet_soon(parse(caller).into_iter());
+        }
+        let (caller, lan) = (caller.unwrap_or_default(), self.lan.clone());
+        let read = move |View { machine, member, .. }: &View<'_>| {
+            let status = member.status();
+            let is_caller =
+                |it: &MemberRecord| caller["Name"] == *it.name || (it.is_live() && caller["Peer"] == *it.peer);
+            let is_here = status
+                .members
+                .iter()
+                .any(|it| is_caller(&it.record) && (it.is_connected || it.record.id == status.member));
+            let is_missed = has_majority(&status) && !is_here && machine.members().any(is_caller);
+            let record = caller["Member"].as_u64().and_then(|id| machine.member(MemberId(id)));
+            if let Some((name, server)) = parse(&caller)
+                && record.is_some_and(|it| it.is_live() && *it.name == name && server.is_at(&it.peer))
+            {
+                lan.servers.send_if_modified(|all| !all.contains_key(&name) && all.insert(name, server).is_none());
+            }
+            [is_forming && machine.restored_at().0 > 0, is_missed, record.is_some_and(|it| !it.is_live())]
+        };
+        let flags = self.context.handle.query(Consistency::Stale, read).await.unwrap_or_default();
+        [reply["Restoring"], reply["Missed"], reply["Removed"]] = flags.map(Value::from);
+        reply
+    }
+
+    fn greet_soon(&self, servers: impl Iterator<Item = (String, LanServer)>) {
+        let mut mentioned = lock(&self.mentioned);
+        let capacity = KNOWN_MAX.saturating_sub(mentioned.len());
+        mentioned.extend(servers.map(|(_, server)| server.address).take(capacity));
+    }
+
+    /// Greets the other servers, until this one must end for the returned reason.
+    pub(crate) async fn greet_servers(self: Arc<Self>) -> DriverExit {
+        let (mut warned, mut rounds, mut stored) = (BTreeSet::new(), 0, String::new());
+        self.remember(&[], &mut stored).await;
+        loop {
+            let seeds = resolve_seeds(&self.lan).await;
+            let peers = self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
+            let peers =
+                peers.into_iter().flatten().flat_map(|(.., addresses)| addresses).filter_map(|it| it.parse().ok());
+            trust(&self.lan, seeds.iter().copied().chain(peers).map(|address| address.ip()));
+            let mut targets = std::mem::take(&mut *lock(&self.mentioned));
+            targets.extend(self.lan.servers.borrow().values().map(|it| it.address).chain(seeds.iter().copied()));
+            targets.remove(&self.lan.address);
+            let greet = async |address| {
+                let reply = timeout(HELLO_TIMEOUT, call(&self.lan, address, HELLO, None, self.introduction())).await;
+                Some((address, reply.ok()?.ok()?))
+            };
+            let mut of_members = Vec::new();
+            for (address, reply) in join_all(targets.into_iter().map(greet)).await.into_iter().flatten() {
+                let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
+                if clusters.contains(&0) {
+                    continue;
+                } else if clusters[0] == clusters[1] {
+                    of_members.push(reply);
+                } else if reply["Missed"] == true && self.must_give_way(seeds.contains(&address)).await {
+                    return self.give_way(address);
+                } else if warned.len() < KNOWN_MAX && warned.insert(address) {
+                    tracing::error!(
+                        "{address} belongs to another cluster. Choose the one to keep, and start the servers of the other \
+                         with an empty `data_dir` and without `bootstrap`"
+                    );
+                }
+            }
+            self.remember(&of_members, &mut stored).await;
+            if of_members.iter().any(|reply| reply["Removed"] == true)
+                && !self.context.has_leader()
+                && let Ok(Some(rejoin)) = Rejoin::of(&self.config, &Vec::new())
+                && let Some(reason) = rejoin.confirm_removal().await
+            {
+                return DriverExit::Lost { loss: DataLoss::Removed, reason };
+            }
+            rounds += 1;
+            sleep(if rounds < FAST_ROUNDS { PAUSE / 8 } else { PAUSE }).await;
+        }
+    }
+
+    /// Updates and stores the known servers, from the replies of this cluster's members. `stored`
+    /// has the last contents of the file.
+    async fn remember(&self, replies: &[Value], stored: &mut String) {
+        let read = |view: &View<'_>| {
+            let live = view.machine.members().filter(|it| it.is_live());
+            live.map(|it| (it.name.to_string(), it.peer.to_string())).collect::<BTreeMap<_, _>>()
+        };
+        let Ok(members) = self.context.handle.query(Consistency::Stale, read).await else { return };
+        let mut servers: Servers = replies.iter().flat_map(|reply| parse_all(&reply["Servers"])).collect();
+        replies.iter().for_each(|reply| self.greet_soon(parse_all(&reply["Servers"])));
+        // Later entries win: what a server says about itself, above all if the table agrees.
+        servers.extend(self.lan.servers.borrow().clone());
+        let mut direct: Vec<_> = replies.iter().filter_map(parse).collect();
+        direct.sort_by_key(|(name, server)| members.get(name).is_some_and(|peer| server.is_at(peer)));
+        // Without a leader, this member's table may be outdated.
+        let is_kept = |name: &String| {
+            members.contains_key(name) || (!self.context.has_leader() && direct.iter().any(|it| it.0 == *name))
+        };
+        servers.extend(direct.iter().cloned());
+        servers.retain(|name, _| is_kept(name));
+        servers.extend(parse(&self.introduction()));
+        let text = Value::from_iter(servers.iter().map(to_json)).to_string();
+        self.lan.servers.send_if_modified(|known| std::mem::replace(known, servers) != *known);
+        if std::mem::replace(stored, text.clone()) != text {
+            let config = self.config.clone();
+            let writing = tokio::task::spawn_blocking(move || replace_file(&config, LAN_SERVERS_FILE, text.as_bytes()));
+            if let Ok(Err(error)) = writing.await {
+                tracing::warn!("cannot store the addresses of the other servers: {error}");
+            }
+        }
+    }
+
+    /// Whether to believe a node that misses this server in another cluster. With access control,
+    /// the key alone does not entitle a node to stop a server.
+    async fn must_give_way(&self, is_seed: bool) -> bool {
+        let is_lone = move |View { machine, .. }: &View<'_>| {
+            machine.members().count() == 1 && (is_seed || machine.access_mode() != AccessMode::On)
+        };
+        self.lan.tls.is_some() && self.context.handle.query(Consistency::Stale, is_lone).await == Ok(true)
+    }
+
+    fn give_way(&self, other: SocketAddr) -> DriverExit {
+        let reason = format!(
+            "this server has founded a second cluster, but the cluster of {other} lists it as a member. To rejoin that \
+             one, start it with an empty `data_dir`. To keep both, give it another `encrypt` key, and delete {}",
+            self.config.data_dir.join(SECOND_CLUSTER_FILE).display()
+        );
+        // Without the file, the next start ends in the same way, but serves until then.
+        let _ = replace_file(&self.config, SECOND_CLUSTER_FILE, reason.as_bytes());
+        DriverExit::Fault(reason)
+    }
+}
