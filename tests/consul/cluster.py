@@ -109,6 +109,9 @@ class DropIn(Member):
     None is left out.
     """
 
+    # The login of the helpers that wait for this node.
+    headers = None
+
     def __init__(self, role, settings, variables=()):
         super().__init__(name=settings.get("node_name") or role, stable=True)
         self.variables, self.files = variables, pathlib.Path(self.directory, "consul.d")
@@ -120,7 +123,7 @@ class DropIn(Member):
             ports |= {"server": int(self.peer.split(":")[1]), "serf_lan": reserve_port()}
             host = settings.get("bind_addr", "127.0.0.1")
             self.lan, self.peer = f"{host}:{ports['serf_lan']}", f"{host}:{ports['server']}"
-        base |= {"server": True, "bootstrap": True} if role == "server" else {"retry_join": ["127.0.0.1"]}
+        base |= {"server": True, "bootstrap": True} if role == "server" else {"retry_join": ["127.0.0.1:8500"]}
         self.write("base.json", base | settings)
 
     def write(self, name, content):

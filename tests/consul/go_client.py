@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-GROUPS = "^TestAPI_(Client|KV|Lock|Semaphore|Session|Status|Snapshot|Event|Catalog|Health|Agent)"
+GROUPS = "^TestAPI_(Client|KV|Lock|Semaphore|Session|Status|Snapshot|Event|Catalog|Health|Agent|OperatorRaft)"
 
 # Each test waits two seconds for its server, and most are not marked as parallel, so each runs in
 # its own process.

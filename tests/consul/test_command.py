@@ -109,6 +109,20 @@ def test_members_lists_the_servers(three):
     until(lambda: [[row[0], *row[2:4]] for row in rows()] == expected)
 
 
+@pytest.mark.parametrize("flag, column", [("-id", 1), ("-address", 2)])
+def test_operator_lists_and_removes_peers(three, flag, column):
+    def rows():
+        return {it.split()[0]: it.split() for it in consul("operator", "raft", "list-peers").splitlines()[1:]}
+
+    leader, dead = three.leader(), three.followers()[0]
+    consul = command(leader)
+    expected = {it.name: [it.peer, "leader" if it is leader else "follower", "true"] for it in three}
+    until(lambda: {name: row[2:5] for name, row in rows().items()} == expected)
+    dead.kill()
+    assert "Removed peer" in consul("operator", "raft", "remove-peer", f"{flag}={rows()[dead.name][column]}")
+    until(lambda: dead.name not in rows())
+
+
 def test_services_appear_in_the_catalog(consul, lone, tmp_path):
     file = tmp_path / "db.hcl"
     file.write_text('service { name = "db", port = 5432, check { ttl = "1h" } }')

@@ -9,6 +9,8 @@ import pytest
 
 from launch import until
 
+KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+
 
 def acquires(node):
     """Whether a new session gets the lock through this node."""
@@ -16,12 +18,21 @@ def acquires(node):
     return node.put(f"/v1/kv/leader?acquire={session}").json
 
 
+def raft_servers(server):
+    """The members, or none if this server has no majority."""
+    response = server.get("/v1/operator/raft/configuration", headers=server.headers)
+    return response.json["Servers"] if response.status == 200 else []
+
+
 def await_voters(servers):
+    """Waits until each of these servers knows that they all vote, and are the only members."""
+
+    def is_complete(server):
+        found = sorted((it["Address"], it["Voter"]) for it in raft_servers(server))
+        return found == sorted((it.peer, True) for it in servers) and server.read("readyz")
+
     for server in servers:
-        server.until(lambda server=server: server.read("readyz"), "its vote")
-    peers = sorted(it.peer for it in servers)
-    for server in servers:
-        server.until(lambda server=server: sorted(server.get("/v1/status/peers").json) == peers, "all voters")
+        server.until(lambda server=server: is_complete(server), f"all voters at {server.name}")
 
 
 @pytest.mark.parametrize("seeds", [3, 1])
@@ -36,6 +47,7 @@ def test_three_servers_that_expect_each_other_form_one_cluster(node, seeds):
         assert server.get("/v1/status/leader").json == ""
     servers[2].start()
     await_voters(servers)
+    assert servers[0].get("/v1/status/peers").json == sorted(it.peer for it in servers)
     assert [acquires(it) for it in servers] == [True, False, False]
 
 

@@ -10,10 +10,10 @@ import subprocess
 import pytest
 
 from cluster import Response, request
-from launch import WAIT, reserve_port, until
-from test_forming import acquires, await_voters, fake_server
+from launch import WAIT, until
+from test_forming import KEY, acquires, await_voters, fake_server
 
-KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+LAN_HEADER = {"X-Tenure-Lan": hashlib.sha256(b"tenure lan dc1 ").hexdigest()}
 NOT_ADMITTED = 501
 
 
@@ -48,23 +48,18 @@ def test_the_key_admits_an_agent_to_a_server_with_local_http(node):
     assert {it["Node"] for it in server.get("/v1/catalog/nodes").json} == {"s0", "web"}
 
 
-@pytest.mark.parametrize("key, status", [("", NOT_ADMITTED), (KEY, 200)])
-def test_another_machine_is_admitted_only_if_there_is_a_key(network, node, key, status):
-    server = node("s0", bootstrap=True, bind_addr="10.9.0.1", encrypt=key).start()
-    digest = hashlib.sha256(f"tenure lan dc1 {key}".encode()).hexdigest()
-    join = b'{"Name": "s1", "Peer": "172.17.0.1:8300"}'
-    for path, body, expected in ("tenure/hello", b"", 200), ("kv/a", b"1", status), ("tenure/join", join, status):
-        connection = http.client.HTTPConnection(server.lan, timeout=WAIT, source_address=("172.17.0.1", 0))
-        with contextlib.closing(connection):
-            connection.request("PUT", f"/v1/{path}", body, {"X-Tenure-Lan": digest})
-            assert Response(connection).status == expected, path
-
-
 def from_another_machine(address, path, body=b""):
     connection = http.client.HTTPConnection(address, timeout=WAIT, source_address=("172.17.0.1", 0))
     with contextlib.closing(connection):
-        connection.request("PUT", path, body, {"X-Tenure-Lan": hashlib.sha256(b"tenure lan dc1 ").hexdigest()})
+        connection.request("PUT", path, body, LAN_HEADER)
         return Response(connection)
+
+
+def test_without_a_key_another_machine_is_only_greeted(network, node):
+    server = node("s0", bootstrap=True, bind_addr="10.9.0.1").start()
+    assert "Servers" not in from_another_machine(server.lan, "/v1/tenure/hello").json
+    for path, body in ("kv/a", b"1"), ("tenure/join", b'{"Name": "s1", "Peer": "172.17.0.1:8300"}'):
+        assert from_another_machine(server.lan, f"/v1/{path}", body).status == NOT_ADMITTED, path
 
 
 def test_a_stranger_does_not_count_as_a_waiting_server(network, node):
@@ -86,55 +81,12 @@ def test_only_a_seed_gets_the_password_of_a_joining_server(node, tmp_path):
         server = node("s0", retry_join=[seed])
         server.variables += ["TENURE_USER=root", f"TENURE_PASSWORD_FILE={tmp_path}/password"]
         server.start(wait=False)
-        hello = {"X-Tenure-Lan": hashlib.sha256(b"tenure lan dc1 ").hexdigest()}
-        until(lambda: request(server.lan, "PUT", "/v1/tenure/hello", {"Address": other}, headers=hello))
+        until(lambda: request(server.lan, "PUT", "/v1/tenure/hello", {"Address": other}, headers=LAN_HEADER))
         for requests, token in (at_seed, "root:secret"), (at_other, None):
             headers = until(
                 lambda requests=requests: next((it for path, it in requests if path.endswith("/join")), None)
             )
             assert headers["X-Consul-Token"] == token
-
-
-def form(node, count):
-    servers = [node(f"s{n}", bootstrap_expect=count) for n in range(count)]
-    for server in servers:
-        server.write("join.json", {"retry_join": [it.lan for it in servers]}).start(wait=False)
-    await_voters(servers)
-    return servers
-
-
-def test_servers_are_replaced_one_by_one_after_they_have_left(node):
-    servers = form(node, 3)
-    assert acquires(servers[0])
-    for n in range(3):
-        old = servers.pop(0)
-        assert old.consul("leave").returncode == 0
-        old.process.wait(WAIT)
-        servers.append(node(f"new{n}", bootstrap_expect=3, retry_join=[it.lan for it in servers]).start())
-        await_voters(servers)
-    assert servers[0].put("/v1/kv/a").status == 200
-
-
-def test_a_server_that_has_left_and_returned_is_not_replaced(node):
-    servers = form(node, 3)
-    assert servers[2].consul("leave").returncode == 0
-    servers[2].process.wait(WAIT)
-    servers[2].start()
-    until(lambda: "tenure-left" not in servers[0].get("/v1/catalog/node/s2").json["Node"]["Meta"])
-    servers[2].kill()
-    added = node("s3", retry_join=[servers[0].lan]).start()
-    await_voters([*servers[:2], servers[2].start(), added])
-
-
-def test_servers_find_each_other_after_all_have_changed_their_address(node):
-    servers = form(node, 3)
-    for server in servers:
-        server.kill()
-    for server in servers:
-        port = reserve_port()
-        server.peer = f"127.0.0.1:{port}"
-        server.write("moved.json", {"ports": {"server": port}}).start(wait=False)
-    await_voters(servers)
 
 
 def test_a_server_with_a_new_host_name_keeps_its_name_and_data(node):

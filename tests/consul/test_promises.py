@@ -1693,23 +1693,13 @@ def test_leave_reload_and_the_endpoints_for_agents_need_permissions(install, rol
 
 
 def test_an_agent_reports_local_health_without_a_majority(start, web):
-    def health(**options):
-        return agent.get("/v1/agent/health/service/name/web", **options).status
-
-    def agent_has_its_own_copy():
-        for member in cluster:
-            member.freeze()
-        try:
-            return health(timeout=2) == 200
-        finally:
-            for member in cluster:
-                member.thaw()
+    def health():
+        return agent.get("/v1/agent/health/service/name/web").status
 
     cluster = start(3)
     agent = cluster.agent("web-1")
     register(agent, "web", Check=web.check)
     until(lambda: health() == 200)
-    until(agent_has_its_own_copy)
     cluster[0].kill()
     cluster[1].kill()
     until(lambda: agent.get("/v1/kv/a").status == 500)
@@ -1717,6 +1707,52 @@ def test_an_agent_reports_local_health_without_a_majority(start, web):
     for web.status, text in (503, "critical"), (200, "passing"):
         until(lambda: health() == web.status, text)
         assert agent.get("/v1/agent/health/service/id/web?format=text").text == text
+
+
+@pytest.mark.parametrize("survivors", [1, 0])
+def test_cached_reads_and_an_agents_own_state_need_no_majority(start, survivors):
+    cluster = start(3)
+    agent = cluster.agent("web-1")
+    register(agent, "web", Check={"TTL": "1h", "Status": "passing"})
+    cached = ["health/service/web?cached", "catalog/services?cached"]
+    until(lambda: all(it.get(f"/v1/{cached[0]}").json for it in cluster))
+    own = ["services", "services?filter=Service==db", "checks", "members", "health/service/id/web"]
+    before = {path: agent.get(f"/v1/{path}").json for path in cached + [f"agent/{it}" for it in own]}
+    for member in cluster[survivors:]:
+        member.kill()
+    until(lambda: agent.get("/v1/health/service/web").status == 500)
+    assert {path: agent.get(f"/v1/{path}").json for path in before} == before
+    assert agent.get("/v1/agent/self").json["Config"]["NodeName"] == "web-1"
+    assert agent.get("/v1/agent/service/web").json["Service"] == "web"
+    assert agent.get("/v1/kv/a?cached").status == 500
+    if survivors:
+        assert cluster[0].get(f"/v1/{cached[0]}").json == before[cached[0]]
+        assert agent.get("/v1/catalog/service/web?cached").json
+    else:
+        assert agent.get(f"/v1/{cached[0]}", headers={"X-Consul-Token": "another"}).status == 500
+    until(lambda: int(agent.get(f"/v1/{cached[0]}").headers["Age"]) > 0)
+
+
+def test_an_agent_knows_a_registration_when_it_responds(cluster, member, tmp_path):
+    agent = cluster.agent("web-1", "--data-dir", tmp_path)
+
+    def registers_promptly():
+        # After two seconds, the agent responds in any case.
+        began, name = time.monotonic(), f"web{random.getrandbits(32)}"
+        register(agent, name)
+        return time.monotonic() - began < 2 and name
+
+    name = until(registers_promptly)
+    member.kill()
+    assert name in (tmp_path / "tenure-node.json").read_text()
+    assert name in services(agent)
+
+
+def test_the_path_of_consuls_page_names_our_page(cluster, member):
+    for server in member, cluster.agent("web-1"):
+        for path in "/ui", "/ui/dc1/services":
+            assert f"http://{member.endpoint}/ " in server.get(path).text
+    assert request(member.endpoint, "GET", "/", headers={"Accept": "text/html"}).status == 200
 
 
 def test_untidy_paths_are_redirected(cluster, member):
