@@ -65,6 +65,11 @@ def test_harmless_flags_of_older_releases_are_named_in_the_log():
         etcd.until(lambda: all(flag.split("=")[0] in etcd.log() for flag in flags), "the names of the flags")
 
 
+def test_a_generous_request_limit_is_lowered_with_a_warning():
+    with Etcd("--max-request-bytes=104857600", "--max-txn-ops=16384") as etcd:
+        etcd.until(lambda: f"is lowered to {32 << 20}" in etcd.log(), "the warning")
+
+
 def test_the_log_explains_why_a_call_with_an_invalid_authority_is_reset():
     def frame(kind, flags, stream, body=b""):
         return len(body).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + body

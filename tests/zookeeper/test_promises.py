@@ -486,6 +486,18 @@ def test_the_start_script_finds_its_file():
         Client(member).must(create("/a"))
 
 
+def test_the_scripts_status_succeeds_only_while_the_member_serves():
+    def status():
+        command = [member.command()[0], "status"]
+        done = subprocess.run(command, capture_output=True, text=True, env=environment(), timeout=WAIT)
+        return done.returncode, done.stdout
+
+    with ScriptMember(stable=True).configure(lines="4lw.commands.whitelist=ruok\n") as member:
+        until(lambda: status() == (0, "Mode: standalone\n"))
+        member.kill()
+        assert status() == (1, "")
+
+
 def test_servers_with_every_address_in_their_own_line_form_one_ensemble():
     with contextlib.ExitStack() as running:
         members = [running.push(ScriptMember(name=f"n{id}", stable=True)) for id in (1, 2, 3)]
