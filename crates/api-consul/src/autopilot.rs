@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use serde_json::{Value, json};
-use tenure_machine::{ForkState, Kind, MemberId, MemberRole, Op};
+use tenure_machine::consul::{CatalogVerb, CheckResult, ConsulOp, SERF_CHECK};
+use tenure_machine::{ForkState, Health, Kind, MemberId, MemberRole, Op};
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::membership::{CHANGE_TIMEOUT, change, check_quorum_without, is_removed, wait_until};
@@ -73,6 +74,21 @@ fn servers(view: &View<'_>) -> Vec<Server> {
     all.collect()
 }
 
+/// What the leader must write so that the services of removed servers are no longer listed as
+/// healthy. A node keeps passing if its session ended while it was a member.
+fn failures_of_removed_nodes(View { machine, member, .. }: &View<'_>) -> Vec<ConsulOp> {
+    let removed = machine.members().filter(|it| member.is_leader() && !it.is_live());
+    let failures = removed.filter_map(|old| {
+        let node = machine.catalog_node(&old.name).filter(|it| it.is_member() && !it.is_attached)?.spec.name.clone();
+        let spec =
+            machine.catalog_check(&node, SERF_CHECK).filter(|it| it.result.status == Health::Passing)?.spec.clone();
+        let result = CheckResult { status: Health::Critical, output: "Server was removed".into() };
+        let is_back = machine.members().any(|it| it.is_live() && it.name == old.name);
+        (!is_back).then_some(ConsulOp::Check { verb: CatalogVerb::Set(None), node, spec, result })
+    });
+    failures.collect()
+}
+
 /// The numbers of healthy voters other than `without`, and of all voters.
 fn count_voters(all: &[Server], without: u64) -> (usize, usize) {
     let voters = all.iter().filter(|it| it.votes);
@@ -116,6 +132,9 @@ impl ConsulApi {
             sleep(INTERVAL).await;
             let of_leader = |view: &View<'_>| if view.member.is_leader() { servers(view) } else { Vec::new() };
             let all = context.query(Consistency::Stale, of_leader).await.unwrap_or_default();
+            for op in context.query(Consistency::Stale, failures_of_removed_nodes).await.unwrap_or_default() {
+                let _ = Call::own(self.clone()).write(op).await;
+            }
             let Some(gone) = absences.check(&all, &self.expects()) else { continue };
             let (id, how) = (MemberId(gone.id), if gone.has_left { "has left" } else { "does not respond" });
             if let Ok(Ok(_)) = change(&context, Op::MemberRemove { id }).await {
