@@ -10,20 +10,20 @@
 //! A greeting also shows a member that it is on its own:
 //!
 //! - It was removed, and all peers that it knew are gone. It has that confirmed, and rejoins.
-//! - It has founded a cluster alone, but one with the same key misses it. Both would grant locks,
-//!   so it stops, and keeps its files for an operator.
+//! - It is part of a second cluster: it has founded one alone although another misses it, or
+//!   removed servers have started from old images and elected a leader. Both clusters would grant
+//!   locks, so it stops, and keeps its files for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_machine::{AccessMode, MemberId, MemberRecord};
 use tenure_replica::DataLoss;
-use tenure_runtime::config::{LAN_SERVERS_FILE, LanServer, SECOND_CLUSTER_FILE};
+use tenure_runtime::config::{ConsulLan, LAN_SERVERS_FILE, LanServer, SECOND_CLUSTER_FILE};
 use tenure_runtime::driver::disk_fs::replace_file;
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::tasks::quorum_loss::has_majority;
@@ -31,10 +31,9 @@ use tenure_runtime::{Config, Consistency, StartError, lock, strip_scheme};
 use tokio::time::{sleep, timeout};
 
 use crate::DriverExit;
-use crate::consul_lan::{HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust};
+use crate::consul_lan::{GREETING_INTERVAL, HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust};
 use crate::rejoin::Rejoin;
 
-const PAUSE: Duration = Duration::from_secs(2);
 /// A member greets more often after its start, so that all others soon know it.
 const FAST_ROUNDS: u64 = 8;
 
@@ -63,6 +62,16 @@ pub(crate) fn load(config: &Config) -> Result<Servers, StartError> {
     Ok(parse_all(&serde_json::from_slice(&stored).unwrap_or_default()).collect())
 }
 
+/// The members of `cluster` that respond on their LAN ports, and so have this server's key and
+/// datacenter.
+pub(crate) async fn find_members(lan: &ConsulLan, cluster: u64) -> Servers {
+    let mut targets = resolve_seeds(lan).await;
+    targets.extend(lan.servers.borrow().values().map(|it| it.address));
+    let greet = |address| timeout(HELLO_TIMEOUT, call(lan, address, HELLO, None, Value::Null));
+    let replies = join_all(targets.into_iter().map(greet)).await.into_iter().flatten().flatten();
+    replies.filter(|reply| cluster == 0 || reply["Cluster"] == cluster).filter_map(|reply| parse(&reply)).collect()
+}
+
 impl LanApi {
     fn introduction(&self) -> Value {
         let (identity, peer) = (&self.context.identity, self.context.settings.peer_urls.first());
@@ -74,7 +83,7 @@ impl LanApi {
     }
 
     /// The response to a greeting. `caller` is its body, if its sender is admitted.
-    pub(crate) async fn hello(&self, caller: Option<Value>) -> Value {
+    pub(crate) async fn hello(&self, source: IpAddr, caller: Option<Value>) -> Value {
         let (mut reply, is_forming) = (self.introduction(), self.lan.awaited_voters.load(Ordering::Relaxed) > 0);
         if let Some(caller) = &caller {
             reply["Servers"] = self.lan.servers.borrow().iter().map(to_json).collect();
@@ -85,21 +94,23 @@ impl LanApi {
             let status = member.status();
             let is_caller =
                 |it: &MemberRecord| caller["Name"] == *it.name || (it.is_live() && caller["Peer"] == *it.peer);
-            let is_here = status
+            let present = status
                 .members
                 .iter()
-                .any(|it| is_caller(&it.record) && (it.is_connected || it.record.id == status.member));
-            let is_missed = has_majority(&status) && !is_here && machine.members().any(is_caller);
+                .find(|it| is_caller(&it.record) && (it.is_connected || it.record.id == status.member));
+            let is_missed = has_majority(&status) && present.is_none() && machine.members().any(is_caller);
+            let has_namesake = present.is_some_and(|it| caller["Peer"] != *it.record.peer);
             let record = caller["Member"].as_u64().and_then(|id| machine.member(MemberId(id)));
             if let Some((name, server)) = parse(&caller)
+                && server.address.ip() == source
                 && record.is_some_and(|it| it.is_live() && *it.name == name && server.is_at(&it.peer))
             {
                 lan.servers.send_if_modified(|all| !all.contains_key(&name) && all.insert(name, server).is_none());
             }
-            [is_forming && machine.restored_at().0 > 0, is_missed, record.is_some_and(|it| !it.is_live())]
+            [is_forming && machine.restored_at().0 > 0, is_missed, has_namesake, record.is_some_and(|it| !it.is_live())]
         };
         let flags = self.context.handle.query(Consistency::Stale, read).await.unwrap_or_default();
-        [reply["Restoring"], reply["Missed"], reply["Removed"]] = flags.map(Value::from);
+        [reply["Restoring"], reply["Missed"], reply["Namesake"], reply["Removed"]] = flags.map(Value::from);
         reply
     }
 
@@ -112,8 +123,11 @@ impl LanApi {
     /// Greets the other servers, until this one must end for the returned reason.
     pub(crate) async fn greet_servers(self: Arc<Self>) -> DriverExit {
         let (mut warned, mut rounds, mut stored) = (BTreeSet::new(), 0, String::new());
+        // The clusters in which another server has this one's name. They never miss this one.
+        let mut unrelated = BTreeSet::new();
         self.remember(&[], &mut stored).await;
         loop {
+            let next_round = sleep(GREETING_INTERVAL / if rounds < FAST_ROUNDS { 8 } else { 1 });
             let seeds = resolve_seeds(&self.lan).await;
             let peers = self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
             let peers =
@@ -129,12 +143,24 @@ impl LanApi {
             let mut of_members = Vec::new();
             for (address, reply) in join_all(targets.into_iter().map(greet)).await.into_iter().flatten() {
                 let clusters = [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
+                if reply["Namesake"] == true && unrelated.len() < KNOWN_MAX {
+                    unrelated.insert(clusters[0]);
+                }
                 if clusters.contains(&0) {
                     continue;
                 } else if clusters[0] == clusters[1] {
-                    of_members.push(reply);
-                } else if reply["Missed"] == true && self.must_give_way(seeds.contains(&address)).await {
-                    return self.give_way(address);
+                    // A reply only speaks for the address that it came from.
+                    match parse(&reply).filter(|(_, server)| server.address != address) {
+                        Some(elsewhere) => self.greet_soon([elsewhere].into_iter()),
+                        None => of_members.push(reply),
+                    }
+                } else if reply["Missed"] == true
+                    && !unrelated.contains(&clusters[0])
+                    && self.must_give_way(seeds.contains(&address)).await
+                {
+                    return self.give_way(&format!(
+                        "has founded a second cluster, but the cluster of {address} lists it as a member"
+                    ));
                 } else if warned.len() < KNOWN_MAX && warned.insert(address) {
                     tracing::error!(
                         "{address} belongs to another cluster. Choose the one to keep, and start the servers of the other \
@@ -143,16 +169,31 @@ impl LanApi {
                 }
             }
             self.remember(&of_members, &mut stored).await;
-            if of_members.iter().any(|reply| reply["Removed"] == true)
-                && !self.context.has_leader()
-                && let Ok(Some(rejoin)) = Rejoin::of(&self.config, &Vec::new())
-                && let Some(reason) = rejoin.confirm_removal().await
-            {
-                return DriverExit::Lost { loss: DataLoss::Removed, reason };
+            if let Some(exit) = self.check_removal(&of_members).await {
+                return exit;
             }
             rounds += 1;
-            sleep(if rounds < FAST_ROUNDS { PAUSE / 8 } else { PAUSE }).await;
+            next_round.await;
         }
+    }
+
+    /// How this server must end, if `replies` say that it was removed, and their leader confirms
+    /// it.
+    async fn check_removal(&self, replies: &[Value]) -> Option<DriverExit> {
+        let witnesses: Servers = replies.iter().filter(|reply| reply["Removed"] == true).filter_map(parse).collect();
+        let other = witnesses.values().next()?.address;
+        let peers = witnesses.iter().map(|(name, server)| (server.peer.clone(), name.clone())).collect();
+        let reason = Rejoin::of(&self.config, &Vec::new()).ok()??.confirm_removal(peers).await?;
+        // A removal is committed, so only the leader of a second cluster can be unaware of it.
+        let id = MemberId(self.context.identity.member());
+        let is_live = move |view: &View<'_>| view.machine.member(id).is_some_and(|it| it.is_live());
+        let read = timeout(HELLO_TIMEOUT, self.context.handle.query(Consistency::Linearizable, is_live));
+        if self.context.has_leader() && read.await == Ok(Ok(true)) {
+            return Some(self.give_way(&format!(
+                "was removed from the cluster of {other}, and has formed a second cluster with other removed servers"
+            )));
+        }
+        Some(DriverExit::Lost { loss: DataLoss::Removed, reason })
     }
 
     /// Updates and stores the known servers, from the replies of this cluster's members. `stored`
@@ -163,12 +204,18 @@ impl LanApi {
             live.map(|it| (it.name.to_string(), it.peer.to_string())).collect::<BTreeMap<_, _>>()
         };
         let Ok(members) = self.context.handle.query(Consistency::Stale, read).await else { return };
-        let mut servers: Servers = replies.iter().flat_map(|reply| parse_all(&reply["Servers"])).collect();
+        let is_confirmed =
+            |(name, server): &(String, LanServer)| members.get(name).is_some_and(|peer| server.is_at(peer));
+        let confirmed = replies.iter().filter(|reply| parse(reply).as_ref().is_some_and(is_confirmed));
+        let mut servers: Servers = confirmed.flat_map(|reply| parse_all(&reply["Servers"])).collect();
         replies.iter().for_each(|reply| self.greet_soon(parse_all(&reply["Servers"])));
         // Later entries win: what a server says about itself, above all if the table agrees.
         servers.extend(self.lan.servers.borrow().clone());
         let mut direct: Vec<_> = replies.iter().filter_map(parse).collect();
-        direct.sort_by_key(|(name, server)| members.get(name).is_some_and(|peer| server.is_at(peer)));
+        direct.sort_by_key(is_confirmed);
+        for (name, server) in direct.iter_mut().filter(|it| !is_confirmed(it)) {
+            server.expect = servers.get(name).and_then(|it| it.expect);
+        }
         // Without a leader, this member's table may be outdated.
         let is_kept = |name: &String| {
             members.contains_key(name) || (!self.context.has_leader() && direct.iter().any(|it| it.0 == *name))
@@ -196,10 +243,10 @@ impl LanApi {
         self.lan.tls.is_some() && self.context.handle.query(Consistency::Stale, is_lone).await == Ok(true)
     }
 
-    fn give_way(&self, other: SocketAddr) -> DriverExit {
+    fn give_way(&self, cause: &str) -> DriverExit {
         let reason = format!(
-            "this server has founded a second cluster, but the cluster of {other} lists it as a member. To rejoin that \
-             one, start it with an empty `data_dir`. To keep both, give it another `encrypt` key, and delete {}",
+            "this server {cause}. To rejoin the first one, move its files aside, and start it with an empty `data_dir`. \
+             To keep both, give it another `encrypt` key, and delete {}",
             self.config.data_dir.join(SECOND_CLUSTER_FILE).display()
         );
         // Without the file, the next start ends in the same way, but serves until then.

@@ -76,6 +76,8 @@ pub(crate) const HELLO: &str = "/v1/tenure/hello";
 const JOIN: &str = "/v1/tenure/join";
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a member greets the servers that it knows.
+pub(crate) const GREETING_INTERVAL: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A server that has been silent for this long no longer keeps the others from founding a cluster.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
@@ -107,6 +109,8 @@ struct Acquaintances {
     /// When each other server was last heard from, by the address that it advertises.
     contacted: BTreeMap<SocketAddr, Instant>,
     is_founding: bool,
+    /// Whether a member of a cluster has greeted this server.
+    has_member: bool,
 }
 
 impl Acquaintances {
@@ -193,13 +197,19 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
         None if had_peers || had_copy(&config.data_dir) => 0,
         None => lan.expect,
     };
-    if expect == 1 && lock(&lan.seeds).is_empty() {
-        match check_not_dialled(config).await {
+    let is_alone = expect == 1 && lock(&lan.seeds).is_empty();
+    let (is_greeted, dialled) =
+        tokio::join!(async { expect == 1 && !has_data && is_greeted_by_member(config, &lan).await }, async {
+            if is_alone { check_not_dialled(config).await } else { Ok(()) }
+        },);
+    if is_alone || is_greeted {
+        match dialled {
             Err(StartError::Dialled { caller }) => {
-                lock(&lan.seeds).insert(SocketAddr::new(caller, lan.address.port()).to_string())
+                lock(&lan.seeds).insert(SocketAddr::new(caller, lan.address.port()).to_string());
             }
+            Ok(()) if is_greeted => {}
             alone => return alone.and_then(|()| set_awaited_voters(config, &lan, 1)),
-        };
+        }
         expect = 0;
     }
     let id = getrandom::u64().map_err(StartError::Random)?;
@@ -207,6 +217,29 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     let member = config.clone();
     let obstacle = Mutex::new(founding::first_obstacle(config).filter(|_| copy.is_none()));
     let lobby = Arc::new(Lobby { lan, own, obstacle, known: Mutex::default() });
+    let waiting = async {
+        tokio::select! {
+            found = lobby.wait(config) => found,
+            Some(never) = lobby.watch_backup(&member), if copy.is_none() => match never {},
+        }
+    };
+    serve_while(&lobby, &member, waiting).await?
+}
+
+/// Listens for a moment, before a server founds a cluster alone. It may be the wiped founder of one
+/// that has removed it. Then no member dials it, but those that have it in `retry_join` greet it.
+async fn is_greeted_by_member(config: &Config, lan: &Arc<ConsulLan>) -> bool {
+    let known = Mutex::new(Acquaintances { is_founding: true, ..Default::default() });
+    let own = Candidate { id: 0, expect: 1, copy_ms: None };
+    let lobby = Arc::new(Lobby { lan: lan.clone(), own, obstacle: Mutex::default(), known });
+    // A server on loopback is usually part of a test, which does not wait that long.
+    !lan.address.ip().is_loopback()
+        && serve_while(&lobby, config, sleep(GREETING_INTERVAL + ROUND_PAUSE)).await.is_ok()
+        && lock(&lobby.known).has_member
+}
+
+/// Serves the lobby's ports until `task` ends.
+async fn serve_while<T>(lobby: &Arc<Lobby>, config: &Config, task: impl Future<Output = T>) -> Result<T, StartError> {
     let settings =
         HttpConfig { allowed_hosts: advertise::own_names(config, ""), stop_grace: ROUND_PAUSE, ..config.http.clone() };
     let http = HttpServer::new(Router::new(), lobby.clone(), settings);
@@ -222,14 +255,7 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
         let tls = lobby.lan.tls.as_ref().filter(|_| port.protocol == PortProtocol::ConsulLan).map(ListenerTls::of_lan);
         serving.push(tenure_api_consul::dedicated_server(&http, api, tls).serve(listener, stopped.clone().boxed()));
     }
-    let waiting = async {
-        let _stop = stop;
-        tokio::select! {
-            found = lobby.wait(config) => found,
-            Some(never) = lobby.watch_backup(&member), if copy.is_none() => match never {},
-        }
-    };
-    tokio::join!(waiting, join_all(serving)).0
+    Ok(tokio::join!(task.inspect(|_| drop(stop)), join_all(serving)).0)
 }
 
 /// Stores how many voters the cluster needs before this server serves clients.
@@ -398,8 +424,9 @@ impl HttpApi for Lobby {
             if request.uri().path() != HELLO {
                 return plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER);
             }
-            let address = self.other_address(&read_json(request).await["Address"]);
-            let mut known = lock(&self.known);
+            let caller = read_json(request).await;
+            let (address, mut known) = (self.other_address(&caller["Address"]), lock(&self.known));
+            known.has_member |= caller["State"] == "member";
             address.into_iter().for_each(|address| known.add(address));
             let state = if known.is_founding { "starting" } else { "waiting" };
             let (address, known) = (self.lan.address, known.addresses());
@@ -479,7 +506,9 @@ impl HttpApi for LanApi {
             match request.uri().path() {
                 HELLO => {
                     let caller = read_json(request).await;
-                    respond(&self.hello(admits(&self.lan, &peer).then_some(caller)).await)
+                    respond(
+                        &self.hello(peer.address.ip().to_canonical(), admits(&self.lan, &peer).then_some(caller)).await,
+                    )
                 }
                 _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
                 JOIN => {

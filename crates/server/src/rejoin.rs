@@ -18,6 +18,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -27,7 +28,7 @@ use tenure_replica::{
     DataLoss, Disk as _, FORK_ACCEPTED_FILE, IDENTITY_FILE, Join, RejoinRequest, RejoinResponse, is_member_file,
     is_spare_file, is_unused, record_file,
 };
-use tenure_runtime::config::{DEFAULT_CLUSTER_TOKEN, PEERS_FILE, SET_ASIDE_PREFIX};
+use tenure_runtime::config::{ConsulLan, DEFAULT_CLUSTER_TOKEN, PEERS_FILE, SET_ASIDE_PREFIX};
 use tenure_runtime::driver::disk_fs::{FsDisk, RESERVE_FILE, replace_file};
 use tenure_runtime::peers::invite::{ClientRestrictions, PeerCredentials};
 use tenure_runtime::peers::join_token::JoinToken;
@@ -95,7 +96,8 @@ pub(crate) struct Rejoin {
     peers: BTreeMap<String, String>,
     /// Whether the data directory has belonged to a member with peers.
     had_peers: bool,
-    returns_after_removal: bool,
+    /// Set for a server that returns after its removal.
+    lan: Option<Arc<ConsulLan>>,
     /// When the wait is logged next. `None` before the first request.
     warn_at: Option<Instant>,
     /// Since when the members have responded that the old member is connected.
@@ -171,7 +173,7 @@ impl Rejoin {
             request,
             peers,
             had_peers,
-            returns_after_removal: config.returns_after_removal(),
+            lan: config.consul_lan().filter(|_| config.returns_after_removal()).cloned(),
             warn_at: None,
             connected_since: None,
         }))
@@ -182,8 +184,10 @@ impl Rejoin {
         self.had_peers || config.data_dir.join(RESERVE_FILE).is_file()
     }
 
-    /// The leader's words, if it confirms that this member was removed.
-    pub(crate) async fn confirm_removal(mut self) -> Option<String> {
+    /// The leader's words, if it confirms that this member was removed. Asks only `peers`, which
+    /// are names by address.
+    pub(crate) async fn confirm_removal(mut self, peers: BTreeMap<String, String>) -> Option<String> {
+        (self.peers, self.lan) = (peers, None);
         if let Verdict::Removed(reason) = self.request_all().await { Some(reason) } else { None }
     }
 
@@ -316,7 +320,7 @@ impl Rejoin {
         while Instant::now() < end {
             let reasons = match self.request_all().await {
                 Verdict::Granted(join, restrictions) => return Ok(Outcome::Granted(join, restrictions)),
-                Verdict::Removed(_) if self.returns_after_removal && self.request.loss != DataLoss::Removed => {
+                Verdict::Removed(_) if self.lan.is_some() && self.request.loss != DataLoss::Removed => {
                     self.request.loss = DataLoss::Removed;
                     continue;
                 }
@@ -349,6 +353,16 @@ impl Rejoin {
     }
 
     async fn request_all(&mut self) -> Verdict {
+        if let Some(lan) = self.lan.as_ref().filter(|_| self.had_peers) {
+            let members = crate::consul_discovery::find_members(lan, self.request.cluster).await;
+            // The machine may have been given to another cluster, with its old directory.
+            if members.is_empty() && self.request.loss == DataLoss::Removed {
+                let reason = "It was removed, and no member with its `encrypt` key and `datacenter` responds. To use it in another cluster, empty its `data_dir`";
+                return Verdict::Open { is_known: true, reasons: vec![reason.to_owned()] };
+            }
+            let others = members.into_iter().filter(|(name, _)| *name != self.request.name);
+            self.peers.extend(others.map(|(name, server)| (server.peer, name)));
+        }
         let mut responses = FuturesUnordered::new();
         let (credentials, request) = (&self.credentials, &self.request);
         for (address, name) in self.peers.clone() {

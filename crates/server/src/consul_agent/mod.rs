@@ -232,6 +232,8 @@ impl Agent {
                 }),
             ));
         }
+        // The remembered addresses go first: those of the settings may belong to removed servers.
+        agent.config.join.iter().for_each(|address| agent.members.remove(address));
         agent.set_cluster(&mut *agent.node.lock().await, agent.config.load(CLUSTER_FILE));
         Ok(agent)
     }
