@@ -11,7 +11,7 @@ pub(crate) const GO_CLIENT: Suite =
 pub(crate) const PROMISES: Suite = suite(
     "consul/promises",
     &[PYTHON, OPENSSL],
-    "-n 8 test_promises.py test_python_consul.py test_forming.py test_installed.py",
+    "-n 8 test_promises.py test_python_consul.py test_forming.py test_installed.py test_replacing.py test_belonging.py",
     |t, args| pytest(&with_tenure(t)?, args),
 );
 

@@ -40,6 +40,19 @@ const SLOW_RUST_TESTS: &[&str] = &[
     "a_failure_at_each_operation_of_the_store",
     "every_entry_restores_to_its_checksum",
     "damage_to_any_object_names_a_time",
+    // These restart whole clusters several times.
+    "rejoin::the_",
+    "rejoin::two_",
+    "upgrade::only_the_release_of_the_majority",
+    "upgrade::a_restore_retires",
+    "three_members_move_to_tls",
+    // These start hundreds of commands.
+    "a_hint_stays_with_the_kind_of_object",
+    "a_wrong_guess_is_refused",
+    // These fill large buffers, or damage every part of a log.
+    "large_bodies_wait_on_the_disk",
+    "a_ring_overflow_is_reported",
+    "a_flip_in_synced_data_is_reported",
     // These walk the whole API.
     "every_large_response_is_charged",
     "every_change_has_its_line_even_if",
@@ -96,6 +109,7 @@ impl Tier {
             &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
             etcd::OTHER_CLIENTS,
             &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py")],
+            &[consul::PROMISES.with_args("-n 4 test_replacing.py test_belonging.py")],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
