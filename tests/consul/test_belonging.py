@@ -9,14 +9,15 @@ import shutil
 import socket
 import ssl
 import subprocess
+import time
 
 import pytest
 
 from cluster import Member, Response, request
 from launch import WAIT, until
-from test_forming import KEY, acquires, await_voters
+from test_forming import KEY, acquires, await_voters, fake_server
 from test_installed import LAN_HEADER, NOT_ADMITTED
-from test_replacing import await_writes, enable_access, terminate
+from test_replacing import await_writes, enable_access, form, terminate
 
 OTHER_KEY = KEY.lower()
 
@@ -204,6 +205,30 @@ def test_a_lone_founder_stops_when_it_meets_the_cluster_that_misses_it(node, cho
         others[0].until(lambda: "another `encrypt` key" in others[0].log() + first.log(), "a greeting")
     await_writes(first)
     assert first.get("/v1/kv/cluster?raw").text == ("old" if choice == "rejoin" else "new")
+
+
+def test_a_node_cannot_speak_for_a_server_at_another_address(node):
+    def greet(server):
+        return request(server.lan, "PUT", "/v1/tenure/hello", headers=LAN_HEADER).json
+
+    first, second = form(node, 2, expect=2, encrypt=None)
+    before, forged = greet(first)["Servers"], greet(second) | {"Address": "127.0.0.1:9", "Expect": 99}
+    with fake_server(forged) as (stranger, requests):
+        assert first.consul("join", stranger).returncode == 0
+        second.kill()
+        until(lambda: len(requests) > 3)
+        assert greet(first)["Servers"] == before
+
+
+def test_a_lone_server_continues_when_its_namesake_in_another_cluster_stops(node):
+    lone = node("s0", bootstrap=True, encrypt=KEY).start()
+    namesake, other, _ = form(node, 3)
+    assert lone.consul("join", other.lan).returncode == 0
+    lone.until(lambda: "belongs to another cluster" in lone.log(), "the error")
+    namesake.kill()
+    await_writes(other)
+    time.sleep(5)
+    assert acquires(lone)
 
 
 def test_a_lone_server_continues_beside_a_cluster_that_does_not_list_it(node):

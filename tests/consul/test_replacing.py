@@ -2,6 +2,7 @@
 
 import contextlib
 import pathlib
+import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -117,6 +118,19 @@ def test_a_dead_server_keeps_its_vote_until_enough_others_have_one(node, count, 
         add(node, servers, "new")
 
 
+def test_the_services_of_a_server_that_died_long_before_its_removal_stop_passing(node):
+    def passing(service):
+        return {it["Node"]["Node"] for it in servers[0].get(f"/v1/health/service/{service}?passing&stale").json}
+
+    *servers, dead = form(node, 3, service={"name": "db"})
+    until(lambda: len(passing("db")) == 3)
+    dead.kill()
+    until(lambda: dead.name not in passing("consul"), "the end of its session")
+    add(node, servers, "new")
+    until(lambda: passing("db") == {"s0", "s1"})
+    dead.start(wait=False).until(lambda: len(passing("db")) == 3, "its return")
+
+
 def test_slow_rolling_reboots_and_a_partition_change_no_member(node):
     servers = form(node, 3)
     before = member_ids(servers)
@@ -192,6 +206,83 @@ def test_a_removed_server_returns_after_all_its_peers_were_replaced(node):
         await_voters([*new, late])
 
 
+@pytest.mark.parametrize("is_seed", [True, False])
+def test_a_removed_founder_that_returns_wiped_founds_no_second_cluster(network, node, is_seed):
+    settings = {"bind_addr": "10.9.0.1", "encrypt": KEY}
+    founder = node("s0", bootstrap=True, **settings).start()
+    join = {"retry_join": [founder.lan]}
+    others = [node(f"s{n}", **settings).write("join.json", join).start() for n in (1, 2)]
+    # Like most real servers, this one has the founder's LAN port on another address.
+    port = int(founder.lan.split(":")[1])
+    others.append(node("s3", bind_addr="172.17.0.1", encrypt=KEY).write("join.json", join))
+    others[-1].write("port.json", {"ports": {"serf_lan": port}}).start().lan = f"172.17.0.1:{port}"
+    await_acquainted([founder, *others])
+    leave(founder)
+    await_voters(others)
+    for server in [] if is_seed else others:
+        terminate(server)
+        server.write("join.json", {}).start()
+        await_voters(others)
+    # If a busy machine delays all greetings, it founds a cluster after all, and then stops.
+    for _ in range(3):
+        shutil.rmtree(founder.data)
+        founder.start(wait=False)
+        until(lambda: not founder.running or len(raft_servers(others[0])) == 4)
+        if founder.running:
+            break
+    await_voters([founder, *others])
+
+
+def test_a_server_that_has_returned_elsewhere_may_come_back_wiped_at_its_first_address(node):
+    *others, spare = servers = form(node, 4)
+    first = spare.peer
+    leave(spare)
+    await_voters(others)
+    for spare.peer in f"127.0.0.1:{reserve_port()}", first:
+        spare.write("port.json", {"ports": {"server": int(spare.peer.split(":")[1])}}).start(wait=False)
+        await_voters(servers)
+        spare.kill()
+        shutil.rmtree(spare.data)
+
+
+@pytest.mark.parametrize("reuses_names", [False, True])
+def test_old_images_of_replaced_servers_stop_serving_when_they_meet_their_successors(node, tmp_path, reuses_names):
+    old = form(node, 3)
+    for server in old:
+        server.freeze()
+        shutil.copytree(server.data, tmp_path / server.name)
+        server.thaw()
+    new = add(node, old, "new0", "new1", "new2")
+    for server in old:
+        leave(server)
+    await_voters(new)
+    if reuses_names:
+        new += add(node, new, "s0", "s1", "s2")
+    for server in new:
+        server.kill()
+    for server in old:
+        shutil.rmtree(server.data)
+        shutil.move(tmp_path / server.name, server.data)
+        server.write("join.json", {"retry_join": [it.lan for it in new]}).start(wait=False)
+    until(lambda: old[0].put("/v1/kv/second").status == 200)
+    for server in new:
+        server.start(wait=False)
+    until(lambda: all(not it.running or it.get("/v1/kv/second").status == 404 for it in old))
+    await_writes(new[0])
+
+
+def test_a_removed_server_with_another_key_stays_out(node):
+    *others, spare = form(node, 4)
+    leave(spare)
+    await_voters(others)
+    spare.write("join.json", {"encrypt": KEY.lower(), "bootstrap_expect": 1}).start(wait=False)
+    spare.until(lambda: "To use it in another cluster" in spare.log(), "the advice")
+    spare.kill()
+    shutil.rmtree(spare.data)
+    await_voters([spare.start()])
+    await_voters(others)
+
+
 def test_a_leave_that_would_cost_the_majority_is_refused_but_sigterm_stops_the_server(node):
     gone, *servers = form(node, 3, leave_on_terminate=True, service={"name": "db"})
     with lock_held(node, servers):
@@ -205,6 +296,13 @@ def test_a_leave_that_would_cost_the_majority_is_refused_but_sigterm_stops_the_s
         leave(servers.pop(0))
     for server in reversed(servers):
         terminate(server)
+
+
+def test_a_leave_does_not_count_on_a_server_that_has_just_been_cut_off(node):
+    silent, follower, leader = leader_last(form(node, 3))
+    silent.freeze()
+    assert follower.consul("leave").returncode != 0
+    await_writes(leader)
 
 
 def test_of_three_servers_that_leave_at_once_a_majority_stays(node):
@@ -233,14 +331,20 @@ def test_an_operator_lists_the_peers_and_removes_a_dead_one(node, flag, column):
 
 
 def test_a_single_server_is_replaced_by_removing_it_while_it_runs(node):
+    def exits_after_removal():
+        # A server that has just started or stalled takes its removal for a mistake, and rejoins.
+        time.sleep(3)
+        before = member_ids([old])
+        assert new.consul("operator", "raft", "remove-peer", "-address", old.peer).returncode == 0
+        until(lambda: not old.running or member_ids([old]) != before)
+        return not old.running
+
     (old,) = form(node, 1, expect=1)
     with lock_held(node, [old]) as agent:
         (new,) = add(node, [old], "new")
         await_stored(agent, "tenure-cluster.json", [new])
         assert old.consul("leave").returncode != 0
-        # A server that has only just come into contact would rejoin.
-        time.sleep(3)
-        assert new.consul("operator", "raft", "remove-peer", "-address", old.peer).returncode == 0
+        until(exits_after_removal)
         assert old.process.wait(WAIT) == 0
         await_voters([new])
         await_voters([new, old.start()])
