@@ -48,6 +48,8 @@ struct Server {
     /// Whether it has started, is meant to vote, and has no writes that the others lack.
     is_removable: bool,
     last_index: u64,
+    /// How long ago it sent its last message.
+    silence: Duration,
 }
 
 fn servers(view: &View<'_>) -> Vec<Server> {
@@ -67,6 +69,11 @@ fn servers(view: &View<'_>) -> Vec<Server> {
             is_connected: peer.is_connected || is_own,
             is_healthy: (peer.is_connected || is_own) && peer.is_synced && record.is_live() && !has_left,
             has_left,
+            silence: if is_own {
+                Duration::ZERO
+            } else {
+                peer.last_contact_ms.map_or(Duration::MAX, Duration::from_millis)
+            },
             is_removable: record.role == MemberRole::Voter && record.has_registered() && record.fork == ForkState::None,
             last_index: if is_own { status.last_index } else { peer.stats.as_ref().map_or(0, |it| it.last_index) },
         }
@@ -149,7 +156,15 @@ impl ConsulApi {
         let (call, until) = (Call::own(self.clone()), Instant::now() + LEAVE_WAIT);
         loop {
             self.set_left(true).await?;
-            let all = call.query(Consistency::Linearizable, servers).await?;
+            let marked = Instant::now();
+            let mut all = call.query(Consistency::Linearizable, servers).await?;
+            // A server that has just failed still counts as connected. Each speaks up or times out.
+            let mut waited = Duration::ZERO;
+            while all.iter().any(|it| it.is_healthy && it.silence > waited) && waited < LEAVE_WAIT {
+                sleep(INTERVAL).await;
+                waited = marked.elapsed();
+                all = call.query(Consistency::Stale, servers).await?;
+            }
             let (healthy, voters) = count_voters(&all, self.context.identity.member());
             if all.len() == 1 || healthy > voters / 2 {
                 return Ok(());
