@@ -44,9 +44,9 @@ use crate::{as_etcd, consul_lan, founding};
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a start waits for a single member to serve, if another cluster may prevent that.
 const CALLED_TIMEOUT: Duration = Duration::from_secs(5);
-/// A server of `consul agent` that has had no contact for this long may be removed as dead. It
-/// learns of that within `PRESENT_TIME` of its return.
+/// A server of `consul agent` that has had no contact for this long may be removed as dead.
 const ABSENT_TIME: Duration = Duration::from_secs(5);
+/// After this much contact, an earlier absence no longer explains a removal.
 const PRESENT_TIME: Duration = Duration::from_secs(2);
 /// How often `ready` checks the member.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -284,17 +284,21 @@ impl Server {
                 Ok(exit) = exit.wait_for(Option::is_some).map_ok(|exit| exit.clone()) => exit,
                 () = tokio::time::sleep(PRESENT_TIME / 8), if self.returns_after_removal => None,
             };
-            if began.elapsed().max(Duration::from_millis(self.driver.handle.identity.contact().age_ms())) > ABSENT_TIME
-            {
-                present_since = Instant::now();
+            let silence = Duration::from_millis(self.driver.handle.identity.contact().age_ms());
+            if began.elapsed() > ABSENT_TIME {
+                // After a freeze, the old messages in the sockets look like contact.
+                present_since = Instant::now() + ABSENT_TIME;
+            } else if silence > ABSENT_TIME {
+                present_since = present_since.max(Instant::now());
             }
+            let was_present = present_since.elapsed().saturating_sub(silence) > PRESENT_TIME;
             return match ended {
                 None => continue,
                 Some(DriverExit::Lost { loss: DataLoss::Removed, reason }) if !self.returns_after_removal => {
                     DriverExit::Fault(reason)
                 }
                 // The cluster only removes absent servers, so this is an operator's wish.
-                Some(DriverExit::Lost { loss: DataLoss::Removed, .. }) if present_since.elapsed() > PRESENT_TIME => {
+                Some(DriverExit::Lost { loss: DataLoss::Removed, .. }) if was_present => {
                     tracing::info!("an operator has removed this server. If it is started again, it rejoins");
                     DriverExit::Stopped
                 }
