@@ -113,12 +113,13 @@ impl<D: Disk> Member<D> {
         let named = || self.machine.members().filter(|record| *record.name == **name);
         let leads = self.is_leader() && self.has_majority();
         let refuse = |reason| if leads { Err(RejoinResponse::Refused(reason)) } else { wait("it does not lead") };
+        let report_removal =
+            || if leads { Err(RejoinResponse::Removed(removed(name))) } else { wait("it does not lead") };
         let never_started = || Err(if leads { RejoinResponse::NeverStarted } else { RejoinResponse::Unknown });
         let Some(record) = named().find(|record| record.is_live() && self.successor_of(record.id).is_none()) else {
             return match named().filter(|it| it.is_live()).find_map(|it| self.successor_of(it.id)) {
                 Some(next) => refuse(format!("an operator is replacing member `{name}` by `{}`", next.name)),
-                None if named().next().is_some() && leads => Err(RejoinResponse::Removed(removed(name))),
-                None if named().next().is_some() => wait("it does not lead"),
+                None if named().next().is_some() => report_removal(),
                 None => never_started(),
             };
         };
@@ -129,8 +130,9 @@ impl<D: Disk> Member<D> {
         }
         // The operator has given the name of a removed member to another machine.
         let is_here = |record: &MemberRecord| *record.peer == *request.peer;
-        if !is_here(record) && named().any(|it| it.join != [0; 32]) && named().any(|it| !it.is_live() && is_here(it)) {
-            return refuse(removed(name));
+        let was_here = !is_here(record) && named().any(|it| !it.is_live() && is_here(it));
+        if was_here && request.loss != DataLoss::Removed && named().any(|it| it.join != [0; 32]) {
+            return report_removal();
         }
         let is_other = |it: &&MemberRecord| it.is_live() && it.id != record.id && Some(it.id) != record.replaces;
         match self.machine.members().filter(is_other).find(|it| is_here(it)) {
