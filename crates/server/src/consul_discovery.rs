@@ -15,7 +15,7 @@
 //!   locks, so it stops, and keeps its files for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -136,8 +136,12 @@ impl LanApi {
             let mut targets = std::mem::take(&mut *lock(&self.mentioned));
             targets.extend(self.lan.servers.borrow().values().map(|it| it.address).chain(seeds.iter().copied()));
             targets.remove(&self.lan.address);
+            let mut founders = self.removed_founders().await;
+            founders.retain(|address, _| *address != self.lan.address && targets.insert(*address));
             let greet = async |address| {
-                let reply = timeout(HELLO_TIMEOUT, call(&self.lan, address, HELLO, None, self.introduction())).await;
+                let mut greeting = self.introduction();
+                greeting["For"] = json!(founders.get(&address));
+                let reply = timeout(HELLO_TIMEOUT, call(&self.lan, address, HELLO, None, greeting)).await;
                 Some((address, reply.ok()?.ok()?))
             };
             let mut of_members = Vec::new();
@@ -175,6 +179,19 @@ impl LanApi {
             rounds += 1;
             next_round.await;
         }
+    }
+
+    /// The removed servers that may have founded this cluster, by their likely LAN address. One
+    /// that returns without its data founds another, unless it is greeted.
+    async fn removed_founders(&self) -> BTreeMap<SocketAddr, String> {
+        let port = self.lan.address.port();
+        let read = move |View { machine, .. }: &View<'_>| {
+            let is_gone = |old: &MemberRecord| !machine.members().any(|it| it.is_live() && it.name == old.name);
+            let address = |old: &MemberRecord| Some(SocketAddr::new(old.peer.parse::<SocketAddr>().ok()?.ip(), port));
+            let founders = machine.members().filter(|it| it.join == [0; 32] && is_gone(it));
+            founders.filter_map(|it| Some((address(it)?, it.name.to_string()))).take(KNOWN_MAX).collect()
+        };
+        self.context.handle.query(Consistency::Stale, read).await.unwrap_or_default()
     }
 
     /// How this server must end, if `replies` say that it was removed, and their leader confirms

@@ -175,6 +175,7 @@ fn may_found(own: Candidate, greeted: &BTreeMap<SocketAddr, Greeting>, contacted
 
 /// Serves the LAN port and Consul's HTTP ports until there is a member.
 struct Lobby {
+    name: String,
     lan: Arc<ConsulLan>,
     own: Candidate,
     /// Why this server must not found an empty cluster.
@@ -216,7 +217,7 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
     let own = Candidate { id, expect, copy_ms: copy.map(|it| it.time_ms) };
     let member = config.clone();
     let obstacle = Mutex::new(founding::first_obstacle(config).filter(|_| copy.is_none()));
-    let lobby = Arc::new(Lobby { lan, own, obstacle, known: Mutex::default() });
+    let lobby = Arc::new(Lobby { name: config.name.clone(), lan, own, obstacle, known: Mutex::default() });
     let waiting = async {
         tokio::select! {
             found = lobby.wait(config) => found,
@@ -227,11 +228,11 @@ pub(crate) async fn find_cluster(config: &mut Config, lan: Arc<ConsulLan>) -> Re
 }
 
 /// Listens for a moment, before a server founds a cluster alone. It may be the wiped founder of one
-/// that has removed it. Then no member dials it, but those that have it in `retry_join` greet it.
+/// that has removed it. Then no member dials it, but they greet it.
 async fn is_greeted_by_member(config: &Config, lan: &Arc<ConsulLan>) -> bool {
     let known = Mutex::new(Acquaintances { is_founding: true, ..Default::default() });
     let own = Candidate { id: 0, expect: 1, copy_ms: None };
-    let lobby = Arc::new(Lobby { lan: lan.clone(), own, obstacle: Mutex::default(), known });
+    let lobby = Arc::new(Lobby { name: config.name.clone(), lan: lan.clone(), own, obstacle: Mutex::default(), known });
     // A server on loopback is usually part of a test, which does not wait that long.
     !lan.address.ip().is_loopback()
         && serve_while(&lobby, config, sleep(GREETING_INTERVAL + ROUND_PAUSE)).await.is_ok()
@@ -425,6 +426,9 @@ impl HttpApi for Lobby {
                 return plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER);
             }
             let caller = read_json(request).await;
+            if caller["For"].as_str().is_some_and(|name| name != self.name) {
+                return plain(NOT_ADMITTED, "another server has this address now");
+            }
             let (address, mut known) = (self.other_address(&caller["Address"]), lock(&self.known));
             known.has_member |= caller["State"] == "member";
             address.into_iter().for_each(|address| known.add(address));
@@ -506,8 +510,14 @@ impl HttpApi for LanApi {
             match request.uri().path() {
                 HELLO => {
                     let caller = read_json(request).await;
+                    let is_meant = caller["For"].as_str().is_none_or(|name| name == self.config.name);
                     respond(
-                        &self.hello(peer.address.ip().to_canonical(), admits(&self.lan, &peer).then_some(caller)).await,
+                        &self
+                            .hello(
+                                peer.address.ip().to_canonical(),
+                                (admits(&self.lan, &peer) && is_meant).then_some(caller),
+                            )
+                            .await,
                     )
                 }
                 _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
