@@ -42,6 +42,7 @@ fn is_from_caller(op: &Op) -> bool {
         | Op::MemberRegister { .. }
         | Op::MemberFork { .. }
         | Op::EndReceives { .. }
+        | Op::Store(_)
         | Op::MemberSeen { .. } => false,
         _ => true,
     }

@@ -142,6 +142,12 @@ impl Machine {
         let newest = self.revision;
         self.repay_work(batch.stamp.0 - self.stamp.0);
         (self.stamp, self.wall, self.leaderless_ms) = (batch.stamp, batch.wall, batch.leaderless_ms);
+        if self.has_writer_of_old_term() {
+            self.system_commit(out, |commit| {
+                commit.end_writer();
+                Ok(())
+            });
+        }
         self.end_receives_of_old_term(out);
         self.end_due_waits(out);
         self.run_due(out);
@@ -382,7 +388,8 @@ impl Machine {
             TxnOutcome::Replied(result) => {
                 // These errors are not stored for retries, because a retry may succeed.
                 let is_temporary = matches!(&result, Err(Rejection::Refused(reason))
-                    if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited));
+                    if matches!(reason.code, RuleErrorCode::Quota | RuleErrorCode::RateLimited))
+                    || result.as_ref().is_err_and(Rejection::needs_lookup);
                 let reply = self.reply(result);
                 if rememberable && !is_temporary && self.has_capacity_for_reply(txn.namespace, &reply) {
                     self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
@@ -432,7 +439,7 @@ impl Machine {
             Ok(cost) => cost,
             Err(rejection) => return (TxnOutcome::Replied(Err(rejection)), id_fits),
         };
-        let branch = self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise);
+        let branch = self.select_branch(txn, &txn.compares, &txn.then, &txn.otherwise);
         let ops = branch.ops;
         let before = self.footprint(txn.namespace);
         let mut commit = Commit::new(self, txn, ticket, out, branch.succeeded);
@@ -558,6 +565,7 @@ impl Commit<'_> {
                 self.end_receives_at(*member, *boot);
                 Ok(OpReply::Done)
             }
+            Op::Store(op) => Ok(self.store_op(op).map(|()| OpReply::Done)?),
             Op::EndLogin { user, login, for_ms } => Ok(self.end_login(user, *login, *for_ms)),
             Op::MemberAdd { .. }
             | Op::MemberPromote { .. }

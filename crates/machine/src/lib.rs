@@ -42,6 +42,7 @@ pub use entry::record::{Meta, Record};
 pub use entry::reply::*;
 pub use entry::request_id::{RequestId, derive_id, request_id, session_id, uuid};
 pub use entry::rule_error::{RuleError, RuleErrorCode, check_name, check_token, text_or_bytes_field};
+pub use entry::store::{StoreLookup, StoreOp};
 pub use entry::tree::*;
 pub use entry::wait::{CanWait, Wait};
 pub use import::Import;
@@ -61,6 +62,10 @@ pub use rules::record_list::file_of_page;
 pub use rules::registry::NOT_CHECKED;
 pub use rules::registry::reads::{ProbedInstance, check_get};
 pub use rules::schedules::DueSchedule;
+pub use rules::store::copy::{
+    BUCKETS, CopyPlan, Mark, Marks, RowContents, RowSlot, RowWrite, StoreBatch, StoreProblem, bucket_of,
+};
+pub use rules::store::reads::{StoreQuery, StoreRows, StoredRow};
 pub use rules::tree::{SUPER_SCHEME, acl_allows};
 pub use snapshot::SnapshotLoader;
 pub use snapshot_items::SnapshotItem;

@@ -150,7 +150,7 @@ impl Machine {
         }
         self.authorize(txn)?;
         self.check_txn(txn)?;
-        self.read_ops(self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise))
+        self.read_ops(self.select_branch(txn, &txn.compares, &txn.then, &txn.otherwise))
     }
 
     fn read_ops(&self, Branch { succeeded, ops, nested, .. }: Branch<'_>) -> Result<TxnReply, Rejection> {

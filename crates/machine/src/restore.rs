@@ -73,6 +73,7 @@ impl Machine {
         }
         self.snapshot_abort();
         self.begin_recovery();
+        self.release_store(revision);
         // Members go first: Consul's catalog keeps the node of a member whose session ends.
         self.members.clear();
         self.end_sessions_at(revision);

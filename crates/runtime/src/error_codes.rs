@@ -55,6 +55,7 @@ pub fn code_of_rule_error(code: RuleErrorCode) -> &'static str {
         RuleErrorCode::NotFound => "NOT_FOUND",
         RuleErrorCode::Invalid => "INVALID",
         RuleErrorCode::Duplicate => "DUPLICATE",
+        RuleErrorCode::StoreUnavailable => "STORE_UNAVAILABLE",
         RuleErrorCode::Denied => "DENIED",
         RuleErrorCode::Unauthenticated => "UNAUTHENTICATED",
     }
@@ -69,7 +70,7 @@ pub fn grpc_code(code: &str) -> Code {
         "SESSION_EXPIRED" | "NOT_FOUND" => Code::NotFound,
         "COMPACTED" => Code::OutOfRange,
         "QUOTA" | "RATE_LIMITED" => Code::ResourceExhausted,
-        "NO_QUORUM" => Code::Unavailable,
+        "NO_QUORUM" | "STORE_UNAVAILABLE" => Code::Unavailable,
         "UNAUTHENTICATED" => Code::Unauthenticated,
         "DENIED" => Code::PermissionDenied,
         "CANCELLED" => Code::Cancelled,

@@ -285,9 +285,11 @@ list_of_changes!(declare_changes);
 macro_rules! declare_reads {
     ($($name:ident($request:ident): $($right:ident)*;)*) => {
         /// A read call of the native API.
+        #[derive(Clone)]
         pub enum Query { $($name(v1::$request),)* }
 
         /// The reply message of a read call, without its header.
+        #[derive(Debug, PartialEq)]
         pub enum QueryReply { $($name(<v1::$request as Method>::Reply),)* }
 
         impl Query {

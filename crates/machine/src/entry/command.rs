@@ -8,6 +8,7 @@ use crate::entry::codec::{self, DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::consul;
 use crate::entry::request_id::RequestId;
+use crate::entry::store::{StoreLookup, StoreOp};
 use crate::entry::tree::TreeWrite;
 use crate::types::*;
 use std::fmt;
@@ -87,25 +88,62 @@ coded_struct! {
     }
 }
 
-coded_struct! {
-    /// Requirements, compares, and two lists of operations. One of the lists runs, in a single
-    /// commit.
-    #[derive(Default)]
-    pub struct Txn as "a transaction" {
-        /// The user, as the API has identified it. Empty without a login. See `rules/access`.
-        pub principal: Box<str>,
-        /// The caller's login, which is checked again when the entry is applied. `None` if the
-        /// credential cannot be revoked in the meantime, as with a certificate.
-        pub proof: Option<LoginProof>,
-        pub namespace: NamespaceId,
-        /// The request id, if any. A retry with the same id and user gets the original reply; see
-        /// `requests.rs`.
-        pub request: Option<RequestId>,
-        /// All of these locks must be held, or the transaction is refused with `Rejection::Fenced`.
-        pub requires: Vec<RequireLock>,
-        pub compares: Vec<Compare>,
-        pub then: Vec<Op>,
-        pub otherwise: Vec<Op>,
+/// Requirements, compares, and two lists of operations. One of the lists runs, in a single
+/// commit.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Txn {
+    /// The user, as the API has identified it. Empty without a login. See `rules/access`.
+    pub principal: Box<str>,
+    /// The caller's login, which is checked again when the entry is applied. `None` if the
+    /// credential cannot be revoked in the meantime, as with a certificate.
+    pub proof: Option<LoginProof>,
+    pub namespace: NamespaceId,
+    /// The request id, if any. A retry with the same id and user gets the original reply; see
+    /// `requests.rs`.
+    pub request: Option<RequestId>,
+    /// All of these locks must be held, or the transaction is refused with `Rejection::Fenced`.
+    pub requires: Vec<RequireLock>,
+    pub compares: Vec<Compare>,
+    pub then: Vec<Op>,
+    pub otherwise: Vec<Op>,
+    /// What the receiving member has found in the record store, sorted by name. Callers cannot set
+    /// it, and it is not part of the digest.
+    pub lookups: Vec<StoreLookup>,
+}
+
+/// The fields in order. One byte says whether there is a proof, and whether there are lookups, so
+/// that a cluster without a record store logs nothing for it.
+impl Coded for Txn {
+    fn write(&self, b: &mut Vec<u8>) {
+        self.principal.write(b);
+        b.push(u8::from(self.proof.is_some()) | u8::from(!self.lookups.is_empty()) << 1);
+        self.proof.iter().for_each(|proof| proof.write(b));
+        self.namespace.write(b);
+        self.request.write(b);
+        self.requires.write(b);
+        self.compares.write(b);
+        self.then.write(b);
+        self.otherwise.write(b);
+        if !self.lookups.is_empty() {
+            self.lookups.write(b);
+        }
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        let subject = "a transaction";
+        let (principal, flags): (_, u8) = Coded::read(r, subject)?;
+        let txn = Self {
+            principal,
+            proof: (flags & 1 == 1).then(|| Coded::read(r, subject)).transpose()?,
+            namespace: Coded::read(r, subject)?,
+            request: Coded::read(r, subject)?,
+            requires: Coded::read(r, subject)?,
+            compares: Coded::read(r, subject)?,
+            then: Coded::read(r, subject)?,
+            otherwise: Coded::read(r, subject)?,
+            lookups: if flags >> 1 == 1 { Coded::read(r, subject)? } else { Vec::new() },
+        };
+        if flags >> 1 == u8::from(!txn.lookups.is_empty()) { Ok(txn) } else { Err(DecodeError::Malformed { subject }) }
     }
 }
 
@@ -511,6 +549,7 @@ coded_enum! {
             member: MemberId,
             boot: u64,
         } = 232,
+        Store(StoreOp) = 233,
     }
 }
 

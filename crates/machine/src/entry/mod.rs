@@ -10,6 +10,7 @@ pub(crate) mod record;
 pub(crate) mod reply;
 pub(crate) mod request_id;
 pub(crate) mod rule_error;
+pub(crate) mod store;
 pub(crate) mod texts;
 pub(crate) mod tree;
 pub(crate) mod wait;

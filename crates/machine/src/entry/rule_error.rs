@@ -30,6 +30,8 @@ coded_enum! {
         Denied = 19,
         /// The caller has not logged in, but must.
         Unauthenticated = 20,
+        /// A key is not in memory, and there is no valid lookup in the record store.
+        StoreUnavailable = 21,
     }
 }
 

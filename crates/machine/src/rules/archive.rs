@@ -34,6 +34,7 @@ use crate::entry::codec::{self, Reader};
 use crate::entry::command::{Limit, Op, RecordName, Txn};
 use crate::entry::reply::{OpReply, Reply};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::store::StoreLookup;
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::objects;
@@ -48,8 +49,8 @@ use crate::types::*;
 pub const FILE_RECORDS_MAX: usize = 1_024;
 /// A file ends with the record that takes it to this size. It is smaller if memory is scarce.
 const FILE_BYTES: std::ops::RangeInclusive<u64> = 16 << 10..=2 << 20;
-/// The files of a namespace may take this many times its quota of memory. Further records stay in
-/// memory, where the quota refuses them.
+/// The files and stored rows of a namespace may take this many times its quota of memory. Further
+/// records stay in memory, where the quota refuses them.
 const DISK_PER_QUOTA: u64 = 32;
 /// An expired slot may stay for this fraction of its retention.
 const SWEEP_DELAY_DIVISOR: u64 = 32;
@@ -89,20 +90,51 @@ impl RecordSlot {
         self.flags & flag != 0
     }
 
-    /// The slot without what has expired by `now`.
-    fn as_of(mut self, now: LogTime) -> Option<Self> {
-        if self.at.plus(self.retention_ms) <= now {
-            self.retention_ms = self.key_retention_ms;
-            self.size = self.size.min(SIZE_WITHOUT_RESULT);
-            self.flags &= !HAS_RESULT;
-        }
-        (now < self.at.plus(self.retention_ms)).then_some(self)
+    /// The slot that a stub was made from, with the stub's retention.
+    pub(super) fn of_stub(key: &ObjectKey, stub: &IdempotencyRecord) -> Option<Self> {
+        let RecordState::Done(done @ DoneRecord { archived: Some(archived), .. }) = &stub.state else { return None };
+        let slot = Self::new(key, stub, done, 0);
+        let fingerprint = stub.fingerprint().and_then(|it| it.digest[..].try_into().ok()).unwrap_or(slot.fingerprint);
+        Some(Self {
+            fingerprint,
+            result_digest: archived.digest,
+            size: (archived.bytes / Self::SIZE_UNIT) as u16,
+            ..slot
+        })
     }
 
-    fn stub(&self, id: u64, file: &RecordFile) -> IdempotencyRecord {
-        let algorithm = file.algorithms.get(usize::from(self.algorithm)).filter(|name| !name.is_empty());
-        let fingerprint = algorithm
-            .map(|name| v1::Fingerprint { algorithm: name.to_string(), digest: self.fingerprint.to_vec().into() });
+    pub(super) fn has_result(&self) -> bool {
+        self.has(HAS_RESULT)
+    }
+
+    pub(super) fn without_result(self) -> Self {
+        let (size, flags) = (self.size.min(SIZE_WITHOUT_RESULT), self.flags & !HAS_RESULT);
+        Self { retention_ms: self.key_retention_ms, size, flags, ..self }
+    }
+
+    /// The slot without what has expired by `now`.
+    pub(super) fn as_of(self, now: LogTime) -> Option<Self> {
+        [self, self.without_result()].into_iter().find(|slot| now < slot.at.plus(slot.retention_ms))
+    }
+
+    pub(super) fn extended(self, stub: &IdempotencyRecord) -> Self {
+        Self {
+            retention_ms: self.retention_ms.max(stub.retention_ms),
+            key_retention_ms: self.key_retention_ms.max(stub.key_retention_ms),
+            ..self
+        }
+    }
+
+    /// Whether this is the slot of a record, which may be from another history.
+    pub(super) fn matches(&self, record: &FinishedRecord) -> bool {
+        let done = record.done();
+        (self.attempt, self.at) == (record.record.attempt, done.at)
+            && (self.result_digest == result_digest(&done.result) || done.stored_result().not_retained.is_some())
+    }
+
+    fn stub(&self, id: u64, algorithm: &str) -> IdempotencyRecord {
+        let fingerprint = (!algorithm.is_empty())
+            .then(|| v1::Fingerprint { algorithm: algorithm.to_owned(), digest: self.fingerprint.to_vec().into() });
         let result = v1::IdempotencyResult {
             status: self.status,
             replaceable: self.has(REPLACEABLE),
@@ -164,11 +196,22 @@ impl DoneRecord {
 
 impl Machine {
     /// A record from memory, or the stub of an archived one.
-    pub(super) fn record(&self, key: &ObjectKey) -> Option<Cow<'_, IdempotencyRecord>> {
-        self.objects.get(key).map(Cow::Borrowed).or_else(|| {
-            let (id, file, slot) = self.objects.indexes.records.find(key)?;
-            Some(Cow::Owned(slot.as_of(self.stamp)?.stub(id, file)))
-        })
+    ///
+    /// # Errors
+    /// The key may be in the record store, and `lookups` do not say whether it is.
+    pub(super) fn record(
+        &self,
+        key: &ObjectKey,
+        lookups: &[StoreLookup],
+    ) -> Result<Option<Cow<'_, IdempotencyRecord>>, RuleError> {
+        if let Some(record) = self.objects.get(key) {
+            return Ok(Some(Cow::Borrowed(record)));
+        }
+        let stub = match self.objects.indexes.records.find(key) {
+            Some((id, file, slot)) => slot.as_of(self.stamp).map(|slot| slot.stub(id, file.algorithm_of(&slot))),
+            None => self.stored_slot(key, lookups)?.map(|stored| stored.slot.stub(0, &stored.algorithm)),
+        };
+        Ok(stub.map(Cow::Owned))
     }
 
     /// The id and the index of every record file that the state refers to, the oldest first.
@@ -188,35 +231,36 @@ impl Machine {
 
     /// Whether the transaction may create an idempotency record.
     pub fn adds_record(&self, txn: &Txn) -> bool {
-        txn.then.iter().chain(&txn.otherwise).any(|op| self.op_adds_record(txn.namespace, op))
+        txn.then.iter().chain(&txn.otherwise).any(|op| self.op_adds_record(txn, op))
     }
 
     /// Whether the operation only replays the result of a finished record.
-    pub fn is_replay(&self, namespace: NamespaceId, op: &Op) -> bool {
+    pub fn is_replay(&self, txn: &Txn, op: &Op) -> bool {
         let Op::Call(logged) = op else { return false };
         let (Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
         | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. })) = &logged.call
         else {
             return false;
         };
-        let record = self.idempotency_record(namespace, &RecordName::new(scope, key));
+        let record = self.live_record(txn.namespace, &RecordName::new(scope, key), &txn.lookups).unwrap_or_default();
         record.is_some_and(|record| matches!(record.state, RecordState::Done(_)))
     }
 
-    fn op_adds_record(&self, namespace: NamespaceId, op: &Op) -> bool {
+    fn op_adds_record(&self, txn: &Txn, op: &Op) -> bool {
         match op {
-            Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).any(|op| self.op_adds_record(namespace, op)),
+            Op::Txn(sub) => sub.then.iter().chain(&sub.otherwise).any(|op| self.op_adds_record(txn, op)),
             Op::Call(logged) => match &logged.call {
                 Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
-                | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => {
-                    self.idempotency_record(namespace, &RecordName::new(scope, key)).is_none()
-                }
+                | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. }) => self
+                    .live_record(txn.namespace, &RecordName::new(scope, key), &txn.lookups)
+                    .unwrap_or_default()
+                    .is_none(),
                 Call::JobEnqueue(it) => it
                     .jobs
                     .iter()
                     .filter_map(|job| WorkKey::of_job(&it.queue, job))
-                    .any(|key| self.is_new_key(namespace, &key)),
-                Call::Reserve(it) => WorkKey::of_reservation(it).is_some_and(|key| self.is_new_key(namespace, &key)),
+                    .any(|key| self.is_new_key(txn, &key)),
+                Call::Reserve(it) => WorkKey::of_reservation(it).is_some_and(|key| self.is_new_key(txn, &key)),
                 _ => false,
             },
             _ => false,
@@ -238,6 +282,11 @@ impl Machine {
 }
 
 impl Commit<'_> {
+    /// [`Machine::record`], with the lookups of this transaction.
+    pub(super) fn record(&self, key: &ObjectKey) -> Result<Option<Cow<'_, IdempotencyRecord>>, RuleError> {
+        self.m.record(key, &self.txn.lookups)
+    }
+
     /// Stores or removes a record, which may be a stub.
     pub(super) fn set_record(&mut self, key: &ObjectKey, record: Option<IdempotencyRecord>) {
         // A result keeps its slot while a correction runs, because it may be restored.
@@ -245,7 +294,9 @@ impl Commit<'_> {
             Some(RecordState::Open(open)) => open.corrects.as_deref(),
             _ => record.as_ref(),
         };
-        self.set_slot(key, finished.filter(|it| it.archived().is_some()));
+        let stub = finished.filter(|it| it.archived().is_some());
+        self.change_row(key, stub, record.as_ref().is_some_and(|it| it.archived().is_none()));
+        self.set_slot(key, stub);
         match record.filter(|record| record.archived().is_none()) {
             Some(record) => self.put_object(key, record),
             None => self.remove_object(key),
@@ -255,11 +306,7 @@ impl Commit<'_> {
     /// Extends the retention of a record's slot to that of `stub`, or removes the slot.
     fn set_slot(&mut self, key: &ObjectKey, stub: Option<&IdempotencyRecord>) {
         let Some((id, file, &old)) = self.m.objects.indexes.records.find(key) else { return };
-        let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| RecordSlot {
-            retention_ms: slot.retention_ms.max(stub.retention_ms),
-            key_retention_ms: slot.key_retention_ms.max(stub.key_retention_ms),
-            ..slot
-        });
+        let new = stub.zip(old.as_of(self.m.stamp)).map(|(stub, slot)| slot.extended(stub));
         if new != Some(old) {
             let slots = file.slots.iter().filter_map(|slot| if slot.name == old.name { new } else { Some(*slot) });
             let (slots, algorithms): (Vec<_>, _) = (slots.collect(), file.algorithms.clone());
@@ -267,7 +314,7 @@ impl Commit<'_> {
         }
     }
 
-    fn set_file(&mut self, key: &ObjectKey, slots: &[RecordSlot], algorithms: Vec<Box<str>>) {
+    pub(super) fn set_file(&mut self, key: &ObjectKey, slots: &[RecordSlot], algorithms: Vec<Box<str>>) {
         let latest = |slot: &RecordSlot| slot.at.plus(slot.retention_ms).plus(slot.retention_ms / SWEEP_DELAY_DIVISOR);
         let sweep_at = slots.iter().map(latest).min();
         let file = sweep_at.map(|sweep_at| RecordFile { slots: slots.into(), algorithms, sweep_at }.into_object());
@@ -352,19 +399,44 @@ impl FinishedRecord {
 
     /// The record with its current retention, or `None` if it has expired or was replaced.
     pub(super) fn current(&self, machine: &Machine, file: &RecordFile) -> Option<IdempotencyRecord> {
-        let RecordSlot { retention_ms, key_retention_ms, .. } = file.slot_of(self)?.as_of(machine.stamp)?;
-        let record = || IdempotencyRecord { retention_ms, key_retention_ms, ..(*self.record).clone() };
-        machine.objects.any(&self.key).is_none().then(record)
+        let slot = file.slot_of(self)?.as_of(machine.stamp)?;
+        machine.objects.any(&self.key).is_none().then(|| self.with_retention_of(&slot))
+    }
+
+    pub(super) fn with_retention_of(&self, slot: &RecordSlot) -> IdempotencyRecord {
+        let RecordSlot { retention_ms, key_retention_ms, .. } = *slot;
+        IdempotencyRecord { retention_ms, key_retention_ms, ..(*self.record).clone() }
+    }
+
+    fn with_end(&self, done: DoneRecord) -> Self {
+        let mut changed = self.clone();
+        Arc::make_mut(&mut changed.record).state = RecordState::Done(done);
+        changed
+    }
+
+    /// Encodes the record without its result, and the result, so that they can expire separately.
+    pub(super) fn split(&self) -> (Vec<u8>, Vec<u8>) {
+        (self.with_end(self.done().without_body()).encode(), self.done().result.to_vec())
+    }
+
+    /// Reverses [`Self::split`].
+    pub(super) fn join(record: &[u8], result: Option<&[u8]>) -> Option<Self> {
+        let record = Self::decode(record)?;
+        let Some(result) = result.filter(|it| v1::IdempotencyResult::decode(*it).is_ok()) else { return Some(record) };
+        let joined = DoneRecord { result: result.into(), ..record.done().clone() };
+        // The record has the digest of the body, so a damaged result counts as lost.
+        Some(if joined.without_body() == *record.done() { record.with_end(joined) } else { record })
     }
 }
 
 impl RecordFile {
-    /// The slot of a record, unless the record is from another history or has another result.
     fn slot_of(&self, record: &FinishedRecord) -> Option<&RecordSlot> {
-        let (slot, done) = (self.slot(&record.name)?, record.done());
-        let is_same = (slot.attempt, slot.at) == (record.record.attempt, done.at)
-            && (slot.result_digest == result_digest(&done.result) || done.stored_result().not_retained.is_some());
-        is_same.then_some(slot)
+        self.slot(&record.name).filter(|slot| slot.matches(record))
+    }
+
+    /// The algorithm of a slot's fingerprint. Empty if it has none.
+    pub(super) fn algorithm_of(&self, slot: &RecordSlot) -> &str {
+        self.algorithms.get(usize::from(slot.algorithm)).map_or("", |name| name)
     }
 
     /// About how many bytes of the file are still needed.
@@ -379,10 +451,7 @@ impl RecordFile {
 
     /// Whether the file still has a record that callers can list and delete.
     pub(crate) fn has_listed_records(&self, now: LogTime) -> bool {
-        let is_listed = |slot: RecordSlot| {
-            !self.algorithms.get(usize::from(slot.algorithm)).is_some_and(|it| is_work_key(it.as_bytes()))
-        };
-        self.slots.iter().filter_map(|slot| slot.as_of(now)).any(is_listed)
+        self.slots.iter().any(|slot| slot.as_of(now).is_some() && !is_work_key(self.algorithm_of(slot).as_bytes()))
     }
 
     /// How many of the file's records are not among `records`, which must be distinct. With `only`,
@@ -520,6 +589,12 @@ impl Reply {
         let mut refs = Vec::new();
         self.result.iter().for_each(|reply| collect(&reply.results, &mut refs));
         refs
+    }
+
+    /// The names of the records that `records` lacks, and that only the record store can have.
+    pub fn names_in_store(&self, records: &[FinishedRecord], machine: &Machine) -> Vec<NameHash> {
+        let stored = self.record_refs().into_iter().filter(|it| machine.is_in_store(it.file)).map(|it| it.name);
+        stored.filter(|name| records.iter().all(|it| it.name != *name)).collect()
     }
 
     /// Whether this is the reply to a single call. If that call replays a result, an error may

@@ -108,6 +108,7 @@ fn budget_class(ops: &[Op]) -> BudgetClass {
         | Op::MemberRegister { .. }
         | Op::MemberFork { .. }
         | Op::EndReceives { .. }
+        | Op::Store(_)
         | Op::MemberSeen { .. } => true,
     };
     if is_exempt { BudgetClass::NeverRefused } else { BudgetClass::Limited }

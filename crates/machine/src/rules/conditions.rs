@@ -75,7 +75,7 @@ impl Commit<'_> {
 
     /// Refuses the transaction unless the condition holds.
     pub(crate) fn require(&mut self, condition: &Condition) -> Result<OpReply, Rejection> {
-        let checked = self.m.check_condition(self.txn.namespace, condition);
+        let checked = self.m.check_condition(self.txn, condition);
         if let Err(Rejection::Refused(refusal)) = &checked
             && refusal.code == RuleErrorCode::Fenced
         {
@@ -91,6 +91,9 @@ impl Machine {
     pub(crate) fn check_txn(&self, txn: &Txn) -> Result<Cost, Rejection> {
         check::check(txn, self.limit(Limit::TxnOps))?;
         txn.requires.iter().try_for_each(|r| self.check_requirement(txn.namespace, r))?;
+        if self.has_store() {
+            self.check_compared_records(txn, &txn.compares, [&txn.then, &txn.otherwise])?;
+        }
         self.cost(txn)
     }
 
@@ -113,27 +116,27 @@ impl Machine {
     /// before the first operation: as in etcd, nested compares do not see its changes.
     pub(crate) fn select_branch<'t>(
         &self,
-        namespace: NamespaceId,
+        txn: &Txn,
         compares: &[Compare],
         then: &'t [Op],
         otherwise: &'t [Op],
     ) -> Branch<'t> {
-        let failed = compares.iter().position(|c| !self.compare(namespace, c));
+        let failed = compares.iter().position(|c| !self.compare(txn, c));
         let ops = if failed.is_none() { then } else { otherwise };
         let nested = ops.iter().filter_map(|op| match op {
-            Op::Txn(sub) => Some(self.select_branch(namespace, &sub.compares, &sub.then, &sub.otherwise)),
+            Op::Txn(sub) => Some(self.select_branch(txn, &sub.compares, &sub.then, &sub.otherwise)),
             _ => None,
         });
         let explained = failed.filter(|_| matches!(ops.first(), Some(Op::Explain)));
-        let failed_with = explained.map(|index| Box::new(self.explain(namespace, index, &compares[index])));
+        let failed_with = explained.map(|index| Box::new(self.explain(txn, index, &compares[index])));
         Branch { succeeded: failed.is_none(), ops, nested: nested.collect(), failed: failed_with }
     }
 
     /// Evaluates a compare. An empty span is treated like a key whose revisions, version and lease
     /// are zero, but a compare by value always fails for it.
-    pub(crate) fn compare(&self, namespace: NamespaceId, compare: &Compare) -> bool {
+    pub(crate) fn compare(&self, txn: &Txn, compare: &Compare) -> bool {
         if let CompareTarget::Condition(condition) = &compare.target {
-            return self.holds(namespace, condition) == (compare.relation == Relation::Equal);
+            return self.holds(txn, condition) == (compare.relation == Relation::Equal);
         }
         let mut live = self.keys.of(&compare.span).live(&compare.span).peekable();
         if live.peek().is_none() {
@@ -146,20 +149,21 @@ impl Machine {
     }
 
     /// Whether a condition holds in the namespace of the transaction.
-    pub(crate) fn holds(&self, namespace: NamespaceId, condition: &Condition) -> bool {
-        self.check_condition(namespace, condition).is_ok()
+    pub(crate) fn holds(&self, txn: &Txn, condition: &Condition) -> bool {
+        self.check_condition(txn, condition).is_ok()
     }
 
     /// Refuses unless the condition holds. The error describes the actual state.
-    fn check_condition(&self, namespace: NamespaceId, condition: &Condition) -> Result<(), Rejection> {
+    fn check_condition(&self, txn: &Txn, condition: &Condition) -> Result<(), Rejection> {
+        let namespace = txn.namespace;
         match condition {
             Condition::SessionAlive(id) => match self.session_for(SessionApi::Native, namespace, *id) {
                 Some(_) => Ok(()),
                 None => Err(Rejection::SessionExpired { session: *id }),
             },
             Condition::LockHeld(lock) => self.check_requirement(namespace, lock),
-            Condition::NotDone(name) => self.check_not_done(namespace, name),
-            Condition::AttemptValid(held) => self.check_newest_attempt(namespace, &held.name, held.attempt),
+            Condition::NotDone(name) => self.check_not_done(txn, name),
+            Condition::AttemptValid(held) => self.check_newest_attempt(txn, &held.name, held.attempt),
             Condition::ReceiptValid(receipt) => self.check_receipt(namespace, receipt),
             Condition::CounterWithin(bounds) => {
                 let counter = self.object::<Counter>(namespace, &bounds.name);
@@ -173,7 +177,7 @@ impl Machine {
                 let Some(first) = any.first() else {
                     return Err(Rejection::invalid("specify what the operation expects"));
                 };
-                if any.iter().any(|expected| self.compare(namespace, expected)) {
+                if any.iter().any(|expected| self.compare(txn, expected)) {
                     return Ok(());
                 }
                 let FailedCompare { reason, facts, record, .. } = self.explain_keys(0, first);
@@ -186,12 +190,12 @@ impl Machine {
     }
 
     /// Describes a compare that did not hold.
-    pub(crate) fn explain(&self, namespace: NamespaceId, index: usize, compare: &Compare) -> FailedCompare {
+    pub(crate) fn explain(&self, txn: &Txn, index: usize, compare: &Compare) -> FailedCompare {
         let index = index as u32;
         let CompareTarget::Condition(condition) = &compare.target else {
             return self.explain_keys(index, compare);
         };
-        match self.check_condition(namespace, condition) {
+        match self.check_condition(txn, condition) {
             Err(rejection) => {
                 let reason = rejection.to_string().into();
                 FailedCompare { index, reason, facts: facts_of(rejection), record: None }

@@ -43,7 +43,7 @@
 //! # Records on disk
 //!
 //! Finished records move to files, and leave a stub for these rules: see `archive.rs`. So a rule
-//! that may meet a finished record uses `Machine::record` and `Commit::set_record`.
+//! that may meet a finished record uses `Commit::record` and `Commit::set_record`.
 //!
 //! # The effect key
 //!
@@ -71,9 +71,10 @@ use v1::idempotency_reconcile_request::Decision;
 
 use crate::commit::{Commit, NewWaiter};
 use crate::entry::calls::{Call, CallReply};
-use crate::entry::command::{JobId, Limit, RecordName, ServerInput};
+use crate::entry::command::{JobId, Limit, RecordName, ServerInput, Txn};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
+use crate::entry::store::StoreLookup;
 use crate::entry::texts;
 use crate::release::NextChange;
 use crate::rules::calls::Rule;
@@ -196,8 +197,8 @@ impl Rule for Begin {
 
     fn cost(&self, machine: &Machine, namespace: NamespaceId) -> Cost {
         let known =
-            machine.record(&ObjectKey::of::<IdempotencyRecord>(namespace, &object_name(&self.scope, &self.key)));
-        Cost { keys: 10, bytes: if known.is_some() { (BODY_BYTES + HEADER_BYTES) as u64 } else { 0 } }
+            machine.record(&ObjectKey::of::<IdempotencyRecord>(namespace, &object_name(&self.scope, &self.key)), &[]);
+        Cost { keys: 10, bytes: if matches!(known, Ok(Some(_))) { (BODY_BYTES + HEADER_BYTES) as u64 } else { 0 } }
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBeginReply, Rejection> {
@@ -216,7 +217,7 @@ fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBe
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
     let now = commit.m.stamp;
     commit.keeps_changes = commit.extend_retention(&key, begin) && commit.alone;
-    let record = commit.m.record(&key);
+    let record = commit.record(&key)?;
     let record = record.as_deref();
     // A replay grows by this much when the member has read the record.
     record.and_then(IdempotencyRecord::archived).iter().for_each(|it| commit.meter.charge(it.bytes as usize));
@@ -270,7 +271,7 @@ impl Rule for v1::IdempotencyOnceRequest {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (begin, now) = (begin_of_once(self), commit.m.stamp);
         commit.keeps_changes = commit.extend_retention(&key, &begin) && commit.alone;
-        let record = commit.m.record(&key);
+        let record = commit.record(&key)?;
         let record = record.as_deref();
         let already_done = record.is_some_and(|record| record.is_claimed(now));
         if commit.server_input == ServerInput::WasDone(!already_done) {
@@ -300,7 +301,7 @@ impl Rule for v1::IdempotencyOnceRequest {
             let result = spared.as_ref().unwrap_or(result).encode_to_vec().into();
             commit.store_attempt_result(&key, record, false, result);
         }
-        let record = &*commit.m.record(&key).expect("it exists or was just stored");
+        let record = &*commit.record(&key)?.expect("it exists or was just stored");
         // The reply grows by this much when the member has read the record.
         record.archived().iter().for_each(|archived| commit.meter.charge(archived.bytes as usize));
         let result = if let RecordState::Done(done) = &record.state { Some(done.result()) } else { None };
@@ -338,7 +339,7 @@ impl Rule for v1::IdempotencyDeleteRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyDeleteReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
-        let Some(record) = commit.m.record(&key) else {
+        let Some(record) = commit.record(&key)? else {
             return Ok(v1::IdempotencyDeleteReply::default());
         };
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
@@ -347,7 +348,9 @@ impl Rule for v1::IdempotencyDeleteRequest {
         let (generation, now) = (record.attempt, commit.m.stamp);
         let tombstone = RecordTombstone { generation, until: record.remembered_until(now), unused_since: Some(now) };
         commit.set_object_silently(&key.sibling::<RecordTombstone>(), Some(tombstone.into_object()));
-        commit.forget_attempts(&key, None)?;
+        commit.wake_job_of_step(&key);
+        commit.erase_record(&key);
+        commit.grant_first_attempt(&key, |_| true)?;
         Ok(v1::IdempotencyDeleteReply { deleted: true, ..Default::default() })
     }
 }
@@ -548,7 +551,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyReconcileReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (name, now) = (&self.key, commit.m.stamp);
-        let Some(record) = commit.m.record(&key).map(Cow::into_owned) else {
+        let Some(record) = commit.record(&key)?.map(Cow::into_owned) else {
             return Err(RuleError::not_found("record", name).into());
         };
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
@@ -599,9 +602,9 @@ impl Rule for v1::IdempotencyReconcileRequest {
 impl Read for v1::IdempotencyGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::IdempotencyGetReply, RuleError> {
         let name = RecordName::sorted(&self.scope, &self.key);
-        let record = view.machine.idempotency_record(view.namespace, &name);
-        let record = &*record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
         let key = ObjectKey::of::<IdempotencyRecord>(view.namespace, &name.object_name());
+        let record = view.machine.live_record(view.namespace, &name, &view.lookups(&key))?;
+        let record = &*record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
         let mut message = view.record_message(&key, record);
         message.checkpoints = record.checkpoints().iter().map(Checkpoint::to_message).collect();
         if let RecordState::Done(done) = &record.state {
@@ -1007,7 +1010,7 @@ impl Commit<'_> {
     /// Extends an idempotency record's retention if `begin` asks for a longer one. Returns whether
     /// it was extended.
     fn extend_retention(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
-        let Some(record) = self.m.record(key) else { return false };
+        let Ok(Some(record)) = self.record(key) else { return false };
         let extended = record.extended(begin).or_else(|| {
             // If the caller repeats the original request while a different one is replacing its
             // result, extend the original record.
@@ -1029,7 +1032,7 @@ impl Commit<'_> {
         for (_, begin) in waiters {
             self.extend_retention(key, begin);
         }
-        self.m.record(key).expect("it was just stored").into_owned()
+        self.record(key).unwrap_or_default().expect("it was just stored").into_owned()
     }
 
     fn wait_for_attempt(&mut self, key: &ObjectKey, begin: &Begin) -> Result<(), Rejection> {
@@ -1162,7 +1165,7 @@ impl Commit<'_> {
         name: &str,
         attempt: u64,
     ) -> Result<(IdempotencyRecord, OpenRecord), Rejection> {
-        let record = self.m.record(key);
+        let record = self.record(key)?;
         let record = record.as_deref();
         match record.map(|record| (record, &record.state)) {
             Some((record, RecordState::Open(open)))
@@ -1210,7 +1213,7 @@ impl Commit<'_> {
     ) -> Result<(u64, bool), Rejection> {
         let encoded: Arc<[u8]> = result.encode_to_vec().into();
         // A repeated call succeeds again, even if the body was not stored or has been dropped.
-        if let Some(record) = self.m.record(key)
+        if let Some(record) = self.record(key)?
             && let RecordState::Done(done) = &record.state
             && (record.attempt.0, done.failed) == (attempt, failed)
             && (done.has_result(&encoded) || done.has_result(&encoded_without_body(result)))
@@ -1325,11 +1328,12 @@ impl Commit<'_> {
     fn forget_attempts(&mut self, key: &ObjectKey, corrects: Option<Arc<IdempotencyRecord>>) -> Result<(), Rejection> {
         let now = self.m.stamp;
         self.wake_job_of_step(key);
-        let Some(first) = corrects.filter(|first| first.state_at(now).is_some()) else {
-            self.set_record(key, None);
+        let first = corrects.filter(|first| first.state_at(now).is_some());
+        self.set_record(key, first.as_deref().cloned());
+        // A stub leads nowhere if an operator has given up the record store meanwhile.
+        let Some(first) = first.filter(|_| matches!(self.record(key), Ok(Some(_)))) else {
             return self.grant_first_attempt(key, |_| true).map(drop);
         };
-        self.set_record(key, Some(IdempotencyRecord::clone(&first)));
         let (own, others): (Vec<_>, Vec<_>) =
             self.waiting_begins(key).into_iter().partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
         let first = Arc::new(self.extend_for_waiters(key, &own));
@@ -1519,16 +1523,25 @@ fn fenced(key: &str, presented: u64, record: Option<&IdempotencyRecord>, now: Lo
 }
 
 impl Machine {
-    /// A record that has not expired.
+    /// A record that has not expired, unless only the record store has it.
     pub fn idempotency_record(&self, ns: NamespaceId, name: &RecordName) -> Option<Cow<'_, IdempotencyRecord>> {
-        let record = self.record(&ObjectKey::of::<IdempotencyRecord>(ns, &name.object_name()));
-        record.filter(|record| record.state_at(self.stamp).is_some() && !is_work_key(name.scope.as_bytes()))
+        self.live_record(ns, name, &[]).unwrap_or_default()
+    }
+
+    pub(super) fn live_record(
+        &self,
+        ns: NamespaceId,
+        name: &RecordName,
+        lookups: &[StoreLookup],
+    ) -> Result<Option<Cow<'_, IdempotencyRecord>>, RuleError> {
+        let record = self.record(&ObjectKey::of::<IdempotencyRecord>(ns, &name.object_name()), lookups)?;
+        Ok(record.filter(|record| record.state_at(self.stamp).is_some() && !is_work_key(name.scope.as_bytes())))
     }
 
     /// Refuses if the work is done, is running, or may have been done.
-    pub(crate) fn check_not_done(&self, ns: NamespaceId, name: &RecordName) -> Result<(), Rejection> {
+    pub(crate) fn check_not_done(&self, txn: &Txn, name: &RecordName) -> Result<(), Rejection> {
         let (key, now) = (&name.key, self.stamp);
-        match self.idempotency_record(ns, name) {
+        match self.live_record(txn.namespace, name, &txn.lookups)? {
             Some(record) if record.is_claimed(now) => {
                 let reason = format!("`{key}` is {}", record.state_at(now).unwrap_or_default());
                 Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), key, now).into())
@@ -1555,11 +1568,11 @@ impl Machine {
     /// Refuses unless this is the newest attempt of the record and nothing has ended it.
     pub(crate) fn check_newest_attempt(
         &self,
-        ns: NamespaceId,
+        txn: &Txn,
         name: &RecordName,
         attempt: Revision,
     ) -> Result<(), Rejection> {
-        let record = self.idempotency_record(ns, name);
+        let record = self.live_record(txn.namespace, name, &txn.lookups)?;
         let record = record.as_deref();
         match record {
             Some(r) if r.attempt == attempt && !matches!(r.phase(), None | Some(AttemptPhase::Released)) => Ok(()),

@@ -10,7 +10,7 @@ use crate::entry::rule_error::text;
 use crate::entry::tree::Znode;
 use crate::tables::schema::{
     CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey, Pool, Queue,
-    RecordFile, RecordTombstone, Service, Stored,
+    RecordFile, RecordTombstone, Service, Stored, StoredSum,
 };
 
 impl Commit<'_> {
@@ -42,7 +42,7 @@ impl Commit<'_> {
             RecordFile::KIND => self.record_file_due(key),
             Instance::KIND => self.evict_instance(key),
             Job::KIND => self.job_due(key),
-            LockDelay::KIND | RecordTombstone::KIND => self.set_object_silently(key, None),
+            LockDelay::KIND | RecordTombstone::KIND | StoredSum::KIND => self.set_object_silently(key, None),
             LockEvents::KIND => self.lock_events_due(key),
             Znode::KIND => self.delete_znode(key),
             ConsulKey::KIND => self.consul_key_due(key),

@@ -143,6 +143,8 @@ impl Machine {
             Object::Service(_) | Object::CheckDeadline(_) | Object::TableIndex(_) if old.is_none() => {
                 Tier::Coordination
             }
+            // A retry that extends a record must not be refused before its replay would be.
+            Object::RowChange(_) | Object::StoredSum(_) => Tier::Growth,
             // Without their steps, the jobs that have filled the memory could not finish.
             Object::IdempotencyRecord(_) if is_step(key) => Tier::Request,
             Object::IdempotencyRecord(_) | Object::Job(_) | Object::Hold(_) | Object::Event(_) if old.is_none() => {
@@ -271,8 +273,9 @@ impl Commit<'_> {
         let finalizes = ops.iter().all(only_finalizes);
         let added = now.saturating_sub(before.bytes);
         if added > 0 && finalizes {
-            let is_exempt =
-                |op: &Op| is_worker_call(op) || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. });
+            let is_exempt = |op: &Op| {
+                is_worker_call(op) || matches!(op, Op::SessionEnd { .. } | Op::SessionExpire { .. } | Op::Store(_))
+            };
             if !ops.iter().all(is_exempt) && self.tiers_of_growth().any(|tier| tier != Tier::Coordination) {
                 self.require_capacity(Tier::Release, 0)?;
             }

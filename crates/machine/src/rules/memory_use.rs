@@ -8,7 +8,7 @@ use crate::entry::tree::Znode;
 use crate::state::Machine;
 use crate::tables::memory::format_size;
 use crate::tables::schema::{
-    AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordFile, RecordTombstone, Stored,
+    AccessMode, IdempotencyRecord, Job, LockEvents, Queue, RecordFile, RecordTombstone, RowChange, Stored,
 };
 
 const CONSUL_KINDS: [u8; 7] = [
@@ -30,7 +30,7 @@ impl Machine {
         let mut kinds = [
             ("keys", memory.records),
             ("history", memory.history),
-            ("records", objects(&[IdempotencyRecord::KIND, RecordFile::KIND, RecordTombstone::KIND])),
+            ("records", objects(&[IdempotencyRecord::KIND, RecordFile::KIND, RecordTombstone::KIND, RowChange::KIND])),
             ("jobs", objects(&[Job::KIND, Queue::KIND]) + self.objects.indexes.jobs.bytes.total()),
             ("sessions", self.sessions.bytes.total()),
             ("locks", objects(&[LockEvents::KIND]) + self.locks.bytes().total()),

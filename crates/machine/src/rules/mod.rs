@@ -29,6 +29,7 @@ pub(crate) mod reservations;
 pub(crate) mod schedules;
 mod search;
 pub(crate) mod sessions;
+pub(crate) mod store;
 pub(crate) mod tree;
 pub(crate) mod work_keys;
 pub(crate) mod znodes;

@@ -9,6 +9,7 @@ use crate::entry::calls::{Query, QueryReply, list_of_reads};
 use crate::entry::rule_error::{RuleError, text};
 use crate::rules::access::checks::{Caller, PrincipalRef, check_permission};
 use crate::rules::pages::{page, page_limit, start_after};
+use crate::rules::store::reads::StoreRows;
 use crate::state::Machine;
 use crate::tables::schema::{Kind, ObjectKey, Stored};
 use crate::types::*;
@@ -36,6 +37,8 @@ pub struct QueryContext<'a> {
     /// The remaining time of a session. Only the leader knows it; it is not in the log.
     pub remaining_ms: &'a dyn Fn(SessionId) -> u64,
     pub principal: PrincipalRef<'a>,
+    /// What the record store has returned for this read: see [`Self::store_query`].
+    pub stored: Option<&'a StoreRows>,
 }
 
 impl<'a> QueryContext<'a> {
@@ -49,6 +52,7 @@ impl<'a> QueryContext<'a> {
             idle_ms: 0,
             remaining_ms: &|_| 0,
             principal: PrincipalRef::Member,
+            stored: None,
         }
     }
 

@@ -3,6 +3,8 @@
 //! A list walks the records in memory by name, and then the files that existed when it began. A
 //! newer file has records that were in memory. So before the walk continues, it lists those of the
 //! file's records that it has not reached yet.
+//!
+//! Rows in the record store keep the id of their file, so a list reads them in that file's place.
 
 use std::fmt;
 use std::ops::Bound;
@@ -15,6 +17,7 @@ use crate::rules::archive::FinishedRecord;
 use crate::rules::idempotency::object_name;
 use crate::rules::pages::{PAGE_BYTES, page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
+use crate::rules::store::reads::{StoreQuery, scope_hash};
 use crate::rules::work_keys::is_work_key;
 use crate::tables::record_index::{file_id, split_name};
 use crate::tables::schema::{IdempotencyRecord, Kind, ObjectKey, RecordFile, Stored as _};
@@ -113,7 +116,8 @@ impl QueryContext<'_> {
             matches!(&*list.state, "" | "completed" | "failed") && self.caller().sees_namespace(self.namespace);
         let from = cursor.file.to_be_bytes();
         let mut files = self.machine.objects.list::<RecordFile>(self.namespace, &[], Bound::Included(&from[..]));
-        let file = files.next().map(|(key, _)| file_id(key));
+        let stored = self.machine.is_in_store(cursor.file).then_some(cursor.file);
+        let file = stored.or_else(|| files.next().map(|(key, _)| file_id(key)));
         let file = file.filter(|file| reads_files && (is_walking || *file < cursor.first_new_file));
         if file != Some(cursor.file) {
             cursor.after_in_file.clear();
@@ -135,9 +139,49 @@ impl QueryContext<'_> {
         Reply { next: cursor.to_string(), ..reply }
     }
 
-    /// Adds to a page the matching `records` of the file that [`file_of_page`] has named.
-    pub fn list_archived(&self, list: &Request, mut reply: Reply, records: &[FinishedRecord]) -> Reply {
-        let Some(mut cursor) = Cursor::parse(&reply.next) else { return reply };
+    /// Adds to a page the matching `records` of the file that [`file_of_page`] has named, unless
+    /// that has moved to the record store.
+    pub fn list_archived(&self, list: &Request, reply: Reply, records: &[FinishedRecord]) -> Reply {
+        let Some(cursor) = Cursor::parse(&reply.next).filter(|it| !self.machine.is_in_store(it.file)) else {
+            return reply;
+        };
+        let index = self.machine.record_file(cursor.file);
+        self.list_file(list, reply, cursor, records.iter().map(|it| (&it.key, || it.current(self.machine, index?))))
+    }
+
+    /// What to read if the file that [`file_of_page`] has named is in the record store.
+    pub fn store_query_of_page(&self, list: &Request, page: &Reply) -> Option<StoreQuery> {
+        let cursor = Cursor::parse(&page.next).filter(|it| self.machine.is_in_store(it.file))?;
+        let last = if cursor.file < cursor.first_new_file { cursor.first_new_file - 1 } else { u64::MAX };
+        Some(StoreQuery::NextFile {
+            namespace: self.namespace,
+            scope: (!list.all_scopes).then(|| scope_hash(list.scope.as_bytes())),
+            files: cursor.file..=last.min(self.machine.dropped_to_store().0),
+        })
+    }
+
+    /// Adds to a page the matching rows of `stored`, which the store has returned for `query`.
+    pub fn list_stored(&self, list: &Request, reply: Reply, query: &StoreQuery) -> Result<Reply, RuleError> {
+        let (Some(mut cursor), StoreQuery::NextFile { files, .. }) = (Cursor::parse(&reply.next), query) else {
+            return Ok(reply);
+        };
+        let file = self.stored.and_then(|it| it.rows.values().next()).map_or(*files.end(), |row| row.file);
+        if std::mem::replace(&mut cursor.file, file) != file {
+            cursor.after_in_file.clear();
+        }
+        let rows = self.live_rows()?;
+        let records = rows.iter().filter_map(|it| it.1.as_ref()).map(|(key, record)| (key, || Some(record.clone())));
+        Ok(self.list_file(list, reply, cursor, records))
+    }
+
+    /// Continues a page with the cursor's file. Each record is built only if the page reaches it.
+    fn list_file<'k>(
+        &self,
+        list: &Request,
+        mut reply: Reply,
+        mut cursor: Cursor,
+        records: impl Iterator<Item = (&'k ObjectKey, impl Fn() -> Option<IdempotencyRecord>)>,
+    ) -> Reply {
         let (prefix, caller) = (name_prefix(list), self.caller());
         let is_wanted = |key: &ObjectKey| {
             key.is_among(IdempotencyRecord::KIND, self.namespace, &prefix)
@@ -146,12 +190,10 @@ impl QueryContext<'_> {
                 && !is_work_key(key.name())
                 && caller.sees(Kind::Idempotency, split_name(key.name()).0)
         };
-        let mut wanted: Vec<_> = records.iter().filter(|it| is_wanted(&it.key)).collect();
-        wanted.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        let index = self.machine.record_file(cursor.file);
-        let item =
-            |it: &FinishedRecord| Some(self.list_item(list, &cursor, &it.key, &it.current(self.machine, index?)?));
-        let (more, last) = page(wanted.into_iter().filter_map(item), capacity(list, &reply));
+        let mut wanted: Vec<_> = records.filter(|it| is_wanted(it.0)).collect();
+        wanted.sort_unstable_by_key(|it| it.0);
+        let items = wanted.into_iter().filter_map(|(key, record)| Some(self.list_item(list, &cursor, key, &record()?)));
+        let (more, last) = page(items, capacity(list, &reply));
         reply.records.extend(more);
         let is_walking = cursor.file >= cursor.first_new_file;
         cursor.file += u64::from(last.is_empty());

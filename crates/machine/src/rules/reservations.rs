@@ -177,7 +177,7 @@ impl Rule for v1::PoolReturnRequest {
         let Self { name, key: text, quantity, .. } = self.clone();
         let reserve = v1::ReserveRequest { pool: name, key: text, quantity, ..Default::default() };
         if let Some(work_key) = WorkKey::of_reservation(&reserve) {
-            let end = commit.m.ended_work(key.namespace(), &work_key, pool.created)?;
+            let end = commit.ended_work(key.namespace(), &work_key, pool.created)?;
             let end = end.ok_or_else(|| RuleError::not_found("confirmed reservation", &self.key))?;
             if end.state == RETURNED {
                 return Ok(pool.reply(&self.name));
@@ -444,7 +444,7 @@ impl Commit<'_> {
             return Err(refuse(RuleErrorCode::InFlight, state, "is in progress").retry_after(REPEAT_AFTER_MS));
         }
         // The keys of a deleted pool with the same name say nothing about these units.
-        let Some(end) = self.m.ended_work(key.namespace(), work_key, pool.created)? else { return Ok(None) };
+        let Some(end) = self.ended_work(key.namespace(), work_key, pool.created)? else { return Ok(None) };
         if end.state == RETURNED {
             return Err(refuse(RuleErrorCode::Conflict, "returned", "was given back: a new one needs a new key"));
         }

@@ -18,10 +18,12 @@ use crate::rules::archive::{FinishedRecord, RecordRef};
 use crate::rules::queues::reads::job_message;
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::reservations::RETURNED;
+use crate::rules::store::not_looked_up;
+use crate::rules::store::reads::StoreQuery;
 use crate::rules::work_keys::{effect_key_of_work, is_work_key};
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
-use crate::tables::record_index::{Candidate, key_hash, record_key_of, short_hash, split_name};
+use crate::tables::record_index::{Candidate, key_hash, position, record_key_of, short_hash, split_name};
 use crate::tables::schema::{HoldState, JOB_STATES, Kind, Object, ObjectKey, RecordState, Stored as _};
 
 /// How many candidates one page examines. Each may need a read from disk.
@@ -41,6 +43,12 @@ impl Machine {
         u32::from_be_bytes(short_hash(&[&self.issuer[..], start.as_bytes()].concat()))
     }
 
+    /// The hashes of the bare keys that a search may mean.
+    fn key_hashes(&self, text: &str) -> BTreeSet<u32> {
+        let spellings = [text, &RecordName::sorted("", text).key].map(|key| key_hash(key.as_bytes()));
+        spellings.into_iter().chain(self.key_hash_in_effect_key(text)).collect()
+    }
+
     fn key_hash_in_effect_key(&self, text: &str) -> Option<u32> {
         let (start, end) = text.split_at_checked(DIGEST_DIGITS).filter(|(_, end)| end.len() == 8)?;
         Some(u32::from_str_radix(end, 16).ok()? ^ self.effect_key_mask(start))
@@ -51,16 +59,19 @@ impl Machine {
 impl Read for v1::SearchRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::SearchReply, RuleError> {
         ensure((1..=1_024).contains(&self.key.len()), "key", "a key must have 1 to 1,024 bytes")?;
-        let from = if self.after.is_empty() { Ok(0) } else { self.after.parse() };
+        let from = if self.after.is_empty() { Ok(0u64) } else { self.after.parse() };
         let from = from.map_err(|_| RuleError::invalid("after", "use the `next` of the previous page"))?;
         let (machine, mut reply) = (view.machine, v1::SearchReply::default());
         if !view.caller().sees_namespace(view.namespace) {
             return Ok(reply);
         }
         reply.jobs.extend(JobId::parse(&self.key).filter(|_| from == 0).and_then(|id| view.visible_job(id)));
-        let spellings = [&*self.key, &RecordName::sorted("", &self.key).key].map(|key| key_hash(key.as_bytes()));
-        let hashes: BTreeSet<u32> = spellings.into_iter().chain(machine.key_hash_in_effect_key(&self.key)).collect();
-        let (candidates, next) = machine.objects.indexes.records.search(view.namespace, &hashes, from, CANDIDATES_MAX);
+        let (rows, hashes) = (view.live_rows()?, machine.key_hashes(&self.key));
+        // If the store may have more, the page ends before the last position that it has returned.
+        let full = view.stored.filter(|stored| stored.rows.len() >= CANDIDATES_MAX);
+        let end = full.and_then(|it| it.rows.values().map(|row| row.position.max(from.saturating_add(1))).max());
+        let (candidates, next) =
+            machine.objects.indexes.records.search(view.namespace, &hashes, (from, end), CANDIDATES_MAX);
         for candidate in candidates {
             match candidate {
                 Candidate::InMemory(key) => {
@@ -69,11 +80,27 @@ impl Read for v1::SearchRequest {
                 Candidate::Archived(file, name) => reply.records.push(RecordRef::placeholder(file, name)),
             }
         }
+        for (_, record) in rows.into_iter().filter(|(row, _)| next.is_none_or(|next| row.position < next)) {
+            let (key, record) = record.ok_or_else(record_lost)?;
+            view.add_if_match(self, &key, &record.into_object(), &mut reply);
+        }
         Ok(v1::SearchReply { next: next.map(|next| next.to_string()).unwrap_or_default(), ..reply })
     }
 }
 
+fn record_lost() -> RuleError {
+    let reason =
+        "work has probably finished under this key, but no member can read its record: look it up with its scope";
+    RuleError::new(RuleErrorCode::ResultNotRetained, reason)
+}
+
 impl QueryContext<'_> {
+    pub(super) fn store_query_of_search(&self, search: &v1::SearchRequest) -> StoreQuery {
+        let (from, hashes) = (search.after.parse().unwrap_or(0), self.machine.key_hashes(&search.key));
+        let ranges = hashes.into_iter().map(|hash| position(hash, 0).max(from)..=position(hash, u32::MAX)).collect();
+        StoreQuery::Positions { namespace: self.namespace, ranges, limit: CANDIDATES_MAX }
+    }
+
     /// Replaces the references in a search's reply with the matches among `records`, which the
     /// member has read for them.
     ///
@@ -89,9 +116,12 @@ impl QueryContext<'_> {
             records.iter().all(|it| it.name != at.name)
                 && self.machine.record_file(at.file).is_some_and(|it| it.slot(&at.name).is_some())
         };
-        if reply.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())).any(is_lost) {
-            let reason = "work has probably finished under this key, but no member can read its record: look it up with its scope";
-            return Err(RuleError::new(RuleErrorCode::ResultNotRetained, reason));
+        for at in reply.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())) {
+            if self.machine.is_in_store(at.file) {
+                return Err(not_looked_up());
+            } else if is_lost(at) {
+                return Err(record_lost());
+            }
         }
         reply.records.retain(|it| it.result.is_none());
         for record in records {

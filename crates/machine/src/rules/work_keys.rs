@@ -12,9 +12,10 @@ use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::command::JobId;
+use crate::entry::command::{JobId, Txn};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::idempotency::RETENTION_MS;
+use crate::rules::reads::QueryContext;
 use crate::state::Machine;
 use crate::tables::indexes::open_key;
 use crate::tables::queue_settings::KEY_MAX;
@@ -68,6 +69,16 @@ impl WorkKey {
         Self::new('p', &it.pool, &it.key, &it.quantity.to_be_bytes(), it.key_retention_ms)
     }
 
+    /// The key of a job, for its name only.
+    pub(super) fn in_queue(queue: &str, key: &str) -> Option<Self> {
+        Self::new('q', queue, key, b"", None)
+    }
+
+    /// The key of a reservation, for its name only.
+    pub(super) fn in_pool(pool: &str, key: &str) -> Option<Self> {
+        Self::new('p', pool, key, b"", None)
+    }
+
     fn new(kind: char, scope: &str, key: &str, content: &[u8], retention_ms: Option<u64>) -> Option<Self> {
         (!key.is_empty()).then(|| Self {
             name: format!("{MARK}{kind}{scope}\0{key}").into(),
@@ -98,20 +109,10 @@ impl WorkKey {
 
 impl Machine {
     /// Whether work with this key would leave a new record.
-    pub(super) fn is_new_key(&self, namespace: NamespaceId, key: &WorkKey) -> bool {
-        let record = key.record_key(namespace);
-        !self.objects.indexes.open_keys.contains_key(&record) && self.record(&record).is_none()
-    }
-
-    /// The job that has this key, and its state if it has ended.
-    pub(super) fn job_with_key(&self, namespace: NamespaceId, queue: &str, key: &str) -> Option<(JobId, Option<u32>)> {
-        let record_key = WorkKey::new('q', queue, key, b"", None)?.record_key(namespace);
-        if let Some(job) = self.objects.indexes.open_keys.get(&record_key) {
-            return Some((JobId::of_key(job), None));
-        }
-        let record = self.record(&record_key).filter(|it| it.state_at(self.stamp).is_some())?;
-        let RecordState::Done(done) = &record.state else { return None };
-        Some((JobId { revision: record.attempt.0, index: done.stored_result().status }, Some(record.number)))
+    pub(super) fn is_new_key(&self, txn: &Txn, key: &WorkKey) -> bool {
+        let record = key.record_key(txn.namespace);
+        !self.objects.indexes.open_keys.contains_key(&record)
+            && !matches!(self.record(&record, &txn.lookups), Ok(Some(_)))
     }
 
     /// The unfinished job or the active hold that has the key. Refuses other content.
@@ -121,7 +122,24 @@ impl Machine {
         key.check_content(first.is_none_or(|first| first.fingerprint == key.fingerprint))?;
         Ok(found)
     }
+}
 
+impl QueryContext<'_> {
+    /// The job that has this key, and its state if it has ended.
+    pub(super) fn job_with_key(&self, queue: &str, key: &str) -> Result<(JobId, Option<u32>), RuleError> {
+        let (machine, missing) = (self.machine, || RuleError::not_found("job", key));
+        let record_key = WorkKey::in_queue(queue, key).ok_or_else(missing)?.record_key(self.namespace);
+        if let Some(job) = machine.objects.indexes.open_keys.get(&record_key) {
+            return Ok((JobId::of_key(job), None));
+        }
+        let record = machine.record(&record_key, &self.lookups(&record_key))?;
+        let record = record.filter(|it| it.state_at(machine.stamp).is_some()).ok_or_else(missing)?;
+        let RecordState::Done(done) = &record.state else { return Err(missing()) };
+        Ok((JobId { revision: record.attempt.0, index: done.stored_result().status }, Some(record.number)))
+    }
+}
+
+impl Commit<'_> {
     /// How the key's work has ended, unless it began before `since`. Refuses other content.
     pub(super) fn ended_work(
         &self,
@@ -129,22 +147,22 @@ impl Machine {
         key: &WorkKey,
         since: Revision,
     ) -> Result<Option<WorkEnd>, RuleError> {
-        let record = self.record(&key.record_key(namespace));
-        let record = record.as_deref().filter(|it| it.attempt >= since && it.state_at(self.stamp).is_some());
+        // A tick leaves no record, so schedules never need the record store.
+        let record = if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
+        let record = record.as_deref().filter(|it| it.attempt >= since && it.state_at(self.m.stamp).is_some());
         let Some(record @ IdempotencyRecord { state: RecordState::Done(done), .. }) = record else { return Ok(None) };
         let expected: &[u8] =
             if record.archived().is_some() { &fingerprint_hash(&key.fingerprint) } else { &key.fingerprint };
         key.check_content(record.fingerprint().is_some_and(|it| it.digest == expected))?;
         Ok(Some(WorkEnd { revision: record.attempt, index: done.stored_result().status, state: record.number }))
     }
-}
 
-impl Commit<'_> {
     /// Remembers the end of the key's work for its retention, plus `extra_ms`. An earlier record of
-    /// the key is replaced, but never by one that expires sooner.
+    /// the key is replaced, but never by one that expires sooner. That is not checked in the record
+    /// store, because work must be able to end without it.
     pub(super) fn end_work(&mut self, namespace: NamespaceId, key: &WorkKey, end: WorkEnd, extra_ms: u64) {
         let (record_key, now) = (key.record_key(namespace), self.m.stamp);
-        let remaining_ms = self.m.record(&record_key).map_or(0, |earlier| earlier.remaining_ms(now));
+        let remaining_ms = self.record(&record_key).unwrap_or_default().map_or(0, |earlier| earlier.remaining_ms(now));
         let fingerprint = v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
         let result = v1::IdempotencyResult { status: end.index, ..Default::default() }.encode_to_vec().into();
         let record = IdempotencyRecord {

@@ -108,6 +108,9 @@ impl Indexes {
                 self.records.update_record(key, old, new);
             }
             RecordFile::KIND => self.records.update_file(key, new.and_then(RecordFile::shared)),
+            StoreState::KIND => self.records.store = new.and_then(StoreState::shared).cloned(),
+            RowChange::KIND => self.records.update_row_change(key, both(old, new)),
+            StoredSum::KIND => self.records.update_sum(key, both(old, new)),
             CatalogCheck::KIND => {
                 self.catalog.checks += u64::from(new.is_some());
                 subtract(&mut self.catalog.checks, u64::from(old.is_some()));

@@ -10,8 +10,8 @@ use sha2::{Digest as _, Sha256};
 use crate::entry::codec;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{
-    Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState, Stored as _,
-    is_step,
+    Hold, IdempotencyRecord, Job, NameHash, Object, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange,
+    StoreState, Stored as _, StoredSum, is_step,
 };
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
@@ -52,7 +52,7 @@ fn name_prefix(name: &NameHash) -> u32 {
 
 /// Where a record is in the index. Records with the same key are next to one another, whatever
 /// their scopes, and keep their positions when they are archived.
-fn position(key_hash: u32, name_prefix: u32) -> u64 {
+pub(crate) fn position(key_hash: u32, name_prefix: u32) -> u64 {
     u64::from(key_hash) << 32 | u64::from(name_prefix)
 }
 
@@ -60,7 +60,7 @@ fn position_of_key(key: &ObjectKey, name: &NameHash) -> u64 {
     position(key_hash(split_name(key.name()).1), name_prefix(name))
 }
 
-fn position_of_slot(slot: &RecordSlot) -> u64 {
+pub(crate) fn position_of_slot(slot: &RecordSlot) -> u64 {
     position(slot.key_hash, name_prefix(&slot.name))
 }
 
@@ -86,6 +86,26 @@ pub(crate) fn file_id(key: &ObjectKey) -> u64 {
     key.name().try_into().map_or(0, u64::from_be_bytes)
 }
 
+pub(crate) fn row_change_key(name: &NameHash) -> ObjectKey {
+    ObjectKey::of::<RowChange>(NamespaceId::SYSTEM, name)
+}
+
+/// Something that is copied to the record store, and dropped later.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StoreItem {
+    RowChange(NameHash),
+    File(NamespaceId, u64),
+}
+
+impl StoreItem {
+    pub(crate) fn key(self) -> ObjectKey {
+        match self {
+            Self::RowChange(name) => row_change_key(&name),
+            Self::File(namespace, id) => file_key(namespace, id),
+        }
+    }
+}
+
 /// About how many bytes a finished record takes in a file.
 pub(crate) fn file_bytes(key: &ObjectKey, record: &IdempotencyRecord) -> u64 {
     const FIXED_BYTES: usize = 64;
@@ -103,7 +123,14 @@ pub(crate) struct RecordIndex {
     /// Set while a snapshot is loaded. `names` is then built at the end, which is much faster.
     loaded: Option<BTreeMap<NamespaceId, Vec<(u64, u64)>>>,
     pub(crate) archived: u64,
+    /// The size of the records in files and in the record store.
     pub(crate) disk_bytes: ByNamespace,
+    pub(crate) store: Option<Arc<StoreState>>,
+    /// All files and row changes, by revision.
+    items: Set<(Revision, StoreItem)>,
+    /// The sums of stored records, and their total number and size.
+    pub(crate) sums: Set<ObjectKey>,
+    pub(crate) stored: (u64, u64),
     /// The finished records in memory that can be archived, by the time of their completion.
     pending: Set<(NamespaceId, LogTime, ObjectKey)>,
     pub(crate) pending_count: CountBy<NamespaceId>,
@@ -157,8 +184,44 @@ impl RecordIndex {
         }
     }
 
+    pub(crate) fn items_after(&self, revision: Revision) -> impl Iterator<Item = &(Revision, StoreItem)> {
+        self.items.range((Revision(revision.0.saturating_add(1)), StoreItem::RowChange(NameHash::default()))..)
+    }
+
+    pub(crate) fn row_changes(&self) -> u64 {
+        (self.items.len() - self.files.len()) as u64
+    }
+
+    pub(super) fn update_row_change(&mut self, key: &ObjectKey, (old, new): (Option<&RowChange>, Option<&RowChange>)) {
+        let item = StoreItem::RowChange(key.name().try_into().unwrap_or_default());
+        if let Some(old) = old {
+            self.items.remove(&(old.at, item));
+        }
+        self.items.extend(new.map(|new| (new.at, item)));
+    }
+
+    pub(super) fn update_sum(&mut self, key: &ObjectKey, (old, new): (Option<&StoredSum>, Option<&StoredSum>)) {
+        if let Some(old) = old {
+            self.sums.remove(key);
+            subtract(&mut self.stored.0, old.records);
+            subtract(&mut self.stored.1, old.bytes);
+            self.disk_bytes.remove(key.namespace(), old.bytes);
+        }
+        if let Some(new) = new {
+            self.sums.insert(key.clone());
+            self.stored = (self.stored.0 + new.records, self.stored.1 + new.bytes);
+            self.disk_bytes.add(key.namespace(), new.bytes);
+        }
+    }
+
     pub(super) fn update_file(&mut self, key: &ObjectKey, new: Option<&Arc<RecordFile>>) {
         let id = file_id(key);
+        let item = (Revision(id), StoreItem::File(key.namespace(), id));
+        if new.is_some() {
+            self.items.insert(item);
+        } else {
+            self.items.remove(&item);
+        }
         let old = match new {
             Some(new) => self.files.insert(id, new.clone()),
             None => self.files.remove(&id),
@@ -193,13 +256,14 @@ impl RecordIndex {
         }
     }
 
-    /// About `max` candidates with one of these key hashes, from a position on, and the position of
-    /// the next. Holds and cancelled jobs can share a position, and only the newest are returned.
+    /// About `max` candidates with one of these key hashes, between two positions, and the position
+    /// of the next. Holds and cancelled jobs can share a position, and only the newest are
+    /// returned.
     pub(crate) fn search(
         &self,
         namespace: NamespaceId,
         key_hashes: &BTreeSet<u32>,
-        from: u64,
+        (from, end): (u64, Option<u64>),
         max: usize,
     ) -> (Vec<Candidate<'_>>, Option<u64>) {
         let mut found = Vec::new();
@@ -208,7 +272,9 @@ impl RecordIndex {
             while let Some(at) =
                 from.and_then(|from| self.first_position(namespace, from)).filter(|at| at >> 32 == start >> 32)
             {
-                if found.len() >= max {
+                if end.is_some_and(|end| at >= end) {
+                    return (found, end);
+                } else if found.len() >= max {
                     return (found, Some(at));
                 }
                 // Each kind has its own limit, so that holds and jobs cannot hide their record.
@@ -224,7 +290,7 @@ impl RecordIndex {
                 from = at.checked_add(1);
             }
         }
-        (found, None)
+        (found, end)
     }
 
     fn first_position(&self, namespace: NamespaceId, from: u64) -> Option<u64> {

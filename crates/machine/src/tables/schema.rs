@@ -144,6 +144,9 @@ kinds! {
     TableIndex = b'M', 34, Signal;
     RecordTombstone = b'd', 35, No;
     RecordFile = b'a', 36, No;
+    StoreState = b'T', 37, No;
+    RowChange = b'W', 38, No;
+    StoredSum = b'Z', 39, No;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {
@@ -763,7 +766,7 @@ coded_struct! {
 impl RecordSlot {
     pub(crate) const SIZE_UNIT: u64 = 16;
     /// The accounted size of a slot and its entry in the index of names.
-    const BYTES: usize = 80 + 26;
+    pub(crate) const BYTES: usize = 80 + 26;
 
     pub(crate) fn disk_bytes(&self) -> u64 {
         u64::from(self.size) * Self::SIZE_UNIT
@@ -902,6 +905,85 @@ impl Tracked for RecordTombstone {
     /// Deleting records must free memory, but an effect key that is in use must not change.
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
         Some((DropRank::Reply, self.unused_since?))
+    }
+}
+
+// ---- The record store ----
+
+coded_struct! {
+    /// The cluster's use of a record store: see `rules/store`. It is absent until the first use.
+    #[derive(Default)]
+    pub struct StoreState as "the state of the record store" {
+        /// The files and row changes up to this revision have left the state.
+        pub(crate) dropped: Revision,
+        /// The current epoch, and the previous ones since which nothing has been dropped.
+        pub(crate) epochs: Vec<u64>,
+        /// The writers of this epoch, the oldest first. Empty from a restore until the claim.
+        pub(crate) writers: Vec<StoreWriter>,
+        /// The members that have reached the store before the first drop.
+        pub(crate) reached: Vec<MemberId>,
+        /// The revisions of the backup and of the restore, for the newest restores first.
+        pub(crate) lost_periods: Vec<(Revision, Revision)>,
+        /// Whether a claim may have brought rows that are in no `StoredSum`.
+        pub(crate) has_uncounted: bool,
+        /// Set by an operator. Only a claim attaches a store again.
+        pub(crate) is_detached: bool,
+    }
+}
+
+impl Tracked for StoreState {}
+
+coded_struct! {
+    /// The random id under which the leader of one term copies records.
+    pub(crate) struct StoreWriter as "a writer" {
+        pub(crate) id: u64,
+        pub(crate) term: Term,
+        /// The last revision of the term, once it has ended.
+        pub(crate) end: Option<Revision>,
+    }
+}
+
+coded_struct! {
+    /// A slot outside of its file.
+    pub(crate) struct StoredSlot as "a stored slot" {
+        pub(crate) slot: RecordSlot,
+        pub(crate) algorithm: Box<str>,
+        /// The name of the namespace, because a restored cluster may give its id to another.
+        pub(crate) namespace: Box<str>,
+    }
+}
+
+coded_struct! {
+    /// Overrides a row of the record store. It belongs to no namespace, so that a deletion always
+    /// frees quota. Its name is the hash of the record's name.
+    pub struct RowChange as "a change of a row" {
+        pub(crate) at: Revision,
+        /// `None` if the record was deleted or replaced.
+        pub(crate) slot: Option<Box<StoredSlot>>,
+    }
+}
+
+impl Tracked for RowChange {
+    fn bytes(&self) -> u64 {
+        INDEXED_BYTES + self.slot.as_ref().map_or(0, |it| 144 + it.algorithm.len() + it.namespace.len()) as u64
+    }
+}
+
+coded_struct! {
+    /// What only the record store has of a namespace, and what expires shortly before `until`.
+    #[derive(Default)]
+    pub struct StoredSum as "a sum of stored records" {
+        pub(crate) until: LogTime,
+        pub(crate) records: u64,
+        /// How many of the records are not keys of jobs or reservations.
+        pub(crate) listed: u64,
+        pub(crate) bytes: u64,
+    }
+}
+
+impl Tracked for StoredSum {
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.until)
     }
 }
 

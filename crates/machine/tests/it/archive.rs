@@ -426,3 +426,26 @@ fn unknown_outcomes_are_small_and_can_be_decided_when_they_have_filled_the_memor
         assert!(matches!(reply, CallReply::IdempotencyReconcile(it) if !it.not_retained), "{n}");
     }
 }
+
+/// Rows outlive releases, and no release can rewrite a billion of them.
+#[test]
+fn the_stored_bytes_of_rows_and_marks_never_change() {
+    let (mut member, hex) = (Member::new(1), crate::golden::hex);
+    member.run(Op::Store(StoreOp::begin_writer(300, &Marks::new())));
+    member.run(m!(IdempotencyOnceRequest, scope: "s", key: "k", result: m!(IdempotencyResult, body: "paid")));
+    let mut plan = member.machine.plan_copy(&Marks::new()).unwrap().unwrap();
+    plan.add_file(&member.files[&plan.next_file().unwrap()]);
+    let mut batch = plan.into_batch();
+    let Some((name, RowWrite::Put(slot, row))) = batch.rows.pop_first() else { panic!("{batch:?}") };
+    let marks = batch.marks.into_iter().map(|(bucket, (_, new))| (bucket, new)).collect();
+    let (claim, _) = member.machine.plan_claim(&marks, 301, false).unwrap();
+    let lines = [
+        ("name", hex(&name)),
+        ("bucket, position and scope", format!("{} {} {}", bucket_of(&name), row.position, row.scope.unwrap())),
+        ("slot", hex(&slot.encoded)),
+        ("record", hex(&row.record.unwrap())),
+        ("result", hex(&row.result.unwrap())),
+        ("mark", hex(&claim.marks[&0].1.encode())),
+    ];
+    crate::golden::compare_with_file("store.golden", &lines.map(|(name, value)| (name.to_owned(), value)));
+}

@@ -19,7 +19,7 @@ use crate::work::{Log, code_of, m, node, of_consul, put, service_spec, session};
 /// The operations that only members and operators propose. They cannot be undone, or are small.
 const OF_MEMBERS: &str = "Compact Genesis RaiseVersion SetLimit SetTokenKey CutHistory ReclaimMemory EndLogin \
     MemberAdd MemberPromote MemberRemove MemberUpdate MemberInvite MemberRegister MemberSeen MemberFork \
-    SessionCheckpoint EndReceives";
+    SessionCheckpoint EndReceives Store";
 
 /// The commands that end, delete or renew something. Alone, they may exceed the work budget.
 const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete \
@@ -308,6 +308,7 @@ fn members(w: &mut Walk) {
     let id = MemberId(2);
     w.run(Op::MemberSeen { id, index: Index(1) });
     w.run(Op::EndReceives { member: id, boot: 1 });
+    w.run(Op::Store(StoreOp::Detach { accept_loss: false }));
     w.run(Op::MemberFork { id, fork: ForkState::Open });
     w.run(Op::MemberUpdate { id, peer: "h:3".into() });
     w.run(Op::MemberPromote { id });

@@ -114,6 +114,11 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("member register", member_register(1)),
         ("member seen", Op::MemberSeen { id: MemberId(300), index: Index(301) }),
         ("end receives", Op::EndReceives { member: MemberId(300), boot: 301 }),
+        ("store writer", Op::Store(StoreOp::BeginWriter { writer: 300, in_use: vec![301] })),
+        ("store reached", Op::Store(StoreOp::Reached { member: MemberId(300) })),
+        ("store drop", Op::Store(StoreOp::Drop { writer: 300, revision: Revision(301) })),
+        ("store claim", Op::Store(StoreOp::Claim { epoch: 300, mark: Revision(301), was_empty: true })),
+        ("store detach", Op::Store(StoreOp::Detach { accept_loss: true })),
         ("member fork", Op::MemberFork { id: MemberId(300), fork: ForkState::Open }),
     ]
 }
@@ -269,12 +274,15 @@ fn txns() -> Vec<(&'static str, Txn)> {
         compares: vec![compare(Relation::Equal, CompareTarget::Version(0))],
         then: vec![Op::Put(put("v"))],
         otherwise: vec![Op::Delete(Delete { span: Span::one(key("k")), prev: false })],
+        lookups: Vec::new(),
     };
+    let lookup = StoreLookup { name: [7; 16], writer: 300, mark: Revision(301), slot: Some([1, 2].into()) };
     let numbered = RequestId::Session { session: SessionId(7), seq: 300, acked_below: 2 };
     let in_series = RequestId::Series { series: 0x0102_0304_0506_0708, seq: 300, acked_below: 2 };
     vec![
         ("whole", whole.clone()),
         ("numbered", Txn { request: Some(numbered), ..whole.clone() }),
+        ("looked up", Txn { lookups: vec![lookup], ..whole.clone() }),
         ("in a series", Txn { request: Some(in_series), ..whole }),
         ("empty", Txn::default()),
     ]

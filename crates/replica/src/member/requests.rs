@@ -531,7 +531,8 @@ fn only_enqueues_waiter(txn: &Txn, machine: &Machine) -> bool {
 /// The approximate size of a transaction within a log entry, in bytes.
 pub(super) fn weight(txn: &Txn) -> usize {
     let compares: usize = txn.compares.iter().map(|c| 64 + c.span.start.as_bytes().len()).sum();
-    64 + txn.principal.len() + compares + ops_weight(&txn.then) + ops_weight(&txn.otherwise)
+    let lookups: usize = txn.lookups.iter().map(|it| 40 + it.slot.as_deref().map_or(0, <[u8]>::len)).sum();
+    64 + txn.principal.len() + lookups + compares + ops_weight(&txn.then) + ops_weight(&txn.otherwise)
 }
 
 fn ops_weight(ops: &[Op]) -> usize {
@@ -563,6 +564,7 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
         | Op::SessionEnd { .. }
         | Op::EndLogin { .. }
         | Op::EndReceives { .. }
+        | Op::Store(_)
         | Op::Probed(_)
         | Op::MemberAdd { .. }
         | Op::MemberPromote { .. }
@@ -581,7 +583,7 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
 
 /// Whether a transaction does nothing but replay the results of finished idempotency records.
 pub(super) fn only_replays(txn: &Txn, machine: &Machine) -> bool {
-    let is_harmless = |op: &Op| matches!(op, Op::Explain | Op::Require(_)) || machine.is_replay(txn.namespace, op);
+    let is_harmless = |op: &Op| matches!(op, Op::Explain | Op::Require(_)) || machine.is_replay(txn, op);
     txn.then.iter().chain(&txn.otherwise).all(is_harmless)
 }
 

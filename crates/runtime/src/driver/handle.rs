@@ -696,7 +696,7 @@ pub fn with_query_context<T>(view: &View<'_>, namespace: NamespaceId, read: impl
     let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
     let (machine, wall, principal) = (view.machine, view.member.wall(), view.principal);
     let idle_ms = view.member.idle_ms(view.now);
-    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal })
+    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal, stored: None })
 }
 
 #[cfg(test)]

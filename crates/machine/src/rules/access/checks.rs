@@ -13,6 +13,7 @@ use crate::entry::command::{Compare, CompareTarget, Condition, JobId, Limit, Log
 use crate::entry::consul::{self, AgentOp};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::store::StoreOp;
 use crate::rules::access::permissions::end_of_prefix;
 use crate::rules::pages::page;
 use crate::state::Machine;
@@ -570,6 +571,7 @@ impl<'a> Caller<'a> {
             | Op::MemberRemove { .. }
             | Op::MemberUpdate { .. }
             | Op::MemberInvite { .. }
+            | Op::Store(StoreOp::Claim { .. } | StoreOp::Detach { .. })
             | Op::RaiseVersion { .. } => {
                 self.may_in(NamespaceId::DEFAULT, Kind::Members, Verb::Manage, NameSet::Prefix(b""))
             }
@@ -587,6 +589,7 @@ impl<'a> Caller<'a> {
             | Op::MemberRegister { .. }
             | Op::MemberFork { .. }
             | Op::EndReceives { .. }
+            | Op::Store(_)
             | Op::MemberSeen { .. } => self.is_root(),
         }
     }

@@ -166,8 +166,11 @@ impl Machine {
         let first = ObjectKey::from_native(Key::new(Space::Native, namespace, b"").as_bytes());
         let mut all = self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
         let (key, object) = all.find(|(key, object)| !is_history_only(key, object, self.stamp))?;
-        let kind =
-            if let Object::RecordFile(_) = object { Some(Kind::Idempotency) } else { Kind::of_letter(key.kind()) };
+        let kind = if let Object::RecordFile(_) | Object::StoredSum(_) = object {
+            Some(Kind::Idempotency)
+        } else {
+            Kind::of_letter(key.kind())
+        };
         Some(kind.map_or("objects", Kind::name))
     }
 }
@@ -182,6 +185,7 @@ fn is_history_only(key: &ObjectKey, object: &Object, now: LogTime) -> bool {
         Object::Service(service) => service.remove_at.is_some(),
         Object::IdempotencyRecord(_) => is_work_key(key.name()),
         Object::RecordFile(file) => !file.has_listed_records(now),
+        Object::StoredSum(sum) => sum.listed == 0,
         _ => false,
     }
 }

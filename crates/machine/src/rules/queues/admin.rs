@@ -196,6 +196,7 @@ impl Commit<'_> {
         {
             return Err(RedriveError::DuplicateOf(other));
         }
+        self.revive_job_key(&id.key(to.namespace()));
         job.queue = number;
         job.attempt = 0;
         job.release_count = 0;

@@ -12,7 +12,9 @@ use crate::rules::calls::Rule;
 use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl};
 use crate::rules::work_keys::WorkEnd;
 use crate::state::Machine;
-use crate::tables::schema::{CANCELLED, DueTime, JOB_STATES, Job, JobOptions, JobState, LEASED, ObjectKey, WorkKey};
+use crate::tables::schema::{
+    CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobOptions, JobState, LEASED, ObjectKey, WorkKey,
+};
 use crate::types::*;
 
 impl Rule for v1::EnqueueRequest {
@@ -83,7 +85,9 @@ impl Commit<'_> {
                 return self.duplicate_job(key, JobId::of_key(first), new);
             }
             if let Some(WorkEnd { revision, index, state }) =
-                self.m.ended_work(key.namespace(), work_key, Revision(0))?
+                self.ended_work(key.namespace(), work_key, Revision(0))?
+                // A dead job that a restore has lost could never be redriven.
+                && !(state as usize == DEAD && self.m.is_in_lost_period(revision))
             {
                 return duplicate(JobId { revision: revision.0, index }, JOB_STATES[state as usize], new);
             }
@@ -144,11 +148,23 @@ impl Commit<'_> {
         duplicate(id, state, new)
     }
 
+    /// Removes the record of a dead job that is redriven or ends again. It may be in the record
+    /// store by the job's next end, which could not replace it without a lookup.
+    pub(super) fn revive_job_key(&mut self, job_key: &ObjectKey) {
+        if self.m.has_store()
+            && let Some(job @ Job { state: JobState::Dead(_), .. }) = self.object(job_key)
+            && let Some(key) = job.idempotency_key()
+        {
+            self.erase_record(&key.record_key(job_key.namespace()));
+        }
+    }
+
     /// Passes the idempotency key of a job that ends in `state` on to a record. A dead job can be
     /// redriven for `dead_ms`, and no second job may take its key meanwhile.
     pub(super) fn end_job_key(&mut self, job_key: &ObjectKey, job: &Job, state: usize, dead_ms: u64) {
         let Some(key) = job.idempotency_key() else { return };
         let (namespace, JobId { revision, index }) = (job_key.namespace(), JobId::of_key(job_key));
+        self.revive_job_key(job_key);
         if state == CANCELLED && job.token == Revision(0) {
             self.set_record(&key.record_key(namespace), None);
         } else {

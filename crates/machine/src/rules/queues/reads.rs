@@ -52,8 +52,7 @@ impl Read for v1::JobGetRequest {
         } else {
             ensure(self.id.is_empty() && !self.key.is_empty(), "key", "specify either `id`, or `queue` and `key`")?;
             check_queue_name("queue", &self.queue)?;
-            let found = view.machine.job_with_key(view.namespace, &self.queue, &self.key);
-            found.ok_or_else(|| RuleError::not_found("job", &self.key))?
+            view.job_with_key(&self.queue, &self.key)?
         };
         let job = job_message(view, id, usize::MAX, usize::MAX).ok_or_else(|| {
             let Some(state) = ended.map(|it| JOB_STATES[it as usize]) else {

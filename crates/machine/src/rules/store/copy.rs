@@ -1,0 +1,395 @@
+//! Decides from the store's marks whether it can be used, and what to copy, drop or claim next.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use crate::entry::coded::{coded_struct, decode_all};
+use crate::entry::command::Limit;
+use crate::entry::store::StoreOp;
+use crate::rules::archive::FinishedRecord;
+use crate::rules::store::reads::scope_hash;
+use crate::rules::store::{EPOCHS_MAX, FORMAT, encode};
+use crate::rules::work_keys::is_work_key;
+use crate::state::Machine;
+use crate::tables::record_index::{StoreItem, position_of_slot, split_name};
+use crate::tables::schema::{NameHash, RecordFile, RecordSlot, StoredSlot};
+use crate::types::*;
+
+/// The number of buckets. A sharded database keeps each bucket in one shard.
+pub const BUCKETS: u8 = 64;
+/// A copy ends with the revision that takes it to this many records or bytes.
+const COPY_RECORDS: u64 = 8_192;
+const COPY_BYTES: u64 = 8 << 20;
+/// The same for a drop, for which all other commits wait.
+const DROP_RECORDS: u64 = 4_096;
+/// A row change takes about as much memory as this many slots.
+const ROW_CHANGE_WEIGHT: u64 = 4;
+
+pub fn bucket_of(name: &NameHash) -> u8 {
+    name[0] % BUCKETS
+}
+
+coded_struct! {
+    /// How far one bucket of the store is complete.
+    pub struct Mark as "a mark" {
+        pub cluster: u64,
+        pub epoch: u64,
+        pub writer: u64,
+        pub revision: Revision,
+        /// Whether this epoch has written rows.
+        has_copied: bool,
+        /// How far the previous epochs had come, the newest first.
+        earlier: Vec<EpochEnd>,
+    }
+}
+
+coded_struct! {
+    #[derive(Copy)]
+    struct EpochEnd as "the end of an epoch" {
+        epoch: u64,
+        revision: Revision,
+        has_copied: bool,
+    }
+}
+
+/// Marks by bucket. An empty store has none.
+pub type Marks = BTreeMap<u8, Mark>;
+
+impl Mark {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    /// Returns `None` for any bytes that are not a mark of this release.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        decode_all(bytes, FORMAT, "a mark").ok()
+    }
+
+    fn epochs(&self) -> impl Iterator<Item = EpochEnd> {
+        let Self { epoch, revision, has_copied, .. } = *self;
+        [EpochEnd { epoch, revision, has_copied }].into_iter().chain(self.earlier.iter().copied())
+    }
+}
+
+fn revisions(marks: &Marks) -> impl Iterator<Item = Revision> {
+    (0..BUCKETS).map(|bucket| marks.get(&bucket).map_or(Revision(0), |mark| mark.revision))
+}
+
+fn lowest(marks: &Marks) -> Revision {
+    revisions(marks).min().unwrap_or_default()
+}
+
+/// Why a store that responds cannot be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreProblem {
+    OtherCluster,
+    /// The cluster was restored.
+    NotClaimed,
+    /// Another copy of this cluster has written the marks.
+    OtherHistory,
+    /// Another copy has claimed the store, and has written its own, possibly older, records.
+    Overwritten,
+    Detached,
+    Empty,
+    Behind,
+}
+
+/// Continues a sentence about the record store.
+impl fmt::Display for StoreProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const GIVE_UP: &str =
+            "If the records are gone for good, `tenure store claim --accept-loss` lets their work run again";
+        match self {
+            Self::OtherCluster => write!(
+                f,
+                "it belongs to another cluster: give each cluster its own database or schema. If these members have lost their data, stop their clients, and restore the cluster instead"
+            ),
+            Self::NotClaimed => write!(
+                f,
+                "this restored cluster has not claimed it. If this cluster replaces the old one, run `tenure store claim`. That shuts the old one out, so a drill must use a copy of the database"
+            ),
+            Self::OtherHistory => write!(
+                f,
+                "another copy of this cluster has written to it, such as a restore or members with other disk images. If this cluster should have it, stop the other copy, and run `tenure store claim`"
+            ),
+            Self::Overwritten => write!(
+                f,
+                "a restored copy of this cluster has claimed it, and may have put older records over newer ones. If this cluster should have it, stop that copy, and restore the database to a time before its claim. Otherwise, `tenure store claim --accept-loss` accepts that keys which were deleted, corrected or extended since its backup are as they were then, so their work can run again"
+            ),
+            Self::Detached => write!(
+                f,
+                "it was detached: restart the members without --record-store. To use a store again, give them an empty database, and run `tenure store claim`"
+            ),
+            Self::Empty => write!(f, "it is empty: correct --record-store, or restore the database. {GIVE_UP}"),
+            Self::Behind => write!(
+                f,
+                "it lacks records that the members no longer have: connect to the current primary, or restore the database to a later time. {GIVE_UP}"
+            ),
+        }
+    }
+}
+
+/// One transaction of the store. It must change nothing unless all marks are as expected.
+#[derive(Clone, Debug, Default)]
+pub struct StoreBatch {
+    /// The expected and the new mark of each bucket that the batch writes.
+    pub marks: BTreeMap<u8, (Option<Mark>, Mark)>,
+    pub rows: BTreeMap<NameHash, RowWrite>,
+    /// The rows and results that have expired by this log time may be deleted after the writes.
+    pub expired_by: Option<LogTime>,
+}
+
+#[derive(Clone, Debug)]
+pub enum RowWrite {
+    /// Creates or replaces the row.
+    Put(RowSlot, RowContents),
+    /// Replaces the slot, if the row exists.
+    Update(RowSlot),
+    Delete,
+}
+
+/// The part of a row that rules decide by.
+#[derive(Clone, Debug)]
+pub struct RowSlot {
+    pub encoded: Vec<u8>,
+    /// When the result expires. `None` if the row must not have one.
+    pub result_expires: Option<LogTime>,
+    pub expires: LogTime,
+}
+
+/// The part of a row that replies, searches and lists need.
+#[derive(Clone, Debug)]
+pub struct RowContents {
+    pub namespace: NamespaceId,
+    /// Rows with the same bare key have neighbouring positions.
+    pub position: u64,
+    /// The hash of the scope. `None` if no list shows the record.
+    pub scope: Option<u64>,
+    pub file: u64,
+    /// The record without its result. `None` if all members had lost it.
+    pub record: Option<Vec<u8>>,
+    pub result: Option<Vec<u8>>,
+}
+
+impl RowSlot {
+    fn of(stored: &StoredSlot) -> Self {
+        let slot = &stored.slot;
+        Self {
+            encoded: encode(stored),
+            result_expires: slot.has_result().then(|| slot.at.plus(slot.retention_ms)),
+            expires: slot.at.plus(slot.retention_ms.max(slot.key_retention_ms)),
+        }
+    }
+}
+
+/// A batch that still lacks the contents of its record files.
+#[derive(Debug)]
+pub struct CopyPlan {
+    batch: StoreBatch,
+    files: BTreeMap<u64, (NamespaceId, Box<str>, Arc<RecordFile>)>,
+    stamp: LogTime,
+}
+
+impl CopyPlan {
+    /// Whether the batch would do no more than delete what has expired.
+    pub fn is_idle(&self) -> bool {
+        self.files.is_empty()
+            && self.batch.rows.is_empty()
+            && self.batch.expired_by.is_some()
+            && self.batch.marks.values().all(|(old, _)| old.is_some())
+    }
+
+    /// The file that [`Self::add_file`] needs next.
+    pub fn next_file(&self) -> Option<u64> {
+        self.files.keys().next().copied()
+    }
+
+    /// Adds the records of the next file. A slot whose record is lost still gets a row.
+    pub fn add_file(&mut self, records: &[FinishedRecord]) {
+        let Some((file, (namespace, namespace_name, index))) = self.files.pop_first() else { return };
+        let records: BTreeMap<_, _> = records.iter().map(|it| (it.name, it)).collect();
+        let slots = index.slots.iter().filter(|slot| self.batch.marks.contains_key(&bucket_of(&slot.name)));
+        for slot in slots.filter_map(|slot| slot.as_of(self.stamp)) {
+            let found = records.get(&slot.name).filter(|it| slot.matches(it));
+            let scope = found.map(|it| split_name(it.key.name()).0).filter(|scope| !is_work_key(scope));
+            let (record, result) = found.map(|it| it.split()).unzip();
+            let contents = RowContents {
+                namespace,
+                position: position_of_slot(&slot),
+                scope: scope.map(scope_hash),
+                file,
+                record,
+                result: result.filter(|_| slot.has_result()),
+            };
+            let stored =
+                StoredSlot { slot, algorithm: index.algorithm_of(&slot).into(), namespace: namespace_name.clone() };
+            // A live slot is newer than a row change of its name, or says the same.
+            self.batch.rows.insert(slot.name, RowWrite::Put(RowSlot::of(&stored), contents));
+        }
+    }
+
+    /// # Panics
+    /// A file has not been added.
+    pub fn into_batch(self) -> StoreBatch {
+        assert!(self.files.is_empty(), "the marks would cover records that the batch lacks");
+        self.batch
+    }
+}
+
+impl StoreOp {
+    /// The operation that a leader proposes if it has no [`Machine::plan_copy`].
+    pub fn begin_writer(random: u64, marks: &Marks) -> Self {
+        let mut in_use: Vec<u64> = marks.values().map(|mark| mark.writer).collect();
+        in_use.dedup();
+        Self::BeginWriter { writer: random, in_use }
+    }
+}
+
+impl Machine {
+    /// Whether the cluster may read and write a store with these marks. The state must be at least
+    /// as new as they are.
+    pub fn check_store(&self, marks: &Marks) -> Result<(), StoreProblem> {
+        if self.is_store_detached() {
+            return Err(StoreProblem::Detached);
+        }
+        let is_claimed = self.store().is_none_or(|store| !store.writers.is_empty());
+        if is_claimed
+            && marks.values().all(|it| self.is_own_mark(it.writer, it.revision) && it.revision <= self.revision)
+            && lowest(marks) >= self.dropped_to_store()
+        {
+            return Ok(());
+        }
+        self.check_claim(marks)?;
+        Err(if is_claimed { StoreProblem::OtherHistory } else { StoreProblem::NotClaimed })
+    }
+
+    /// Whether the store has, or once had, everything that has left this state.
+    fn check_claim(&self, marks: &Marks) -> Result<(), StoreProblem> {
+        if marks.values().any(|mark| mark.cluster != self.cluster) {
+            return Err(StoreProblem::OtherCluster);
+        } else if self.is_store_detached() && !marks.is_empty() {
+            // Its rows have missed the deletions since then.
+            return Err(StoreProblem::Detached);
+        }
+        let Some(store) = self.store().filter(|store| store.dropped.0 > 0) else { return Ok(()) };
+        let is_own = |it: &EpochEnd| store.epochs.contains(&it.epoch);
+        let is_complete = |it: &EpochEnd| is_own(it) && it.revision >= store.dropped;
+        let is_overwritten =
+            |mark: &Mark| mark.epochs().take_while(|it| !is_complete(it)).any(|it| it.has_copied && !is_own(&it));
+        match marks.values().filter(|mark| mark.epochs().any(|it| is_complete(&it))).count() {
+            _ if marks.is_empty() => Err(StoreProblem::Empty),
+            complete if complete < usize::from(BUCKETS) => Err(StoreProblem::Behind),
+            _ if marks.values().any(is_overwritten) => Err(StoreProblem::Overwritten),
+            _ => Ok(()),
+        }
+    }
+
+    /// The batch that starts the random `epoch`, and the operation to propose once it is written.
+    pub fn plan_claim(
+        &self,
+        marks: &Marks,
+        epoch: u64,
+        accept_loss: bool,
+    ) -> Result<(StoreBatch, StoreOp), StoreProblem> {
+        match self.check_claim(marks) {
+            Err(problem) if accept_loss && problem != StoreProblem::OtherCluster => {}
+            checked => checked?,
+        }
+        // The rows of a lost period must be looked up, even if this state has dropped nothing.
+        let revision = self.dropped_to_store().max(Revision((!marks.is_empty()).into()));
+        let claim = |bucket| {
+            let old = marks.get(&bucket).cloned();
+            let earlier = old.iter().flat_map(Mark::epochs).take(EPOCHS_MAX).collect();
+            (bucket, (old, Mark { cluster: self.cluster, epoch, writer: epoch, revision, has_copied: false, earlier }))
+        };
+        let batch = StoreBatch { marks: (0..BUCKETS).map(claim).collect(), ..StoreBatch::default() };
+        Ok((batch, StoreOp::Claim { epoch, mark: revision, was_empty: marks.is_empty() }))
+    }
+
+    /// The next copy, for the buckets that are furthest behind. `None` if this term has no writer.
+    pub fn plan_copy(&self, marks: &Marks) -> Result<Option<CopyPlan>, StoreProblem> {
+        self.check_store(marks)?;
+        let epoch = self.store().and_then(|store| store.epochs.first().copied());
+        let Some((writer, epoch)) = self.open_writer().zip(epoch) else { return Ok(None) };
+        let from = lowest(marks);
+        let ahead = revisions(marks).filter(|it| *it > from).min();
+        let mut to = ahead.unwrap_or(self.revision);
+        let (mut batch, mut files, mut records, mut bytes) = (StoreBatch::default(), BTreeMap::new(), 0, 0);
+        for &(at, item) in self.objects.indexes.records.items_after(from) {
+            if at > to {
+                break;
+            }
+            match item {
+                StoreItem::File(namespace, id) => {
+                    let index = self.record_file(id).expect("it is indexed");
+                    bytes += index.live_bytes();
+                    files.insert(id, (namespace, self.namespace_name(namespace).into(), index.clone()));
+                }
+                StoreItem::RowChange(name) => {
+                    let slot = self.row_change(&name).expect("it is indexed").slot.as_deref();
+                    batch.rows.insert(name, slot.map_or(RowWrite::Delete, |it| RowWrite::Update(RowSlot::of(it))));
+                }
+            }
+            records += self.weight(item);
+            if records >= COPY_RECORDS.min(8 * self.records_per_file()) || bytes >= COPY_BYTES {
+                to = at;
+            }
+        }
+        for (bucket, _) in (0..BUCKETS).zip(revisions(marks)).filter(|it| it.1 == from) {
+            let old = marks.get(&bucket).cloned();
+            let (has_copied, revision) = (records > 0, to);
+            let new = match old.clone() {
+                // An idle copy of the members' disks must not take the store from the original.
+                Some(old) if old.writer != writer && !has_copied && ahead.is_none() => old,
+                Some(old) => Mark { writer, revision, has_copied: has_copied || old.has_copied, ..old },
+                None => Mark { cluster: self.cluster, epoch, writer, revision, has_copied, earlier: Vec::new() },
+            };
+            batch.marks.insert(bucket, (old, new));
+        }
+        batch.rows.retain(|name, _| batch.marks.contains_key(&bucket_of(name)));
+        // Otherwise a row could be deleted whose extension has not been copied yet.
+        batch.expired_by = (ahead.is_none() && to == self.revision).then_some(self.stamp);
+        Ok(Some(CopyPlan { batch, files, stamp: self.stamp }))
+    }
+
+    fn records_per_file(&self) -> u64 {
+        self.limit(Limit::RecordsPerFile).min(COPY_RECORDS)
+    }
+
+    fn weight(&self, item: StoreItem) -> u64 {
+        match item {
+            StoreItem::File(_, id) => self.record_file(id).map_or(0, |file| file.slots.len() as u64),
+            StoreItem::RowChange(_) => ROW_CHANGE_WEIGHT,
+        }
+    }
+
+    /// About how many records wait to be copied to a store with these marks.
+    pub fn uncopied_records(&self, marks: &Marks) -> u64 {
+        self.objects.indexes.records.items_after(lowest(marks)).map(|it| self.weight(it.1)).sum()
+    }
+
+    /// Whether the first drop waits for this member to reach the store.
+    pub fn store_awaits(&self, member: MemberId) -> bool {
+        self.store().is_some_and(|store| store.dropped.0 == 0 && !store.reached.contains(&member))
+    }
+
+    /// The next drop, if the members would still keep `window` of the copied records afterwards.
+    /// They keep fewer if those took more than a quarter of the memory limit.
+    pub fn plan_drop(&self, marks: &Marks, window: u64) -> Option<StoreOp> {
+        self.check_store(marks).ok()?;
+        if self.members().any(|it| it.is_live() && it.has_registered() && self.store_awaits(it.id)) {
+            return None;
+        }
+        let index = &self.objects.indexes.records;
+        let window = window.min(self.limit(Limit::MemoryBytes) / 4 / RecordSlot::BYTES as u64);
+        let copied = index.archived + ROW_CHANGE_WEIGHT * index.row_changes() - self.uncopied_records(marks);
+        let mut excess = copied.checked_sub(window)?.min(DROP_RECORDS);
+        let mut revision = None;
+        for &(at, item) in index.items_after(Revision(0)) {
+            let Some(rest) = excess.checked_sub(self.weight(item)) else { break };
+            (excess, revision) = (rest, Some(at));
+        }
+        Some(StoreOp::Drop { writer: self.open_writer()?, revision: revision?.min(lowest(marks)) })
+    }
+}

@@ -1,0 +1,461 @@
+//! The record store: a database that holds the finished records that have left the members.
+//!
+//! The leader copies record files to it, and later *drops* them from the state (`copy.rs`). From
+//! then on, a key that is not in memory may have a row. So the member that receives a transaction
+//! looks its keys up, and attaches the results. A rule that lacks a valid lookup refuses the
+//! transaction with `StoreUnavailable`. It never takes the key for a new one.
+//!
+//! A rule that deletes, replaces or extends an archived record leaves a [`RowChange`]. That
+//! overrides the row until the change has been copied and dropped too.
+//!
+//! Nothing here contacts the store: `reads.rs` and `copy.rs` only say what to read and to write.
+//! `docs/design/0012-record-store.md` has the six rules and their proof.
+
+pub(crate) mod copy;
+pub(crate) mod reads;
+
+use std::collections::BTreeMap;
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::calls::Call;
+use crate::entry::coded::{Coded, decode_all};
+use crate::entry::command::{Compare, CompareTarget, Condition, HeldAttempt, Op, Txn};
+use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::store::{StoreLookup, StoreOp};
+use crate::rules::idempotency::object_name;
+use crate::rules::work_keys::is_work_key;
+use crate::state::Machine;
+use crate::tables::record_index::{StoreItem, row_change_key, short_hash};
+use crate::tables::schema::{
+    IdempotencyRecord, NameHash, ObjectKey, RecordFile, RecordSlot, RecordState, RowChange, StoreState, StoreWriter,
+    Stored as _, StoredSlot, StoredSum, WorkKey, is_step,
+};
+use crate::types::*;
+
+/// The format version of the slots and marks in the store.
+const FORMAT: u8 = 1;
+/// A database that returns to a writer that is forgotten must be claimed.
+const WRITERS_MAX: usize = 256;
+/// How many epochs a mark or the state remembers.
+const EPOCHS_MAX: usize = 16;
+
+fn encode(value: &impl Coded) -> Vec<u8> {
+    let mut bytes = vec![FORMAT];
+    value.write(&mut bytes);
+    bytes
+}
+
+pub(super) fn not_looked_up() -> RuleError {
+    RuleError::store_unavailable("it has given no current response")
+}
+
+impl RuleError {
+    /// The error of a call that needs the record store.
+    pub fn store_unavailable(cause: &str) -> Self {
+        Self::new(RuleErrorCode::StoreUnavailable, format!("this call needs the record store, but {cause}"))
+    }
+}
+
+impl Rejection {
+    /// Whether the transaction has changed nothing, and may succeed with new lookups.
+    pub fn needs_lookup(&self) -> bool {
+        match self {
+            Self::At { reason, .. } => reason.needs_lookup(),
+            other => matches!(other, Self::Refused(it) if it.code == RuleErrorCode::StoreUnavailable),
+        }
+    }
+}
+
+impl StoredSlot {
+    fn decode(bytes: &[u8], name: &NameHash) -> Result<Self, RuleError> {
+        let stored = decode_all::<Self>(bytes, FORMAT, "a stored slot").ok().filter(|it| it.slot.name == *name);
+        stored.ok_or_else(|| RuleError::store_unavailable("the row of this key is damaged"))
+    }
+
+    fn into_live(self, now: LogTime) -> Option<Self> {
+        Some(Self { slot: self.slot.as_of(now)?, ..self })
+    }
+}
+
+// ---- Lookups ----
+
+/// The records that the conditions among these compares are about.
+fn compared_names(compares: &[Compare]) -> impl Iterator<Item = Vec<u8>> {
+    compares.iter().filter_map(|it| if let CompareTarget::Condition(it) = &it.target { name_in(it) } else { None })
+}
+
+fn name_in(condition: &Condition) -> Option<Vec<u8>> {
+    match condition {
+        Condition::NotDone(name) | Condition::AttemptValid(HeldAttempt { name, .. }) => Some(name.object_name()),
+        _ => None,
+    }
+}
+
+/// Collects the names of the records that an operation may read.
+fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
+    let name_of = |key: WorkKey| key.name.as_bytes().to_vec();
+    match op {
+        Op::Require(condition) => names.extend(name_in(condition)),
+        Op::Txn(sub) => {
+            names.extend(compared_names(&sub.compares));
+            sub.then.iter().chain(&sub.otherwise).for_each(|op| collect_names(op, names));
+        }
+        Op::Call(logged) => match &logged.call {
+            Call::IdempotencyBegin(v1::IdempotencyBeginRequest { scope, key, .. })
+            | Call::IdempotencyOnce(v1::IdempotencyOnceRequest { scope, key, .. })
+            | Call::IdempotencyDelete(v1::IdempotencyDeleteRequest { scope, key, .. })
+            | Call::IdempotencyHeartbeat(v1::IdempotencyHeartbeatRequest { scope, key, .. })
+            | Call::IdempotencyCheckpoint(v1::IdempotencyCheckpointRequest { scope, key, .. })
+            | Call::IdempotencyComplete(v1::IdempotencyCompleteRequest { scope, key, .. })
+            | Call::IdempotencyFail(v1::IdempotencyFailRequest { scope, key, .. })
+            | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest { scope, key, .. }) => {
+                names.push(object_name(scope, key));
+            }
+            Call::JobEnqueue(it) => {
+                names.extend(it.jobs.iter().filter_map(|job| WorkKey::in_queue(&it.queue, &job.key)).map(name_of));
+            }
+            Call::Reserve(v1::ReserveRequest { pool, key, .. })
+            | Call::PoolReturn(v1::PoolReturnRequest { name: pool, key, .. }) => {
+                names.extend(WorkKey::in_pool(pool, key).map(name_of));
+            }
+            _ => {}
+        },
+        _ => {}
+    }
+}
+
+impl Machine {
+    fn store(&self) -> Option<&StoreState> {
+        self.objects.indexes.records.store.as_deref().filter(|store| !store.is_detached)
+    }
+
+    fn is_store_detached(&self) -> bool {
+        self.objects.indexes.records.store.as_ref().is_some_and(|store| store.is_detached)
+    }
+
+    /// Makes a state that is being restored at `revision` wait for a claim.
+    pub(crate) fn release_store(&mut self, revision: Revision) {
+        let Some(mut store) = self.store().cloned() else { return };
+        store.writers.clear();
+        store.lost_periods.insert(0, (self.revision, revision));
+        store.lost_periods.truncate(EPOCHS_MAX);
+        self.objects.set(&ObjectKey::global::<StoreState>(""), Some(store.into_object()));
+    }
+
+    /// Whether a restore has lost this revision, so that only the store can know of it.
+    pub(super) fn is_in_lost_period(&self, revision: Revision) -> bool {
+        self.store().is_some_and(|store| store.lost_periods.iter().any(|it| it.0 < revision && revision < it.1))
+    }
+
+    /// Whether the cluster uses a record store.
+    pub fn has_store(&self) -> bool {
+        self.store().is_some()
+    }
+
+    /// The revision up to which records have left the members. While it is zero, no call needs the
+    /// store.
+    pub fn dropped_to_store(&self) -> Revision {
+        self.store().map_or(Revision(0), |store| store.dropped)
+    }
+
+    /// Whether the records of a file must be read from the store. Their stubs name file zero.
+    pub fn is_in_store(&self, file: u64) -> bool {
+        file.max(1) <= self.dropped_to_store().0
+    }
+
+    /// About how many records only the store has, and their size in bytes.
+    pub fn stored_records(&self) -> (u64, u64) {
+        self.objects.indexes.records.stored
+    }
+
+    /// The sorted names to look up before a transaction is proposed. `None` if it can never need a
+    /// lookup. A retry includes the names in memory, because they may leave it while it runs.
+    pub fn names_to_look_up(&self, txn: &Txn, is_retry: bool) -> Option<Vec<NameHash>> {
+        let dropped = self.store()?.dropped;
+        let mut names = compared_names(&txn.compares).collect();
+        txn.then.iter().chain(&txn.otherwise).for_each(|op| collect_names(op, &mut names));
+        let keys = names.iter().map(|name| ObjectKey::of::<IdempotencyRecord>(txn.namespace, name));
+        let keys = keys.filter(|key| dropped.0 > 0 && (is_retry || self.needs_lookup(key)));
+        let mut hashes: Vec<NameHash> = keys.map(|key| short_hash(key.as_bytes())).collect();
+        hashes.sort_unstable();
+        hashes.dedup();
+        (!names.is_empty()).then_some(hashes)
+    }
+
+    fn needs_lookup(&self, key: &ObjectKey) -> bool {
+        !self.objects.indexes.open_keys.contains_key(key) && self.record(key, &[]).is_err()
+    }
+
+    /// Refuses compares whose records are not known, because a compare can only hold or fail.
+    pub(super) fn check_compared_records(
+        &self,
+        txn: &Txn,
+        compares: &[Compare],
+        branches: [&[Op]; 2],
+    ) -> Result<(), RuleError> {
+        for name in compared_names(compares) {
+            self.record(&ObjectKey::of::<IdempotencyRecord>(txn.namespace, &name), &txn.lookups)?;
+        }
+        branches.into_iter().flatten().try_for_each(|op| match op {
+            Op::Txn(sub) => self.check_compared_records(txn, &sub.compares, [&sub.then, &sub.otherwise]),
+            _ => Ok(()),
+        })
+    }
+
+    /// Whether a mark was written in this state's own history. That of the open writer may be ahead
+    /// of a follower.
+    fn is_own_mark(&self, writer: u64, mark: Revision) -> bool {
+        let known = self.store().and_then(|store| store.writers.iter().rfind(|it| it.id == writer));
+        known.is_some_and(|it| it.end.is_none_or(|end| mark <= end))
+    }
+
+    /// Whether the store had everything that has left this state, when it had this mark.
+    fn is_current_mark(&self, writer: u64, mark: Revision) -> bool {
+        self.is_own_mark(writer, mark) && mark >= self.dropped_to_store()
+    }
+
+    fn row_change(&self, name: &NameHash) -> Option<&RowChange> {
+        self.objects.get(&row_change_key(name))
+    }
+
+    /// The slot of a record that is neither in memory nor in a file. `lookups` are sorted by name.
+    pub(super) fn stored_slot(
+        &self,
+        key: &ObjectKey,
+        lookups: &[StoreLookup],
+    ) -> Result<Option<StoredSlot>, RuleError> {
+        if !self.has_store() || is_step(key) {
+            return Ok(None);
+        }
+        let name = short_hash(key.as_bytes());
+        if self.dropped_to_store().0 == 0 || self.row_change(&name).is_some() {
+            return self.slot_of_row(key.namespace(), &name, None);
+        }
+        let lookup = lookups.get(lookups.partition_point(|it| it.name < name));
+        let lookup = lookup.filter(|it| it.name == name && self.is_current_mark(it.writer, it.mark));
+        self.slot_of_row(key.namespace(), &name, lookup.ok_or_else(not_looked_up)?.slot.as_deref())
+    }
+
+    /// What remains of a row's slot after its row change and its expiry.
+    fn slot_of_row(
+        &self,
+        namespace: NamespaceId,
+        name: &NameHash,
+        row: Option<&[u8]>,
+    ) -> Result<Option<StoredSlot>, RuleError> {
+        let stored = match self.row_change(name) {
+            Some(change) => change.slot.as_deref().cloned(),
+            None => row.map(|bytes| StoredSlot::decode(bytes, name)).transpose()?,
+        };
+        Ok(stored.filter(|it| *it.namespace == *self.namespace_name(namespace)).and_then(|it| it.into_live(self.stamp)))
+    }
+
+    /// The writer under which the current leader copies.
+    fn open_writer(&self) -> Option<u64> {
+        self.store()?.writers.last().filter(|it| it.end.is_none() && it.term == self.position.term).map(|it| it.id)
+    }
+
+    pub(crate) fn has_writer_of_old_term(&self) -> bool {
+        let last = self.store().and_then(|store| store.writers.last());
+        last.is_some_and(|it| it.end.is_none() && it.term != self.position.term)
+    }
+}
+
+// ---- Changes of rows ----
+
+/// Adds a slot to the sums of the moments when its key and its result expire. These are rounded up
+/// by at most 1/16 of the retention, which leaves a few dozen sums for each retention.
+fn add_to_sums(sums: &mut BTreeMap<LogTime, [i64; 3]>, slot: &RecordSlot, algorithm: &str, sign: i64) {
+    let key_bytes = slot.without_result().disk_bytes();
+    let parts = [
+        (slot.retention_ms.max(slot.key_retention_ms), [1, u64::from(!is_work_key(algorithm.as_bytes())), key_bytes]),
+        (slot.retention_ms, [0, 0, slot.disk_bytes() - key_bytes]),
+    ];
+    for (ms, amounts) in parts {
+        let until = slot.at.plus(ms).0.checked_next_multiple_of((ms / 32).next_power_of_two());
+        let sum = sums.entry(LogTime(until.unwrap_or(u64::MAX))).or_default();
+        sum.iter_mut().zip(amounts).for_each(|(sum, amount)| *sum += sign * amount.cast_signed());
+    }
+}
+
+impl Commit<'_> {
+    /// Extends the row of a record to the retention of `stub`, or removes it. Call this before the
+    /// record or its slot changes. `stays` means that the key will have a record in memory.
+    pub(super) fn change_row(&mut self, key: &ObjectKey, stub: Option<&IdempotencyRecord>, stays: bool) {
+        let m = &*self.m;
+        if !m.has_store() {
+            return;
+        }
+        let with_names = |slot, algorithm: &str| {
+            let namespace = m.namespace_name(key.namespace()).into();
+            StoredSlot { slot, algorithm: algorithm.into(), namespace }.into_live(m.stamp)
+        };
+        let in_file = m.objects.indexes.records.find(key);
+        let old = match (in_file, m.objects.get::<IdempotencyRecord>(key).map(|it| &it.state)) {
+            (Some((_, file, slot)), _) => with_names(*slot, file.algorithm_of(slot)),
+            // Only a correction is in memory while its key has a row.
+            (None, Some(RecordState::Open(open))) => open.corrects.as_deref().and_then(|first| {
+                let (slot, algorithm) = (RecordSlot::of_stub(key, first)?, first.fingerprint().unwrap_or_default());
+                m.stored_slot(key, &[]).ok().flatten().or_else(|| with_names(slot, &algorithm.algorithm))
+            }),
+            (None, Some(RecordState::Done(_))) => None,
+            // Only the end of a job or a hold has no lookup. It had one when the work began.
+            (None, None) => m.stored_slot(key, &self.txn.lookups).ok().flatten(),
+        };
+        let Some(old) = old else { return };
+        let new = stub.map(|stub| StoredSlot { slot: old.slot.extended(stub), ..old.clone() });
+        if new.as_ref() == Some(&old) && (stays || in_file.is_some()) {
+            return;
+        }
+        if in_file.is_none() {
+            let mut sums = BTreeMap::new();
+            add_to_sums(&mut sums, &old.slot, &old.algorithm, -1);
+            new.iter().for_each(|new| add_to_sums(&mut sums, &new.slot, &new.algorithm, 1));
+            self.change_sums(key.namespace(), sums);
+        }
+        self.put_object(&row_change_key(&old.slot.name), RowChange { at: self.at, slot: new.map(Box::new) });
+    }
+
+    /// Removes a record, and any row that its key may have, without a lookup.
+    pub(super) fn erase_record(&mut self, key: &ObjectKey) {
+        self.set_record(key, None);
+        if self.m.dropped_to_store().0 > 0 && !is_step(key) {
+            self.put_object(&row_change_key(&short_hash(key.as_bytes())), RowChange { at: self.at, slot: None });
+        }
+    }
+
+    fn change_sums(&mut self, namespace: NamespaceId, changes: BTreeMap<LogTime, [i64; 3]>) {
+        for (until, [records, listed, bytes]) in changes {
+            let key = ObjectKey::of::<StoredSum>(namespace, &until.0.to_be_bytes());
+            let old = self.object::<StoredSum>(&key).cloned().unwrap_or_default();
+            // The rows of a period that a restore has lost were never added.
+            let new = StoredSum {
+                until,
+                records: old.records.saturating_add_signed(records),
+                listed: old.listed.saturating_add_signed(listed),
+                bytes: old.bytes.saturating_add_signed(bytes),
+            };
+            self.set_object_silently(&key, (new.records + new.bytes > 0).then(|| new.into_object()));
+        }
+    }
+
+    // ---- Operations ----
+
+    fn set_store(&mut self, store: StoreState) {
+        self.set_object_silently(&ObjectKey::global::<StoreState>(""), Some(store.into_object()));
+    }
+
+    /// Ends the open writer. It must run before the first change of the next term.
+    pub(crate) fn end_writer(&mut self) {
+        let Some(mut store) = self.m.store().cloned() else { return };
+        store.writers.last_mut().into_iter().for_each(|it| it.end = Some(self.base));
+        self.set_store(store);
+    }
+
+    pub(crate) fn store_op(&mut self, op: &StoreOp) -> Result<(), RuleError> {
+        let (old, term) = (self.m.store().cloned(), self.m.position.term);
+        let new_writer = |id| StoreWriter { id, term, end: None };
+        let store = match (op, old) {
+            (&StoreOp::BeginWriter { writer, .. }, None) if !self.m.is_store_detached() => {
+                StoreState { epochs: vec![writer], writers: vec![new_writer(writer)], ..StoreState::default() }
+            }
+            (StoreOp::BeginWriter { writer, in_use }, Some(mut store)) if !store.writers.is_empty() => {
+                if self.m.open_writer().is_some() {
+                    return Ok(());
+                }
+                if store.writers.len() >= WRITERS_MAX {
+                    store.writers.remove(store.writers.iter().position(|it| !in_use.contains(&it.id)).unwrap_or(0));
+                }
+                store.writers.push(new_writer(*writer));
+                store
+            }
+            (StoreOp::Reached { member }, Some(mut store)) => {
+                store.reached.retain(|it| it != member && self.m.member(*it).is_some_and(|it| it.is_live()));
+                store.reached.push(*member);
+                store
+            }
+            (&StoreOp::Drop { writer, revision }, Some(mut store))
+                if self.m.open_writer() == Some(writer) && store.dropped < revision && revision <= self.base =>
+            {
+                self.drop_to_store(revision);
+                // The stores of earlier epochs lack what has just been dropped.
+                store.epochs.truncate(1);
+                StoreState { dropped: revision, ..store }
+            }
+            (&StoreOp::Claim { epoch, mark, was_empty }, old)
+                if self.m.dropped_to_store().0.max(1) == mark.0.max(1) =>
+            {
+                if was_empty {
+                    self.remove_sums();
+                }
+                let old = old.unwrap_or_default();
+                StoreState {
+                    dropped: mark,
+                    epochs: [epoch].into_iter().chain(old.epochs).take(EPOCHS_MAX).collect(),
+                    writers: vec![new_writer(epoch)],
+                    lost_periods: old.lost_periods,
+                    has_uncounted: !was_empty,
+                    ..StoreState::default()
+                }
+            }
+            (StoreOp::Detach { .. }, None) => return Ok(()),
+            (&StoreOp::Detach { accept_loss }, Some(store)) => self.detach_store(&store, accept_loss)?,
+            _ => {
+                return Err(RuleError::new(
+                    RuleErrorCode::Conflict,
+                    "the record store has changed meanwhile: try again",
+                ));
+            }
+        };
+        self.set_store(store);
+        Ok(())
+    }
+
+    fn drop_to_store(&mut self, revision: Revision) {
+        let items = self.m.objects.indexes.records.items_after(Revision(0)).take_while(|it| it.0 <= revision);
+        for (_, item) in items.cloned().collect::<Vec<_>>() {
+            let key = item.key();
+            let Some(file) = self.object::<RecordFile>(&key) else {
+                self.set_object_silently(&key, None);
+                continue;
+            };
+            let mut sums = BTreeMap::new();
+            for slot in file.slots.iter().filter_map(|slot| slot.as_of(self.m.stamp)) {
+                add_to_sums(&mut sums, &slot, file.algorithm_of(&slot), 1);
+            }
+            self.change_sums(key.namespace(), sums);
+            self.set_file(&key, &[], Vec::new());
+        }
+    }
+
+    fn remove_sums(&mut self) {
+        for key in self.m.objects.indexes.records.sums.iter().cloned().collect::<Vec<_>>() {
+            self.set_object_silently(&key, None);
+        }
+    }
+
+    fn detach_store(&mut self, store: &StoreState, accept_loss: bool) -> Result<StoreState, RuleError> {
+        let records = self.m.stored_records().0;
+        if (records > 0 || store.has_uncounted) && !accept_loss {
+            let subject = if records > 0 {
+                format!("about {records} records")
+            } else {
+                "records from before the last claim may".to_owned()
+            };
+            let reason = format!(
+                "{subject} exist only in the record store, and their work would run again: keep the store, or give them up with `tenure store detach --accept-loss`"
+            );
+            return Err(RuleError::new(RuleErrorCode::Conflict, reason));
+        }
+        let items = self.m.objects.indexes.records.items_after(Revision(0));
+        let changes = items.filter(|it| matches!(it.1, StoreItem::RowChange(_))).map(|it| it.1.key());
+        for key in changes.collect::<Vec<_>>() {
+            self.set_object_silently(&key, None);
+        }
+        self.remove_sums();
+        Ok(StoreState { is_detached: true, ..StoreState::default() })
+    }
+}
