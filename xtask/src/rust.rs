@@ -62,6 +62,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     SIM.named("members/alone").with_args("member --seeds 2000"),
     SIM.named("members/cluster").with_args("cluster --seeds 10000"),
     SIM.named("members/records").with_args("records --seeds 2000"),
+    SIM.named("members/store").with_args("store --seeds 2000"),
     SIM.named("members/records-crash").with_args("records-crash --seeds 4000"),
     SIM.named("members/disks").with_args("disks --seeds 2000"),
     SIM.named("members/wipes").with_args("wipes --seeds 2000"),

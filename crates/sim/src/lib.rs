@@ -6,6 +6,7 @@
 //!   every kind of fault. `disk` is the data directory of each member. `oracle` has the checks.
 //! - `lists` applies random log entries to the state machine and to `model`, a naive second
 //!   implementation.
+//! - `store` hands records over to a record store that fails, and compares every reply.
 //! - `fuzz` mutates bytes for every decoder. `malicious_peer` sends members messages that no
 //!   correct member sends.
 //!
@@ -26,5 +27,6 @@ pub mod malicious_peer;
 pub mod model;
 pub mod oracle;
 pub mod random;
+pub mod store;
 pub mod trace;
 pub mod world;

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use tenure_sim::trace::Counts;
 use tenure_sim::world::{self, Options};
-use tenure_sim::{fuzz, lists, malicious_peer};
+use tenure_sim::{fuzz, lists, malicious_peer, store};
 
 /// Simulates Tenure with faults, and checks that it keeps its promises
 #[derive(clap::Parser)]
@@ -81,10 +81,12 @@ enum Case {
     Wipes,
     /// A cluster whose majority returns from old copies of its disks
     Rollback,
+    /// A state whose records move to a record store that lags, fails, and loses writes
+    Store,
 }
 
 /// For each test case: the number of fixed seeds, and the number of seeds that vary with the code.
-const SEEDS: [(Case, u64, u64); 15] = [
+const SEEDS: [(Case, u64, u64); 16] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -100,6 +102,7 @@ const SEEDS: [(Case, u64, u64); 15] = [
     (Case::Disks, 50, 10),
     (Case::Wipes, 50, 10),
     (Case::Rollback, 40, 10),
+    (Case::Store, 80, 20),
 ];
 
 impl Case {
@@ -113,6 +116,7 @@ impl Case {
             // The seed selects one of four scenarios, and the disk call at which the power fails.
             Self::Crash => simulate(seed % 4, Options { die_at: Some(seed / 4), ..alone }),
             Self::List => lists::run(seed, verbose),
+            Self::Store => store::run(seed, verbose, None),
             Self::Fuzz => fuzz::run(seed, verbose),
             Self::MaliciousPeer => malicious_peer::run(seed, verbose),
             Self::Cluster => simulate(seed, cluster),

@@ -1,0 +1,706 @@
+//! Hands records over to a record store that lags, fails, loses writes, and is swapped.
+//!
+//! Two states get the same calls. One copies and drops its records after a few entries, and the
+//! other keeps them all in memory. The first may refuse a call for want of the store. Every other
+//! reply, list and search must be the same.
+//!
+//! Lookups, batches and drops take effect late, and in any order. The store is a map. Half of its
+//! buckets, or all, can return to an old copy. The cluster changes its term, is restored, and
+//! returns to an old disk image. A key that changed in such a lost period is not used again, unless
+//! the backup has it in a file.
+//!
+//! # Limits
+//!
+//! There is one log and no network: `tests/store` has real members and a real database.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
+use tenure_machine::v1::idempotency_fail_request::How;
+use tenure_machine::*;
+
+use crate::random::Random;
+use crate::trace::{Counts, Trace};
+
+const NS: NamespaceId = NamespaceId::DEFAULT;
+const STEPS: usize = 1_500;
+const MINUTE: u64 = 60_000;
+/// A retention that outlasts the run.
+const DAY: u64 = 86_400_000;
+
+/// A planted break of one rule of `docs/design/0012-record-store.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreBug {
+    /// Rule 1: a batch is written whatever the marks are.
+    NoCompareAndSet,
+    /// Rule 2: copying continues from `dropped`, although the store is behind it.
+    SkipGap,
+    /// Rule 3: records are dropped before the store has them.
+    DropEarly,
+    /// Rule 3: a deletion leaves the members without being copied.
+    LoseDeletion,
+    /// Rule 4: the row and the mark come from two snapshots.
+    SeparateMark,
+    /// Rule 5: a lookup counts however old its mark is.
+    TrustOldMark,
+    /// Rule 6: a claim does not lower the marks.
+    KeepMarks,
+    /// Rule 6: the old cluster still recognises the marks after a claim.
+    NoFence,
+    /// Expired rows are deleted before all extensions are copied.
+    SweepEarly,
+}
+
+macro_rules! message {
+    ($message:ident $(, $field:ident: $value:expr)*) => {
+        v1::$message { $($field: $value.into(),)* ..Default::default() }
+    };
+}
+
+#[derive(Clone, Default)]
+struct MapStore {
+    marks: Marks,
+    rows: BTreeMap<NameHash, (RowSlot, RowContents)>,
+}
+
+impl MapStore {
+    fn read(&self, query: &StoreQuery) -> StoreRows {
+        let mut rows: Vec<_> = self.rows.iter().map(|(name, (slot, it))| (name, slot, it)).collect();
+        match query {
+            StoreQuery::Marks => rows.clear(),
+            StoreQuery::Slots(names) | StoreQuery::Records(names) => rows.retain(|row| names.contains(row.0)),
+            StoreQuery::Positions { ranges, limit, .. } => {
+                rows.retain(|row| ranges.iter().any(|range| range.contains(&row.2.position)));
+                rows.sort_by_key(|row| row.2.position);
+                rows.truncate(*limit);
+            }
+            StoreQuery::NextFile { scope, files, .. } => {
+                rows.retain(|(.., it)| {
+                    files.contains(&it.file) && it.scope.is_some() && scope.or(it.scope) == it.scope
+                });
+                let first = rows.iter().map(|row| row.2.file).min();
+                rows.retain(|row| Some(row.2.file) == first);
+            }
+        }
+        let rows = rows.into_iter().map(|(&name, slot, it)| {
+            let RowContents { position, file, record, result, .. } = it.clone();
+            let result = result.filter(|_| matches!(query, StoreQuery::Records(_)));
+            (name, StoredRow { name, slot: slot.encoded.clone(), position, file, record, result })
+        });
+        StoreRows { marks: self.marks.clone(), rows: rows.collect() }
+    }
+
+    fn accepts(&self, batch: &StoreBatch) -> bool {
+        batch.marks.iter().all(|(bucket, (old, _))| self.marks.get(bucket) == old.as_ref())
+    }
+
+    fn write(&mut self, batch: StoreBatch) {
+        self.marks.extend(batch.marks.into_iter().map(|(bucket, (_, new))| (bucket, new)));
+        for (name, write) in batch.rows {
+            match write {
+                RowWrite::Put(slot, contents) => drop(self.rows.insert(name, (slot, contents))),
+                RowWrite::Update(slot) => drop(self.rows.entry(name).and_modify(|row| row.0 = slot)),
+                RowWrite::Delete => drop(self.rows.remove(&name)),
+            }
+        }
+        self.rows.retain(|_, (slot, contents)| {
+            contents.result.take_if(|_| slot.result_expires <= batch.expired_by);
+            Some(slot.expires) > batch.expired_by
+        });
+    }
+
+    /// Returns the buckets from `first` on to an older copy.
+    fn fail_over(&mut self, mut older: Self, first: u8) {
+        self.marks.retain(|bucket, _| *bucket < first);
+        self.marks.extend(older.marks.split_off(&first));
+        self.rows.retain(|name, _| bucket_of(name) < first);
+        self.rows.extend(older.rows.into_iter().filter(|(name, _)| bucket_of(name) >= first));
+    }
+}
+
+/// A state with its record files.
+#[derive(Default)]
+struct State {
+    machine: Machine,
+    files: BTreeMap<u64, Vec<FinishedRecord>>,
+}
+
+impl State {
+    /// Applies an entry from its bytes, as a replay does.
+    fn apply(&mut self, (term, stamp): (u64, u64), txn: Option<Txn>) -> Option<Reply> {
+        let batch = Batch { stamp: LogTime(stamp), txns: Vec::from_iter(txn), ..Batch::default() };
+        let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(term) };
+        let mut out = ApplyOutput::default();
+        self.machine.apply_encoded(at, &batch.encode(), &mut out).expect("the entry is valid");
+        for (file, encoded) in out.archived {
+            self.files.insert(file, encoded.iter().filter_map(|it| FinishedRecord::decode(it)).collect());
+        }
+        self.files.retain(|file, _| self.machine.record_file(*file).is_some());
+        out.replies.pop().map(|(_, reply)| reply)
+    }
+
+    fn copy_by_snapshot(&mut self) -> Self {
+        let mut loader = SnapshotLoader::default();
+        self.machine.snapshot_begin();
+        while let Some(block) = self.machine.snapshot_next(usize::MAX) {
+            loader.push(&block).expect("the block is valid");
+        }
+        Self { machine: loader.finish().expect("the snapshot is valid"), files: self.files.clone() }
+    }
+
+    fn records(
+        &self,
+        refs: impl IntoIterator<Item = RecordRef>,
+        store: &MapStore,
+    ) -> Result<Vec<FinishedRecord>, RuleError> {
+        let mut records = Vec::new();
+        for at in refs {
+            match self.files.get(&at.file) {
+                Some(file) => records.extend(file.iter().filter(|it| it.name == at.name).cloned()),
+                None => records
+                    .extend(self.machine.records_in(&store.read(&StoreQuery::Records(vec![at.name])), &[at.name])?),
+            }
+        }
+        Ok(records)
+    }
+
+    /// One page of a read, completed as the API does it.
+    fn read(&self, query: &Query, store: &MapStore) -> Result<QueryReply, RuleError> {
+        let view = QueryContext::new(&self.machine, NS);
+        let stored = view.store_query(query).map(|wanted| store.read(&wanted));
+        let mut reply = query.run(&QueryContext { stored: stored.as_ref(), ..view })?;
+        match (query, &mut reply) {
+            (_, QueryReply::IdempotencyGet(v1::IdempotencyGetReply { record: Some(record), .. })) => {
+                if let Some(at) = RecordRef::of(record.result.as_ref()) {
+                    at.resolve(record, &self.records([at], store)?, &self.machine);
+                }
+            }
+            (Query::IdempotencyList(list), QueryReply::IdempotencyList(page)) => {
+                while let Some(file) = file_of_page(list, page) {
+                    *page = match view.store_query_of_page(list, page) {
+                        Some(wanted) => QueryContext { stored: Some(&store.read(&wanted)), ..view }.list_stored(
+                            list,
+                            page.clone(),
+                            &wanted,
+                        )?,
+                        None => view.list_archived(list, page.clone(), &self.files[&file]),
+                    };
+                }
+            }
+            (Query::Search(search), QueryReply::Search(page)) => {
+                let records =
+                    self.records(page.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())), store)?;
+                view.finish_search(search, page, &records)?;
+            }
+            _ => {}
+        }
+        Ok(reply)
+    }
+}
+
+/// A reply, without the details that the stub of an archived record lacks.
+fn describe(result: &Result<TxnReply, Rejection>) -> String {
+    match result {
+        Err(Rejection::At { reason, .. }) => describe(&Err((**reason).clone())),
+        Err(Rejection::Refused(error)) => {
+            format!(
+                "{:?} {:?}",
+                error.code,
+                Vec::from_iter(error.facts.iter().filter(|it| !["size", "sha256"].contains(&&*it.0)))
+            )
+        }
+        other => format!("{other:?}"),
+    }
+}
+
+/// What the caller of one key has last received.
+#[derive(Clone, Default)]
+struct Caller {
+    attempt: u64,
+    job: (String, u64),
+    hold: (u64, u64),
+}
+
+/// Something that is under way.
+enum Delayed {
+    Call(u64, Txn),
+    Batch(StoreBatch),
+    /// With the store that it was planned for.
+    Drop(StoreOp, MapStore),
+}
+
+struct Backup {
+    subject: State,
+    reference: State,
+    complete: MapStore,
+    changed_keys: BTreeSet<u64>,
+}
+
+#[derive(Default)]
+struct Simulation {
+    random: Random,
+    trace: Trace,
+    counts: Counts,
+    bug: Option<StoreBug>,
+    window: u64,
+    /// The term and the log time.
+    now: (u64, u64),
+    subject: State,
+    reference: State,
+    store: MapStore,
+    replica: MapStore,
+    /// A copy that has everything that was dropped, from which an operator repairs the store.
+    complete: MapStore,
+    backup: Option<Backup>,
+    /// The cluster that the last restore has replaced, until the store is claimed.
+    replaced: Option<State>,
+    delayed: Vec<Delayed>,
+    keys: BTreeMap<u64, Caller>,
+    next_key: u64,
+}
+
+/// Runs one seed.
+///
+/// # Errors
+/// The first difference between the two states.
+pub fn run(seed: u64, verbose: bool, bug: Option<StoreBug>) -> Result<Counts, String> {
+    let mut sim = Simulation { random: Random::new(seed), trace: Trace::new(verbose), bug, ..Simulation::default() };
+    let (attach_at, keys) = (sim.random.index(200), sim.random.between(4, 20) as usize);
+    sim.window = *sim.random.pick(&[0, 0, 2, 8]);
+    sim.apply_to_both(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
+    let records_per_file = Op::SetLimit { limit: Limit::RecordsPerFile, value: sim.random.between(1, 3) };
+    sim.subject.apply(sim.now, Some(Txn::of(records_per_file)));
+    for step in 0..STEPS {
+        while sim.keys.len() < keys {
+            sim.add_key();
+        }
+        if step == attach_at {
+            // The reference never archives. But with a store, a redrive restarts its key's
+            // retention.
+            sim.apply_to_both(Op::Store(StoreOp::begin_writer(0, &Marks::new())));
+        }
+        sim.step()?;
+    }
+    sim.finish()?;
+    Ok(sim.counts)
+}
+
+impl Simulation {
+    fn event(&mut self, name: &'static str) {
+        self.counts.add(name, 1);
+        self.trace.log(|| format!("{:?} at revision {}: {name}", self.now, self.subject.machine.revision()));
+    }
+
+    fn apply_to_both(&mut self, op: Op) {
+        self.align();
+        self.subject.apply(self.now, Some(Txn::of(op.clone())));
+        self.reference.apply(self.now, Some(Txn::of(op)));
+    }
+
+    /// Handles all deadlines, and brings both states to one revision, so that their tokens agree.
+    fn align(&mut self) {
+        for state in [&mut self.subject, &mut self.reference] {
+            state.apply(self.now, None);
+            while state.machine.next_deadline(0).is_some_and(|at| at.0 <= self.now.1) {
+                state.apply(self.now, None);
+            }
+        }
+        let revision = self.subject.machine.revision().max(self.reference.machine.revision());
+        for state in [&mut self.subject, &mut self.reference] {
+            while state.machine.revision() < revision {
+                state.apply(self.now, Some(Txn::of(message!(CounterAddRequest, name: "filler", delta: 1).into())));
+            }
+        }
+        // The filler may have caused a file to be written.
+        if self.subject.machine.revision() != self.reference.machine.revision() {
+            self.align();
+        }
+    }
+
+    fn add_key(&mut self) {
+        self.next_key += 1;
+        self.keys.insert(self.next_key, Caller::default());
+        self.apply_to_both(message!(PoolCreateRequest, name: self.next_key.to_string(), capacity: 1_000u64).into());
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let key = *self.random.pick(&Vec::from_iter(self.keys.keys().copied()));
+        match self.random.weighted(&[400, 150, 150, 60, 8, 25, 8, 6, 20, 5, 4, 2]) {
+            0 => {
+                let txn = self.new_txn(key);
+                let call = self.look_up(key, txn, false);
+                return self.start(call);
+            }
+            1 if !self.delayed.is_empty() => {
+                let next = self.delayed.swap_remove(self.random.index(self.delayed.len()));
+                return self.deliver(next);
+            }
+            2 => return self.lead().map_or(Ok(()), |next| self.start(next)),
+            3 => return self.compare_reads(key),
+            4 => return self.compare_lists(),
+            5 => {
+                self.now.1 += self.random.below(40_000);
+                self.align();
+            }
+            6 => self.replica = self.store.clone(),
+            7 => {
+                self.event("stores that lost writes");
+                let older = if self.random.chance(1, 4) { MapStore::default() } else { self.replica.clone() };
+                self.store.fail_over(older, *self.random.pick(&[0, BUCKETS / 2]));
+            }
+            8 => return self.repair(),
+            9 => {
+                self.now.0 += 1;
+                self.subject = self.subject.copy_by_snapshot();
+            }
+            10 => {
+                let (subject, reference) = (self.subject.copy_by_snapshot(), self.reference.copy_by_snapshot());
+                self.backup =
+                    Some(Backup { subject, reference, complete: self.complete.clone(), changed_keys: BTreeSet::new() });
+            }
+            11 => self.restore(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, next: Delayed) -> Result<(), String> {
+        if self.random.chance(4, 5) {
+            return self.deliver(next);
+        }
+        self.delayed.push(next);
+        Ok(())
+    }
+
+    fn deliver(&mut self, next: Delayed) -> Result<(), String> {
+        match next {
+            Delayed::Call(key, txn) if self.keys.contains_key(&key) => return self.call(key, txn),
+            Delayed::Batch(batch) if self.store.accepts(&batch) || self.bug == Some(StoreBug::NoCompareAndSet) => {
+                self.event("batches");
+                self.store.write(batch);
+            }
+            Delayed::Drop(op, store) => {
+                if self.propose(op) {
+                    self.event("drops");
+                    self.complete = store;
+                }
+            }
+            Delayed::Call(..) | Delayed::Batch(_) => {}
+        }
+        Ok(())
+    }
+
+    fn propose(&mut self, op: StoreOp) -> bool {
+        self.trace.log(|| format!("{op:?}"));
+        self.subject.apply(self.now, Some(Txn::of(Op::Store(op)))).is_some_and(|reply| reply.result.is_ok())
+    }
+
+    // ---- Callers ----
+
+    fn new_op(&mut self, number: u64) -> Op {
+        let (key, Caller { attempt, job, hold }) = (&number.to_string(), self.keys[&number].clone());
+        let random = &mut self.random;
+        let retention_ms = *random.pick(&[MINUTE, MINUTE, MINUTE, 2 * MINUTE, 2 * MINUTE, 5 * MINUTE]);
+        let retention_ms = if number % 5 == 2 { DAY } else { retention_ms };
+        let content = u8::from(random.chance(1, 5));
+        let print = v1::Fingerprint { algorithm: "a".into(), digest: vec![content].into() };
+        let result = message!(IdempotencyResult, body: format!("{:0300}", random.u32()), replaceable: number % 5 != 3 && random.coin());
+        match (number % 5, random.below(10)) {
+            (0, ..3) => {
+                let job = message!(NewJob, key: key, payload: content.to_string(), key_retention_ms: retention_ms);
+                message!(EnqueueRequest, queue: key, jobs: [job]).into()
+            }
+            (0, 3..=5) => message!(ReceiveRequest, queues: [key.clone()]).into(),
+            (0, 6) => message!(AckRequest, receipts: [message!(JobReceipt, id: job.0, token: job.1)]).into(),
+            (0, 7) => message!(NackRequest, id: job.0, token: job.1, dead: true).into(),
+            // After an earlier redrive, the reference would keep the key beyond its retention.
+            (0, 8) if self.subject.machine.has_store() => message!(RedriveRequest, queue: key).into(),
+            (0, _) => message!(PurgeRequest, queue: key, confirm: key).into(),
+            (1, ..6) => message!(ReserveRequest, pool: key, key: key, quantity: 1 + content, key_retention_ms: retention_ms).into(),
+            (1, 6 | 7) => message!(ReservationConfirmRequest, pool: key, id: hold.0, token: hold.1).into(),
+            (1, _) => message!(PoolReturnRequest, name: key, key: key, quantity: 1u64).into(),
+            (_, ..3) => {
+                // Not with corrections: those keep an expired result in memory, but not on disk.
+let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } else { 0 };
+                let begin = message!(IdempotencyBeginRequest, key: key, fingerprint: print, retention_ms: retention_ms);
+                v1::IdempotencyBeginRequest { key_retention_ms, ..begin }.into()
+            }
+            (_, 3..=5) => message!(IdempotencyCompleteRequest, key: key, attempt: attempt, result: result).into(),
+            (_, 6 | 7) => message!(IdempotencyOnceRequest, key: key, fingerprint: print, result: result, retention_ms: retention_ms).into(),
+            (_, 8) => {
+                let how = random.pick(&[How::NothingRan(true), How::Retryable(true)]).clone();
+                message!(IdempotencyFailRequest, key: key, attempt: attempt, how: how).into()
+            }
+            _ => message!(IdempotencyDeleteRequest, key: key).into(),
+        }
+    }
+
+    fn new_txn(&mut self, key: u64) -> Txn {
+        let (mut then, not_done) =
+            (vec![self.new_op(key)], Box::new(Condition::NotDone(RecordName::new("", &key.to_string()))));
+        match self.random.below(16) {
+            0 if key % 5 > 1 => then.push(self.new_op(key)),
+            1 => then.insert(0, Op::Require(not_done)),
+            2 => {
+                let (span, target) = (Span::one(Key::from_bytes(b"")), CompareTarget::Condition(not_done));
+                let compares = vec![Compare { span, relation: Relation::Equal, target }];
+                then = vec![Op::Txn(Box::new(SubTxn { compares, then, otherwise: Vec::new() }))];
+            }
+            _ => {}
+        }
+        Txn { then, request: self.random.coin().then(|| RequestId::Uuid(self.random.bytes())), ..Txn::default() }
+    }
+
+    /// The primary, a replica that lags, or nothing for a store that is down.
+    fn pick_store(&mut self) -> MapStore {
+        match self.random.below(10) {
+            0 => MapStore::default(),
+            1 => self.replica.clone(),
+            _ => self.store.clone(),
+        }
+    }
+
+    fn look_up(&mut self, key: u64, txn: Txn, is_retry: bool) -> Delayed {
+        let names = self.subject.machine.names_to_look_up(&txn, is_retry).unwrap_or_default();
+        let mut rows = self.pick_store().read(&StoreQuery::Slots(names.clone()));
+        if self.bug == Some(StoreBug::SeparateMark) && !rows.marks.is_empty() {
+            rows.marks = self.store.marks.clone();
+        }
+        Delayed::Call(key, Txn { lookups: rows.lookups(&names), ..txn })
+    }
+
+    fn call(&mut self, key: u64, mut txn: Txn) -> Result<(), String> {
+        self.align();
+        if self.bug == Some(StoreBug::TrustOldMark) {
+            txn.lookups.iter_mut().for_each(|it| it.mark = it.mark.max(self.subject.machine.dropped_to_store()));
+        }
+        let mut reply = self.subject.apply(self.now, Some(txn.clone())).ok_or("no reply")?;
+        self.trace.log(|| format!("{:?} {:?} {:?}\n  -> {}", self.now, txn.then, txn.lookups, describe(&reply.result)));
+        if reply.result.as_ref().is_err_and(Rejection::needs_lookup) {
+            self.event("calls without a valid lookup");
+            let retry = self.look_up(key, txn, true);
+            self.delayed.push(retry);
+            return Ok(());
+        }
+        self.counts.add("calls that found a row", txn.lookups.iter().any(|it| it.slot.is_some()).into());
+        self.backup.iter_mut().for_each(|backup| _ = backup.changed_keys.insert(key));
+        let expected = self.reference.apply(self.now, Some(Txn { lookups: Vec::new(), ..txn })).ok_or("no reply")?;
+        if let Ok(TxnReply { results, .. }) = &expected.result
+            && let Some(OpReply::Call(call)) = results.last()
+        {
+            let caller = self.keys.entry(key).or_default();
+            match &**call {
+                CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
+                    result: Some(BeginResult::Granted(it)),
+                    ..
+                }) => {
+                    caller.attempt = it.attempt;
+                }
+                CallReply::JobReceive(it) => it.jobs.iter().for_each(|job| caller.job = (job.id.clone(), job.token)),
+                CallReply::Reserve(it) => caller.hold = (it.id, it.token),
+                _ => {}
+            }
+        }
+        // A transaction that replays a record and deletes it cannot read the result any more.
+        let is_resolvable = reply.is_of_single_call() || reply.record_refs().is_empty();
+        let (Ok(records), true) = (self.subject.records(reply.record_refs(), &self.store), is_resolvable) else {
+            return Ok(());
+        };
+        reply.resolve(&records, &self.subject.machine);
+        self.compare(&describe(&reply.result), &describe(&expected.result))
+    }
+
+    fn compare<T: PartialEq + std::fmt::Debug>(&mut self, found: &T, expected: &T) -> Result<(), String> {
+        self.counts.add("compared replies", 1);
+        if found == expected { Ok(()) } else { Err(format!("with the store: {found:?}\nwithout it: {expected:?}")) }
+    }
+
+    fn compare_reads(&mut self, key: u64) -> Result<(), String> {
+        self.align();
+        let (key, store) = (&key.to_string(), self.pick_store());
+        for query in [
+            Query::IdempotencyGet(message!(IdempotencyGetRequest, key: key)),
+            Query::JobGet(message!(JobGetRequest, queue: key, key: key)),
+            Query::Search(message!(SearchRequest, key: key)),
+        ] {
+            let [found, expected] = [&self.subject, &self.reference].map(|state| {
+                let mut reply = state.read(&query, &store).map_err(|error| error.code);
+                if let Ok(QueryReply::Search(page)) = &mut reply {
+                    page.jobs.sort_by_key(|job| job.id.clone());
+                    page.reservations.sort_by_key(|it| it.token);
+                }
+                reply
+            });
+            if found != Err(RuleErrorCode::StoreUnavailable) {
+                self.compare(&found, &expected)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the records in short pages, between which they move to the store.
+    fn compare_lists(&mut self) -> Result<(), String> {
+        self.align();
+        let mut lists = [Vec::new(), Vec::new()];
+        for (records, is_subject) in lists.iter_mut().zip([true, false]) {
+            let mut list = message!(IdempotencyListRequest, all_scopes: self.random.coin(), limit: 2);
+            loop {
+                let state = if is_subject { &self.subject } else { &self.reference };
+                let page = match state.read(&Query::IdempotencyList(list.clone()), &self.store) {
+                    Ok(QueryReply::IdempotencyList(page)) => page,
+                    _ if self.subject.machine.check_store(&self.store.marks).is_err() => return Ok(()),
+                    other => return Err(format!("a list gets {other:?}")),
+                };
+                records.extend(
+                    page.records.into_iter().filter(|it| it.key.parse().is_ok_and(|key| self.keys.contains_key(&key))),
+                );
+                list.after = page.next;
+                if list.after.is_empty() {
+                    break;
+                }
+                self.lead().map_or(Ok(()), |next| self.deliver(next))?;
+            }
+            records.sort_by_key(|it| it.key.clone());
+        }
+        self.compare(&lists[0], &lists[1])
+    }
+
+    // ---- The leader and the operator ----
+
+    fn lead(&mut self) -> Option<Delayed> {
+        let machine = Some(&self.subject.machine).filter(|it| it.has_store())?;
+        if self.bug == Some(StoreBug::SkipGap) {
+            self.store.marks.values_mut().for_each(|it| it.revision = it.revision.max(machine.dropped_to_store()));
+        }
+        if let Some(mut op) = machine.plan_drop(&self.store.marks, self.window).filter(|_| self.random.coin()) {
+            if let (StoreOp::Drop { revision, .. }, Some(StoreBug::DropEarly)) = (&mut op, self.bug) {
+                *revision = machine.revision();
+            }
+            return Some(Delayed::Drop(op, self.store.clone()));
+        }
+        let Some(mut plan) = machine.plan_copy(&self.store.marks).ok()? else {
+            let op = StoreOp::begin_writer(self.random.u64(), &self.store.marks);
+            self.propose(op);
+            return None;
+        };
+        while let Some(file) = plan.next_file() {
+            plan.add_file(&self.subject.files[&file]);
+        }
+        let mut batch = plan.into_batch();
+        match self.bug {
+            Some(StoreBug::LoseDeletion) => batch.rows.retain(|_, write| !matches!(write, RowWrite::Delete)),
+            Some(StoreBug::SweepEarly) => batch.expired_by = Some(machine.stamp()),
+            _ => {}
+        }
+        Some(Delayed::Batch(batch))
+    }
+
+    /// Follows the advice of the alarm, without accepting a loss.
+    fn repair(&mut self) -> Result<(), String> {
+        self.align();
+        if matches!(
+            self.subject.machine.check_store(&self.store.marks),
+            Err(StoreProblem::Empty | StoreProblem::Behind | StoreProblem::Overwritten)
+        ) {
+            self.event("restores of the store");
+            self.store = self.complete.clone();
+        }
+        if self.subject.machine.check_store(&self.store.marks).is_ok() {
+            return Ok(());
+        }
+        self.event("claims");
+        let planned = self.subject.machine.plan_claim(&self.store.marks, self.random.u64(), false);
+        let (mut batch, op) =
+            planned.map_err(|problem| format!("no copy of the store has the dropped records: {problem:?}"))?;
+        for (old, new) in batch.marks.values_mut() {
+            match (self.bug, old) {
+                (Some(StoreBug::KeepMarks), Some(old)) => {
+                    new.revision = old.revision.min(self.subject.machine.revision())
+                }
+                (Some(StoreBug::NoFence), Some(old)) => *new = old.clone(),
+                _ => {}
+            }
+        }
+        self.store.write(batch);
+        if self.replaced.take().is_some_and(|old| old.machine.check_store(&self.store.marks).is_ok()) {
+            return Err("the replaced cluster can still use the store".to_owned());
+        }
+        // The member may die between the two halves of a claim.
+        if self.random.chance(4, 5) && self.propose(op) {
+            self.complete = self.store.clone();
+        }
+        Ok(())
+    }
+
+    /// Returns to the backup: by a restore, or as members that start from old disks.
+    fn restore(&mut self) {
+        let Some(mut backup) = self.backup.take().filter(|it| it.subject.machine.has_store()) else { return };
+        let is_restore = self.random.coin();
+        self.event(if is_restore { "restores of the cluster" } else { "old disk images" });
+        if is_restore {
+            let revision = Revision(self.subject.machine.revision().0 + (1 << 20));
+            for state in [&mut backup.subject, &mut backup.reference] {
+                state.machine.restore(revision, None).expect("the revision is new");
+            }
+            let is_in_file = |record: &IdempotencyRecord| {
+                let RecordState::Done(done) = &record.state else { return false };
+                record.retention_ms == DAY && RecordRef::of(Some(&done.result())).is_some_and(|at| at.file > 0)
+            };
+            let record =
+                |key: &u64| backup.subject.machine.idempotency_record(NS, &RecordName::new("", &key.to_string()));
+            backup.changed_keys.retain(|key| !record(key).is_some_and(|it| is_in_file(&it)));
+        }
+        self.keys.retain(|key, _| !backup.changed_keys.contains(key));
+        // The old cluster's batches still arrive, but its log is gone.
+        self.delayed.retain(|it| matches!(it, Delayed::Batch(_)));
+        self.replaced = Some(std::mem::replace(&mut self.subject, backup.subject));
+        (self.reference, self.complete) = (backup.reference, backup.complete);
+        self.now.0 += 1;
+        self.align();
+    }
+
+    /// Repairs the store. Then every call must end, and everything must expire.
+    fn finish(&mut self) -> Result<(), String> {
+        for _ in 0..30 {
+            self.repair()?;
+            std::mem::take(&mut self.delayed).into_iter().try_for_each(|next| self.deliver(next))?;
+        }
+        self.compare(&self.delayed.len(), &0).map_err(|_| "calls still fail with a healthy store")?;
+        self.compare_lists()?;
+        Vec::from_iter(self.keys.keys().copied()).into_iter().try_for_each(|key| self.compare_reads(key))?;
+        for _ in 0..40 {
+            self.now.1 += 10 * DAY;
+            self.align();
+            self.lead().map_or(Ok(()), |next| self.deliver(next))?;
+        }
+        match (self.store.rows.len(), self.subject.machine.stored_records()) {
+            (0, (0, 0)) => Ok(()),
+            left => Err(format!("rows or their sums outlive all retentions: {left:?}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_planted_break_of_each_rule_is_caught() {
+        use StoreBug::*;
+        for bug in [
+            NoCompareAndSet,
+            SkipGap,
+            DropEarly,
+            LoseDeletion,
+            SeparateMark,
+            TrustOldMark,
+            KeepMarks,
+            NoFence,
+            SweepEarly,
+        ] {
+            let (seed, error) = (0..500).find_map(|seed| Some((seed, run(seed, false, Some(bug)).err()?))).unzip();
+            println!("{bug:?} at seed {seed:?}: {:.150}", error.unwrap_or_default());
+            assert!(seed.is_some_and(|seed| run(seed, false, None).is_ok()), "{bug:?}");
+        }
+    }
+}
