@@ -176,6 +176,10 @@ EXAMPLES = {
         'backups:report {"name": "s3://old-bucket", "lag_ms": 900}',
         'backups:forget {"name": "s3://old-bucket"}',
     ],
+    "RecordStore": [
+        "See whether the cluster has a record store.",
+        "record-store",
+    ],
     "Configs": [
         "Publish a configuration, and read its current version.",
         'configs:publish {"key": "shop/banner", "content": "Free shipping", "author": "ana"}',
@@ -482,7 +486,7 @@ def api(document):
 
 METRICS = {
     "Health and cluster": "",
-    "Locks, queues and idempotency keys": "^tenure_(lock|waiters|session|queue|job|idempotency|fenced|schedule)",
+    "Locks, queues and idempotency keys": "^tenure_(lock|waiters|session|queue|job|idempotency|stored|fenced|schedule)",
     "Requests": "^grpc_|^tenure_(request|remembered|client|watch|unread|apply)",
     "Memory and disk": "^tenure_(memory|buffer|disk|log|snapshot)",
     "Peers": "^tenure_peer",

@@ -136,17 +136,12 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
         Ok((request, found, header_of(view, consistency).unwrap_or_default(), permit))
     });
     let (request, found, header, permit): (_, _, v1::Header, _) = found.await?.map_err(errors::limit_exceeded)?;
-    let mut found = found.map_err(|rule_error| {
-        let mut refused = to_error(rule_error);
-        refused.outcome = v1::Outcome::None.into();
-        refused
-    })?;
+    let mut found = records::complete(context, namespace, &request, found).await?;
     if let (Query::QueueGet(get), QueryReply::QueueGet(reply)) = (&request, &mut found)
         && get.samples
     {
         reply.samples = context.settings.load.of_queue(namespace, &get.name);
     }
-    records::add_archived(context, namespace, request, &mut found).await?;
     let queues = match &mut found {
         QueryReply::QueueGet(reply) => reply.queue.as_mut_slice(),
         QueryReply::QueueList(reply) => &mut reply.queues,

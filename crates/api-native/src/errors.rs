@@ -85,7 +85,7 @@ pub(crate) enum CallKind {
 fn retry(code: &str) -> (bool, u64) {
     match code {
         "HELD" | "TIMEOUT_WAITING" => (true, 500),
-        "NO_QUORUM" | "RATE_LIMITED" | "IN_FLIGHT" => (true, 1000),
+        "NO_QUORUM" | "STORE_UNAVAILABLE" | "RATE_LIMITED" | "IN_FLIGHT" => (true, 1000),
         "QUOTA" => (true, 5000),
         _ => (false, 0),
     }
@@ -474,13 +474,14 @@ mod tests {
             RuleErrorCode::Invalid,
             RuleErrorCode::Duplicate,
             RuleErrorCode::ResultNotRetained,
+            RuleErrorCode::StoreUnavailable,
             RuleErrorCode::Denied,
             RuleErrorCode::Unauthenticated,
         ];
         for rule_error in refusals {
             assert!(codes.contains(&code_of_rule_error(rule_error)), "{rule_error:?}");
         }
-        assert_eq!(codes.len(), 21);
+        assert_eq!(codes.len(), 22);
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub mod errors;
 pub(crate) mod kv;
 pub mod members;
 pub(crate) mod pipeline;
+mod record_store;
 mod records;
 mod registry;
 mod render;
@@ -52,6 +53,7 @@ use tenure_wire::tenure::v1;
 use self::errors::CallKind;
 
 /// How to execute a call: the request for the driver, and how to encode its response.
+#[allow(clippy::large_enum_variant, reason = "nearly every call is ready, and a box would cost it an allocation")]
 pub enum Plan {
     Ready(Request, ResponseEncoder),
     /// The plan depends on the state, which must be read first.
@@ -272,6 +274,7 @@ pub fn mount(router: &mut Router, context: &Context) {
     calls::mount(router, context);
     kv::mount(router, context);
     members::mount(router, context);
+    record_store::mount(router, context);
     registry::mount(router, context);
     sessions::mount(router, context);
     snapshots::mount(router, context);

@@ -173,7 +173,7 @@ pub(crate) fn failed(failure: &RequestError) -> ApiError {
 
 /// Marks an error from a step that follows a committed change, so that the caller knows that the
 /// change itself was made.
-fn after_change<T>(result: Result<T, ApiError>) -> Result<T, ApiError> {
+pub(crate) fn after_change<T>(result: Result<T, ApiError>) -> Result<T, ApiError> {
     result.map_err(|error| Box::new(errors::after_change(*error)))
 }
 

@@ -130,6 +130,7 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             compact_revision: machine.compacted().0,
             version: tenure_machine::release().to_owned(),
             settle_remaining_ms: machine.settle_remaining_ms(),
+            stored_records: (may_see_stats && machine.has_store()).then(|| machine.stored_records().0),
             backups: if may_see_stats { machine.backups().to_vec() } else { Vec::new() },
             upgrade: crate::upgrade::describe(&status, machine.cluster_version()),
             cluster_version: u32::from(machine.cluster_version()),

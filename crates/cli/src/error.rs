@@ -41,6 +41,9 @@ pub(crate) mod exit {
     /// The server cannot be reached, or has no majority (EX_UNAVAILABLE). `tenure status --check`
     /// also uses it if the cluster refuses writes for another reason.
     pub(crate) const UNAVAILABLE: u8 = 69;
+    /// The record store cannot be used now (EX_TEMPFAIL). A job whose command exits with this code
+    /// waits without using an attempt.
+    pub(crate) const TEMPFAIL: u8 = 75;
     /// The lock was lost while the command ran.
     pub(crate) const LOST: u8 = 76;
     pub(crate) const DENIED: u8 = 77;
@@ -158,6 +161,7 @@ fn exit_code_for_code(code: Code) -> u8 {
         Code::Compacted => exit::COMPACTED,
         Code::Quota | Code::RateLimited => exit::QUOTA,
         Code::NoQuorum => exit::UNAVAILABLE,
+        Code::StoreUnavailable => exit::TEMPFAIL,
         Code::TooLarge | Code::Invalid => exit::USAGE,
         Code::Unauthenticated | Code::Denied => exit::DENIED,
         Code::NotFound => exit::NOT_FOUND,
@@ -200,7 +204,7 @@ fn hint_for(error: &Error) -> Option<String> {
             }
             Code::SessionExpired => "`tenure session list` shows the live sessions",
             Code::Compacted => "leave out --revision to start from the current state",
-            Code::NoQuorum if problem.outcome == Outcome::Unknown => UNKNOWN,
+            Code::NoQuorum | Code::StoreUnavailable if problem.outcome == Outcome::Unknown => UNKNOWN,
             Code::Unauthenticated | Code::Denied => return crate::connection::hint(problem),
             Code::NoQuorum => "nothing was changed; `tenure status` shows which members are down",
             Code::Quota if problem.message.contains("disk") => {

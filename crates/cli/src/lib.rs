@@ -136,6 +136,9 @@ enum CliCommand {
     /// Finish an upgrade, once all members run the new release
     #[command(subcommand)]
     Upgrade(member::UpgradeCommand),
+    /// Check or claim the database that holds old idempotency keys
+    #[command(subcommand)]
+    Store(commands::store::StoreCommand),
     /// Add and list users, and set their passwords
     User(access::UserArgs),
     /// Set what the users with a role may do
@@ -216,6 +219,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "agent",
             "status",
             "member",
+            "store",
             "upgrade",
             "certs",
             "backup",
@@ -462,6 +466,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Agent(args) => block_on(consul::agent::run(common, args, None)),
         CliCommand::Status { check } => block_on(status::run(common, check)),
         CliCommand::Member(args) => block_on(member::run(common, args)),
+        CliCommand::Store(args) => block_on(commands::store::run(common, args)),
         CliCommand::Upgrade(args) => block_on(member::upgrade(common, args)),
         CliCommand::User(args) => block_on(access::user(common, args)),
         CliCommand::Role(args) => block_on(access::role(common, args)),

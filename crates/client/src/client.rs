@@ -897,7 +897,7 @@ impl RetryState {
 /// Whether a refusal with this code leaves the outcome of earlier attempts unknown. A server may
 /// send these codes without looking up the request id, or after it has forgotten the id.
 pub(crate) fn hides_earlier_tries(code: Code) -> bool {
-    matches!(code, Code::SessionExpired | Code::RateLimited | Code::Quota)
+    matches!(code, Code::SessionExpired | Code::RateLimited | Code::Quota | Code::StoreUnavailable)
 }
 
 fn remote(text: &str, options: &ClientOptions) -> Result<Remote, Error> {
@@ -967,7 +967,7 @@ mod tests {
         change.lost("broken".into());
         let fenced = change.refused(Problem { code: Code::Fenced, ..Problem::default() });
         assert_eq!(fenced.outcome(), Outcome::NotApplied);
-        for code in [Code::SessionExpired, Code::RateLimited, Code::Quota] {
+        for code in [Code::SessionExpired, Code::RateLimited, Code::Quota, Code::StoreUnavailable] {
             let unclear = change.refused(Problem { code, ..Problem::default() });
             assert_eq!(unclear.outcome(), Outcome::Unknown, "{code}");
             let first = tries(true).refused(Problem { code, ..Problem::default() });

@@ -346,6 +346,8 @@ codes! {
     RateLimited = "RATE_LIMITED",
     /// No majority of the members can be reached.
     NoQuorum = "NO_QUORUM",
+    /// The call needs the record store, which cannot be used now: retry later.
+    StoreUnavailable = "STORE_UNAVAILABLE",
     /// The login is missing or not valid.
     Unauthenticated = "UNAUTHENTICATED",
     /// The caller does not have the permission.

@@ -675,7 +675,9 @@ impl JobFailure {
             match (&problem.code, problem.facts.contains_key("step")) {
                 _ if problem.is_undecided() => Some(JobAction::Release),
                 (Code::NeedsReconcile, true) => Some(JobAction::AwaitDecision),
-                (Code::InFlight | Code::Quota | Code::RateLimited, true) => Some(JobAction::Release),
+                (Code::InFlight | Code::Quota | Code::RateLimited, true) | (Code::StoreUnavailable, _) => {
+                    Some(JobAction::Release)
+                }
                 (Code::ResultNotRetained, true) => Some(JobAction::Reject),
                 _ => None,
             }

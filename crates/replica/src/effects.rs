@@ -42,6 +42,12 @@ pub enum Completion {
     /// The transaction is committed, on disk and applied. The state machine's reply may be a
     /// rejection.
     Done(Reply),
+    /// Like `Done`, but the reply refers to results in the record store. The driver reads them, and
+    /// resolves the reply with them and with `records`.
+    NeedsStore {
+        reply: Reply,
+        records: Vec<FinishedRecord>,
+    },
     /// Neither success nor failure: leadership was lost while the request was in progress.
     Unknown,
     /// The request was not applied and never will be.
@@ -202,6 +208,8 @@ pub enum Alarm {
     BackupStale { name: String, error: String },
     /// A continuous backup has failed its verification, or cannot store or delete bases.
     BackupFailed { name: String, error: String },
+    /// This member cannot read or write the record store. `cause` refers to the store as "it".
+    RecordStore { cause: String, refuses_calls: bool },
 }
 
 impl fmt::Display for Alarm {
@@ -367,6 +375,15 @@ impl fmt::Display for Alarm {
                 f,
                 "backup `{name}` has failed ({error}), so none of it expires: see the log of `tenure backup run`, and save a file with `tenure backup save`"
             ),
+            Self::RecordStore { cause, refuses_calls: true } => {
+                write!(
+                    f,
+                    "new idempotency keys, and retries of old ones, are refused: they need the record store, but {cause}"
+                )
+            }
+            Self::RecordStore { cause, refuses_calls: false } => {
+                write!(f, "no call is refused, but no records move to the record store, because {cause}")
+            }
             Self::UnreadableMessage { member, release, message } => write!(
                 f,
                 "member `{member}` (release {release}) sends `{message}` messages that this member cannot read, so it ignores them: run the same release on both, and report the bug"

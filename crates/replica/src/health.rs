@@ -109,6 +109,8 @@ problem_kinds! {
     34 BackupFailed "BACKUP_FAILED" Warning "a backup has failed"
     35 NotFounded "NOT_FOUNDED" Unavailable "the backup keeps {} from founding a cluster"
     36 AwaitingMembers "AWAITING_MEMBERS" Unavailable "the restored cluster waits for more members"
+    37 StoreUnavailable "STORE_UNAVAILABLE" Degraded "record store unavailable at {}"
+    38 StoreStalled "STORE_STALLED" Warning "record store stalled at {}"
 }
 
 impl ProblemKind {
@@ -152,6 +154,8 @@ impl Alarm {
             Self::SecondCluster { .. } => ProblemKind::SecondCluster,
             Self::BackupStale { .. } => ProblemKind::BackupStale,
             Self::BackupFailed { .. } => ProblemKind::BackupFailed,
+            Self::RecordStore { refuses_calls: true, .. } => ProblemKind::StoreUnavailable,
+            Self::RecordStore { refuses_calls: false, .. } => ProblemKind::StoreStalled,
         }
     }
 }

@@ -91,6 +91,9 @@ pub struct Config {
     pub bootstrap_with_majority: bool,
     /// Only a member without data looks there.
     pub backup: Option<Arc<dyn BackupLocation>>,
+    pub record_store: Option<Arc<dyn crate::record_store::StoreBackend>>,
+    /// How many of the records that the store has the members keep too. The leader's value counts.
+    pub record_store_window: u64,
     /// Distinguishes clusters that were started with the same flags.
     pub cluster_token: String,
     /// Additional host names by which browsers may reach this member: `name`, `.domain` or `*`.
@@ -175,6 +178,8 @@ impl Default for Config {
             cluster: Vec::new(),
             bootstrap_with_majority: false,
             backup: None,
+            record_store: None,
+            record_store_window: crate::record_store::WINDOW_DEFAULT,
             cluster_token: DEFAULT_CLUSTER_TOKEN.to_owned(),
             allowed_hosts: Vec::new(),
             insecure: false,

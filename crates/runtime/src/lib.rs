@@ -24,6 +24,7 @@ pub mod membership;
 pub mod metrics;
 pub mod peers;
 pub mod protobuf;
+pub mod record_store;
 pub mod snapshot;
 pub(crate) mod start_error;
 pub mod tasks;

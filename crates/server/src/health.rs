@@ -178,6 +178,8 @@ impl Health for MemberHealth {
         consensus(out, &stats);
         storage(out, &stats);
         primitives(out, &stats);
+        let stored = stats.stored_records.unwrap_or(0) as f64;
+        out.gauge("tenure_stored_records", "Idempotency records that only the record store has.", &[], stored);
         backups(out, &stats, (self.settings.clock)());
         if let Some(peers) = self.peers.get() {
             connections(out, &peers.stats());

@@ -26,6 +26,7 @@ use tenure_runtime::listener::ListenerTls;
 use tenure_runtime::peers::invite::inherit_restrictions;
 use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
 use tenure_runtime::peers::{PeerLimits, Peers};
+use tenure_runtime::record_store;
 use tenure_runtime::tasks::{checks, missing_peers, quorum_loss, schedules};
 use tenure_runtime::{Consistency, StartError, advertise, clock};
 use tenure_wire::tenure::v1;
@@ -457,6 +458,8 @@ async fn start_tasks(
     }
     tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), internal.peers.clone())));
     tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
+    let store = record_store::start(internal.handle.clone(), config.record_store.clone(), config.record_store_window);
+    tasks.push(tokio::spawn(store));
     tasks.push(tokio::spawn(schedules::run(internal.clone())));
     tasks.push(tokio::spawn(tenure_runtime::tasks::load::record(internal.clone())));
     tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));

@@ -269,7 +269,7 @@ pub(crate) async fn upgrade(common: &CommonArgs, UpgradeCommand::Finish: Upgrade
 
 /// Sends a request to the first member that accepts a connection. It is never retried, because the
 /// change may have been made even if the response was lost.
-async fn call<Q: Method + 'static>(common: &CommonArgs, request: Q) -> Result<Q::Reply, Failure> {
+pub(super) async fn call<Q: Method + 'static>(common: &CommonArgs, request: Q) -> Result<Q::Reply, Failure> {
     let (proof, (remote, channel)) = (common.credentials().await?, common.connect(SERVER_WAIT).await?);
     let response = tenure_client::grpc::call(channel, &proof, request).await;
     let response = response.map_err(|status| explain_tls_failure(&remote, status_failure(&status)))?;
@@ -296,6 +296,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
         // responds.
         Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without a response: {message}"))
             .hint("the change may have been made: check with `tenure member list`, and use another member with --endpoints"),
+        Code::Unavailable if message.contains("record store") => Failure::new(exit::TEMPFAIL, message),
         Code::Unavailable if message.contains("tenure member keep") => Failure::new(exit::UNAVAILABLE, message),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Failure::new(exit::UNAVAILABLE, message)
             .hint("changing members needs a majority of the voters: `tenure status` shows which are up, and `tenure member list` whether the change was made"),

@@ -29,6 +29,7 @@ pub(crate) mod session;
 pub(crate) mod simulate;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod store;
 pub(crate) mod tour;
 pub(crate) mod watch;
 pub(crate) mod znode;

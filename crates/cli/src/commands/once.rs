@@ -77,7 +77,8 @@ Exit code: the command's own, now or the first time; 128 + the signal that ended
 run is doing it; 15 the key was used for another command; 16 the last outcome is unknown, and someone \
 must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; 76 its \
 lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 the \
-key has no record; 69 no server; 64 invalid \
+key has no record; 69 no server; 75 the record store is unavailable; \
+64 invalid \
 arguments; 126, 127 the command cannot be started.
 
 The command gets the variables TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \

@@ -41,7 +41,8 @@ To use a verb as the name of a pool, put the flags first, then `--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 there are not enough units; \
 14 another run with this key holds them; 15 the key was used for another quantity; 10 its units were returned; \
-76 the hold was lost while the command ran; 69 no server; 64 invalid arguments; 126, 127 the \
+76 the hold was lost while the command ran; 69 no server; 75 the record store is unavailable; \
+64 invalid arguments; 126, 127 the \
 command cannot be started.
 
 The command gets the variables TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \

@@ -305,6 +305,14 @@ fn jobs(machine: &Machine) -> String {
     if states.is_empty() { "0".to_owned() } else { format!("{} ({})", counts.iter().sum::<u64>(), states.join(", ")) }
 }
 
+/// Follows the number of records in a backup.
+fn stored_records(machine: &Machine) -> String {
+    if !machine.has_store() {
+        return String::new();
+    }
+    format!(", and {} old ones in the record store, which need the database's own backup", machine.stored_records().0)
+}
+
 /// What a state contains, for people.
 pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
     let (counts, position) = (machine.counts(), machine.position());
@@ -316,7 +324,7 @@ pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
         ("log", format!("entry {} of term {}", position.index, position.term)),
         ("cluster", format!("{:016x}", machine.cluster())),
         ("issuer", hex(&machine.issuer())),
-        ("records", format!("{} idempotency records", machine.record_count())),
+        ("records", format!("{} idempotency records{}", machine.record_count(), stored_records(machine))),
         ("jobs", jobs(machine)),
         ("keys", format!("{} in {} versions", counts.keys, counts.revisions_kept)),
         ("Consul", format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1)),
@@ -472,7 +480,7 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     };
     let (machine, records) = read_source(&args, &mut config).await?;
     config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
-    let (record_count, jobs) = (machine.record_count(), jobs(&machine));
+    let (record_count, stored, jobs) = (machine.record_count(), stored_records(&machine), jobs(&machine));
     let members: Vec<String> = machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
     let has_services =
         |member: &&String| machine.on_node::<CatalogService>(member).any(|it| &*it.spec.id != MEMBERS_SERVICE);
@@ -494,7 +502,16 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         let RestoredMember { member, cluster, revision, backup_revision, .. } = made;
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
-        out!("idempotency records: {record_count}; jobs: {jobs}");
+        out!("idempotency records: {record_count}{stored}; jobs: {jobs}");
+        match (stored.is_empty(), args.replace) {
+            (true, _) => {}
+            (false, true) => out!(
+                "start it with --record-store, and run `tenure store claim`. That shuts the old cluster out, so a drill must use a copy of the database"
+            ),
+            (false, false) => {
+                out!("a clone cannot use the record store: run `tenure store detach --accept-loss` in the clone")
+            }
+        }
         let lost_from = lost_from.as_deref().unwrap_or("the backup");
         if args.replace {
             out!("lost: every change after {lost_from}, until now ({lost_until})");

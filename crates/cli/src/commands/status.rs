@@ -231,6 +231,9 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
         let verified = Some(backup.verified_unix_ms).filter(|ms| *ms > 0).map(|ms| format!("verified {} ago", ago(ms)));
         out!("backup {}: {progress}; {}", backup.name, verified.as_deref().unwrap_or("not verified yet"));
     }
+    if let Some(records) = view.stored_records {
+        out!("record store: {records} old keys exist only there, and need the database's own backup");
+    }
     out!();
     let rows = members.iter().map(|member| row(member, response_of(member), all, view));
     // Keep the table within 80 columns. `-o json` has the remaining fields.

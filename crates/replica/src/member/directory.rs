@@ -12,7 +12,7 @@
 //! The identity file is written last, so a directory that a crash left without one is created
 //! again. A file that contains a log entry is never deleted.
 
-use super::records::RecordStore;
+use super::records::RecordFiles;
 use super::replay_check::{self, Checkpoint};
 use super::snapshots::Snapshots;
 use crate::backup::write_snapshot;
@@ -56,7 +56,7 @@ pub(super) struct DataDirectory {
     pub(super) recovered: RecoveredLog,
     pub(super) machine: Machine,
     pub(super) snapshots: Snapshots,
-    pub(super) records: RecordStore,
+    pub(super) records: RecordFiles,
     /// The newest snapshot, which other members may fetch.
     pub(super) newest: Option<SnapshotOffer>,
     /// The alarm about each snapshot file that could not be loaded.
@@ -242,8 +242,8 @@ impl Loaded {
 
 /// Fails if a record file has an unknown format. A file that is damaged or unreadable is repaired
 /// later.
-fn find_record_files<D: Disk>(disk: &mut D, names: &[String]) -> Result<RecordStore, OpenError> {
-    let mut records = RecordStore::default();
+fn find_record_files<D: Disk>(disk: &mut D, names: &[String]) -> Result<RecordFiles, OpenError> {
+    let mut records = RecordFiles::default();
     for (file, name) in names.iter().filter_map(|name| Some((record_file::id_of(name)?, name))) {
         let header = disk.read(name, 0, record_file::HEADER_BYTES).unwrap_or_default();
         if let Some(format) = record_file::other_format(&header) {

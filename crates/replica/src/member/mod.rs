@@ -84,7 +84,7 @@ use outbox::Outbox;
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata};
 use reads::Reads;
-use records::RecordStore;
+use records::RecordFiles;
 use registration::Registration;
 use repair::Scrubber;
 use replay_check::CheckpointFile;
@@ -229,7 +229,7 @@ pub struct Member<D: Disk> {
     snapshots: Snapshots,
     sender: SnapshotSender,
     fetch: SnapshotFetch,
-    records: RecordStore,
+    records: RecordFiles,
     scrubber: Scrubber,
 
     space: FreeSpace,

@@ -64,7 +64,7 @@ const CLEANUPS_MAX: usize = 8;
 const UNWRITTEN_MAX: usize = 64;
 
 #[derive(Default)]
-pub(super) struct RecordStore {
+pub(super) struct RecordFiles {
     stored: BTreeMap<u64, StoredFile>,
     /// The sum of the lengths in `stored`.
     stored_bytes: u64,
@@ -149,7 +149,7 @@ struct PendingRead {
     found: Vec<FinishedRecord>,
     /// What was intact in the file that is being repaired.
     partial: Vec<FinishedRecord>,
-    /// `RecordStore::merges` when the running job was issued.
+    /// `RecordFiles::merges` when the running job was issued.
     merges: u64,
     /// When the caller stops waiting for repairs.
     deadline: Option<u64>,
@@ -184,7 +184,7 @@ impl RecordPin {
     }
 }
 
-impl RecordStore {
+impl RecordFiles {
     pub(super) fn set_stored(&mut self, file: u64, len: u64) {
         let old = self.stored.insert(file, StoredFile { len, compact_below: len / 2 });
         self.stored_bytes = self.stored_bytes + len - old.map_or(0, |old| old.len);
@@ -478,6 +478,7 @@ impl RecordStore {
     }
 
     fn continue_read(&mut self, view: ClusterView<'_>, ticket: u64, mut read: PendingRead, outbox: &mut Outbox) {
+        read.wanted.retain(|(file, only)| only.is_none() || !view.machine().is_in_store(*file));
         let Some(&(file, only)) = read.wanted.last() else { return self.finish_read(view, ticket, read, outbox) };
         let unwritten = self.unwritten.get(&file).cloned();
         read.merges = self.merges;
@@ -529,6 +530,9 @@ impl RecordStore {
         let is_final = read.wanted.is_empty();
         let completion = match read.reply {
             None => Completion::Records { records: [read.found, read.partial].concat(), is_final },
+            Some(reply) if is_final && !reply.names_in_store(&read.found, view.machine()).is_empty() => {
+                Completion::NeedsStore { reply, records: read.found }
+            }
             Some(mut reply) if is_final => {
                 reply.resolve(&read.found, view.machine());
                 Completion::Done(reply)

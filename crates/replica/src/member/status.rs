@@ -101,6 +101,12 @@ impl<D: Disk> Member<D> {
         self.server_alarms = alarms;
     }
 
+    /// Replaces the alarm about the record store.
+    pub fn set_store_alarm(&mut self, alarm: Option<Alarm>) {
+        self.alarms.retain(|alarm| !matches!(alarm, Alarm::RecordStore { .. }));
+        self.alarms.extend(alarm);
+    }
+
     fn all_alarms(&self) -> Vec<Alarm> {
         let mut alarms = [&self.alarms[..], &self.server_alarms, &self.peer_alarms()].concat();
         alarms.retain(|alarm| !matches!(alarm, Alarm::TornTail { .. }) || self.clock.elapsed < TORN_TAIL_ALARM_MS);

@@ -25,7 +25,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tenure_machine::{AccessMode, MemberId, NameHash, OpReply, Rejection, Revision, Ticket, Txn};
+use tenure_machine::{
+    AccessMode, FinishedRecord, MemberId, NameHash, OpReply, Rejection, Reply, Revision, RuleError, Ticket, Txn,
+};
 use tenure_replica::{
     Alarm, Completion, DataLoss, Effects, Fault, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job,
 };
@@ -44,8 +46,10 @@ use crate::driver::peer_rtt::PeerRtt;
 use crate::driver::principal::{AccessView, Principal};
 use crate::driver::reads::{ReadContext, ReadScheduler, ReadTask};
 use crate::driver::response_queue::{ReplyTo, ResponseBatch, ResponseQueue, Tag};
+use crate::driver::store_calls::{PendingReply, PendingWrite, StoreQueue, StoreResponse};
 use crate::lock;
 use crate::peers::{PeerEvent, Peers, invite};
+use crate::record_store::{StoreClient, TRIES_MAX};
 use crate::watch::dispatcher::{Dispatcher, WatchRequest};
 use crate::watch::range_index::WatcherId;
 
@@ -109,6 +113,10 @@ pub enum DriverEvent {
     },
     /// The alarms that the server has found outside of the data directory.
     ServerAlarms(Vec<Alarm>),
+    StoreAlarm(Option<Alarm>),
+    /// Responses of the record store.
+    LookedUp(StoreResponse),
+    ResultsRead(StoreResponse),
     FoundingObstacle(Option<String>),
     /// Wakes the driver, because the channel of a long read may have capacity again.
     Wake,
@@ -145,7 +153,7 @@ impl TicketWaiter {
     /// Whether this kind of request can have this completion.
     fn expects(&self, completion: &Completion) -> bool {
         match completion {
-            Completion::Done(_) => matches!(self, Self::Write(_)),
+            Completion::Done(_) | Completion::NeedsStore { .. } => matches!(self, Self::Write(_)),
             Completion::ReadReady => matches!(self, Self::Barrier(_) | Self::Ready(_)),
             Completion::Renewed(_) => matches!(self, Self::Renew { .. }),
             Completion::Records { .. } => matches!(self, Self::Records(_)),
@@ -270,6 +278,7 @@ impl Driver {
             stats: Arc::default(),
             stopping: Arc::default(),
             file_scan: Arc::default(),
+            store: StoreClient::default(),
         });
         let mut threads = Vec::new();
         let mut start_worker = |name: &str| {
@@ -408,7 +417,12 @@ pub struct DriverLoop {
     /// The reads of this iteration, which share one read barrier.
     waiting: Vec<(PendingRead, Principal)>,
     reads: ReadScheduler,
-    expensive: ExpensiveWrites<(Txn, ReplyTo)>,
+    expensive: ExpensiveWrites<PendingWrite>,
+    lookups: StoreQueue<PendingWrite>,
+    results: StoreQueue<PendingReply>,
+    /// What to do if a proposed transaction lacks a valid lookup: repeat it after this many tries,
+    /// or report why its lookup has failed.
+    retries: TicketMap<Result<(Txn, u8), RuleError>>,
     handle: Handle,
     jobs: JobQueues,
     batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
@@ -474,6 +488,9 @@ impl DriverLoop {
             waiting: Vec::new(),
             reads: ReadScheduler::default(),
             expensive: ExpensiveWrites::default(),
+            lookups: StoreQueue::of_lookups(),
+            results: StoreQueue::of_results(),
+            retries: TicketMap::default(),
             handle: handle.clone(),
             jobs,
             batch_sender,
@@ -515,6 +532,8 @@ impl DriverLoop {
     fn iterate(&mut self) -> Result<Duration, Fault> {
         self.check_readiness();
         self.barrier();
+        // The store then works during the sync.
+        self.start_store_reads();
         let time = now();
         self.submit_expensive_writes(time);
         self.member.set_wall(self.wall.read(time));
@@ -543,7 +562,7 @@ impl DriverLoop {
         }
         let wake_at = effects.wake_at;
         self.effects = effects;
-        let busy = self.slices(time);
+        let busy = self.slices(time) | self.start_store_reads();
         self.flush_responses();
         // Do not sleep: a new leader should run its readiness check (a linearizable read) at once.
         let may_be_ready = self.ready.is_some() && self.member.is_leader();
@@ -725,7 +744,11 @@ impl DriverLoop {
         for alarm in alarms.iter().filter(|alarm| !self.logged_alarms.iter().any(|known| is_same(known, alarm))) {
             tracing::warn!("{alarm}");
         }
-        for known in self.logged_alarms.iter().filter(|known| !alarms.iter().any(|alarm| is_same(known, alarm))) {
+        // Trouble with the record store is not over when only its cause changes.
+        let continues = |known: &Alarm, alarm: &Alarm| {
+            is_same(known, alarm) || matches!((known, alarm), (Alarm::RecordStore { .. }, Alarm::RecordStore { .. }))
+        };
+        for known in self.logged_alarms.iter().filter(|known| !alarms.iter().any(|alarm| continues(known, alarm))) {
             tracing::info!("resolved: {known}");
         }
         self.logged_alarms = alarms;
@@ -751,6 +774,7 @@ impl DriverLoop {
             memory: machine.memory(),
             memory_by_kind: machine.memory_by_kind(),
             undecided_records: machine.undecided_records(),
+            stored_records: machine.has_store().then(|| machine.stored_records().0),
             backups: machine.backups().to_vec(),
             znodes: machine.znode_count(),
             znode_watches: self.dispatcher.znode_watch_count(),
@@ -800,6 +824,9 @@ impl DriverLoop {
             }
             DriverEvent::ServerAlarms(alarms) => self.member.set_server_alarms(alarms),
             DriverEvent::FoundingObstacle(obstacle) => self.member.set_founding_obstacle(obstacle),
+            DriverEvent::StoreAlarm(alarm) => self.member.set_store_alarm(alarm),
+            DriverEvent::LookedUp(response) => self.finish_lookups(&response),
+            DriverEvent::ResultsRead(response) => self.finish_results(&response),
             DriverEvent::Wake => {}
             DriverEvent::FailPendingWrites => self.fail_pending_writes(),
             DriverEvent::Stop => self.stopping = true,
@@ -808,7 +835,7 @@ impl DriverLoop {
 
     fn request(&mut self, request: Request, principal: &Principal, caller: ReplyTo) {
         match request {
-            Request::Write(txn) => self.write(txn, caller),
+            Request::Write(txn) => self.write(txn, caller, 0),
             Request::Read(read, consistency) => self.read(ReadTask::Read(read, caller), consistency, principal.clone()),
             Request::Renew(renewals) => self.renew(renewals, principal, caller),
         }
@@ -824,27 +851,88 @@ impl DriverLoop {
         }
     }
 
-    fn write(&mut self, txn: Txn, caller: ReplyTo) {
-        // A transaction that exceeds the cost limits counts as cheap here, because the member
-        // refuses it.
-        let keys = self.member.machine().cost(&txn).map_or(0, |cost| cost.keys);
-        if keys < EXPENSIVE_KEYS_MIN {
-            self.submit_write(txn, caller);
-            return;
-        }
-        let user = txn.principal.clone();
-        if let Err((_, caller)) = self.expensive.add(&user, (txn, caller), keys) {
-            self.responses.reply(caller, Err(RequestError::Overloaded));
+    /// Sends a transaction to the log, after the lookups that it needs. It has been proposed
+    /// `tries` times before.
+    fn write(&mut self, txn: Txn, caller: ReplyTo, tries: u8) {
+        let names = self.member.machine().names_to_look_up(&txn, tries > 0);
+        let write = PendingWrite { txn, caller, tries: names.is_some().then_some(tries), error: None };
+        let names = names.unwrap_or_default();
+        let keeps_order = !self.lookups.is_empty() && !self.lookups.is_full() && write.is_cancellation();
+        if names.is_empty() && !keeps_order {
+            self.schedule_write(write);
+        } else if self.lookups.is_full() {
+            self.responses.reply(write.caller, Err(RequestError::Overloaded));
+        } else {
+            self.lookups.push(write, names);
         }
     }
 
-    fn submit_write(&mut self, txn: Txn, caller: ReplyTo) -> Option<Ticket> {
+    /// Returns whether calls have failed at once, which leaves work for another iteration.
+    fn start_store_reads(&mut self) -> bool {
+        let failures = [self.lookups.start(&self.handle), self.results.start(&self.handle)];
+        let has_failed = failures.iter().any(Option::is_some);
+        failures.into_iter().flatten().for_each(|event| self.handle_event(event));
+        has_failed
+    }
+
+    fn finish_lookups(&mut self, response: &StoreResponse) {
+        for (mut write, names) in self.lookups.finish() {
+            match response {
+                Ok(rows) => write.txn.lookups = rows.lookups(&names),
+                Err(cause) => write.error = Some(RuleError::store_unavailable(cause)),
+            }
+            if write.is_abandoned() {
+                self.responses.reply(write.caller, Err(RequestError::Overloaded));
+            } else {
+                self.schedule_write(write);
+            }
+        }
+    }
+
+    fn finish_results(&mut self, response: &StoreResponse) {
+        for (pending, names) in self.results.finish() {
+            let rows = response.as_ref().map_err(|cause| RuleError::store_unavailable(cause));
+            let found = rows.and_then(|rows| self.member.machine().records_in(rows, &names));
+            self.resolve_reply(pending, found);
+        }
+    }
+
+    fn resolve_reply(&mut self, pending: PendingReply, found: Result<Vec<FinishedRecord>, RuleError>) {
+        let PendingReply { mut reply, records, caller } = pending;
+        match found {
+            Ok(found) => reply.resolve(&[records, found].concat(), self.member.machine()),
+            Err(error) if reply.is_of_single_call() => {
+                reply.result = Err(self.handle.store.problem().unwrap_or(error).into())
+            }
+            // Its other operations may have made changes.
+            Err(_) => return self.complete_write(caller, Completion::Unknown),
+        }
+        self.complete_write(caller, Completion::Done(reply));
+    }
+
+    fn schedule_write(&mut self, write: PendingWrite) {
+        // A transaction that exceeds the cost limits counts as cheap here, because the member
+        // refuses it.
+        let keys = self.member.machine().cost(&write.txn).map_or(0, |cost| cost.keys);
+        if keys < EXPENSIVE_KEYS_MIN {
+            self.submit_write(write);
+            return;
+        }
+        let user = write.txn.principal.clone();
+        if let Err(write) = self.expensive.add(&user, write, keys) {
+            self.responses.reply(write.caller, Err(RequestError::Overloaded));
+        }
+    }
+
+    fn submit_write(&mut self, PendingWrite { txn, caller, tries, error }: PendingWrite) -> Option<Ticket> {
         if let [tenure_machine::Op::Compact { .. }] = txn.then[..] {
             self.dispatcher.report_progress(self.published, &mut self.responses);
         }
+        let retry = tries.map(|tries| error.map_or_else(|| Ok((txn.clone(), tries + 1)), Err));
         match self.member.submit(txn) {
             Ok(ticket) => {
                 self.add_waiter(ticket, TicketWaiter::Write(caller));
+                self.retries.extend(retry.map(|retry| (ticket.number, retry)));
                 Some(ticket)
             }
             Err(refusal) => {
@@ -856,8 +944,8 @@ impl DriverLoop {
     }
 
     fn submit_expensive_writes(&mut self, time: Millis) {
-        while let Some(((txn, caller), keys)) = self.expensive.next(time.0) {
-            if let Some(ticket) = self.submit_write(txn, caller) {
+        while let Some((write, keys)) = self.expensive.next(time.0) {
+            if let Some(ticket) = self.submit_write(write) {
                 self.expensive.started(ticket.number, keys, time.0);
             }
         }
@@ -955,14 +1043,17 @@ impl DriverLoop {
 
     fn handle_completion(&mut self, ticket: Ticket, completion: Completion) {
         self.expensive.completed(ticket.number);
+        let retry = self.retries.remove(&ticket.number);
         // A write has no waiter after `fail_pending_writes`.
         let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
         debug_assert!(waiter.expects(&completion), "ticket {} completed as another kind of request", ticket.number);
         match waiter {
-            TicketWaiter::Write(caller) => {
-                let outcome = self.write_result(completion).map(DriverReply::Write);
-                self.responses.reply(caller, outcome);
-            }
+            TicketWaiter::Write(caller) => match (completion, retry) {
+                (Completion::Done(reply), Some(retry)) if reply.result.as_ref().is_err_and(Rejection::needs_lookup) => {
+                    self.repeat_write(caller, reply, retry);
+                }
+                (completion, _) => self.complete_write(caller, completion),
+            },
             TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, completion),
             TicketWaiter::Barrier(waiting) => match completion {
                 Completion::ReadReady => waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal)),
@@ -975,6 +1066,30 @@ impl DriverLoop {
                 // The cluster has no leader yet, so retry the read.
                 _ => self.ready = Some(reply),
             },
+        }
+    }
+
+    /// Looks the keys of a refused transaction up again, unless that cannot help.
+    fn repeat_write(&mut self, caller: ReplyTo, mut reply: Reply, retry: Result<(Txn, u8), RuleError>) {
+        match (retry, self.handle.store.problem()) {
+            (Err(error), _) | (_, Some(error)) => reply.result = Err(error.into()),
+            (Ok((txn, tries)), None) if tries < TRIES_MAX && !self.stopping => return self.write(txn, caller, tries),
+            (Ok(_), None) => {}
+        }
+        self.complete_write(caller, Completion::Done(reply));
+    }
+
+    fn complete_write(&mut self, caller: ReplyTo, completion: Completion) {
+        let Completion::NeedsStore { reply, records } = completion else {
+            let outcome = self.write_result(completion).map(DriverReply::Write);
+            return self.responses.reply(caller, outcome);
+        };
+        let (names, pending) =
+            (reply.names_in_store(&records, self.member.machine()), PendingReply { reply, records, caller });
+        if self.results.is_full() {
+            self.resolve_reply(pending, Err(RuleError::store_unavailable("too many calls wait for it")));
+        } else {
+            self.results.push(pending, names);
         }
     }
 
@@ -1091,7 +1206,10 @@ impl DriverLoop {
         let waiting = std::mem::take(&mut self.waiting);
         self.fail(waiting, &RequestError::Stopping);
         self.reads.end(&mut self.responses);
-        self.expensive.take_all().for_each(|(_, caller)| self.responses.reply(caller, Err(RequestError::Stopping)));
+        for write in self.expensive.take_all().chain(self.lookups.take_all()) {
+            self.responses.reply(write.caller, Err(RequestError::Stopping));
+        }
+        self.results.take_all().for_each(|pending| self.responses.reply(pending.caller, Err(RequestError::Unknown)));
         self.flush_responses();
     }
 

@@ -31,6 +31,7 @@ use crate::limits::offload::offload;
 use crate::lock;
 use crate::metrics::{DurationHistogram, ScheduleMetrics};
 use crate::peers::PeerEvent;
+use crate::record_store::StoreClient;
 use crate::tasks::quorum_loss::ServiceState;
 use crate::watch::dispatcher::WatchRequest;
 use crate::watch::range_index::WatcherId;
@@ -311,6 +312,8 @@ pub struct MemberStats {
     pub memory: Memory,
     pub memory_by_kind: [(&'static str, u64); 10],
     pub undecided_records: u64,
+    /// `None` without a record store.
+    pub stored_records: Option<u64>,
     pub backups: Vec<tenure_machine::v1::BackupStatus>,
     pub znodes: u64,
     pub znode_watches: u64,
@@ -352,6 +355,7 @@ pub struct DriverShared {
     pub service: Arc<tokio::sync::watch::Sender<ServiceState>>,
     pub syncs: Arc<DurationHistogram>,
     pub peer_rtt: Arc<PeerRtt>,
+    pub store: StoreClient,
     pub(crate) stats: Arc<Mutex<MemberStats>>,
     pub(crate) stopping: Arc<AtomicBool>,
     /// Held while a whole record file is read, so that lists cannot fill the memory.
@@ -375,6 +379,7 @@ impl Handle {
             stats: Arc::default(),
             stopping: Arc::default(),
             file_scan: Arc::default(),
+            store: StoreClient::default(),
         });
         (handle, queue)
     }

@@ -16,3 +16,4 @@ pub mod principal;
 pub mod reads;
 pub mod response_queue;
 mod slow_syncs;
+mod store_calls;

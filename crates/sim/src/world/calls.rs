@@ -420,7 +420,9 @@ impl World {
                 Completion::Refused(_) => AttemptOutcome::Refused,
                 Completion::ReadReady => self.registers(node),
                 Completion::Renewed(result) => AttemptOutcome::Renewed(result),
-                Completion::Records { .. } => return Err(format!("n{node} completes {ticket:?} with records")),
+                Completion::Records { .. } | Completion::NeedsStore { .. } => {
+                    return Err(format!("n{node} completes {ticket:?} with records"));
+                }
             };
             self.reply(node, caller, outcome)?;
         }

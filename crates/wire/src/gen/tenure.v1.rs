@@ -4885,6 +4885,50 @@ method!(MemberTokenRequest, "/tenure.v1.Members/Token", MemberTokenReply);
 reply!(MemberTokenReply, "tenure.v1", "MemberTokenReply");
 method!(FinishUpgradeRequest, "/tenure.v1.Members/FinishUpgrade", FinishUpgradeReply);
 reply!(FinishUpgradeReply, "tenure.v1", "FinishUpgradeReply");
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordStoreGetRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordStoreClaimRequest {
+    /// Claim a store that lacks records. Their work can then run again.
+    #[prost(bool, tag = "1")]
+    pub accept_loss: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordStoreDetachRequest {
+    /// Give up the records that only the store has. Their work can then run again.
+    #[prost(bool, tag = "1")]
+    pub accept_loss: bool,
+}
+/// The record store, as one member sees it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordStoreStatus {
+    /// The cluster uses a record store.
+    #[prost(bool, tag = "1")]
+    pub attached: bool,
+    /// The host, port and database of this member's `--record-store`. Empty without that option.
+    #[prost(string, tag = "2")]
+    pub location: ::prost::alloc::string::String,
+    /// About how many records only the store has. An expired record counts for up to 1/16 of its
+    /// retention.
+    #[prost(uint64, tag = "3")]
+    pub stored_records: u64,
+    /// About how many bytes these records have, without the overhead of the database.
+    #[prost(uint64, tag = "4")]
+    pub stored_bytes: u64,
+    /// How many records the members have.
+    #[prost(uint64, tag = "5")]
+    pub member_records: u64,
+    /// About how many of those wait to be copied. 0 if the store cannot be read.
+    #[prost(uint64, tag = "6")]
+    pub uncopied_records: u64,
+    /// What is wrong, and what to do. Empty if all is well.
+    #[prost(string, tag = "7")]
+    pub problem: ::prost::alloc::string::String,
+}
+method!(RecordStoreGetRequest, "/tenure.v1.RecordStore/Get", RecordStoreStatus);
+reply!(RecordStoreStatus, "tenure.v1", "RecordStoreStatus");
+method!(RecordStoreClaimRequest, "/tenure.v1.RecordStore/Claim", RecordStoreStatus);
+method!(RecordStoreDetachRequest, "/tenure.v1.RecordStore/Detach", RecordStoreStatus);
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Pool {
     /// Identifies the pool within its namespace.
@@ -6840,6 +6884,10 @@ pub struct StatusGetReply {
     /// After a restore: for how many more milliseconds grants have `may_have_run`. Otherwise 0.
     #[prost(uint64, tag = "49")]
     pub settle_remaining_ms: u64,
+    /// About how many idempotency records only the record store has. Backups of the cluster lack them.
+    /// Absent without a store, and for callers who may not manage members.
+    #[prost(uint64, optional, tag = "50")]
+    pub stored_records: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

@@ -55,7 +55,7 @@ pub(crate) struct ServeCommand {
     ///
     /// The data is in a temporary directory. When the server is ready, it prints HOST:PORT on
     /// standard output; `--listen 127.0.0.1:0` chooses a free port. TENURE_CONFIG, TENURE_DATA_DIR,
-    /// TENURE_CLUSTER, TENURE_JOIN and TENURE_BACKUP are ignored.
+    /// TENURE_CLUSTER, TENURE_JOIN, TENURE_BACKUP and TENURE_RECORD_STORE are ignored.
     #[arg(long)]
     dev: bool,
     /// Stop when standard input is closed, so that the server ends with the program that started it
@@ -67,7 +67,7 @@ pub(crate) struct ServeCommand {
 
 /// The settings that `--dev` rejects or ignores, because they could point a dev server at a real
 /// server's data.
-const NOT_WITH_DEV: [&str; 5] = ["config", "data_dir", "cluster", "join", "backup"];
+const NOT_WITH_DEV: [&str; 6] = ["config", "data_dir", "cluster", "join", "backup", "record_store"];
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ServeArgs {
@@ -142,6 +142,19 @@ pub(crate) struct ServeArgs {
     /// delays only a cluster's first start. This flag makes no backup.
     #[arg(long, env = "TENURE_BACKUP", value_name = "LOCATION", value_parser = Location::parse)]
     backup: Option<Location>,
+    /// Move old idempotency records to this PostgreSQL or Citus database
+    ///
+    /// It is postgres://USER:PASSWORD@HOST:PORT/DATABASE, with ?sslmode=verify-full for TLS. Other
+    /// users can see a command line, so put a password into the variable, or into PGPASSWORD. Give
+    /// all members the same database. Once records have moved, new keys need it.
+    #[arg(long, env = "TENURE_RECORD_STORE", hide_env_values = true, value_name = "URL")]
+    record_store: Option<String>,
+    /// Keep this many of the newest records in the record store at the members too
+    ///
+    /// Their retries need no database, and the database may lose them in a failover.
+    #[arg(long, env = "TENURE_RECORD_STORE_WINDOW", value_name = "RECORDS", default_value_t = Config::default().record_store_window,
+        value_parser = clap::value_parser!(u64).range(1_024..))]
+    record_store_window: u64,
     /// Join a running cluster, with the token that `tenure member add` or `replace` printed
     #[arg(long, env = "TENURE_JOIN", hide_env_values = true, value_name = "TOKEN", conflicts_with = "cluster")]
     join: Option<String>,
@@ -330,7 +343,11 @@ pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Resul
     let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
     let text =
         std::fs::read_to_string(path).map_err(|e| Failure::new(exit::FAILURE, format!("{}: {e}", path.display())))?;
-    let table: toml::Table = text.parse().map_err(|e: toml::de::Error| wrong(e.to_string()))?;
+    let table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
+        // The whole error would quote the line, which may have a password.
+        let line = text.bytes().take(e.span().map_or(0, |span| span.start)).filter(|byte| *byte == b'\n').count() + 1;
+        wrong(format!("TOML parse error at line {line}: {}", e.message()))
+    })?;
     let (mut all, known) = (all.to_vec(), ServeArgs::augment_args(clap::Command::new("serve")));
     for (key, value) in table {
         let (id, flag) = (key.replace('-', "_"), key.replace('_', "-"));
@@ -439,6 +456,7 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
         cluster: Vec::new(),
         join: None,
         backup: None,
+        record_store: None,
         fsync: false,
         ..config(args.clone())?
     };
@@ -595,11 +613,18 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         |(protocol, address): (_, Option<String>)| Some(PortConfig::new(protocol, address?).insecure_if(args.insecure));
     let ports = ports.into_iter().filter_map(port).collect();
     let backup = args.backup.map(|location| std::sync::Arc::new(location) as _);
+    // An error of clap's own parser would quote the password.
+    let record_store =
+        args.record_store.as_deref().filter(|url| !url.is_empty()).map(tenure_store::PostgresStore::new).transpose();
+    let record_store = record_store.map_err(|reason| Failure::usage(format!("--record-store: {reason}")))?;
+    let (record_store, record_store_window) =
+        (record_store.map(|it| std::sync::Arc::new(it) as _), args.record_store_window);
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {
                 $($flag: args.$flag,)*
-                backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks, ..Config::default()
+                backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks, record_store,
+                record_store_window, ..Config::default()
             }
         };
     }
