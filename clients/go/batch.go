@@ -53,7 +53,25 @@ func isQuick(call string, body Fields, size int) bool {
 	return false
 }
 
-// batcher sends the quick calls to one endpoint.
+// usesRecords reports whether a call may wait for the record store. Such calls have their own
+// batches and connections. The end of an attempt joins them, or Once would need twice as many
+// requests.
+func usesRecords(call string) bool {
+	switch call {
+	case "idempotency:begin", "idempotency:complete", "idempotency:fail", "idempotency:reconcile",
+		"queues:enqueue", "reservations:reserve", "pools:return", "txn:run":
+		return true
+	}
+	return false
+}
+
+// batchLane identifies the calls that may share a batch.
+type batchLane struct {
+	endpoint    string
+	usesRecords bool
+}
+
+// batcher sends the quick calls of one lane.
 type batcher struct {
 	address    string
 	tls        *tls.Config // nil without TLS

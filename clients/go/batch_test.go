@@ -52,7 +52,7 @@ func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter
 	}))
 	t.Cleanup(proxy.Close)
 	c.Client = connect(t, proxy.URL)
-	c.batcher = c.batchers[proxy.URL]
+	c.batcher = c.batchers[batchLane{proxy.URL, false}]
 	return c
 }
 
@@ -112,6 +112,17 @@ func TestCallsShareARequestAndEachGetsItsOwnResponse(t *testing.T) {
 	if record.Value != "grün" || len(batches) != 1 || strings.Count(batches[0], `"path"`) != 3 {
 		t.Fatal(record, batches)
 	}
+}
+
+func TestCallsThatMayWaitForTheStoreHaveTheirOwnQueue(t *testing.T) {
+	t.Parallel()
+	ctx, c := t.Context(), watch(t, nil)
+	c.batcher = c.batchers[batchLane{c.endpoints[0], true}]
+	resume := c.pause()
+	begin := c.start(t, func() error { return c.Change(ctx, "idempotency:begin", Fields{"key": unique()}, nil) })
+	check(t, c.Read(ctx, "locks:get", Fields{"name": unique()}, nil))
+	resume()
+	check(t, begin())
 }
 
 func TestACallerThatGivesUpDoesNotAffectTheOthers(t *testing.T) {

@@ -80,6 +80,9 @@ func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	}
 
 	timeout, pool := c.timeout, c.calls
+	if usesRecords(r.call) {
+		pool = c.records
+	}
 	if deadline, ok := ctx.Deadline(); ok && deadline != ctx.Value(jobDeadlineKey{}) {
 		// A job's deadline does not count: it would make every call of a handler retry for minutes.
 		timeout = min(time.Until(deadline), retryMax)
@@ -239,7 +242,7 @@ func (f *failure) Unwrap() []error {
 // after it has forgotten it. The outcome is then unknown.
 func afterLostTries(r request, wasSent bool, refused *RefusedError) error {
 	switch refused.Code {
-	case ErrSessionExpired, ErrRateLimited, ErrQuota:
+	case ErrSessionExpired, ErrRateLimited, ErrQuota, ErrStoreUnavailable:
 		if wasSent && r.id != nil {
 			return &failure{call: r.call, kind: ErrUnknown, cause: refused}
 		}
@@ -269,7 +272,7 @@ func (c *Client) try(
 	}
 	var got rawResponse
 	err = errNoBatches
-	if b := c.batchers[endpoint]; mayBatch && !b.isDisabled.Load() {
+	if b := c.batchers[batchLane{endpoint, usesRecords(call)}]; mayBatch && !b.isDisabled.Load() {
 		got, sent, err = b.exchange(ctx, call, body)
 	}
 	if err == errNoBatches {
@@ -300,7 +303,9 @@ func (c *Client) dropIdle(endpoint string, isLongWait bool) {
 	}
 	c.calls.CloseIdleConnections()
 	c.renewals.CloseIdleConnections()
-	c.batchers[endpoint].closeIdle()
+	c.records.CloseIdleConnections()
+	c.batchers[batchLane{endpoint, false}].closeIdle()
+	c.batchers[batchLane{endpoint, true}].closeIdle()
 }
 
 // rawResponse is the undecoded response of a server or a proxy to one call.

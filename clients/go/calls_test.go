@@ -51,6 +51,21 @@ func TestAChangeWithoutAResponseIsUnknownUnlessItWasNotSent(t *testing.T) {
 	}
 }
 
+func TestAnUnavailableStoreSaysNothingAboutAnEarlierTry(t *testing.T) {
+	t.Parallel()
+	err := afterLostTries(request{id: &requestID{}}, true, &RefusedError{Code: ErrStoreUnavailable})
+	wants(t, err, ErrUnknown)
+	wants(t, err, ErrStoreUnavailable)
+}
+
+func TestAnUnavailableStoreIsA503WithoutItsAddress(t *testing.T) {
+	t.Parallel()
+	refusal := refusalOf(&RefusedError{Code: ErrStoreUnavailable, Detail: "db.internal"})
+	if refusal.status != 503 || strings.Contains(fmt.Sprint(refusal), "db.internal") {
+		t.Fatal(refusal)
+	}
+}
+
 func TestAResponseFromAnotherServiceIsIgnored(t *testing.T) {
 	t.Parallel()
 	ctx, expire := expiring(t)

@@ -58,6 +58,7 @@ const (
 	ErrQuota             Code = "QUOTA"               // a quota is used up
 	ErrRateLimited       Code = "RATE_LIMITED"        // too many calls: see RetryAfter
 	ErrNoQuorum          Code = "NO_QUORUM"           // no majority of the members can be reached
+	ErrStoreUnavailable  Code = "STORE_UNAVAILABLE"   // the database with the old keys is unavailable
 	ErrUnauthenticated   Code = "UNAUTHENTICATED"     // the login is missing or wrong
 	ErrDenied            Code = "DENIED"              // the user lacks the permission
 	ErrNotFound          Code = "NOT_FOUND"           // the object does not exist

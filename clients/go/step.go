@@ -72,9 +72,10 @@ func Step[T any](
 }
 
 // waitForStep returns the release of a job whose handler cannot continue until a step has ended
-// or can begin, or an unknown outcome is decided. For other errors, it returns nil.
+// or can begin, an unknown outcome is decided, or the record store is back. For other errors, it
+// returns nil.
 func waitForStep(err error) error {
-	mayEndByItself := errors.Is(err, errUndecided) || errors.Is(err, errStepBlocked)
+	mayEndByItself := errors.Is(err, errUndecided) || errors.Is(err, errStepBlocked) || errors.Is(err, ErrStoreUnavailable)
 	if !mayEndByItself && !errors.Is(err, errStepUnknown) {
 		return nil
 	}

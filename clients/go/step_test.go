@@ -103,6 +103,16 @@ func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
 	}
 }
 
+func TestAnUnavailableStoreUsesNoAttempt(t *testing.T) {
+	t.Parallel()
+	client := refusingSteps(t, ErrStoreUnavailable)
+	added := working(t, client, func(ctx context.Context, _ *Job) error {
+		_, err := client.Once(ctx, unique(), returning("paid"))
+		return err
+	})
+	awaitState(t, client, added.ID, "backoff")
+}
+
 func TestAStepThatIsRefusedAsCancelledStopsItsHandler(t *testing.T) {
 	t.Parallel()
 	causes := make(chan error, 1)

@@ -82,8 +82,8 @@ type Client struct {
 	wasInTest      atomic.Bool // a test has created or redirected it
 
 	// Separate connections, so that waits and other calls do not delay renewals.
-	calls, waits, renewals *http.Transport
-	batchers               map[string]*batcher // by endpoint
+	calls, records, waits, renewals *http.Transport
+	batchers                        map[batchLane]*batcher
 
 	backlog            backlog
 	changeIDs, waitIDs idAllocator
@@ -118,6 +118,7 @@ func New(options Options) (*Client, error) {
 		log:       options.Logger,
 		tracer:    given.Tracer,
 		calls:     transport(config, connectionsMax),
+		records:   transport(config, connectionsMax),
 		waits:     transport(config, 0), // unlimited: the caller's goroutines bound the number of waits
 		renewals:  transport(config, 0),
 		backlog:   backlog{senders: make(chan struct{}, backlogSenders)},
@@ -155,9 +156,10 @@ func New(options Options) (*Client, error) {
 	if strings.ContainsFunc(c.login, unicode.IsControl) {
 		return nil, invalid("Token contains a control character, such as a line break")
 	}
-	c.batchers = map[string]*batcher{}
+	c.batchers = map[batchLane]*batcher{}
 	for _, endpoint := range c.endpoints {
-		c.batchers[endpoint] = newBatcher(endpoint, c.login, config)
+		c.batchers[batchLane{endpoint, false}] = newBatcher(endpoint, c.login, config)
+		c.batchers[batchLane{endpoint, true}] = newBatcher(endpoint, c.login, config)
 	}
 	if c.timeout == 0 {
 		c.timeout = 5 * time.Second
@@ -176,7 +178,7 @@ func New(options Options) (*Client, error) {
 
 // Close closes idle connections. It does not end sessions or release locks.
 func (c *Client) Close() {
-	for _, transport := range []*http.Transport{c.calls, c.waits, c.renewals} {
+	for _, transport := range []*http.Transport{c.calls, c.records, c.waits, c.renewals} {
 		transport.CloseIdleConnections()
 	}
 	for _, b := range c.batchers {

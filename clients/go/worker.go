@@ -472,7 +472,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 	result, late := w.runHandler(working, job)
 	err, stopped := result.err, result.stopped
 	if wait := waitForStep(err); wait != nil && stopped == nil && !errors.As(err, new(verdict)) {
-		w.client.log.Warn("tenure: a job returns to its queue until the outcome of earlier work is known",
+		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
 			"queue", job.Queue, "job", job.ID, "error", err)
 		err = wait
 	}

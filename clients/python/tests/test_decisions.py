@@ -185,6 +185,15 @@ def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
     assert error.outcome == "unknown"
 
 
+def test_an_unavailable_store_is_a_refusal_without_a_failover(core: Core, clock: Clock) -> None:
+    down, member = ApiResponse(503, b'{"code": "STORE_UNAVAILABLE"}'), core.member
+    error = play(add(core), clock, [down, DONE])
+    assert isinstance(error, tenure.StoreUnavailableError)
+    assert (error.outcome, core.member) == ("not_applied", member)
+    error = play(add(core), clock, [LOST, down])
+    assert isinstance(error, tenure.StoreUnavailableError) and error.outcome == "unknown"
+
+
 def refusal(code: str) -> ApiResponse:
     return ApiResponse(409, {"code": code})
 

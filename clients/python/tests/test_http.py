@@ -390,6 +390,16 @@ def test_a_batch_without_a_response_may_have_been_applied(
     run(scripted.url, test)
 
 
+def test_locks_share_no_batch_with_calls_that_may_wait_for_the_store(scripted: Scripted) -> None:
+    async def test(client: tenure.AsyncClient) -> None:
+        calls = ["idempotency:begin", "locks:release", "queues:enqueue", "txn:run"]
+        await asyncio.gather(*(client.change(call, {"delta": 1}) for call in calls))
+
+    scripted.respond = member
+    run(scripted.url, test)
+    assert sorted(scripted.paths) == ["/v1/batch", "/v1/locks:release"]
+
+
 def test_a_member_without_batches_is_asked_only_once(scripted: Scripted) -> None:
     async def test(client: tenure.AsyncClient) -> None:
         await add_together(client)

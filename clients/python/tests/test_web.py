@@ -858,6 +858,21 @@ def test_unit_tests_can_call_handlers_directly(
     assert handler("fastapi") == {"payment": 3}
 
 
+def test_an_unavailable_store_is_a_503_without_its_address(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise tenure.StoreUnavailableError({"code": "STORE_UNAVAILABLE", "detail": "db.internal"})
+
+    monkeypatch.setattr(client._core, "wait", refuse)
+    monkeypatch.setattr("tenure._default.default", lambda: client)
+    app = flask.Flask("shop")
+    app.post("/pay")(tenure.idempotent(key=lambda _: "1", caller=lambda _: name)(lambda: "paid"))
+    response = app.test_client().post("/pay")
+    assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+    assert "db.internal" not in response.text
+
+
 def test_the_default_client_is_chosen_for_each_request(
     client: tenure.Client, name: str, reserved: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,6 +93,11 @@ const QUICK = new Set(
     .split(/\s+/)
     .map((call) => `/v1/${call}`),
 );
+/**
+ * Calls that may wait for the record store. The end of an attempt joins them, or `once` would need
+ * twice as many requests.
+ */
+const RECORD_CALLS = /^\/v1\/(idempotency(?!:heartbeat)|queues:enqueue|reservations:reserve|pools:return|txn:run)/;
 
 /** The options that every call accepts. */
 export interface CallOptions {
@@ -438,13 +443,14 @@ export class Calls {
     const call = path.slice("/v1/".length);
     let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
     let { reachBy } = plan;
+    const lane = plan.lane === "calls" && RECORD_CALLS.test(path) ? "records" : plan.lane;
     // The first try begins at once, so the faster, approximate clock is good enough.
     let left = (reachBy ?? plan.until) - notAfterNow();
     while (left > 0 && !this.closed.aborted) {
       const at = this.#current;
       let again = PAUSE_MIN_MS;
       try {
-        const request = this.#request(plan.lane, path, body, Math.min(left, plan.tryMs), plan.signal);
+        const request = this.#request(lane, path, body, Math.min(left, plan.tryMs), plan.signal);
         // Retries are sent alone, in case it was their batch that failed.
         request.mayBatch = silent === 0 && plan.lane === "calls" && QUICK.has(path);
         request.isBackground = plan.isBackground;
@@ -465,7 +471,7 @@ export class Calls {
         }
         if (problem.code !== "NO_QUORUM" && problem.code !== "TIMEOUT") {
           // A server may return these codes before it checks whether it has seen the request id.
-          const isUnclear = ["SESSION_EXPIRED", "RATE_LIMITED", "QUOTA"].includes(problem.code);
+          const isUnclear = ["SESSION_EXPIRED", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE"].includes(problem.code);
           const error = refused(problem);
           if (plan.changes && ((isSent && isUnclear) || problem.outcome === "unknown")) {
             throw new UnknownError(call, reason, { cause: error });

@@ -172,6 +172,11 @@ export class DeadlockError extends RefusedError {}
 export class DeniedError extends RefusedError {}
 /** A limit of rate, size or quota is reached. */
 export class LimitError extends RefusedError {}
+/**
+ * The call needs the database that holds old keys, which is unavailable. Try again later. A job
+ * whose handler throws this waits without using an attempt.
+ */
+export class StoreUnavailableError extends RefusedError {}
 /** The history that the call needs was compacted, or lost in a restore. */
 export class CompactedError extends RefusedError {}
 /** A job with this key or merge key exists, and `onDuplicate` is `error`. */
@@ -180,7 +185,7 @@ export class DuplicateError extends RefusedError {}
 brand({ TenureError, InvalidError, UnavailableError, UnknownError, RetryableError, LostError, FailedError });
 brand({ RefusedError, HeldError, NotFoundError, ConflictError, FencedError, MismatchError, InFlightError });
 brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError, JobFailedError });
-brand({ DeadlockError, DeniedError, LimitError, CompactedError, DuplicateError });
+brand({ DeadlockError, DeniedError, LimitError, CompactedError, DuplicateError, StoreUnavailableError });
 
 const KINDS: Record<string, typeof RefusedError> = {
   HELD: HeldError,
@@ -199,6 +204,7 @@ const KINDS: Record<string, typeof RefusedError> = {
   RATE_LIMITED: LimitError,
   QUOTA: LimitError,
   TOO_LARGE: LimitError,
+  STORE_UNAVAILABLE: StoreUnavailableError,
   COMPACTED: CompactedError,
   DUPLICATE: DuplicateError,
 };
@@ -210,7 +216,8 @@ export function refused(problem: Problem): RefusedError {
 
 /** @internal Whether a report that failed with this error must be sent again. */
 export function isTemporary(error: unknown): boolean {
-  return error instanceof TenureError && ["UNKNOWN", "UNAVAILABLE", "RATE_LIMITED", "QUOTA"].includes(error.code);
+  const codes = ["UNKNOWN", "UNAVAILABLE", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE"];
+  return error instanceof TenureError && codes.includes(error.code);
 }
 
 /** @internal */

@@ -23,6 +23,7 @@ export {
   RefusedError,
   RetryableError,
   SessionExpiredError,
+  StoreUnavailableError,
   TenureError,
   UnavailableError,
   UnknownError,

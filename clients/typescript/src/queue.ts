@@ -34,6 +34,7 @@ import {
   NeedsReconcileError,
   NotRetainedError,
   RefusedError,
+  StoreUnavailableError,
   RetryableError,
   UnavailableError,
   warn,
@@ -786,7 +787,7 @@ class Worker {
       }
       const release = waitForStep(error);
       if (release && !job.stopReason && !(error instanceof JobError)) {
-        log(`job ${job.id} returns to \`${job.queue}\` until the outcome of earlier work is known: ${release.reason}`);
+        log(`job ${job.id} returns to \`${job.queue}\` without using an attempt: ${release.reason}`);
         return { release };
       }
       // A handler that was asked to stop, and did, has not failed.
@@ -924,12 +925,13 @@ function lateKey(job: Job): string {
 }
 
 /**
- * The release of a job whose handler cannot continue until a step has ended or can begin, or an
- * unknown outcome is decided.
+ * The release of a job whose handler cannot continue until a step has ended or can begin, an
+ * unknown outcome is decided, or the record store is back.
  */
 function waitForStep(error: unknown): Body | undefined {
   const isStep = (kind: typeof RefusedError) => withCauses(error).some((it) => it instanceof kind && it.facts.step);
-  const mayEndByItself = isUndecided(error) || isStep(InFlightError) || isStep(LimitError);
+  const needsStore = withCauses(error).some((it) => it instanceof StoreUnavailableError);
+  const mayEndByItself = needsStore || isUndecided(error) || isStep(InFlightError) || isStep(LimitError);
   if (!mayEndByItself && !isStep(NeedsReconcileError)) return undefined;
   return { reason: reasonOf(error), awaits_decision: !mayEndByItself };
 }

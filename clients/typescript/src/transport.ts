@@ -1,7 +1,8 @@
 // The connections to one server, and the requests on them.
 //
-// Renewals, waits and all other calls use separate connections, so that a renewal never waits
-// behind other calls, and a release never waits behind waiting callers.
+// Renewals, waits, calls that may need the record store, and all other calls use separate
+// connections. So a renewal never waits behind other calls, and a release never waits behind
+// waiting callers or a slow database.
 //
 // Quick calls that are made in the same iteration of the event loop share a request, in which the
 // server responds to each call separately. A caller that gives up does not affect the others, and
@@ -27,10 +28,10 @@ import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./
 const { ClientRequest } = http;
 
 /** Which connections a call uses. */
-export type Lane = "calls" | "waits" | "renewals";
+export type Lane = "calls" | "records" | "waits" | "renewals";
 
 /** The maximum number of connections to one server. Further calls wait until one is free. */
-const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, waits: 1000, renewals: 16 };
+const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, records: 64, waits: 1000, renewals: 16 };
 /** An idle connection is closed after this time. So a client does not have to be closed. */
 const IDLE_MS = 60_000;
 /** How long a server may take to accept a connection. */
@@ -151,13 +152,16 @@ interface Connection {
   drop(reason: string): void;
 }
 
-/** The connections of one lane: renewals, waits, or all other calls. */
+/** The connections of one lane. */
 interface Pool {
   max: number;
   sockets: Set<net.Socket>;
   idle: Connection[];
   /** Requests that wait for a connection. */
   waiting: Request[];
+  /** The next batch, and the length of its bodies. */
+  batch: Call[];
+  batchCharacters: number;
 }
 
 export class Server {
@@ -167,9 +171,6 @@ export class Server {
   readonly #tls: TlsOptions | undefined;
   readonly #headers: Record<string, string>;
   readonly #pools: Record<Lane, Pool>;
-  /** The next batch, and the length of its bodies. */
-  #batch: Call[] = [];
-  #batchCharacters = 0;
   #acceptsBatches = true;
 
   constructor(url: URL, tls: TlsOptions | undefined, authorization: string | undefined) {
@@ -180,8 +181,10 @@ export class Server {
     this.#host = url.hostname.replace(/^\[|\]$/g, "");
     this.#port = Number(url.port || (this.#tls ? 443 : 80));
     this.#headers = { host: url.host, "content-type": "application/json", ...(authorization && { authorization }) };
-    const pool = (lane: Lane): Pool => ({ max: CONNECTIONS_MAX[lane], sockets: new Set(), idle: [], waiting: [] });
-    this.#pools = { calls: pool("calls"), waits: pool("waits"), renewals: pool("renewals") };
+    const pool = (lane: Lane): Pool => {
+      return { max: CONNECTIONS_MAX[lane], sockets: new Set(), idle: [], waiting: [], batch: [], batchCharacters: 0 };
+    };
+    this.#pools = { calls: pool("calls"), records: pool("records"), waits: pool("waits"), renewals: pool("renewals") };
   }
 
   /** Sends a call and reads its response. Throws `NoResponseError`, or the reason of the signal. */
@@ -190,19 +193,24 @@ export class Server {
       exchange.signal?.throwIfAborted();
       const call = new Call(exchange, resolve, (error) => {
         // A caller's own timeout also counts as silence, but waits and renewals are often aborted.
-        if (call.isSent && (error instanceof NoResponseError || exchange.lane === "calls")) this.dropIdle();
+        const isShort = exchange.lane === "calls" || exchange.lane === "records";
+        if (call.isSent && (error instanceof NoResponseError || isShort)) this.dropIdle();
         reject(error);
       });
       const size = exchange.body?.length ?? Infinity;
       if (!exchange.mayBatch || !this.#acceptsBatches || size > CALL_CHARACTERS_MAX) {
         return this.#start(exchange.lane, [call]);
       }
-      if (this.#batch.length === BATCH_CALLS_MAX || this.#batchCharacters + size > BATCH_CHARACTERS_MAX) this.#flush();
-      if (this.#batch.length === 0) setImmediate(this.#flush);
-      this.#batch.push(call);
-      this.#batchCharacters += size;
-      const { sockets, idle } = this.#pools.calls;
-      if (this.#batch.length === EARLY_CALLS && sockets.size - idle.length < 2) this.#flush();
+      const pool = this.#pools[exchange.lane];
+      const flush = () => {
+        pool.batchCharacters = 0;
+        this.#start(exchange.lane, pool.batch.splice(0));
+      };
+      if (pool.batch.length === BATCH_CALLS_MAX || pool.batchCharacters + size > BATCH_CHARACTERS_MAX) flush();
+      if (pool.batch.length === 0) setImmediate(flush);
+      pool.batch.push(call);
+      pool.batchCharacters += size;
+      if (pool.batch.length === EARLY_CALLS && pool.sockets.size - pool.idle.length < 2) flush();
     });
   }
 
@@ -218,19 +226,12 @@ export class Server {
 
   /** Ends all calls and connections. */
   close(reason: string): void {
-    for (const call of this.#batch) call.fail(reason);
-    for (const { waiting, sockets } of Object.values(this.#pools)) {
+    for (const { batch, waiting, sockets } of Object.values(this.#pools)) {
+      for (const call of batch) call.fail(reason);
       for (const { calls } of waiting) calls.forEach((call) => call.fail(reason));
       for (const socket of sockets) socket.destroy();
     }
   }
-
-  readonly #flush = (): void => {
-    const calls = this.#batch;
-    this.#batch = [];
-    this.#batchCharacters = 0;
-    this.#start("calls", calls);
-  };
 
   #start(lane: Lane, calls: Call[]): void {
     const request = { calls, socket: undefined };
@@ -350,7 +351,7 @@ export class Server {
       // Batches are not supported: the server is too old, or a proxy does not know the path. No
       // call was executed, so send each one alone.
       this.#acceptsBatches = false;
-      for (const call of calls) this.#start("calls", [call]);
+      for (const call of calls) this.#start(call.exchange.lane, [call]);
     } else if (calls.length > 1 && whole.status < 400) {
       const responses = whole.json?.replies;
       calls.forEach((call, at) => {

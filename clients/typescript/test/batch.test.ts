@@ -55,6 +55,14 @@ test("calls that are made together share a request, and each gets its own respon
   assert.deepEqual(paths(), ["/v1/kv:put", "/v1/batch"]);
 });
 
+test("a lock does not wait for calls that may need the record store", async () => {
+  const { client, paths } = await watched((forward, response) => lock.then(forward).then((it) => response.end(it)));
+  const slow = ["a", "b"].map((key) => client.change("idempotency:begin", { key }));
+  const lock: Promise<unknown> = client.read("locks:get", { name: "free" });
+  await Promise.all(slow);
+  assert.deepEqual(paths().sort(), ["/v1/batch", "/v1/locks:get"]);
+});
+
 test("the first calls of a long loop iteration are sent before its end", async () => {
   const { client, requests } = await watched();
   await Promise.all(Array.from({ length: 100 }, (_, at) => client.get(`many/${at}`)));

@@ -7,7 +7,7 @@ import type { AddressInfo } from "node:net";
 import { json } from "node:stream/consumers";
 import { test, type TestContext } from "node:test";
 
-import { Client, RetryableError, UnavailableError, UnknownError } from "tenure-client";
+import { Client, RetryableError, StoreUnavailableError, UnavailableError, UnknownError } from "tenure-client";
 
 import { internal, LONG_MS, skip, SOON_MS } from "./patience.js";
 import { Program, serve, soon, TestProxy, until } from "./server.js";
@@ -48,7 +48,7 @@ async function relay(t: TestContext, handle: Handler): Promise<string> {
 
 test("a begin without a response is undone after a long outage", async (t) => {
   for (const key of ["id-remembered", "id-forgotten"]) {
-    const refusals = ["NO_QUORUM", "RATE_LIMITED", undefined, "QUOTA"];
+    const refusals = ["NO_QUORUM", "RATE_LIMITED", "STORE_UNAVAILABLE", undefined, "QUOTA"];
     let isGranted = false;
     const endpoints = await relay(t, async (path, body) => {
       if (!isGranted) {
@@ -64,6 +64,28 @@ test("a begin without a response is undone after a long outage", async (t) => {
     await until("the key is free", async () => (await stateOf(key)) === "NOT_FOUND");
     assert.deepEqual(refusals, []);
   }
+});
+
+test("an unavailable store is a refusal, unless an earlier try may have happened", async (t) => {
+  const down = JSON.stringify({ code: "STORE_UNAVAILABLE", outcome: "not_applied", detail: "down", facts: {} });
+  const texts = [down, "a proxy's page", down];
+  const own = new Client({ endpoints: await relay(t, async () => ({ status: 503, text: `${texts.shift()}` })) });
+  await assert.rejects(own.once("store-down", never), StoreUnavailableError);
+  await assert.rejects(own.enqueue("store-down", ""), UnknownError);
+  assert.deepEqual(texts, []);
+});
+
+test("an unavailable store is a 503 without its address", async (t) => {
+  const text = JSON.stringify({ code: "STORE_UNAVAILABLE", outcome: "not_applied", detail: "db.internal", facts: {} });
+  const own = new Client({ endpoints: await relay(t, async () => ({ status: 503, text })) });
+  const middleware = own.idempotent({ caller: () => "ann" });
+  const shop = http.createServer((request, response) => middleware(request, response, never));
+  await once(shop.listen(0, "127.0.0.1"), "listening");
+  t.after(() => shop.close());
+  const url = `http://127.0.0.1:${(shop.address() as AddressInfo).port}`;
+  const response = await fetch(url, { method: "POST", headers: { "idempotency-key": "k", connection: "close" } });
+  assert.deepEqual([response.status, response.headers.get("retry-after")], [503, "1"]);
+  assert.doesNotMatch(await response.text(), /db\.internal/);
 });
 
 test("every outcome is reported after a long outage", async (t) => {

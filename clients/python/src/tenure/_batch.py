@@ -37,6 +37,9 @@ _QUICK = {
         *("idempotency:begin", "idempotency:complete", "idempotency:fail"),
     )
 }
+# These calls may wait for the record store, so they have their own batches. The end of an attempt
+# joins them, or `once` would need twice as many requests.
+_RECORD_CALLS = (b"/v1/idempotency:", b"/v1/queues:enqueue", b"/v1/txn:run")
 
 
 def may_join(path: str, body: Mapping[str, Any]) -> bool:
@@ -68,7 +71,7 @@ class ThreadFuture:
 # A call and the future for its reply. A reply of `None` means that the call has not run, and that
 # the caller must send it alone.
 BatchedCall = Tuple[ApiRequest, Union[ThreadFuture, "asyncio.Future[Optional[Reply]]"]]
-BatchKey = Tuple[Origin, float]
+BatchKey = Tuple[Origin, float, bool]
 
 
 class BatcherBase:
@@ -83,8 +86,10 @@ class BatcherBase:
         """Calls with the same key can share a batch."""
         if not request.may_join or len(request.body) > CALL_BYTES_MAX:
             return None
-        origin = locate(request.url)[0]
-        return None if origin in self._unsupported else (origin, request.timeout)
+        origin, _, path = locate(request.url)
+        if origin in self._unsupported:
+            return None
+        return origin, request.timeout, path.startswith(_RECORD_CALLS)
 
     def _join(self, key: BatchKey, alone: List[BatchedCall]) -> List[BatchedCall]:
         """Adds a call to the open batch and returns that batch. If the batch is full or missing,
@@ -155,7 +160,7 @@ class Batcher(BatcherBase):
         return future.reply or self._http.send(request)
 
     def _send_all(self, key: BatchKey, calls: List[BatchedCall]) -> None:
-        connection = self._http.connect(*key)
+        connection = self._http.connect(*key[:2])
         calls = _wanted(calls)
         if isinstance(connection, NoResponse):
             self._resolve(key[0], calls, connection)
@@ -211,7 +216,7 @@ class AsyncBatcher(BatcherBase):
         return await future or await self._http.send(request)
 
     async def _send_all(self, key: BatchKey, calls: List[BatchedCall]) -> None:
-        connection = await self._http.connect(*key)
+        connection = await self._http.connect(*key[:2])
         calls = _wanted(calls)
         if isinstance(connection, NoResponse):
             self._resolve(key[0], calls, connection)

@@ -110,7 +110,7 @@ _CLUSTER_WIDE = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\
 _CALL = "this call"
 
 # The service can refuse a retry with these codes without knowing whether an earlier try succeeded.
-_INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA")
+_INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE")
 
 
 def milliseconds(seconds: float, label: str) -> int:

@@ -181,6 +181,11 @@ class LimitError(RefusedError):
     """A limit of rate, size or quota is reached."""
 
 
+class StoreUnavailableError(RefusedError):
+    """The call needs the database that holds old keys, which is unavailable. Try again later. A job
+    whose handler raises this waits without using an attempt."""
+
+
 class DeniedError(RefusedError):
     """The user lacks the permission, or the login failed."""
 
@@ -210,6 +215,7 @@ _CLASSES = {
     "RATE_LIMITED": LimitError,
     "QUOTA": LimitError,
     "TOO_LARGE": LimitError,
+    "STORE_UNAVAILABLE": StoreUnavailableError,
     "DENIED": DeniedError,
     "UNAUTHENTICATED": DeniedError,
 }

@@ -59,6 +59,7 @@ from ._errors import (
     NotRetainedError,
     RefusedError,
     Snooze,
+    StoreUnavailableError,
     TenureError,
     UnavailableError,
     UnknownError,
@@ -733,6 +734,8 @@ def _release(error: Exception, job: Job) -> Optional[Json]:
     if isinstance(error, JobTimeoutError) or _is_final(error, job):
         return None
     for one in with_causes(error):
+        if isinstance(one, StoreUnavailableError):
+            return {**_receipt(job), "reason": str(one)}
         if isinstance(one, RefusedError) and ("step" in one.facts or "undecided" in one.facts):
             awaits_decision = one.code == "NEEDS_RECONCILE" and "undecided" not in one.facts
             return {**_receipt(job), "reason": str(one), "awaits_decision": awaits_decision}
