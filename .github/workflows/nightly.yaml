@@ -29,6 +29,35 @@ jobs:
       - name: Take back root's files, so that they can be cached
         run: sudo chown --recursive "$USER" target ~/.cargo
 
+  citus:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    env:
+      # The certificate that Citus generates has X.509 version 1, which rustls refuses.
+      TENURE_TEST_STORE_URL: postgres://postgres@127.0.0.1:9700/postgres?sslmode=disable
+      TENURE_TEST_STORE_WORKER: 127.0.0.1:9703
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      # Moving a shard without blocking its writes needs logical replication.
+      - name: Start a coordinator, two workers and a spare worker
+        timeout-minutes: 10
+        run: |
+          for port in 9700 9701 9702 9703; do
+            docker run --detach --network host --env "PGPORT=$port" --env POSTGRES_HOST_AUTH_METHOD=trust \
+              citusdata/citus:13.2.0 postgres -c listen_addresses=127.0.0.1 -c wal_level=logical
+            until pg_isready --host 127.0.0.1 --port "$port"; do sleep 1; done
+          done
+          psql "$TENURE_TEST_STORE_URL" --set ON_ERROR_STOP=1 \
+            --command "SELECT citus_set_coordinator_host('127.0.0.1', 9700)" \
+            --command "SELECT citus_add_node('127.0.0.1', 9701)" \
+            --command "SELECT citus_add_node('127.0.0.1', 9702)"
+      - run: cargo xtask store
+      - run: cargo xtask proof store/faults
+
   fuzz:
     runs-on: ubuntu-24.04
     timeout-minutes: 120

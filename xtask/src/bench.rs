@@ -10,6 +10,8 @@ pub(crate) const BENCH: Suite =
 
 pub(crate) const PROOFS: &[Suite] = &[
     suite("records", &[], "", |t, args| measure(t, "records", args)),
+    crate::dist::STORE_FAULTS,
+    suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
     suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),

@@ -6,7 +6,8 @@
 
 use crate::clients::with_member;
 use crate::needs::{
-    ARM64_COMPILER, GIT, GO, IP, NODE, PROMTOOL, PYTHON, PYTHON_3_11, QEMU, ROOT, SHELLCHECK, SYSTEMD, XZ,
+    ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, POSTGRESQL, PROMTOOL, PYTHON, PYTHON_3_11, QEMU, ROOT, SHELLCHECK,
+    SYSTEMD, XZ,
 };
 use crate::run::{Result, Runner, path, search_path};
 use crate::suite::{Suite, suite};
@@ -65,6 +66,16 @@ pub(crate) const PACKAGES: Suite =
 pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], "", |t, args| {
     // Any environment with pytest will do.
     with_member(t, "tests/monitoring")?.run(&tools::python_consul(t)?, "-q -p no:cacheprovider", args)
+});
+
+/// The record store with real databases.
+pub(crate) const STORE: Suite = suite("store", &[PYTHON, POSTGRESQL, OPENSSL], "-n 3", |t, args| {
+    with_member(t, "tests/store")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
+});
+
+/// Counts double charges while the record store is turned on, killed, failed over and rebalanced.
+pub(crate) const STORE_FAULTS: Suite = suite("store/faults", &[PYTHON, POSTGRESQL], "", |t, args| {
+    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/store/proof.py", args)
 });
 
 /// Destroys and restores a cluster for each way to start one.

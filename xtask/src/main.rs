@@ -52,6 +52,7 @@ Suites:
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
   packages          installs each package into an empty system or project; with paths of binaries, runs all checks on them
   monitoring        the alert rules and the dashboard, with the metrics of real members
+  store             the record store, on its own PostgreSQL or on the database in TENURE_TEST_STORE_URL
   restore           destroys and restores a cluster for each way to start one
   kill-loop         kill -9 under load by the real Go client: `-rounds 50`
   cluster           three members as real processes, under network, disk and process faults:
@@ -80,6 +81,7 @@ Proofs:
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
   arm64             builds a static program for arm64, and takes a lock with it in QEMU
   crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives
+  store             the record store under faults, and with ten million keys; TENURE_TEST_STORE_URL names another database
   records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
@@ -112,7 +114,7 @@ fn tests() -> Vec<Suite> {
         consul::TESTS,
         &[rust::SIM, etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
         &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
-        &[etcd::DIFF, dist::MONITORING, dist::RESTORE, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
+        &[etcd::DIFF, dist::MONITORING, dist::RESTORE, dist::STORE, dist::SITE, etcd::KILL_LOOP, rust::TOOL_TESTS],
     ];
     groups.concat()
 }

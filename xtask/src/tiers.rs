@@ -25,6 +25,7 @@ const GROUPS_AT_ONCE: usize = 3;
 const SLOW_RUST_TESTS: &[&str] = &[
     // The simulator's planted bugs.
     "bugs::",
+    "a_planted_break_of_each_rule",
     // These move hundreds of megabytes.
     "limits::memory::",
     "limits::watchers::",
@@ -92,6 +93,7 @@ impl Tier {
             etcd::GO_CLIENT,
             zookeeper::KAZOO.with_args("-n 2 kazoo.tests.test_lock test_locks.py"),
             consul::PROMISES.with_args("-n 2 test_python_consul.py test_forming.py"),
+            dist::STORE.with_args("test_sample.py"),
             dist::SITE,
         ];
         Self { suites, page: clients::PAGE.with_more_args("", PAGE_SAMPLE) }
@@ -111,6 +113,7 @@ impl Tier {
             &[consul::GO_CLIENT, consul::PROMISES.with_args("-n 8 test_promises.py test_installed.py")],
             &[consul::PROMISES.with_args("-n 4 test_replacing.py test_belonging.py")],
             &[etcd::E2E, rust::DOCS, etcd::CLUSTER_SELFCHECK, etcd::CLUSTER, dist::PACKAGES],
+            &[dist::STORE.with_args("-n 3 --ignore=test_sample.py")],
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];

@@ -28,6 +28,7 @@ mod one;
 mod peers;
 mod records;
 mod rpc;
+mod store;
 mod table;
 mod three;
 
@@ -61,6 +62,8 @@ enum Command {
     Languages(languages::LanguagesArgs),
     /// Measure millions of idempotency records on disk, and print a Markdown table
     Records(records::RecordsArgs),
+    /// Measure a member whose old records move to PostgreSQL, and print a Markdown table
+    Store(store::StoreArgs),
     /// Run the least that a durable server must do; `peers` starts this
     #[command(hide = true)]
     Floor(peers::floor::FloorArgs),
@@ -165,6 +168,7 @@ async fn main() -> Result<()> {
         Command::Gate(args) => gate::run(args).await,
         Command::Access(args) => access::run(args).await,
         Command::Languages(args) => languages::run(args).await,
+        Command::Store(args) => store::run(args).await,
         Command::Records(args) => records::run(args).await,
         // It has its own runtime, with one thread.
         Command::Floor(args) => tokio::task::spawn_blocking(|| peers::floor::run(args)).await?,

@@ -76,7 +76,7 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
     member.wait_for_write().await?;
     println!("| restart after kill -9, cold cache | {:.1} s |", member.first_write.as_secs_f64());
     println!("| the CPU time of that start | {:.1} s |", cpu_seconds(member.pid())?);
-    println!("| replay with a cold cache | {} |", percentiles(&replay(&endpoint, records).await?));
+    println!("| replay with a cold cache | {} |", percentiles(&replay(&endpoint, records, RESULT_BYTES).await?));
     let (peak, now) = (each(process_number(&member, "status", "VmHWM:")? * 1_024.0), each(member.rss_mib()? * MIB));
     println!("| resident memory for each record during and after the restart | {peak:.0} and {now:.0} bytes |");
     member.signal(Signal::TERM)?;
@@ -90,7 +90,7 @@ async fn one_member(programs: &Programs, records: u64) -> Result<()> {
 async fn search_and_list(programs: &Programs, member: &Member, records: u64) -> Result<()> {
     let (client, before) = (Client::connect([member.endpoint()]).await?, cpu_seconds(member.pid())?);
     for n in (0..REPLAYS).map(|step| step * records / REPLAYS) {
-        let found = client.read(v1::SearchRequest { key: record(n).0.key, ..Default::default() }).await?;
+        let found = client.read(v1::SearchRequest { key: record(n, 0).0.key, ..Default::default() }).await?;
         ensure!(found.records.len() == 1, "record {n} is not found");
     }
     let each_ms = (cpu_seconds(member.pid())? - before) * 1e3 / REPLAYS as f64;
@@ -114,7 +114,7 @@ async fn unknown_outcomes(programs: &Programs, records: u64) -> Result<()> {
     let member = Member::start(Kind::Tenure, programs).await?;
     let client = Client::connect([member.endpoint()]).await?;
     in_parallel(records, CALLERS, move |n| {
-        let (client, (begin, _)) = (client.clone(), record(n));
+        let (client, (begin, _)) = (client.clone(), record(n, 0));
         async move {
             let (scope, key, reason) = (begin.scope.clone(), begin.key.clone(), "status 503".to_owned());
             let (attempt, how) = (grant(&client, begin).await?, Some(v1::idempotency_fail_request::How::Unknown(true)));
@@ -132,7 +132,7 @@ async fn unknown_outcomes(programs: &Programs, records: u64) -> Result<()> {
 }
 
 /// Begins a new record, and returns the token of its attempt.
-async fn grant(client: &Client, begin: v1::IdempotencyBeginRequest) -> Result<u64> {
+pub(crate) async fn grant(client: &Client, begin: v1::IdempotencyBeginRequest) -> Result<u64> {
     match client.change(begin).await?.result {
         Some(BeginResult::Granted(granted)) => Ok(granted.attempt),
         other => bail!("a new key gets {other:?}"),
@@ -177,12 +177,15 @@ async fn three_members(programs: &Programs, records: u64) -> Result<()> {
     println!("| three members: new records a second | {:.0} |", records as f64 / began.elapsed().as_secs_f64());
     println!("| the leader's resident memory with {records} records | {:.0} MiB |", rss_mib(cluster.pids()[leader])?);
     println!("| a fourth member has all results after | {:.1} s |", cluster.grow(programs).await?.as_secs_f64());
-    println!("| replay at that member | {} |", percentiles(&replay(&cluster.endpoint(3), records).await?));
+    println!(
+        "| replay at that member | {} |",
+        percentiles(&replay(&cluster.endpoint(3), records, RESULT_BYTES).await?)
+    );
     Ok(())
 }
 
 /// The request for a record, with a key as long as a UUID, and its result.
-fn record(n: u64) -> (v1::IdempotencyBeginRequest, v1::IdempotencyResult) {
+pub(crate) fn record(n: u64, result_bytes: usize) -> (v1::IdempotencyBeginRequest, v1::IdempotencyResult) {
     let mut random = Rng::new(n + 1);
     let begin = v1::IdempotencyBeginRequest {
         scope: "POST /payments".to_owned(),
@@ -190,7 +193,7 @@ fn record(n: u64) -> (v1::IdempotencyBeginRequest, v1::IdempotencyResult) {
         fingerprint: Some(v1::Fingerprint { algorithm: "sha256".to_owned(), digest: random.bytes(32).into() }),
         ..Default::default()
     };
-    (begin, v1::IdempotencyResult { status: 201, body_bytes: random.bytes(RESULT_BYTES).into(), ..Default::default() })
+    (begin, v1::IdempotencyResult { status: 201, body_bytes: random.bytes(result_bytes).into(), ..Default::default() })
 }
 
 /// Begins and completes records. The client numbers its requests.
@@ -201,7 +204,7 @@ async fn store(
 ) -> Result<()> {
     let (client, first) = (Client::connect([endpoint]).await?, numbers.start);
     in_parallel(numbers.end - first, CALLERS, move |n| {
-        let (client, (mut begin, result)) = (client.clone(), record(first + n));
+        let (client, (mut begin, result)) = (client.clone(), record(first + n, RESULT_BYTES));
         begin.retention_ms = Some(retention_ms(Instant::now()));
         async move {
             let (scope, key, result) = (begin.scope.clone(), begin.key.clone(), Some(result));
@@ -214,10 +217,10 @@ async fn store(
 }
 
 /// Replays evenly spread records, one at a time, and checks their results.
-async fn replay(endpoint: &str, records: u64) -> Result<Histogram> {
+pub(crate) async fn replay(endpoint: &str, records: u64, result_bytes: usize) -> Result<Histogram> {
     let (client, mut latencies) = (Client::connect([endpoint]).await?, Histogram::new());
     for n in (0..REPLAYS).map(|step| step * records / REPLAYS) {
-        let ((begin, result), began) = (record(n), Instant::now());
+        let ((begin, result), began) = (record(n, result_bytes), Instant::now());
         let found = client.change(begin).await?.result;
         latencies.add(began.elapsed());
         ensure!(
@@ -228,7 +231,7 @@ async fn replay(endpoint: &str, records: u64) -> Result<Histogram> {
     Ok(latencies)
 }
 
-fn percentiles(latencies: &Histogram) -> String {
+pub(crate) fn percentiles(latencies: &Histogram) -> String {
     let [median, p99, max] = [0.5, 0.99, 1.0].map(|quantile| latencies.percentile_ms(quantile));
     format!("median {median:.1} ms, p99 {p99:.1} ms, longest {max:.0} ms")
 }
@@ -242,7 +245,7 @@ fn evict(member: &Member) -> Result<()> {
 }
 
 /// The number after `name` in one of the member's files in `/proc`.
-fn process_number(member: &Member, file: &str, name: &str) -> Result<f64> {
+pub(crate) fn process_number(member: &Member, file: &str, name: &str) -> Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{}/{file}", member.pid()))?;
     Ok(text
         .split_whitespace()

@@ -8,7 +8,7 @@
 //! with new servers, and the table has the medians. CPU time covers all of a server's processes.
 
 pub(crate) mod floor;
-mod postgres;
+pub(crate) mod postgres;
 mod redis;
 mod scale;
 pub(crate) mod servers;

@@ -13,7 +13,7 @@ const TABLES: &str = "
     create index on jobs (id) where worker is null;
     create table locks (name text primary key, owner text, expires timestamptz, token bigint not null default 0)";
 
-const ONCE: &[&str] = &[
+pub(crate) const ONCE: &[&str] = &[
     "insert into once values ($1, $2, now() + interval '1 minute') on conflict do nothing",
     "update once set result = $3, owner = null, expires = now() + interval '1 day' where key = $1 and owner = $2",
 ];
@@ -37,7 +37,7 @@ const SHARED_LOCK: &[&str] = &[
     "select pg_advisory_unlock(7)",
 ];
 
-async fn connect(server: &Server) -> Result<Client> {
+pub(crate) async fn connect(server: &Server) -> Result<Client> {
     let address = format!("host=127.0.0.1 port={} user=bench dbname=postgres", server.port);
     // PostgreSQL opens its port shortly before it is ready for connections, so retry.
     for _ in 0..200 {
@@ -50,7 +50,7 @@ async fn connect(server: &Server) -> Result<Client> {
     bail!("PostgreSQL takes no connection")
 }
 
-pub(super) async fn create_tables(server: &Server) -> Result<()> {
+pub(crate) async fn create_tables(server: &Server) -> Result<()> {
     Ok(connect(server).await?.batch_execute(TABLES).await?)
 }
 
