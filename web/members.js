@@ -112,6 +112,10 @@ function drawMembers(sessions, route) {
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
           ["Upgrade", status.upgrade && withCode(status.upgrade)],
+          [
+            "Record store",
+            status.stored_records && `${plural(status.stored_records, "old key")}, in no backup of the cluster`,
+          ],
         ])
       : null,
     status?.backups?.length ? drawBackups(status.backups) : null,

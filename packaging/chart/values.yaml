@@ -39,6 +39,16 @@ storage:
   size: 20Gi
   className: null
 
+# Keep older idempotency records in PostgreSQL. See docs/operating/record-store.md.
+recordStore:
+  # A secret with the database's postgres:// URL as `url`. Members read it when they start.
+  secret: ""
+  # A secret with the database's certificate authority as `ca.crt`. Members then verify the
+  # database's certificate and name, unless the URL has another `sslmode`.
+  ca: ""
+  # How many copied records the members keep; by default 2 million.
+  window: null
+
 # The state is kept in memory: at most 4 GiB, or settings.memory-hard-limit. While a member loads
 # the state, it needs twice as much. A pod that exceeds its memory limit is killed again after every
 # restart. So if you set limits.memory, make it 1 GiB more than twice settings.memory-hard-limit.

@@ -183,6 +183,22 @@ groups:
         annotations:
           summary: "A backup of {{ $labels.job }} has failed, and may not be restorable."
           runbook_url: docs/operating/backup.md#watch-the-backup
+  - name: tenure-record-store
+    rules:
+      - alert: TenureStoreUnavailable
+        expr: max without (instance, pod) (tenure_health_problems{kind="STORE_UNAVAILABLE"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A member of {{ $labels.job }} refuses new idempotency keys, because it cannot use the record store."
+          runbook_url: docs/operating/record-store.md#when-the-store-fails
+      - alert: TenureStoreStalled
+        expr: max without (instance, pod) (tenure_health_problems{kind="STORE_STALLED"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} moves no records to the record store, so its memory grows."
+          runbook_url: docs/operating/record-store.md#when-the-store-fails
   - name: tenure-memory
     rules:
       - alert: TenureMemoryFilling

@@ -59,6 +59,8 @@ CAUSES = {
     "TenureRestoreWaits": problem("AWAITING_MEMBERS"),
     "TenureBackupStale": problem("BACKUP_STALE"),
     "TenureBackupFailed": problem("BACKUP_FAILED"),
+    "TenureStoreUnavailable": problem("STORE_UNAVAILABLE"),
+    "TenureStoreStalled": problem("STORE_STALLED"),
     "TenureMemoryFilling": problem("MEMORY_FILLING"),
     "TenureMemoryFullSoon": {"tenure_memory_level": 1, "tenure_memory_full_in_seconds": 600},
     "TenureMemoryFull": problem("MEMORY_DATA_REFUSED"),

@@ -65,3 +65,11 @@ def test_the_members_view_shows_backups_and_an_unfinished_upgrade(browser, monke
         shot(page, "backups")
         member.call("backups:forget", name="offsite")
         expect(row).to_have_count(0)
+
+
+def test_an_unreachable_record_store_is_a_problem(browser):
+    with Member("--record-store", f"postgres://tenure@127.0.0.1:{launch.reserve_port()}/tenure") as member:
+        page = browser.open(member.url)
+        expect(page.get_by_role("region", name="Problems")).to_contain_text("record store")
+        expect(page.locator("#health")).to_have_text(re.compile("warning$"))
+        browser.expects("ERR_")

@@ -7,6 +7,10 @@
 {{- if and .Values.restore (ne $replicas 1) }}
   {{- fail "restore: only the first member is restored, and the others receive its data later: set replicas=1" }}
 {{- end }}
+{{- $store := .Values.recordStore }}
+{{- if and (or $store.ca $store.window) (not $store.secret) }}
+  {{- fail "recordStore: set recordStore.secret to a secret with the database's URL" }}
+{{- end }}
 {{- $peers := printf "%s-peers.%s.svc" $name .Release.Namespace }}
 {{- $service := printf "%s.%s" $name .Release.Namespace }}
 {{- $cluster := list }}
@@ -85,6 +89,14 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- with $store.secret }}
+            - name: TENURE_RECORD_STORE
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: url}}
+            {{- end }}
+            {{- if $store.ca }}
+            - {name: PGSSLMODE, value: verify-full}
+            - {name: PGSSLROOTCERT, value: /record-store/ca.crt}
+            {{- end }}
           args:
             - serve
             - --name=$(POD)
@@ -100,6 +112,9 @@ spec:
             {{- end }}
             {{- if and .Values.backup.enabled (not .Values.settings.backup) }}
             - --backup=http://{{ $name }}-backup.{{ .Release.Namespace }}.svc:2381
+            {{- end }}
+            {{- with $store.window }}
+            - --record-store-window={{ int64 . }}
             {{- end }}
             {{- if .Values.tls }}
             - --auto-tls
@@ -146,8 +161,16 @@ spec:
             {{- if gt $members 1 }}
             - {name: secret, mountPath: /secret, readOnly: true}
             {{- end }}
-      {{- if or (gt $members 1) .Values.restore }}
+            {{- if $store.ca }}
+            - {name: record-store, mountPath: /record-store, readOnly: true}
+            {{- end }}
+      {{- if or (gt $members 1) .Values.restore $store.ca }}
       volumes:
+        {{- with $store.ca }}
+        - name: record-store
+          # The secret may also have the authority's private key.
+          secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
         {{- if gt $members 1 }}
         - name: secret
           secret: {secretName: {{ .Values.clusterSecret }}, defaultMode: 0440}
