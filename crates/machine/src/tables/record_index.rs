@@ -140,11 +140,11 @@ pub(crate) struct RecordIndex {
 impl RecordIndex {
     /// The id and the index of the file that has a slot for this record, and the slot.
     pub(crate) fn find(&self, key: &ObjectKey) -> Option<(u64, &RecordFile, &RecordSlot)> {
-        if self.files.is_empty() {
-            return None;
-        }
+        // Most keys are new, and the cheap hash shows that.
+        let (names, key_hash) = (self.names.get(&key.namespace())?, key_hash(split_name(key.name()).1));
+        names.range((position(key_hash, 0), 0)..).next().filter(|it| it.0 <= position(key_hash, u32::MAX))?;
         let name = short_hash(key.as_bytes());
-        let at = position_of_key(key, &name);
+        let at = position(key_hash, name_prefix(&name));
         self.files_at(key.namespace(), at).find_map(|id| {
             let file = self.files.get(&id)?;
             Some((id, &**file, file.slot(&name)?))

@@ -230,6 +230,10 @@ impl Machine {
         if !self.has_store() || is_step(key) {
             return Ok(None);
         }
+        // Several checks ask about each new key without a lookup, and need not hash it.
+        if lookups.is_empty() && self.objects.indexes.records.row_changes() == 0 {
+            return if self.dropped_to_store().0 == 0 { Ok(None) } else { Err(not_looked_up()) };
+        }
         let name = short_hash(key.as_bytes());
         if self.dropped_to_store().0 == 0 || self.row_change(&name).is_some() {
             return self.slot_of_row(key.namespace(), &name, None);
