@@ -1525,7 +1525,7 @@ impl<D: Disk> Member<D> {
         let (configured, free) = (self.config.snapshot_log_bytes, self.space.free());
         let (interval, more_bytes) = self.snapshots.interval(configured, self.machine.memory().used, free);
         let is_due = self.log.segments() > SEGMENTS_MAX + (more_bytes / self.config.segment_bytes) as usize
-            || self.snapshots.is_replay_slow(configured);
+            || self.snapshots.is_replay_slow(configured, self.machine.has_store());
         self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), self.forks.history(), is_due, interval, free);
     }
 

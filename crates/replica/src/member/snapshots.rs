@@ -124,9 +124,11 @@ impl Snapshots {
     }
 
     /// Whether a start after a crash would mostly replay, for more than a few seconds. Small
-    /// requests get there long before their log has `configured` bytes.
-    pub(super) fn is_replay_slow(&self, configured: u64) -> bool {
-        self.work >= REPLAY_WORK.max(configured).max(4 * self.newest().1)
+    /// requests get there long before their log has `configured` bytes. A record store bounds
+    /// the state, and so the cost of writing it more often.
+    pub(super) fn is_replay_slow(&self, configured: u64, has_store: bool) -> bool {
+        let (least, loading) = (REPLAY_WORK.max(configured), self.newest().1);
+        self.work >= if has_store { (least / 2).max(loading * 3 / 2) } else { least.max(4 * loading) }
     }
 
     /// Whether a new snapshot would make the next start noticeably faster.
@@ -283,11 +285,14 @@ mod tests {
         let verdict = |snapshot_mib: u64, work_mib: u64| {
             let mut snapshots = Snapshots::new(vec![(1, snapshot_mib << 20)], 0);
             (0..work_mib).for_each(|_| snapshots.record_work(1 << 20));
-            (snapshots.is_worth_writing(), snapshots.is_replay_slow(256 << 20))
+            (snapshots.is_worth_writing(), snapshots.is_replay_slow(256 << 20, false))
         };
         assert_eq!([verdict(0, 1), verdict(600, 100)], [(false, false); 2]);
         assert_eq!([verdict(0, 10), verdict(600, 300)], [(true, false); 2]);
         assert_eq!(verdict(60, 300), (true, true));
+        let mut snapshots = Snapshots::new(vec![(1, 110 << 20)], 0);
+        snapshots.record_work(170 << 20);
+        assert_eq!([true, false].map(|has_store| snapshots.is_replay_slow(256 << 20, has_store)), [true, false]);
     }
 
     #[test]
