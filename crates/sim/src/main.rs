@@ -25,7 +25,7 @@ struct Args {
     /// First seed to run with --seeds
     #[arg(long, value_name = "N", default_value_t = 0)]
     from: u64,
-    /// Run only the seeds of this tier of the tests: a quarter belongs to the first
+    /// Run only the seeds of this tier of the tests: an eighth belongs to the first
     #[arg(long, value_enum, conflicts_with = "seed")]
     tier: Option<Tier>,
     /// Print every event
@@ -42,7 +42,7 @@ enum Tier {
 impl Tier {
     /// Uses Fibonacci hashing, because cases choose their scenario by a remainder of the seed.
     fn of(seed: u64) -> Self {
-        if seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 62 == 0 { Self::First } else { Self::Second }
+        if seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 61 == 0 { Self::First } else { Self::Second }
     }
 }
 
