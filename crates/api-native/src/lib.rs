@@ -130,6 +130,7 @@ fn is_change(path: &str) -> bool {
         "Kv/Get",
         "Kv/Range",
         "Members/List",
+        "RecordStore/Get",
         "Sessions/Get",
         "Sessions/List",
         "Status/Get",

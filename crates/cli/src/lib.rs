@@ -623,13 +623,14 @@ mod tests {
     #[test]
     fn every_command_is_tested_in_every_format() {
         let script = include_str!("../tests/it/formats.txt");
-        // The commands that this script cannot test: they need another member, a file, users or a
-        // ZooKeeper client, or never exit.
+        // The commands that this script cannot test: they need another member, a file, users, a
+        // database or a ZooKeeper client, or never exit.
         let elsewhere = [
             "member",
             "backup",
             "restore",
             "migrate",
+            "store claim",
             "service watch",
             "access enable",
             "access disable",

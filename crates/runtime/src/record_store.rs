@@ -316,6 +316,9 @@ pub async fn claim(handle: &Handle, accept_loss: bool) -> Result<Result<(), Rule
     let refuse = |cause: &dyn std::fmt::Display| {
         Ok(Err(RuleError::new(RuleErrorCode::Conflict, format!("the record store cannot be claimed, because {cause}"))))
     };
+    if let Err(cause) = handle.store.backend() {
+        return refuse(&cause);
+    }
     // The old cluster may still be moving the marks.
     for _ in 0..TRIES_MAX {
         let epoch = random_id()?;
