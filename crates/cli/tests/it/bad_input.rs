@@ -768,6 +768,11 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
     let mut kv = kv;
     let full = state(&mut kv).await;
     assert_eq!(full.0, acknowledged + 1, "each acknowledged write and no other has a revision");
+
+    // A snapshot may still let the member remove a log file, which would end the shortage. So take
+    // more than it can free: it always keeps one log file and `room`, of 16 MiB each.
+    fs::File::options().append(true).open(&filler).unwrap().write_all(&vec![1; 20 << 20]).unwrap();
+    wait_for("the member to notice", || server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status != 200);
     let json = server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#);
     assert!(json.status == 507 && json.body.contains("QUOTA"), "{json:?}");
     let read = server.get("/v1/kv/w0");
