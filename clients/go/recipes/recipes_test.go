@@ -530,7 +530,7 @@ func TestTheFirstMinute(t *testing.T) {
 	shell.Dir = directory
 	shell.Env = append(os.Environ(), "GOPROXY=off")
 	text, err := shell.CombinedOutput()
-	if err != nil || !strings.Contains(string(text), "held under token") {
+	if err != nil || !strings.HasSuffix(string(text), " receipt\n") {
 		t.Fatalf("%v: %s", err, text)
 	}
 }

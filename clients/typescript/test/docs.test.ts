@@ -1,11 +1,11 @@
-// The documentation: comments on the public API, and the JavaScript in docs/start/testing.md.
+// The documentation: comments on the public API, and the JavaScript in the README and guides.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import { Program } from "./server.js";
+import { Program, serve } from "./server.js";
 
 test("the tests of the payment endpoint pass", async (t) => {
   // Inside this package, the files can import both Express and the client.
@@ -19,6 +19,17 @@ test("the tests of the payment endpoint pass", async (t) => {
   const program = new Program(["--test-reporter=tap", "shop.test.mjs"], "survives", env, directory);
   assert.equal(await program.ended, 0, program.out);
   assert.match(program.out, /^# pass 2$/m);
+});
+
+test("the programs of the README run", async () => {
+  const readme = readFileSync(join(import.meta.dirname, "../../README.md"), "utf8");
+  const [once, , jobs, lock] = [...readme.matchAll(/```js\n(.*?)```/gs)].map(([, text]) => text);
+  const words = ["--input-type=module", "-e", `${once}${lock}${jobs}`];
+  const program = new Program(words, "survives", { TENURE_ENDPOINTS: (await serve()).address });
+  await program.says("mail to ada");
+  program.kill("SIGTERM");
+  assert.equal(await program.ended, 0, program.out);
+  assert.match(program.out, /^charging with key \w+\nreceipt\n/);
 });
 
 test("every public name, method and option has a comment", () => {

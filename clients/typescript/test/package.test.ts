@@ -24,11 +24,11 @@ test("the package is installed into an empty directory, and the first program of
   writeFileSync(join(directory, "package.json"), "{}");
   await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${file}`], { cwd: directory });
   const program = /```js\n(.*?)```/s.exec(readFileSync(join(root, "README.md"), "utf8"))?.[1] ?? "";
-  assert(program.includes("client.lock"));
-  writeFileSync(join(directory, "nightly.mjs"), program);
-  writeFileSync(join(directory, "nightly.mts"), program);
+  assert(program.includes("client.once"));
+  writeFileSync(join(directory, "shop.mjs"), program);
+  writeFileSync(join(directory, "shop.mts"), program);
   const env = { ...process.env, TENURE_ENDPOINTS: address };
-  await run(process.execPath, ["nightly.mjs"], { cwd: directory, env });
+  await run(process.execPath, ["shop.mjs"], { cwd: directory, env });
   // Jest, and Node.js before 20.19, cannot `require` an ES module.
   const early = ["--no-experimental-require-module", "-e", 'new (require("tenure-client").Client)()'];
   await run(process.execPath, early, { cwd: directory });
@@ -48,7 +48,7 @@ test("the package is installed into an empty directory, and the first program of
   const { main, types } = JSON.parse(readFileSync(join(directory, "node_modules/tenure-client/package.json"), "utf8"));
   for (const file of [main, types]) accessSync(join(directory, "node_modules/tenure-client", file));
   const strict = ["--strict", "--noEmit", "--target", "es2022", "--module", "nodenext", "--types", ""];
-  await run(join(root, "node_modules/.bin/tsc"), [...strict, "nightly.mts"], { cwd: directory });
+  await run(join(root, "node_modules/.bin/tsc"), [...strict, "shop.mts"], { cwd: directory });
   const imports = 'import { Client } from "tenure-client"; import { tenureServer } from "tenure-client/testing";';
   writeFileSync(join(directory, "old.cts"), `${imports} new Client(); tenureServer();`);
   const old = [...strict, "--module", "node16", "old.cts"];
