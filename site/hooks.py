@@ -30,8 +30,17 @@ GENERATED = ("api", "commands", "metrics", "settings")
 DEMOTED = ("docs/internals/record.md", "CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
 # Most searches come from users, so pages for contributors rank lower too.
 INTERNAL = ("ARCHITECTURE.md", "crates/", "tests/", "docs/contributing/", "docs/design/", "docs/internals/formats")
+# These repeat the guides' topics as a story or for one protocol.
+SECONDARY = ("COMPAT.md", "docs/tour/", "docs/guides/http/")
+# The table of test scenarios matches almost any search, and answers none.
+UNSEARCHED = ("docs/guides/clients.md#tests-of-all-clients",)
 # Words that readers search for, and that the headings of the right page lack.
-KEYWORDS = {"docs/operating/backup.md": ["backup"], "docs/operating/access.md": ["users", "permissions"]}
+KEYWORDS = {
+    "docs/operating/access.md": ["users", "permissions"],
+    "docs/operating/backup.md": ["backup"],
+    "docs/operating/monitor.md": ["dashboard"],
+    "docs/operating/tls.md": ["enable TLS"],
+}
 
 
 def parser():
@@ -120,6 +129,8 @@ def on_page_markdown(_, page, **__):
         page.meta.setdefault("search", {})["boost"] = 0.01
     elif page.file.src_uri.startswith(INTERNAL):
         page.meta.setdefault("search", {})["boost"] = 0.2
+    elif page.file.src_uri.startswith(SECONDARY):
+        page.meta.setdefault("search", {})["boost"] = 0.5
 
 
 def on_post_build(config):
@@ -160,6 +171,8 @@ class CommonMark(markdown.Extension):
                 anchor = re.sub(r"[^\w -]", "", "".join(it.itertext())).lower().replace(" ", "-")
                 it.set("id", f"{anchor}-{anchors[anchor]}" if anchors[anchor] else anchor)
                 anchors[anchor] += 1
+                if f"{self.page}#{anchor}" in UNSEARCHED:
+                    it.set("data-search-exclude", "")
             it.text, it.tail = (part and part.translate(restore) for part in (it.text, it.tail))
             if it.tag == "td" and len("".join(it.itertext())) > 50:
                 it.set("data-prose", "")
