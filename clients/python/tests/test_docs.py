@@ -7,6 +7,7 @@ import json
 import re
 import subprocess
 from typing import Any, Iterator, List, Tuple
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -22,7 +23,7 @@ def blocks(page: str, language: str) -> List[str]:
 
 @pytest.fixture(autouse=True)
 def files(programs: Programs) -> None:
-    shop, nightly = blocks("README.md", "python")
+    shop, _, nightly = blocks("README.md", "python")
     test_shop, test_lock = blocks("docs/start/testing.md", "python")
     texts = {"shop": shop, "nightly": nightly, "test_shop": test_shop, "test_lock": test_lock}
     for name, text in texts.items():
@@ -42,6 +43,36 @@ def test_the_report_is_written(programs: Programs) -> None:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         assert programs.run("nightly.py") == ""
         assert server.client.get("report")
+
+
+def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
+    _, checkout, _ = blocks("README.md", "python")
+    (programs.directory / "shop.py").unlink()  # Use the recipes' stand-ins instead.
+    with testing.serve() as server:
+        programs.environment["TENURE_ENDPOINTS"] = server.endpoint
+        server.client.pool("lamps").create(1)
+        programs.start("-c", f"import tenure\nfrom shop import pay, send_mail\n{checkout}")
+        for order, result in [("declined", "declined"), ("1", "paid"), ("2", "sold out")]:
+            assert server.client.enqueue("checkouts", "", key=order).result(wait=SOON) == result
+    assert len(programs.lines("charges.log")) == len(programs.lines("mails.log")) == 1
+
+
+def test_the_programs_of_the_clients_readme_run(programs: Programs) -> None:
+    once, _, jobs, lock, _ = blocks("clients/python/README.md", "python")
+    with testing.serve() as server:
+        programs.environment["TENURE_ENDPOINTS"] = server.endpoint
+        program = programs.start("-c", once + once + lock + jobs)
+        server.client.enqueue("mails", {"to": "ada"}, key="welcome-ada").result(wait=SOON)
+        program.terminate()
+        output, _ = program.communicate(timeout=SOON)
+    assert re.fullmatch(r"charging with key \w+\nreceipt\nreceipt\nmail to ada\n", output), output
+
+
+def test_the_calls_in_the_guide_to_jobs_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("signal.signal", Mock())
+    with testing.serve() as server:
+        exec("".join(blocks("docs/guides/jobs.md", "python")), {"send": print})
+        assert server.client.enqueue("invoices", {"order": 48}, key="order-48").duplicate
 
 
 def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Programs) -> None:
