@@ -17,6 +17,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Dict, Iterator, List, Optional
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -24,7 +25,7 @@ from conftest import Network, Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
 from tenure import _queue
 from tenure._http import Http
-from tenure._steps import ApiRequest, ApiResponse, NoResponse
+from tenure._steps import ApiRequest, ApiResponse, Do, NoResponse, Steps
 
 
 def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
@@ -841,3 +842,21 @@ def test_a_body_is_text_bytes_or_json(client: tenure.Client, name: str) -> None:
 def test_a_body_that_json_cannot_hold_is_refused(client: tenure.Client, body: object) -> None:
     with pytest.raises(tenure.InvalidError, match="JSON"):
         client.enqueue("mails", body)
+
+
+def test_a_short_job_starts_no_heartbeat_task(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The task would wake the background thread twice, and keep the payload for seconds."""
+    monkeypatch.setattr("tenure._core.RENEW_AFTER", SOON)
+    keep, has_caught_up = Mock(wraps=client._core.keep), threading.Event()
+    monkeypatch.setattr(client._core, "keep", keep)
+
+    def catch_up() -> Steps[None]:
+        yield Do(has_caught_up.set)
+
+    with Running(client.worker(name, lambda job: "done", visibility=10 * SOON)):
+        assert client.enqueue(name, "short").result(wait=SOON) == "done"
+    client._core.background.spawn(catch_up())
+    assert has_caught_up.wait(SOON)
+    keep.assert_not_called()

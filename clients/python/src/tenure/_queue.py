@@ -163,7 +163,7 @@ class Job:
         self._final_errors: List[BaseException] = []
         """The errors of steps that no attempt can get past."""
         self._result: Json = {}
-        core.background.spawn(self._keep(core, _receipt(self)))
+        core.background.renew(self._lease, self._keep(core, _receipt(self)))
 
     @property
     def effect_key(self) -> str:
