@@ -685,6 +685,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_claim_does_not_accept_the_database_of_a_disk_clone() {
+        for seed in [1382, 1851] {
+            run(seed, false, None).unwrap();
+        }
+    }
+
+    #[test]
     fn a_planted_break_of_each_rule_is_caught() {
         use StoreBug::*;
         for bug in [

@@ -916,8 +916,8 @@ coded_struct! {
     pub struct StoreState as "the state of the record store" {
         /// The files and row changes up to this revision have left the state.
         pub(crate) dropped: Revision,
-        /// The current epoch, and the previous ones since which nothing has been dropped.
-        pub(crate) epochs: Vec<u64>,
+        /// The writers of the previous epochs since which nothing has been dropped.
+        pub(crate) former: Vec<StoreWriter>,
         /// The writers of this epoch, the oldest first. Empty from a restore until the claim.
         pub(crate) writers: Vec<StoreWriter>,
         /// The members that have reached the store before the first drop.

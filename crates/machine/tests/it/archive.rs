@@ -17,6 +17,7 @@ const MINUTE: u64 = 60_000;
 struct Member {
     machine: Machine,
     clock: u64,
+    term: u64,
     files: BTreeMap<u64, Vec<FinishedRecord>>,
     /// Effect keys can depend on revisions, so they are compared by their first appearance.
     effect_keys: Vec<String>,
@@ -24,7 +25,7 @@ struct Member {
 
 impl Member {
     fn new(records_per_file: u64) -> Self {
-        let mut member = Self::default();
+        let mut member = Self { term: 1, ..Self::default() };
         member.run(Op::RaiseVersion { to: CLUSTER_VERSION });
         member.run(Op::SetLimit { limit: Limit::RecordsPerFile, value: records_per_file });
         member
@@ -41,7 +42,7 @@ impl Member {
             txns,
             ..Batch::default()
         };
-        let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(1) };
+        let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
         let mut out = ApplyOutput::default();
         self.machine.apply(at, batch, &mut out).unwrap();
         for (file, encoded) in out.archived {
@@ -448,4 +449,26 @@ fn the_stored_bytes_of_rows_and_marks_never_change() {
         ("mark", hex(&claim.marks[&0].1.encode())),
     ];
     crate::golden::compare_with_file("store.golden", &lines.map(|(name, value)| (name.to_owned(), value)));
+}
+
+#[test]
+fn marks_that_have_forgotten_a_state_do_not_vouch_for_it() {
+    fn copy_a_key(member: &mut Member, marks: &mut Marks, writer: u64) {
+        member.run(Op::Store(StoreOp::begin_writer(writer, marks)));
+        member.run(m!(IdempotencyOnceRequest, key: writer.to_string(), result: m!(IdempotencyResult, body: "paid")));
+        let mut plan = member.machine.plan_copy(marks).unwrap().unwrap();
+        plan.add_file(&member.files[&plan.next_file().unwrap()]);
+        marks.extend(plan.into_batch().marks.into_iter().map(|(bucket, (_, new))| (bucket, new)));
+    }
+    let (mut image, mut member, mut marks) = (Member::new(1), Member::new(1), Marks::new());
+    copy_a_key(&mut image, &mut Marks::new(), 1);
+    copy_a_key(&mut member, &mut marks, 1);
+    image.run(Op::Store(image.machine.plan_drop(&marks, 0).unwrap()));
+    for term in 2..=66 {
+        assert!(image.machine.plan_claim(&marks, 100, false).is_ok(), "{term}");
+        member.term = term;
+        copy_a_key(&mut member, &mut marks, term);
+    }
+    assert_eq!(image.machine.plan_claim(&marks, 100, false).err(), Some(StoreProblem::Unverifiable));
+    assert!(image.machine.plan_claim(&marks, 100, true).is_ok());
 }

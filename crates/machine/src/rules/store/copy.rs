@@ -9,7 +9,7 @@ use crate::entry::command::Limit;
 use crate::entry::store::StoreOp;
 use crate::rules::archive::FinishedRecord;
 use crate::rules::store::reads::scope_hash;
-use crate::rules::store::{EPOCHS_MAX, FORMAT, encode};
+use crate::rules::store::{FORMAT, encode};
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::record_index::{StoreItem, position_of_slot, split_name};
@@ -25,6 +25,8 @@ const COPY_BYTES: u64 = 8 << 20;
 const DROP_RECORDS: u64 = 4_096;
 /// A row change takes about as much memory as this many slots.
 const ROW_CHANGE_WEIGHT: u64 = 4;
+/// How many earlier writers a mark remembers. That takes about 1 KiB, which every lookup reads.
+const EARLIER_MAX: usize = 64;
 
 pub fn bucket_of(name: &NameHash) -> u8 {
     name[0] % BUCKETS
@@ -34,21 +36,23 @@ coded_struct! {
     /// How far one bucket of the store is complete.
     pub struct Mark as "a mark" {
         pub cluster: u64,
-        pub epoch: u64,
         pub writer: u64,
         pub revision: Revision,
-        /// Whether this epoch has written rows.
+        /// Whether this writer began with a claim.
+        is_claim: bool,
+        /// Whether this writer has written rows.
         has_copied: bool,
-        /// How far the previous epochs had come, the newest first.
-        earlier: Vec<EpochEnd>,
+        /// The last mark of each previous writer, the newest first.
+        earlier: Vec<LastMark>,
     }
 }
 
 coded_struct! {
     #[derive(Copy)]
-    struct EpochEnd as "the end of an epoch" {
-        epoch: u64,
+    struct LastMark as "the last mark of a writer" {
+        writer: u64,
         revision: Revision,
+        is_claim: bool,
         has_copied: bool,
     }
 }
@@ -66,9 +70,15 @@ impl Mark {
         decode_all(bytes, FORMAT, "a mark").ok()
     }
 
-    fn epochs(&self) -> impl Iterator<Item = EpochEnd> {
-        let Self { epoch, revision, has_copied, .. } = *self;
-        [EpochEnd { epoch, revision, has_copied }].into_iter().chain(self.earlier.iter().copied())
+    /// The first mark of a writer that takes over from `old`.
+    fn after(old: Option<&Self>, cluster: u64, writer: u64, revision: Revision) -> Self {
+        let earlier = old.into_iter().flat_map(Self::history).take(EARLIER_MAX).collect();
+        Self { cluster, writer, revision, is_claim: false, has_copied: false, earlier }
+    }
+
+    fn history(&self) -> impl Iterator<Item = LastMark> {
+        let Self { writer, revision, is_claim, has_copied, .. } = *self;
+        [LastMark { writer, revision, is_claim, has_copied }].into_iter().chain(self.earlier.iter().copied())
     }
 }
 
@@ -90,6 +100,8 @@ pub enum StoreProblem {
     OtherHistory,
     /// Another copy has claimed the store, and has written its own, possibly older, records.
     Overwritten,
+    /// The marks have forgotten the writers that this state knows, if they ever had them.
+    Unverifiable,
     Detached,
     Empty,
     Behind,
@@ -116,6 +128,10 @@ impl fmt::Display for StoreProblem {
             Self::Overwritten => write!(
                 f,
                 "a restored copy of this cluster has claimed it, and may have put older records over newer ones. If this cluster should have it, stop that copy, and restore the database to a time before its claim. Otherwise, `tenure store claim --accept-loss` accepts that keys which were deleted, corrected or extended since its backup are as they were then, so their work can run again"
+            ),
+            Self::Unverifiable => write!(
+                f,
+                "more than {EARLIER_MAX} later leaders have written to it, so it cannot be checked against this state: restore a newer backup of the cluster, or an older one of the database. If you are sure that it is the database that this cluster has always used, run `tenure store claim --accept-loss`"
             ),
             Self::Detached => write!(
                 f,
@@ -273,15 +289,29 @@ impl Machine {
             return Err(StoreProblem::Detached);
         }
         let Some(store) = self.store().filter(|store| store.dropped.0 > 0) else { return Ok(()) };
-        let is_own = |it: &EpochEnd| store.epochs.contains(&it.epoch);
-        let is_complete = |it: &EpochEnd| is_own(it) && it.revision >= store.dropped;
-        let is_overwritten =
-            |mark: &Mark| mark.epochs().take_while(|it| !is_complete(it)).any(|it| it.has_copied && !is_own(&it));
-        match marks.values().filter(|mark| mark.epochs().any(|it| is_complete(&it))).count() {
-            _ if marks.is_empty() => Err(StoreProblem::Empty),
-            complete if complete < usize::from(BUCKETS) => Err(StoreProblem::Behind),
-            _ if marks.values().any(is_overwritten) => Err(StoreProblem::Overwritten),
-            _ => Ok(()),
+        let writer_of = |mark: &LastMark| store.writers.iter().chain(&store.former).find(|it| it.id == mark.writer);
+        // Beyond its end in this state, a writer has copied the history of another cluster.
+        let is_complete = |mark: &LastMark| {
+            writer_of(mark).is_some_and(|it| mark.revision.min(it.end.unwrap_or(self.revision)) >= store.dropped)
+        };
+        let is_overwritten = |mark: &Mark| {
+            mark.history().take_while(|it| !is_complete(it)).skip_while(|it| !it.has_copied).any(|it| it.is_claim)
+        };
+        let may_have_forgotten = |mark: &Mark| {
+            mark.earlier.len() == EARLIER_MAX
+                && mark.history().all(|it| writer_of(&it).is_none() && it.revision >= store.dropped)
+        };
+        let doubtful: Vec<_> = marks.values().filter(|mark| !mark.history().any(|it| is_complete(&it))).collect();
+        if marks.is_empty() {
+            Err(StoreProblem::Empty)
+        } else if marks.len() < usize::from(BUCKETS) || !doubtful.iter().copied().all(may_have_forgotten) {
+            Err(StoreProblem::Behind)
+        } else if marks.values().any(is_overwritten) {
+            Err(StoreProblem::Overwritten)
+        } else if doubtful.is_empty() {
+            Ok(())
+        } else {
+            Err(StoreProblem::Unverifiable)
         }
     }
 
@@ -299,9 +329,8 @@ impl Machine {
         // The rows of a lost period must be looked up, even if this state has dropped nothing.
         let revision = self.dropped_to_store().max(Revision((!marks.is_empty()).into()));
         let claim = |bucket| {
-            let old = marks.get(&bucket).cloned();
-            let earlier = old.iter().flat_map(Mark::epochs).take(EPOCHS_MAX).collect();
-            (bucket, (old, Mark { cluster: self.cluster, epoch, writer: epoch, revision, has_copied: false, earlier }))
+            let old = marks.get(&bucket);
+            (bucket, (old.cloned(), Mark { is_claim: true, ..Mark::after(old, self.cluster, epoch, revision) }))
         };
         let batch = StoreBatch { marks: (0..BUCKETS).map(claim).collect(), ..StoreBatch::default() };
         Ok((batch, StoreOp::Claim { epoch, mark: revision, was_empty: marks.is_empty() }))
@@ -310,8 +339,7 @@ impl Machine {
     /// The next copy, for the buckets that are furthest behind. `None` if this term has no writer.
     pub fn plan_copy(&self, marks: &Marks) -> Result<Option<CopyPlan>, StoreProblem> {
         self.check_store(marks)?;
-        let epoch = self.store().and_then(|store| store.epochs.first().copied());
-        let Some((writer, epoch)) = self.open_writer().zip(epoch) else { return Ok(None) };
+        let Some(writer) = self.open_writer() else { return Ok(None) };
         let from = lowest(marks);
         let ahead = revisions(marks).filter(|it| *it > from).min();
         let mut to = ahead.unwrap_or(self.revision);
@@ -340,10 +368,10 @@ impl Machine {
             let old = marks.get(&bucket).cloned();
             let (has_copied, revision) = (records > 0, to);
             let new = match old.clone() {
+                Some(old) if old.writer == writer => Mark { revision, has_copied: has_copied || old.has_copied, ..old },
                 // An idle copy of the members' disks must not take the store from the original.
-                Some(old) if old.writer != writer && !has_copied && ahead.is_none() => old,
-                Some(old) => Mark { writer, revision, has_copied: has_copied || old.has_copied, ..old },
-                None => Mark { cluster: self.cluster, epoch, writer, revision, has_copied, earlier: Vec::new() },
+                Some(old) if !has_copied && ahead.is_none() => old,
+                old => Mark { has_copied, ..Mark::after(old.as_ref(), self.cluster, writer, revision) },
             };
             batch.marks.insert(bucket, (old, new));
         }

@@ -39,8 +39,7 @@ use crate::types::*;
 const FORMAT: u8 = 1;
 /// A database that returns to a writer that is forgotten must be claimed.
 const WRITERS_MAX: usize = 256;
-/// How many epochs a mark or the state remembers.
-const EPOCHS_MAX: usize = 16;
+const LOST_PERIODS_MAX: usize = 16;
 
 fn encode(value: &impl Coded) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
@@ -66,6 +65,14 @@ impl Rejection {
             Self::At { reason, .. } => reason.needs_lookup(),
             other => matches!(other, Self::Refused(it) if it.code == RuleErrorCode::StoreUnavailable),
         }
+    }
+}
+
+impl StoreState {
+    /// From now on, the marks of the current writers count only for a claim.
+    fn end_epoch(&mut self, revision: Revision) {
+        self.former.extend(self.writers.drain(..).map(|it| StoreWriter { end: it.end.or(Some(revision)), ..it }));
+        self.former.drain(..self.former.len().saturating_sub(WRITERS_MAX));
     }
 }
 
@@ -139,9 +146,9 @@ impl Machine {
     /// Makes a state that is being restored at `revision` wait for a claim.
     pub(crate) fn release_store(&mut self, revision: Revision) {
         let Some(mut store) = self.store().cloned() else { return };
-        store.writers.clear();
+        store.end_epoch(self.revision);
         store.lost_periods.insert(0, (self.revision, revision));
-        store.lost_periods.truncate(EPOCHS_MAX);
+        store.lost_periods.truncate(LOST_PERIODS_MAX);
         self.objects.set(&ObjectKey::global::<StoreState>(""), Some(store.into_object()));
     }
 
@@ -364,7 +371,7 @@ impl Commit<'_> {
         let new_writer = |id| StoreWriter { id, term, end: None };
         let store = match (op, old) {
             (&StoreOp::BeginWriter { writer, .. }, None) if !self.m.is_store_detached() => {
-                StoreState { epochs: vec![writer], writers: vec![new_writer(writer)], ..StoreState::default() }
+                StoreState { writers: vec![new_writer(writer)], ..StoreState::default() }
             }
             (StoreOp::BeginWriter { writer, in_use }, Some(mut store)) if !store.writers.is_empty() => {
                 if self.m.open_writer().is_some() {
@@ -386,7 +393,7 @@ impl Commit<'_> {
             {
                 self.drop_to_store(revision);
                 // The stores of earlier epochs lack what has just been dropped.
-                store.epochs.truncate(1);
+                store.former.clear();
                 StoreState { dropped: revision, ..store }
             }
             (&StoreOp::Claim { epoch, mark, was_empty }, old)
@@ -395,10 +402,11 @@ impl Commit<'_> {
                 if was_empty {
                     self.remove_sums();
                 }
-                let old = old.unwrap_or_default();
+                let mut old = old.unwrap_or_default();
+                old.end_epoch(self.base);
                 StoreState {
                     dropped: mark,
-                    epochs: [epoch].into_iter().chain(old.epochs).take(EPOCHS_MAX).collect(),
+                    former: old.former,
                     writers: vec![new_writer(epoch)],
                     lost_periods: old.lost_periods,
                     has_uncounted: !was_empty,
