@@ -164,8 +164,9 @@ def test_a_member_restarts_while_the_store_is_down(production, store):
 
 def test_no_call_needs_the_store_before_the_first_drop(store):
     store.disconnect()
-    with Member(*store_flags(store.url)) as member:
-        keys = member.fill(2)
+    with Member() as member:
+        member.pay("its own")
+        keys = member.restart(store.url).fill(2)
         member.await_problem(STALLED)
         member.assert_paid(keys[0])
         store.connect()

@@ -140,7 +140,7 @@ def test_a_backup_from_before_the_store_can_claim_it(store, tmp_path):
         member.pay("old")
         member.restart(store.url).evict()
     with restore(tmp_path / "backup", store) as restored:
-        restored.follow(restored.await_problem(STALLED, "claim"), "store claim")
+        restored.follow(restored.await_problem(UNAVAILABLE, "claim"), "store claim")
         restored.assert_paid("old")
         # Its state counts no stored record, although the store has some.
         restored.assert_needs_accept_loss("detach")
@@ -157,9 +157,27 @@ def test_a_clone_cannot_use_or_claim_the_store(production, store, backup):
         assert_owns_store(production)
 
 
-def test_a_second_cluster_with_the_same_settings_never_writes(production, store):
-    with Member(*store_flags(store.url)) as second:
-        keys = second.fill(2)
+@pytest.mark.parametrize("is_down", [False, True], ids=["up", "down"])
+def test_members_that_have_lost_all_data_take_no_key_for_new(production, store, is_down):
+    production.kill()
+    if is_down:
+        store.disconnect()
+    with Member(*store_flags(store.url)) as wiped:
+        wiped.assert_refuses("old", "new")
+        wiped.await_problem(UNAVAILABLE)
+        wiped.call("queues:enqueue", queue="mails", jobs=[{}])
+        store.connect()
+        wiped.await_problem(UNAVAILABLE, "restore the cluster")
+        wiped.assert_refuses("old", "new")
+        assert_cannot_claim(wiped)
+        with Store(store.server_url) as own:
+            wiped.restart(own.url).pay("new")
+
+
+def test_a_running_cluster_with_the_url_of_another_continues_and_never_writes(production, store):
+    with Member() as second:
+        second.pay("its own")
+        keys = second.restart(store.url).fill(2)
         second.await_problem(STALLED, "cluster")
         assert_cannot_claim(second)
         assert_owns_store(production)

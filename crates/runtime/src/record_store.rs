@@ -72,6 +72,8 @@ struct StoreHealth {
     lookup_error: Option<String>,
     problem: Option<StoreProblem>,
     copy_error: Option<String>,
+    /// Whether the cluster has known no key at some time. Steps and schedules add records anyway.
+    was_new: bool,
 }
 
 impl Default for StoreClient {
@@ -93,6 +95,15 @@ impl StoreClient {
     pub(crate) fn runtime(&self) -> Result<&tokio::runtime::Handle, String> {
         let (_, runtime) = self.backend.get().ok_or(NOT_CONFIGURED)?;
         lock(&self.health).read_error.clone().map_or(Ok(runtime), Err)
+    }
+
+    /// Whether a key may only be accepted once the store is seen to be no other cluster's. Members
+    /// that have lost all data found a new cluster, and only their store shows that. A cluster with
+    /// its own keys is exempt, so that a wrong URL does not stop it.
+    pub(crate) fn must_check_owner(&self, machine: &Machine) -> bool {
+        self.backend.get().is_some()
+            && !machine.has_had_store()
+            && (machine.knows_no_key() || lock(&self.health).was_new)
     }
 
     /// Why the store's responses do not count, as of the last probe.
@@ -216,6 +227,19 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
     Ok(Probe::default())
 }
 
+/// Whether calls are refused while the store cannot be read.
+async fn is_needed(member: &Handle) -> Result<bool, RequestError> {
+    let (has_had_store, has_dropped) =
+        member.query(Consistency::Stale, |view| (view.machine.has_had_store(), view.machine.is_in_store(0))).await?;
+    if has_had_store {
+        return Ok(has_dropped);
+    }
+    let is_new = member.query(Consistency::Linearizable, |view| view.machine.knows_no_key()).await == Ok(true);
+    let mut health = lock(&member.store.health);
+    health.was_new |= is_new;
+    Ok(health.was_new)
+}
+
 async fn watch(member: &Handle) {
     let mut reported = None;
     loop {
@@ -224,7 +248,7 @@ async fn watch(member: &Handle) {
             if probe(member).await.is_ok_and(|probe| probe.is_awaited) {
                 let _ = propose(member, StoreOp::Reached { member: MemberId(member.identity.member()) }).await;
             }
-            let is_needed = member.query(Consistency::Stale, |view| view.machine.is_in_store(0)).await != Ok(false);
+            let is_needed = is_needed(member).await != Ok(false);
             let (reading, copying) = member.store.trouble();
             let reading = reading.or(lock(&member.store.health).lookup_error.take());
             let refuses_calls = is_needed && reading.is_some();

@@ -46,7 +46,7 @@ use crate::driver::peer_rtt::PeerRtt;
 use crate::driver::principal::{AccessView, Principal};
 use crate::driver::reads::{ReadContext, ReadScheduler, ReadTask};
 use crate::driver::response_queue::{ReplyTo, ResponseBatch, ResponseQueue, Tag};
-use crate::driver::store_calls::{PendingReply, PendingWrite, StoreQueue, StoreResponse};
+use crate::driver::store_calls::{PendingReply, PendingWrite, StoreQueue, StoreResponse, check_owner};
 use crate::lock;
 use crate::peers::{PeerEvent, Peers, invite};
 use crate::record_store::{StoreClient, TRIES_MAX};
@@ -854,7 +854,12 @@ impl DriverLoop {
     /// Sends a transaction to the log, after the lookups that it needs. It has been proposed
     /// `tries` times before.
     fn write(&mut self, txn: Txn, caller: ReplyTo, tries: u8) {
-        let names = self.member.machine().names_to_look_up(&txn, tries > 0);
+        let names = if self.must_check_owner(&txn) {
+            // The lookup of any name returns a mark.
+            Some(vec![Default::default()])
+        } else {
+            self.member.machine().names_to_look_up(&txn, tries > 0)
+        };
         let write = PendingWrite { txn, caller, tries: names.is_some().then_some(tries), error: None };
         let names = names.unwrap_or_default();
         let keeps_order = !self.lookups.is_empty() && !self.lookups.is_full() && write.is_cancellation();
@@ -865,6 +870,10 @@ impl DriverLoop {
         } else {
             self.lookups.push(write, names);
         }
+    }
+
+    fn must_check_owner(&self, txn: &Txn) -> bool {
+        self.handle.store.must_check_owner(self.member.machine()) && txn.names_records()
     }
 
     /// Returns whether calls have failed at once, which leaves work for another iteration.
@@ -881,8 +890,15 @@ impl DriverLoop {
                 Ok(rows) => write.txn.lookups = rows.lookups(&names),
                 Err(cause) => write.error = Some(RuleError::store_unavailable(cause)),
             }
-            if write.is_abandoned() {
+            let machine = self.member.machine();
+            let refusal = self.must_check_owner(&write.txn).then(|| check_owner(response, machine));
+            let refusal = refusal.and_then(Result::err);
+            // A member that is still joining does not know its cluster.
+            if write.is_abandoned() || (refusal.is_some() && machine.cluster() == 0) {
                 self.responses.reply(write.caller, Err(RequestError::Overloaded));
+            } else if let Some(error) = refusal {
+                let reply = Reply { revision: machine.revision(), replayed: false, result: Err(error.into()) };
+                self.complete_write(write.caller, Completion::Done(reply));
             } else {
                 self.schedule_write(write);
             }

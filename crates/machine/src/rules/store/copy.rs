@@ -115,7 +115,7 @@ impl fmt::Display for StoreProblem {
         match self {
             Self::OtherCluster => write!(
                 f,
-                "it belongs to another cluster: give each cluster its own database or schema. If these members have lost their data, stop their clients, and restore the cluster instead"
+                "it belongs to another cluster: give each cluster its own database or schema. If these members have lost their data, restore the cluster instead"
             ),
             Self::NotClaimed => write!(
                 f,

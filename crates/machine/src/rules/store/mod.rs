@@ -134,6 +134,19 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
     }
 }
 
+fn record_names(txn: &Txn) -> Vec<Vec<u8>> {
+    let mut names = compared_names(&txn.compares).collect();
+    txn.then.iter().chain(&txn.otherwise).for_each(|op| collect_names(op, &mut names));
+    names
+}
+
+impl Txn {
+    /// Whether it names an idempotency key, or the key of a job or a reservation.
+    pub fn names_records(&self) -> bool {
+        !record_names(self).is_empty()
+    }
+}
+
 impl Machine {
     fn store(&self) -> Option<&StoreState> {
         self.objects.indexes.records.store.as_deref().filter(|store| !store.is_detached)
@@ -162,6 +175,16 @@ impl Machine {
         self.store().is_some()
     }
 
+    /// Whether the cluster uses a record store, or has detached one.
+    pub fn has_had_store(&self) -> bool {
+        self.objects.indexes.records.store.is_some()
+    }
+
+    /// Whether the state has neither a record, nor a job or a hold with a key.
+    pub fn knows_no_key(&self) -> bool {
+        self.record_count() == 0 && self.objects.indexes.open_keys.is_empty()
+    }
+
     /// The revision up to which records have left the members. While it is zero, no call needs the
     /// store.
     pub fn dropped_to_store(&self) -> Revision {
@@ -182,8 +205,7 @@ impl Machine {
     /// lookup. A retry includes the names in memory, because they may leave it while it runs.
     pub fn names_to_look_up(&self, txn: &Txn, is_retry: bool) -> Option<Vec<NameHash>> {
         let dropped = self.store()?.dropped;
-        let mut names = compared_names(&txn.compares).collect();
-        txn.then.iter().chain(&txn.otherwise).for_each(|op| collect_names(op, &mut names));
+        let names = record_names(txn);
         let keys = names.iter().map(|name| ObjectKey::of::<IdempotencyRecord>(txn.namespace, name));
         let keys = keys.filter(|key| dropped.0 > 0 && (is_retry || self.needs_lookup(key)));
         let mut hashes: Vec<NameHash> = keys.map(|key| short_hash(key.as_bytes())).collect();
