@@ -119,11 +119,11 @@ fn op(
 
 async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {
     let request = Query::read(path, message).map_err(|error| invalid_field("body", error.to_string()))?;
+    let namespace = crate::in_namespace(context, || namespace(context, request.namespace())).await?;
     if let Query::ServiceGet(get) = &request {
         registry::wait(context, get).await?;
     }
-    let (namespace, consistency) =
-        (namespace(context, request.namespace())?, Consistency::stale_if(request.is_stale()));
+    let consistency = Consistency::stale_if(request.is_stale());
     check_rate_limit(context, namespace, CallKind::Read)?;
     let connection = context.budget.clone();
     let found = query(context, consistency, move |view: &View<'_>| {

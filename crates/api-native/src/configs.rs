@@ -263,7 +263,7 @@ fn value(text: &[u8]) -> Result<Value, serde_json::Error> {
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).map_err(into_status)?;
+    let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).await?;
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))
         .map_err(errors::no_stream_permit)

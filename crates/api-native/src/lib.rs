@@ -169,7 +169,8 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
             check_size(&context, message.len())?;
             check_call_fields(&call, path, &message)?;
             let caller = Caller::of(&call);
-            let plan = in_namespace(&context, || planned(&context, &caller, message.clone())).await?;
+            let plan =
+                in_namespace(&context, || planned(&context, &caller, message.clone())).await.map_err(into_status)?;
             let waits = waits::OpenWaits::of(&context);
             if let Plan::Ready(request, _) = &plan {
                 waits.register(0, request);
@@ -219,10 +220,13 @@ pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Re
 
 /// Like [`decode_request`], for calls without a [`Plan`]: also charges the call to its namespace's
 /// rate limit.
-pub(crate) fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
-    let request: Q = decode_request(context, message)?;
-    check_rate_limit(context, namespace(context, request.namespace())?, CallKind::Read)?;
-    Ok(request)
+pub(crate) async fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) -> Result<Q, Status> {
+    let decode = || {
+        let request: Q = decode_request(context, message.clone())?;
+        check_rate_limit(context, namespace(context, request.namespace())?, CallKind::Read)?;
+        Ok(request)
+    };
+    in_namespace(context, decode).await.map_err(into_status)
 }
 
 pub(crate) fn check_rate_limit(context: &Context, namespace: NamespaceId, kind: CallKind) -> Result<(), ApiError> {
@@ -519,15 +523,14 @@ pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, Ap
 }
 
 /// Calls `plan`. If the namespace is unknown, catches up with the log and tries once more: another
-/// member may have just created it.
-async fn in_namespace<T>(context: &Context, plan: impl Fn() -> Result<T, ApiError>) -> Result<T, Status> {
+/// member may have just created it, or this one may have started without data.
+async fn in_namespace<T>(context: &Context, plan: impl Fn() -> Result<T, ApiError>) -> Result<T, ApiError> {
     match plan() {
-        Err(error) if is_unknown_namespace(&error) => {
-            catch_up(context).await.map_err(into_status)?;
-            plan().map_err(into_status)
-        }
-        planned => planned.map_err(into_status),
+        Err(error) if is_unknown_namespace(&error) => {}
+        planned => return planned,
     }
+    catch_up(context).await?;
+    plan()
 }
 
 fn is_unknown_namespace(error: &v1::Error) -> bool {

@@ -102,7 +102,7 @@ fn instances_span(namespace: NamespaceId, service: &str) -> Span {
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::ServiceWatchRequest = decode_rate_limited(&context, message?).map_err(into_status)?;
+    let request: v1::ServiceWatchRequest = decode_rate_limited(&context, message?).await?;
     let v1::ServiceWatchRequest { service, health, tags, all, resume: mut known, namespace } = request;
     let query_request = v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
     check_get(&query_request).map_err(|wrong| into_status(to_error(wrong)))?;

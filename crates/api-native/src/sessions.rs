@@ -58,7 +58,7 @@ where
         async move {
             let context = crate::admit(context, &call, path).await?;
             crate::check_call_fields(&call, path, &message)?;
-            let request = crate::in_namespace(&context, || decode_rate_limited(&context, message.clone())).await?;
+            let request = decode_rate_limited(&context, message).await?;
             let response = method(context, request).await.map_err(into_status)?;
             Ok(response.encode_to_vec().into())
         }
@@ -205,7 +205,9 @@ async fn keep_alive(
     outgoing: Outgoing,
 ) -> Result<(), Status> {
     while let Some(message) = incoming.next().await {
-        let request = decode_request(&context, message?).map_err(into_status)?;
+        let message = message?;
+        let request =
+            crate::in_namespace(&context, || decode_request(&context, message.clone())).await.map_err(into_status)?;
         let (sessions, ids) = renewal_targets(&context, &request).map_err(into_status)?;
         // Report ended sessions in the response, not as an error. An error would close the stream
         // and stop the renewals of other sessions.

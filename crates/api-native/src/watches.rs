@@ -211,7 +211,7 @@ fn of_kind(namespace: tenure_machine::NamespaceId, request: &v1::WatchRequest) -
 
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::WatchRequest = decode_rate_limited(&context, message?).map_err(into_status)?;
+    let request: v1::WatchRequest = decode_rate_limited(&context, message?).await?;
     let spec = WatchSpec::read(&context, &request).map_err(into_status)?;
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))

@@ -799,3 +799,19 @@ fn certificates_of_an_operator_are_taken_instead_of_a_secret() {
     let output = ok(&endpoint, &["member", "add", "n3", "--peer", &free_address()]);
     assert!(output.contains("--peer-cert n3.crt --peer-key n3.key --peer-ca ca.crt"), "{output}");
 }
+
+/// NOT_FOUND is final, so a shop would tell its customer that an accepted order does not exist.
+#[test]
+fn a_member_that_may_be_behind_does_not_deny_a_namespace() {
+    let (mut members, _) = three();
+    members[1..].iter_mut().for_each(|member| member.server.kill());
+    let address = members[0].address();
+    std::thread::scope(|scope| {
+        for call in ["queues?", "watch?key=k&", "configs:watch?key=k&", "services:watch?service=s&"] {
+            scope.spawn(move || {
+                let response = http(address, "GET", &format!("/v1/{call}namespace=shop"), "", b"").unwrap();
+                assert!(response.body.contains("NO_QUORUM"), "{call}: {}", response.body);
+            });
+        }
+    });
+}
