@@ -139,3 +139,8 @@ pub use tenure_wire::tenure::v1::{Health, MergeScope, OnDeadlock, OnDuplicate, O
 pub use txn::{Check, Step, Transaction};
 pub use watch::{EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects};
 pub use worker::{Work, WorkStats};
+
+/// Compiles the README's example.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
