@@ -18,11 +18,9 @@ pub(crate) const BUILD: Suite = suite("build", &[], "", |t, _| {
     t.deny_warnings(tools::BUILD)
 });
 /// Builds only the generator, because the workspace may need its output to compile.
-pub(crate) const CODEGEN: Suite =
-    suite("codegen", &[], "", |t, args| t.cargo("run --quiet --package tenure-codegen --", args));
-pub(crate) const GENERATED_CODE: Suite = suite("generated/code", &[], "", |t, _| {
-    t.cargo("run --quiet --package tenure-codegen --", if is_update() { &[] } else { &["--check"] })?;
-    t.deny_warnings("build --package tenure-codegen")
+pub(crate) const CODEGEN: Suite = suite("codegen", &[GIT], "", codegen);
+pub(crate) const GENERATED_CODE: Suite = suite("generated/code", &[GIT], "", |t, _| {
+    if GENERATED.is_current(t)? { Ok(()) } else { codegen(t, if is_update() { &[] } else { &["--check"] }) }
 });
 pub(crate) const GENERATED_PAGES: Suite =
     suite("generated/pages", &[PYTHON], "", |t, _| with_member(t, "")?.run("python3", "site/generate.py", &[]));
@@ -142,21 +140,59 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
     plain.and(t.cargo(&format!("{cargo_test} --ignored --exact"), &runnable))
 }
 
-/// The git hashes of the lock file and the rules that `cargo deny` last accepted. Installing `cargo
-/// deny` takes minutes, and its result only changes with these two files.
-const ACCEPTED: &str = ".ci/licences";
+/// A committed file with the git hashes of the inputs that a check has last accepted. It saves the
+/// minutes that it takes to build the check's tool.
+struct Stamp {
+    file: &'static str,
+    /// The files and directories that decide the result.
+    inputs: &'static [&'static str],
+}
+
+const LICENCES: Stamp = Stamp { file: ".ci/licences", inputs: &["Cargo.lock", "deny.toml"] };
+const GENERATED: Stamp =
+    Stamp { file: ".ci/generated", inputs: &["Cargo.lock", "crates/wire/src/gen", "proto", "xtask/codegen"] };
+
+impl Stamp {
+    /// Empty outside of a git checkout, or if a file is missing.
+    fn hashes(&self) -> Result<String> {
+        let git = |words: &str, paths: &[&str]| {
+            let output = Command::new("git").args(words.split(' ')).args(paths).current_dir(root()).output();
+            let output = output.map_err(|error| format!("git: {error}"))?;
+            Result::Ok(String::from_utf8(output.stdout).ok().filter(|_| output.status.success()).unwrap_or_default())
+        };
+        let files = git("ls-files --cached --others --exclude-standard", self.inputs)?;
+        let mut files = Vec::from_iter(files.lines());
+        files.sort_unstable();
+        Ok(git("hash-object", &files)?.lines().zip(files).flat_map(|(hash, file)| [hash, " ", file, "\n"]).collect())
+    }
+
+    fn is_current(&self, t: &Runner) -> Result<bool> {
+        let (now, last) = (self.hashes()?, std::fs::read_to_string(root().join(self.file)));
+        let is_current = !now.is_empty() && last.is_ok_and(|last| last == now);
+        if is_current {
+            t.print(&format!("Unchanged since the last check: {}.", self.inputs.join(", ")));
+        }
+        Ok(is_current)
+    }
+
+    fn write(&self) -> Result {
+        std::fs::write(root().join(self.file), self.hashes()?).map_err(|error| format!("{}: {error}", self.file))
+    }
+}
+
+fn codegen(t: &Runner, args: &[&str]) -> Result {
+    t.cargo("run --quiet --package tenure-codegen --", args)?;
+    t.deny_warnings("build --package tenure-codegen")?;
+    GENERATED.write()
+}
 
 fn deny(t: &Runner, args: &[&str]) -> Result {
-    let accepted = root().join(ACCEPTED);
-    let hashes = Command::new("git").args(["hash-object", "Cargo.lock", "deny.toml"]).current_dir(root()).output();
-    let hashes = hashes.map_err(|error| format!("git: {error}"))?.stdout;
-    if args != ["--again"] && !hashes.is_empty() && std::fs::read(&accepted).is_ok_and(|last| last == hashes) {
-        t.print("Neither Cargo.lock nor deny.toml has changed since the last check.");
+    if args != ["--again"] && LICENCES.is_current(t)? {
         return Ok(());
     }
     t.print("Advisories change without a commit, so `cargo xtask advisories` checks them separately.");
     t.run(&tools::cargo_deny(t)?, "check bans licenses sources", &[])?;
-    std::fs::write(accepted, hashes).map_err(|error| format!("{ACCEPTED}: {error}"))
+    LICENCES.write()
 }
 
 fn with_s3(t: &Runner, server: &str, args: &[&str]) -> Result {
