@@ -14,7 +14,8 @@ const MACHINE: &str = "--package tenure-machine --test it frozen::";
 /// What is changed, in which file and how, and the arguments of `cargo test` that must then fail.
 type Plant = (&'static str, &'static str, &'static [(&'static str, &'static str)], &'static str);
 
-const PLANTS: [Plant; 8] = [
+const PLANTS: [Plant; 9] = [
+    ("effect-key", "crates/machine/src/rules/work_keys.rs", &[("Self::new('s', ", "Self::new('t', ")], MACHINE),
     (
         "default",
         "crates/machine/src/rules/idempotency.rs",

@@ -65,6 +65,17 @@ fn frozen_directories_start_and_frozen_backups_restore() {
     }
 }
 
+/// The fingerprint of a command is part of its effect key.
+#[test]
+fn the_frozen_fingerprint_of_a_command_is_unchanged() {
+    let server = Server::start(&[]);
+    ok(&server.address, &["once", "order-7", "--", "echo", "two words", "", "zoë"]);
+    let found = server.post("/v1/idempotency:get", r#"{"key": "order-7"}"#).body;
+    let fingerprint = &serde_json::from_str::<Value>(&found).unwrap()["record"]["fingerprint"];
+    assert!(fingerprint.is_object(), "{found}");
+    check_lines("command.txt", &format!("{fingerprint}\n"));
+}
+
 /// Checks what does not depend on the time that has passed.
 fn check_contents(server: &Server) {
     for part in ["snapshot", "log"] {

@@ -64,8 +64,8 @@ fn frozen_logs_lead_to_the_same_states_and_replies() {
 
 fn record_logs() -> String {
     let mut lines = Vec::new();
-    for (name, steps) in [("every_command".to_owned(), crate::commands::log())].into_iter().chain(crate::script::logs())
-    {
+    let commands = [("every_command".to_owned(), crate::commands::log())];
+    for (name, steps) in commands.into_iter().chain(crate::frozen_logs::logs()).chain(crate::script::logs()) {
         let mut machine = Machine::default();
         lines.push(format!("log {name}"));
         for step in steps {

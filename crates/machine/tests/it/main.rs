@@ -10,6 +10,7 @@ mod commands;
 mod consul;
 mod deadlocks;
 mod frozen;
+mod frozen_logs;
 mod golden;
 mod growth;
 mod job_steps;

@@ -1,0 +1,105 @@
+//! Two more logs for `frozen.rs`, for what outlives a release outside of the cluster: the effect
+//! keys that providers remember, and the rows of a record store.
+
+use std::collections::BTreeSet;
+
+use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
+use tenure_machine::*;
+
+use crate::frozen::Step;
+use crate::work::{Log, m};
+
+pub(crate) fn logs() -> [(String, Vec<Step>); 2] {
+    [("effect_keys", effect_keys()), ("record_store", record_store())].map(|it| (it.0.into(), it.1.steps.unwrap()))
+}
+
+#[test]
+fn these_logs_can_still_be_recorded() {
+    logs();
+}
+
+fn new_cluster() -> Log {
+    let mut log = Log { steps: Some(Vec::new()), ..Log::default() };
+    log.run(Op::Genesis { cluster: 1, issuer: *b"a frozen issuer.", cluster_version: CLUSTER_VERSION });
+    log
+}
+
+#[track_caller]
+fn reply_to(log: &mut Log, txn: Txn) -> CallReply {
+    let OpReply::Call(reply) = log.submit(txn).unwrap() else { panic!("that was no call") };
+    (*reply).clone()
+}
+
+/// Its replies have an effect key of each kind, in two namespaces.
+fn effect_keys() -> Log {
+    let (mut log, mut keys) = (new_cluster(), BTreeSet::new());
+    log.run(m!(NamespaceCreateRequest, name: "shop"));
+    for namespace in [NamespaceId::DEFAULT, log.machine.namespace("shop").unwrap()] {
+        let call = |log: &mut Log, op: Op| reply_to(log, Txn { namespace, ..Txn::of(op) });
+        let begin = |log: &mut Log, request: v1::IdempotencyBeginRequest| match call(log, request.into()) {
+            CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
+                result: Some(BeginResult::Granted(it)), ..
+            }) => it,
+            other => panic!("{other:?}"),
+        };
+        let (log, fingerprint) = (&mut log, m!(Fingerprint, algorithm: "sha256-1", digest: Vec::from_iter(0..32)));
+        for request in [
+            m!(IdempotencyBeginRequest, key: "order-7"),
+            m!(IdempotencyBeginRequest, key: "user=7,type=welcome"),
+            m!(IdempotencyBeginRequest, scope: "shop zoë POST /pay", key: "order-7", fingerprint: fingerprint),
+        ] {
+            let (first, v1::IdempotencyBeginRequest { scope, key, .. }) = (begin(log, request.clone()), &request);
+            call(log, m!(IdempotencyCompleteRequest, scope: scope, key: key, attempt: first.attempt).into());
+            call(log, m!(IdempotencyDeleteRequest, scope: scope, key: key).into());
+            keys.extend([first.effect_key, begin(log, request).effect_key]);
+        }
+
+        call(log, m!(PoolCreateRequest, name: "stock", capacity: 1u64).into());
+        let reserve = m!(ReserveRequest, pool: "stock", quantity: 1u64, key: "order-7");
+        let CallReply::Reserve(hold) = call(log, reserve.into()) else { panic!() };
+        keys.insert(hold.effect_key);
+
+        // A job with a key and one without, a tick, and a manual run. Each has a step.
+        call(log, m!(EnqueueRequest, queue: "orders", jobs: [m!(NewJob, key: "order-7"), m!(NewJob)]).into());
+        call(log, m!(SchedulePutRequest, name: "daily", queue: "orders", calendar: "@daily").into());
+        let (name, changed) = ("daily".into(), log.machine.revision());
+        let tick = Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 7, run: true, next: 8 }));
+        log.submit(Txn { namespace, ..Txn::of(tick) }).unwrap();
+        call(log, m!(ScheduleRunRequest, name: "daily").into());
+        let receive = m!(ReceiveRequest, queues: ["orders".to_owned()], max: 4);
+        let CallReply::JobReceive(received) = call(log, receive.into()) else { panic!() };
+        for job in received.jobs {
+            let (scope, key) = ("job-steps/orders", format!("charge@{}", job.effect_key));
+            let step = m!(IdempotencyBeginRequest, scope: scope, key: key, job_id: job.id, job_token: job.token);
+            keys.extend([job.effect_key, begin(log, step).effect_key]);
+        }
+    }
+    assert_eq!(keys.len(), 30);
+    log
+}
+
+/// Drops a record, replays, extends and deletes it by its row, and claims and detaches the store.
+fn record_store() -> Log {
+    let mut log = new_cluster();
+    log.run(Op::SetLimit { limit: Limit::RecordsPerFile, value: 1 });
+    log.run(Op::Store(StoreOp::begin_writer(300, &Marks::new())));
+    log.run(Op::Store(StoreOp::Reached { member: MemberId(1) }));
+    log.run(m!(IdempotencyOnceRequest, key: "k", result: m!(IdempotencyResult, body: "paid")));
+    let mut plan = log.machine.plan_copy(&Marks::new()).unwrap().unwrap();
+    plan.add_file(&[]);
+    let mut batch = plan.into_batch();
+    let Some((name, RowWrite::Put(slot, _))) = batch.rows.pop_first() else { panic!("{batch:?}") };
+    let marks = batch.marks.into_iter().map(|(bucket, (_, new))| (bucket, new)).collect();
+    let store = StoreRows { marks, rows: [(name, StoredRow { slot: slot.encoded, ..StoredRow::default() })].into() };
+    log.run(Op::Store(log.machine.plan_drop(&store.marks, 0).unwrap()));
+
+    let begin = m!(IdempotencyBeginRequest, key: "k");
+    assert!(log.submit(Txn::of(begin.clone().into())).unwrap_err().needs_lookup());
+    let extend = m!(IdempotencyBeginRequest, key: "k", retention_ms: 1 << 32);
+    for op in [begin.clone().into(), extend.into(), m!(IdempotencyDeleteRequest, key: "k").into(), begin.into()] {
+        reply_to(&mut log, Txn { lookups: store.lookups(&[name]), ..Txn::of(op) });
+    }
+    log.run(Op::Store(log.machine.plan_claim(&store.marks, 301, false).unwrap().1));
+    log.run(Op::Store(StoreOp::Detach { accept_loss: true }));
+    log
+}
