@@ -1,0 +1,186 @@
+"""Runs the same checkout on Tenure and on DBOS, and prints a table for docs/operating/performance.md.
+
+The arguments select parts: speed, recovery, kills. All three take about six minutes, and need an
+idle machine. The run fails if either system loses an order, miscounts the stock, or repeats an
+effect against its promise. A slow result is printed, but is not a failure.
+"""
+
+import collections
+import concurrent.futures
+import contextlib
+import functools
+import importlib.metadata
+import math
+import os
+import pathlib
+import platform
+import random
+import statistics
+import sys
+import time
+
+sys.path.extend(str(pathlib.Path(__file__).resolve().parents[1] / it) for it in (".", "store"))
+
+from deployments import OnDbos, OnTenure, cpu_seconds
+from launch import until
+
+SYSTEMS = OnTenure, OnDbos
+SPEED_ROUNDS, ROUND_SECONDS, RECOVERY_ROUNDS = 5, 3, 3
+KILL_ROUNDS, KILLED_INSTANCES = 10, 4
+# The providers' response time while processes are killed, in seconds.
+DELAY = 0.1
+
+
+def print_row(*cells):
+    print("|", " | ".join(map(str, cells)), "|", flush=True)
+
+
+def spread(values):
+    digits = 0 if min(values) >= 100 else 1 if min(values) >= 10 else 2
+    return f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
+
+
+@contextlib.contextmanager
+def deployed(systems, *arguments):
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(system(*arguments)) for system in systems]
+
+
+def run_customer(shop, end, instance):
+    """Buys until `end` or a kill. Returns each order with the times of its request and response."""
+    purchases = []
+    while (start := time.monotonic()) < end and shop.is_confirmed(instance, order := shop.order(instance)):
+        purchases.append((order, start, time.monotonic()))
+    return purchases
+
+
+def audit(shop):
+    """Waits for the interrupted orders, checks all against the ledger and the stock, and counts."""
+    outcomes = dict.fromkeys(shop.confirmed, "paid")
+    for order in set(shop.orders) - shop.confirmed:
+        outcomes[order] = until(functools.partial(shop.outcome, order), f"order {order} on {shop.NAME}")
+    charges, mails = shop.requests("charge"), shop.requests("mail")
+    for order, outcome in outcomes.items():
+        effects = bool(charges[order]), bool(mails[order])
+        possible = {
+            "not accepted": [(False, False)],
+            "unknown charge": [(False, False), (True, False)],
+            "unknown mail": [(True, False), (True, True)],
+            "paid": [(True, True)],
+        }
+        assert effects in possible[outcome], f"{shop.NAME}: order {order} is {outcome}, but has {effects}"
+    counts = collections.Counter(outcomes.values())
+    accepted = len(outcomes) - counts["not accepted"]
+    assert shop.sold() == accepted, f"{shop.NAME} took {shop.sold()} lamps for {accepted} orders"
+    return {
+        "orders": accepted,
+        # A provider with keys charges once for each key, and one without for each request. Their
+        # responses are the same, so one ledger serves for both.
+        "double charges with keys": sum(len({it.key for it in requests}) > 1 for requests in charges.values()),
+        "double charges without keys": sum(len(requests) > 1 for requests in charges.values()),
+        "payments left for a person": counts["unknown charge"],
+        "double mails": sum(len(requests) > 1 for requests in mails.values()),
+        "mails left for a person": counts["unknown mail"],
+    }
+
+
+def speed_round(shop):
+    def clocks():
+        return time.monotonic(), cpu_seconds([shop.server.process]), cpu_seconds(shop.processes)
+
+    before = clocks()
+    with concurrent.futures.ThreadPoolExecutor(shop.size) as pool:
+        customer = functools.partial(run_customer, shop, time.monotonic() + ROUND_SECONDS)
+        purchases = sum(pool.map(customer, shop.instances), [])
+    seconds, server, application = (end - start for start, end in zip(before, clocks()))
+    mails, count = shop.requests("mail"), len(purchases)
+    return {
+        "checkouts per CPU second": count / (server + application),
+        "server CPU ms each": 1000 * server / count,
+        "application CPU ms each": 1000 * application / count,
+        "checkouts per second": count / seconds,
+        "median ms to the mail": 1000 * statistics.median(mails[it][0].time - start for it, start, _ in purchases),
+        "median ms to the result": 1000 * statistics.median(end - start for _, start, end in purchases),
+    }
+
+
+def speed():
+    for label, customers in ("1 customer", 1), ("8 customers", 8):
+        with deployed(SYSTEMS, customers) as shops:
+            # The first round warms up connections and statement caches.
+            rounds = [[speed_round(shop) for shop in shops] for _ in range(1 + SPEED_ROUNDS)][1:]
+            for metric in rounds[0][0]:
+                print_row(label, metric, *(spread([it[metric] for it in results]) for results in zip(*rounds)))
+            for counts in map(audit, shops):
+                assert counts.pop("orders") and not any(counts.values()), counts
+
+
+def interrupt_charge(shop, victim):
+    """Kills and restarts the victim during a charge. Returns a function that returns the seconds
+    from the kill to the order's mail, or None until then."""
+    order = shop.order(shop.instances[0])
+    until(lambda: order in shop.requests("charge"), "the charge")
+    killed = time.monotonic()
+    if victim == "server":
+        shop.server.kill()
+        shop.server.start()
+    else:
+        shop.kill_application()
+        shop.start_application()
+    return lambda: next((it.time - killed for it in shop.requests("mail")[order]), None)
+
+
+def recovery():
+    # Each round has its own shops, so that long waits for a timeout can overlap.
+    with deployed(SYSTEMS * RECOVERY_ROUNDS, 1, 3 * DELAY) as shops:
+        for victim in "server", "application":
+            timers = []
+            for shop in shops:
+                timers.append(timer := interrupt_charge(shop, victim))
+                end = time.monotonic() + 5
+                while not timer() and time.monotonic() < end:
+                    time.sleep(0.1)
+            seconds = [until(timer, "the recovery") for timer in timers]
+            print_row(f"{victim} killed", "seconds to the mail", spread(seconds[0::2]), spread(seconds[1::2]))
+            # Only a checkout that was killed inside its charge sends that request again.
+            for counts in map(audit, shops):
+                assert counts["double charges without keys"] == (victim == "application"), counts
+
+
+def kill_round(shop, seconds):
+    with concurrent.futures.ThreadPoolExecutor(shop.size) as pool:
+        customers = pool.map(functools.partial(run_customer, shop, math.inf), shop.instances)
+        try:
+            time.sleep(seconds)
+        finally:
+            shop.kill_application()
+        list(customers)
+    shop.start_application()
+    shop.wait_until_ready()
+
+
+def kills():
+    for label, at_most_once in ("unchanged", False), ("at most once", True):
+        with deployed(SYSTEMS, KILLED_INSTANCES, DELAY, at_most_once) as shops:
+            for _ in range(KILL_ROUNDS):
+                seconds = random.uniform(0.3, 0.8)
+                for shop in shops:
+                    kill_round(shop, seconds)
+            ours, theirs = map(audit, shops)
+        for metric in ours:
+            print_row(f"{KILL_ROUNDS * KILLED_INSTANCES} kills, {label}", metric, ours[metric], theirs[metric])
+        assert not ours["double mails"]
+        for counts in ours, theirs:
+            assert not counts["double charges with keys"]
+            # One of these must be positive, or no kill has hit a charge.
+            assert bool(counts["double charges without keys"]) != at_most_once
+            assert bool(counts["payments left for a person"]) == at_most_once
+
+
+if __name__ == "__main__":
+    parts = {it.__name__: it for it in (speed, recovery, kills)}
+    machine = f"Python {platform.python_version()}, {os.cpu_count()} cores"
+    print_row(machine, "median (range) of the rounds", "Tenure", f"DBOS {importlib.metadata.version('dbos')}")
+    print_row(*["---"] * 4)
+    for name in sys.argv[1:] or parts:
+        parts[name]()
