@@ -53,6 +53,10 @@ def peers(work):
     return [bar(it, row("speed", "[speed/peers]", work, it)[3]) for it in servers]
 
 
+def dbos(*labels):
+    return list(map(bar, ["Tenure", "DBOS"], row("dbos", *labels)))
+
+
 def size(label):
     return [bar(it, row("scale", label, it)[3]) for it in ("Tenure", "Redis")]
 
@@ -122,6 +126,34 @@ def charts():
             ("Memory for an idempotency key", "bytes; less is better", size("completed idempotency records of 256 B")),
         ],
     )
+    per_cpu, seconds = "per CPU second of all processes; more is better", "s; less is better"
+    yield (
+        "dbos",
+        [
+            ("Checkouts, one customer", per_cpu, dbos("1 customer", "checkouts per CPU second")),
+            ("Checkouts, 8 customers", per_cpu, dbos("8 customers", "checkouts per CPU second")),
+            ("One customer: median latency", TIME, dbos("1 customer", "median ms to the result")),
+            ("8 customers: median latency", TIME, dbos("8 customers", "median ms to the result")),
+            ("Application killed, to the order's mail", seconds, dbos("application killed", "seconds to the mail")),
+            ("Server killed, to the order's mail", seconds, dbos("server killed", "seconds to the mail")),
+        ],
+    )
+    yield (
+        "dbos-kills",
+        [
+            (f"{code.capitalize()}: {count}", "in 40 kills; less is better", dbos(f"40 kills, {code}", count))
+            for code, count in [
+                ("unchanged", "double charges with keys"),
+                ("unchanged", "double charges without keys"),
+                ("unchanged", "double mails"),
+                ("unchanged", "mails left for a person"),
+                ("at most once", "double charges without keys"),
+                ("at most once", "payments left for a person"),
+                ("at most once", "double mails"),
+                ("at most once", "mails left for a person"),
+            ]
+        ],
+    )
     yield (
         "clients",
         [
@@ -149,7 +181,7 @@ def svg(comparisons):
         lines.append(f'<text x="14" y="{y + 42}" font-size="11.5" class="quiet">{unit}</text>')
         y += 50
         for server, value, label in bars:
-            width = max(1, round(220 * value / max(it[1] for it in bars)))
+            width = max(1, round(220 * value / (max(it[1] for it in bars) or 1)))
             kind = "ours" if server == "Tenure" else "peer"
             lines.append(
                 f'<text x="14" y="{y + 12}">{server}</text>'
