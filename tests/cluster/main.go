@@ -27,6 +27,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
@@ -64,8 +65,11 @@ type options struct {
 
 func main() {
 	if role := os.Getenv(roleVariable); role != "" {
-		fmt.Fprintln(os.Stderr, role+":", runRole(role))
-		os.Exit(1)
+		if err := runRole(role); err != nil {
+			fmt.Fprintln(os.Stderr, role+":", err)
+			os.Exit(1)
+		}
+		return
 	}
 	var o options
 	flag.StringVar(&o.command, "cmd", os.Getenv("CLUSTER_CMD"), "command that starts a member, with {name} {dir} {ip} {port} {peer} {cluster} {cluster_urls}; a path alone is an etcd binary (env CLUSTER_CMD)")
@@ -82,13 +86,17 @@ func main() {
 	flag.StringVar(&o.next, "next", "gated", "with -upgrade or -payments: the value of TENURE_NEXT_RELEASE for the new release")
 	flag.StringVar(&o.old, "old", "", "the binary of a real earlier release, and -cmd is the new one; without -payments, implies -upgrade")
 	flag.BoolVar(&o.backup, "backup", false, "instead of faults, measure a continuous backup, kill all three members and restore them; implies -loopback")
-	flag.IntVar(&o.rate, "rate", 500, "with -backup: keyed requests per second; with -payments: the most payments per second")
+	flag.IntVar(&o.rate, "rate", 0, "with -backup: keyed requests per second (default 500); with -payments: the most payments per second (default 30)")
 	flag.IntVar(&o.records, "records", 1_000_000, "with -backup: idempotency records to create first")
-	flag.IntVar(&o.payments, "payments", 0, "make this many payments under faults, restore all members, and count the charges; then do so without keys and tokens")
+	flag.IntVar(&o.payments, "payments", 0, "make this many payments under faults, restore all members, and count charges, mails and stock; the control makes half as many more")
 	flag.StringVar(&o.report, "report", "", "with -payments: write the report into the documentation of the repository in this directory")
 	flag.BoolVar(&o.loopback, "loopback", false, "use no namespaces, and only the faults that work on loopback")
 	flag.BoolVar(&o.list, "list", false, "list the faults")
 	flag.Parse()
+	if o.payments > 0 {
+		o.rate = cmp.Or(o.rate, 30)
+	}
+	o.rate = cmp.Or(o.rate, 500)
 	code, err := start(&o)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "cluster:", err)
@@ -117,8 +125,8 @@ func start(o *options) (int, error) {
 	if o.backup && (o.members != 3 || launch.IsEtcd(o.command) || o.rate < 1 || o.upgrade || o.rejoin || o.check) {
 		return 2, errors.New("-backup needs three members of Tenure and a positive -rate, and excludes other modes")
 	}
-	if o.payments != 0 && (o.payments < 100 || o.members != 3 || launch.IsEtcd(o.command) || o.rate < 1 || o.upgrade || o.backup || o.rejoin || o.check || o.loopback) {
-		return 2, errors.New("-payments must be at least 100, needs three members of Tenure and a positive -rate, and excludes other modes")
+	if o.payments != 0 && (o.payments < 4000 || o.members != 3 || launch.IsEtcd(o.command) || o.rate < 1 || o.upgrade || o.backup || o.rejoin || o.check || o.loopback) {
+		return 2, errors.New("-payments must be at least 4000, needs three members of Tenure and a positive -rate, and excludes other modes")
 	}
 	o.loopback = o.loopback || o.upgrade || o.backup
 	if directory := os.Getenv(insideVariable); directory != "" {

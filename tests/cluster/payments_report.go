@@ -29,32 +29,94 @@ func commas(n int) string {
 	return fmt.Sprintf("%s,%03d", commas(n/1000), n%1000)
 }
 
-func (p *paymentsRun) table() string {
-	text := "| Route | Provider | Payments | Charged twice | Lost | Booked wrongly | Lookups by the hook | Repeats that the provider ignored |\n" +
-		"|---|---|--:|--:|--:|--:|--:|--:|\n"
-	for i, r := range routes {
-		name, kind := r.entry+", "+r.method, "charges every request"
-		if r.deduplicates {
-			kind = "honours keys"
+// column is a heading, and its cell for each route.
+type column struct {
+	heading string
+	cell    func(route int) string
+}
+
+func (p *paymentsRun) counted(heading string, filters ...filter) column {
+	return column{heading, func(route int) string { return commas(p.count(append([]filter{on(route)}, filters...)...)) }}
+}
+
+func routeTable(includes func(route) bool, columns ...column) string {
+	text := "| Route | Provider |"
+	for _, c := range columns {
+		text += " " + c.heading + " |"
+	}
+	text += "\n|---|---|" + strings.Repeat("--:|", len(columns)) + "\n"
+	for index, r := range routes {
+		if includes(r) {
+			text += fmt.Sprintf("| %s | %s |", r.name, r.provider)
+			for _, c := range columns {
+				text += " " + c.cell(index) + " |"
+			}
+			text += "\n"
 		}
-		text += fmt.Sprintf("| %s | %s |", name, kind)
-		every := func(int, payment, []int) bool { return true }
-		for _, count := range []int{p.count(i, every), p.count(i, chargedTwice), p.count(i, lost), p.count(i, misbooked),
-			p.provider.lookups[i], p.provider.absorbed[i]} {
-			text += " " + commas(count) + " |"
-		}
-		text += "\n"
 	}
 	return text
 }
 
+// headline leaves out the control's payments and faults.
+func (p *paymentsRun) headline() (size, result string) {
+	faults := slices.DeleteFunc(slices.Concat(p.memberFaults, p.appFaults), func(f period) bool { return strings.Contains(f.name, "control") })
+	return fmt.Sprintf("%s payments under %s faults and deployments", commas(p.count(promised)), commas(len(faults))),
+		fmt.Sprintf("%d charged twice and %d left to a person", p.count(promised, chargedTwice), p.count(promised, needsPerson))
+}
+
+func (p *paymentsRun) results() string {
+	var text strings.Builder
+	write := func(format string, values ...any) { fmt.Fprintf(&text, format+"\n", values...) }
+	outside := func(id int, it *payment) bool { return !p.inLostPeriod(id, it) }
+	stock := func(differences map[int]int) column {
+		return column{"Stock error", func(route int) string { return fmt.Sprint(differences[route]) }}
+	}
+	latency := func(heading string, percent int) column {
+		return column{heading, func(route int) string {
+			return fmt.Sprintf("%.1f s", percentile(p.latencies(0, p.took, on(route)), percent))
+		}}
+	}
+	build, neither, lostTime := "a debug build", on(tenureRoutes-1), (p.lostPeriod.to - p.lostPeriod.from).Seconds()
+	if p.o.old != "" {
+		build = "optimised builds"
+	}
+	size, result := p.headline()
+	write("**%s: %s**, at providers with idempotency keys or lookups.\n", size, result)
+	write("- The restore lost up to %.1f s of writes, with %d accepted jobs. Outside that period, %d jobs and %d payments were lost.",
+		lostTime, p.count(promised, jobIsLost, p.inLostPeriod), p.count(promised, jobIsLost, outside), p.count(promised, lost, outside))
+	write("- Mails with an unknown outcome, which wait for a person: %s. Mails that the restore doubled: %d.",
+		commas(p.count(promised, mailIsUnknown)), p.count(promised, mailedTwice, p.inLostPeriod))
+	write("- At the provider with neither, %s of %s further payments needed a person, and the restore doubled %d.\n",
+		commas(p.count(neither, needsPerson)), commas(p.count(neither)), p.count(neither, chargedTwice, p.inLostPeriod))
+	write("The payments took %.0f s, with `-payments %d -rate %d -seed %d` and %s.\nThe machine's %d cores were %.0f %% busy during the faults.\n",
+		p.took.Seconds(), p.o.payments, p.o.rate, p.o.seed, build, runtime.NumCPU(), 100*p.busy)
+	write("### Charges\n\nThis table covers the whole run, including the restore.\n\n%s", routeTable(func(route) bool { return true },
+		p.counted("Payments"), p.counted("Charged twice", chargedTwice), p.counted("Lost", lost),
+		p.counted("Booked wrongly", misbooked), p.counted("Need a person", needsPerson),
+		p.counted("Saved by the provider", func(_ int, it *payment) bool { return it.ignored+it.found > 0 }),
+		latency("Median", 50), latency("99th percentile", 99)))
+	write("Customers who clicked again during the run: %s. Writes of stale workers that PostgreSQL refused: %s.\n",
+		commas(int(p.clicks.Load())), commas(p.staleWrites()))
+	write("### Stock and mails\n\nThis table leaves out the lost period.\n\n%s", routeTable(func(r route) bool { return r.entry == viaCheckout },
+		p.counted("Paid", outside, charged), stock(p.stockBefore), p.counted("Mailed twice", outside, mailedTwice),
+		p.counted("Mail lost", outside, mailIsLost), p.counted("Mail unknown", outside, mailIsUnknown)))
+	write("### The lost period\n\nThese payments were open in the last %.1f s before the members were destroyed. By then, %s records existed only in\nthe record store.\n\n%s",
+		lostTime, commas(p.storedRecords), routeTable(func(r route) bool { return r.entry != viaNothing },
+			p.counted("Payments", p.inLostPeriod), p.counted("Accepted jobs lost", p.inLostPeriod, jobIsLost),
+			p.counted("Charged twice", p.inLostPeriod, chargedTwice), p.counted("Booked wrongly", p.inLostPeriod, misbooked), stock(p.stockAfter),
+			p.counted("Mailed twice", p.inLostPeriod, mailedTwice), p.counted("Mail unknown", p.inLostPeriod, mailIsUnknown)))
+	return text.String()
+}
+
 // latencies returns the sorted times to a receipt of the payments that began in a period.
-func (p *paymentsRun) latencies(from, to time.Duration) (sorted []time.Duration) {
+func (p *paymentsRun) latencies(from, to time.Duration, includes filter) (sorted []time.Duration) {
 	position := func(at time.Duration) int {
 		return sort.Search(len(p.payments), func(i int) bool { return p.payments[i].began >= at })
 	}
-	for _, it := range p.payments[position(from):position(to)] {
-		sorted = append(sorted, it.latency)
+	for id, end := position(from), position(to); id < end; id++ {
+		if it := &p.payments[id]; includes(id, it) {
+			sorted = append(sorted, it.ended-it.began)
+		}
 	}
 	slices.Sort(sorted)
 	return sorted
@@ -68,8 +130,8 @@ func percentile(sorted []time.Duration, percent int) float64 {
 }
 
 // byName groups faults, in the order in which they first appear.
-func byName(periods []faultPeriod) (names []string, groups map[string][]faultPeriod) {
-	groups = map[string][]faultPeriod{}
+func byName(periods []period) (names []string, groups map[string][]period) {
+	groups = map[string][]period{}
 	for _, e := range periods {
 		if groups[e.name] == nil {
 			names = append(names, e.name)
@@ -81,7 +143,7 @@ func byName(periods []faultPeriod) (names []string, groups map[string][]faultPer
 
 // chart draws the latency over time, and below it a row for each kind of fault.
 func (p *paymentsRun) chart() string {
-	const left, width, base, columns = 295.0, 450.0, 190.0, 90
+	const left, width, base, columns = 320.0, 425.0, 190.0, 85
 	x := func(at time.Duration) float64 { return left + width*min(1, at.Seconds()/p.took.Seconds()) }
 	height := func(seconds float64) float64 { return 38 * math.Log10(max(seconds, 0.01)/0.01) }
 	var svg strings.Builder
@@ -99,7 +161,7 @@ func (p *paymentsRun) chart() string {
 	}
 	for i := range time.Duration(columns) {
 		from := p.took * i / columns
-		sorted := p.latencies(from, p.took*(i+1)/columns)
+		sorted := p.latencies(from, p.took*(i+1)/columns, promised)
 		slowest, median := height(percentile(sorted, 100)), height(percentile(sorted, 50))
 		bar(x(from), base-slowest, 4, slowest, "peer")
 		bar(x(from), base-median, 4, median, "ours")
@@ -108,9 +170,9 @@ func (p *paymentsRun) chart() string {
 		label(x(p.took*i/5), base+16, "start", "quiet", fmt.Sprintf("%.0f s", (p.took*i/5).Seconds()))
 	}
 	y := base + 26
-	names, groups := byName(slices.Concat(p.memberFaults, p.appFaults))
+	names, groups := byName(slices.Concat(p.memberFaults, slices.SortedFunc(slices.Values(p.appFaults), func(a, b period) int { return cmp.Compare(a.name, b.name) })))
 	for _, name := range names {
-		label(left-8, y+10, "end", "", name)
+		label(left-8, y+10, "end", "", fmt.Sprintf("%s (%d)", name, len(groups[name])))
 		for _, e := range groups[name] {
 			bar(x(e.from), y, max(1, x(e.to)-x(e.from)), 11, "quiet")
 		}
@@ -123,48 +185,15 @@ func (p *paymentsRun) chart() string {
 
 // staleWrites counts the refusals of the fence in the log of the database.
 func (p *paymentsRun) staleWrites() int {
-	log, _ := os.ReadFile(p.logPath("postgres"))
+	log, _ := os.ReadFile(p.logPath("shop-db"))
 	return strings.Count(string(log), "ERROR:  token ")
 }
 
-func writeReport(p, control *paymentsRun) error {
-	total, faults := commas(len(p.payments)), commas(len(p.memberFaults)+len(p.appFaults))
-	twice, lostCount := p.count(everyRoute, chargedTwice), p.count(everyRoute, lost)
-	sorted := p.latencies(0, p.took)
-	build := "a debug build"
-	if p.o.old != "" {
-		build = "two builds"
-	}
-	var text strings.Builder
-	fmt.Fprintf(&text, "**%s payments under %s faults: %d charged twice, %d lost.** On every route, the provider accepts idempotency keys\n"+
-		"or lookups, and [some settings are not the defaults](#settings-that-are-not-the-defaults).\n"+
-		"The payments took %.0f s, with seed %d and %s on %d cores.\n\n%s\n",
-		total, faults, twice, lostCount, p.took.Seconds(), p.o.seed, build, runtime.NumCPU(), p.table())
-	fmt.Fprintf(&text, "The customers sent %s payment requests, including the repeats after the restore. Writes of stale\n"+
-		"workers that PostgreSQL refused: %s. Committed log entries that the restore lost: at least %d.\n\n"+
-		"### The control run\n\n"+
-		"The same routes, without keys, hooks and tokens. **The provider gets no idempotency keys either.**\n"+
-		"So the control shows that the test can find double charges, not how many Tenure prevents in a shop\n"+
-		"that already uses its provider's keys.\n\n%s\n",
-		commas(int(p.requests.Load())), commas(p.staleWrites()), p.lostEntries, control.table())
-	fmt.Fprintf(&text, "### Timeline\n\n![The time to a receipt during the run, and the periods of the faults](../images/payments.svg)\n\n"+
-		"The median time to a receipt was %.2f s, the 99th percentile %.1f s, and the longest %.1f s.\n\n"+
-		"| Fault | First at | Times | Payments begun | Median | Slowest |\n|---|--:|--:|--:|--:|--:|\n",
-		percentile(sorted, 50), percentile(sorted, 99), percentile(sorted, 100))
-	names, groups := byName(slices.Concat(p.memberFaults, p.appFaults))
-	for _, name := range names {
-		var during []time.Duration
-		for _, e := range groups[name] {
-			during = append(during, p.latencies(e.from, e.to)...)
-		}
-		slices.Sort(during)
-		fmt.Fprintf(&text, "| %s | %.0f s | %d | %s | %.2f s | %.1f s |\n", name, groups[name][0].from.Seconds(),
-			len(groups[name]), commas(len(during)), percentile(during, 50), percentile(during, 100))
-	}
-	line := fmt.Sprintf("[%s payments under %s faults](docs/internals/payments.md): %d charged twice and %d lost, with a payment provider that accepts idempotency keys or lookups.",
-		total, faults, twice, lostCount)
+func (p *paymentsRun) writeReport() error {
+	size, result := p.headline()
+	line := fmt.Sprintf("[%s](docs/internals/payments.md): %s, with a payment provider that accepts idempotency keys or lookups.", size, result)
 	return cmp.Or(
-		replaceIn(filepath.Join(p.o.report, "docs/internals/payments.md"), `(?s)<!-- report -->.*<!-- end -->`, "<!-- report -->\n\n"+text.String()+"\n<!-- end -->"),
+		replaceIn(filepath.Join(p.o.report, "docs/internals/payments.md"), `(?s)<!-- report -->.*<!-- end -->`, "<!-- report -->\n\n"+p.results()+"<!-- end -->"),
 		replaceIn(filepath.Join(p.o.report, "README.md"), `\[.*\]\(docs/internals/payments\.md\).*`, line),
 		os.WriteFile(filepath.Join(p.o.report, "docs/images/payments.svg"), []byte(p.chart()), 0o644))
 }
