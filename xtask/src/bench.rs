@@ -1,6 +1,6 @@
 //! Runs `tenure-bench` against the binary of the packages, or the one that `--tenure FILE` names.
 
-use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, REDIS};
+use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_11, REDIS};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
@@ -12,6 +12,9 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("records", &[], "", |t, args| measure(t, "records", args)),
     crate::dist::STORE_FAULTS,
     suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
+    suite("dbos", &[PYTHON_3_11, POSTGRESQL], "", |t, args| {
+        t.with("TENURE", &tools::release(t, "tenure")?).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
+    }),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
     suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),

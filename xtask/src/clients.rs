@@ -85,7 +85,7 @@ fn conformance(t: &Runner, args: &[&str]) -> Result {
     with_member(t, "tests")?.run(&program, "", args)
 }
 
-fn build_typescript(t: &Runner) -> Result {
+pub(crate) fn build_typescript(t: &Runner) -> Result {
     tools::node_modules(t, "clients/typescript")?;
     once("TypeScript build", || t.in_directory("clients/typescript").run("npm", "run --silent build", &[]))
 }

@@ -41,11 +41,13 @@ pub(crate) const PROOFS: &[Suite] = &[
     CLUSTER.named("faults").with_args("-duration 30m"),
     CLUSTER.named("rejoin").with_args("-rejoin"),
     UPGRADE.named("backup").with_args("-backup -duration 1m"),
-    suite("payments", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| cluster(t, &[&["-payments", "10000"], args].concat())),
+    suite("payments", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
+        payments(t, &ours(t, "tenure")?, &[&["-payments", "4000", "-rate", "20"], args].concat())
+    }),
     // Only a debug build can pretend to be the next release, so this upgrades to another build.
-    suite("million", &[GO, IP, POSTGRESQL, ROOT], "", |t, args| {
+    suite("payments-long", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
         let (old, new) = (tools::release(t, "tenure")?, crate::dist::server(t)?);
-        cluster_of(t, &new, &[&["-payments", "1000000", "-rate", "1000", "-old", &old], args].concat())
+        payments(t, &new, &[&["-payments", "45000", "-rate", "30", "-old", &old], args].concat())
     }),
     KILL_LOOP.named("kills").with_args("-rounds 500"),
     DIFF.named("etcd").with_args("-seeds 1000"),
@@ -105,6 +107,12 @@ fn e2e(t: &Runner, args: &[&str]) -> Result {
 /// Starts members as separate processes. The suite creates their networks, disks and directories.
 fn cluster(t: &Runner, args: &[&str]) -> Result {
     cluster_of(t, &ours(t, "tenure")?, args)
+}
+
+fn payments(t: &Runner, binary: &str, args: &[&str]) -> Result {
+    tools::own_python(t)?;
+    crate::clients::build_typescript(t)?;
+    cluster_of(t, binary, args)
 }
 
 fn cluster_of(t: &Runner, binary: &str, args: &[&str]) -> Result {

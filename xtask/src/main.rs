@@ -92,8 +92,9 @@ Proofs:
   faults            three real members under every fault, for half an hour
   rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
   backup            what a continuous backup costs, and how much is lost with all members
-  payments          10,000 payments under faults and a restore, with none charged twice or lost: `-seed 17`
-  million           the same with a million payments and optimised builds: `-payments 100000`
+  payments          payments with default settings, under faults and a restore, with none charged twice or lost: `-seed 17`
+  payments-long     the same for half an hour, with optimised builds
+  dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd

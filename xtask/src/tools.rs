@@ -106,6 +106,12 @@ pub(crate) fn own_python(t: &Runner) -> Result<String> {
     python(t, "python", "--editable clients/python[test] --constraint=clients/python/constraints.txt")
 }
 
+/// A Python interpreter with DBOS and our own client.
+pub(crate) fn dbos(t: &Runner) -> Result<String> {
+    let packages = "--editable clients/python dbos psutil --constraint=tests/dbos/constraints.txt";
+    Ok(python(t, "dbos", packages)? + "/bin/python")
+}
+
 /// Like `own_python`, with the other supported major version of each web framework. `FastAPI` has
 /// no other major version, so this uses its last release that cleans up dependencies before the
 /// response is sent.
