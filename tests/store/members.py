@@ -76,11 +76,12 @@ class Member(launch.Member):
             return json.load(response)
 
     def decide(self, path, **fields):
-        """Like `send`, but waits for the store: on a busy machine, any lookup can time out."""
+        """Like `send`, but waits for the store: on a busy machine, any lookup can time out, and a
+        member that has just started may not have checked the store yet."""
 
         def decided():
             reply = self.send(path, **fields)
-            if reply.get("code") == UNAVAILABLE:
+            if reply.get("code") in (UNAVAILABLE, "RATE_LIMITED"):
                 raise ConnectionError(reply["detail"])
             return [reply]
 

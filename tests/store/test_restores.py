@@ -212,6 +212,23 @@ def test_an_old_disk_image_is_refused_until_it_claims_the_store(production, stor
         production.assert_refuses("old", "new")
 
 
+@pytest.mark.parametrize("kind", ["disk image", "backup"])
+def test_a_copy_from_before_the_first_drop_takes_no_stored_key_for_new(member, store, tmp_path, kind):
+    member.until(lambda: member.count("attached"), "the store")
+    member.pay("recent")
+    member.run("backup", "save", tmp_path / "backup")
+    copy = restore(tmp_path / "backup", store) if kind == "backup" else disk_image(member, store)
+    member.restart(store.url).pay("old")
+    member.evict()
+    with copy:
+        assert copy.send("idempotency:begin", key="old")["retryable"]
+        problem = copy.await_problem(UNAVAILABLE, "claim")
+        copy.assert_refuses("old", "new")
+        copy.assert_paid("recent")
+        copy.follow(problem, "store claim")
+        assert_owns_store(copy)
+
+
 def test_an_idle_disk_image_does_not_shut_production_out(production, store):
     with disk_image(production, store) as image:
         image.assert_paid("old")

@@ -72,8 +72,29 @@ struct StoreHealth {
     lookup_error: Option<String>,
     problem: Option<StoreProblem>,
     copy_error: Option<String>,
-    /// Whether the cluster has known no key at some time. Steps and schedules add records anyway.
+    /// Whether the cluster has known no key at some time. The ticks of schedules add keys anyway.
     was_new: bool,
+    /// An error if the store may have keys of this cluster that the state lacks. `None` until the
+    /// first probe.
+    history: Option<Result<(), StoreProblem>>,
+}
+
+impl StoreHealth {
+    fn is_new(&self, machine: &Machine) -> bool {
+        !machine.has_had_store() && (self.was_new || machine.knows_no_key())
+    }
+}
+
+/// Whether a key that is not in memory may count as new, before the first drop.
+pub(crate) enum Admission {
+    Accept,
+    /// This member's state may just be older than the marks.
+    Retry,
+    Refuse(RuleError),
+}
+
+fn needs_claim(problem: StoreProblem) -> bool {
+    matches!(problem, StoreProblem::OtherHistory | StoreProblem::NotClaimed)
 }
 
 impl Default for StoreClient {
@@ -97,13 +118,32 @@ impl StoreClient {
         lock(&self.health).read_error.clone().map_or(Ok(runtime), Err)
     }
 
-    /// Whether a key may only be accepted once the store is seen to be no other cluster's. Members
-    /// that have lost all data found a new cluster, and only their store shows that. A cluster with
-    /// its own keys is exempt, so that a wrong URL does not stop it.
-    pub(crate) fn must_check_owner(&self, machine: &Machine) -> bool {
-        self.backend.get().is_some()
-            && !machine.has_had_store()
-            && (machine.knows_no_key() || lock(&self.health).was_new)
+    /// Whether the transaction needs [`Self::admit`]. The rules look nothing up before the first
+    /// drop. But wiped members and old disk images are in that state too, and only their store
+    /// shows what they have lost.
+    pub(crate) fn needs_admission(&self, machine: &Machine, txn: &Txn) -> bool {
+        let is_detached = machine.has_had_store() && !machine.has_store();
+        if self.backend.get().is_none() || is_detached || machine.is_in_store(0) {
+            return false;
+        }
+        let health = lock(&self.health);
+        (health.is_new(machine) || health.history != Some(Ok(()))) && machine.names_unknown_key(txn)
+    }
+
+    /// Decides by the response to any lookup.
+    pub(crate) fn admit(&self, machine: &Machine, response: &Result<StoreRows, String>) -> Admission {
+        let (health, refuse) =
+            (lock(&self.health), |cause: &str| Admission::Refuse(RuleError::store_unavailable(cause)));
+        match (response.as_ref().map(|rows| machine.check_store(&rows.marks)), health.history) {
+            (Ok(Ok(())), _) => Admission::Accept,
+            _ if machine.cluster() == 0 => Admission::Retry,
+            (_, Some(Err(problem))) => refuse(&problem.to_string()),
+            (Ok(Err(problem)), _) if needs_claim(problem) => Admission::Retry,
+            // A wrong URL must not stop a cluster that has its own keys.
+            _ if !health.is_new(machine) => Admission::Accept,
+            (Ok(Err(problem)), _) => refuse(&problem.to_string()),
+            (Err(cause), _) => refuse(cause),
+        }
     }
 
     /// Why the store's responses do not count, as of the last probe.
@@ -218,6 +258,12 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
     }
     let mut health = lock(&handle.store.health);
     (health.read_error, health.problem) = (None, None);
+    health.history = match result {
+        Ok(Err(problem)) if needs_claim(problem) => Some(Err(problem)),
+        Ok(_) => Some(Ok(())),
+        Err(StoreError::Store(_)) => health.history.or(Some(Ok(()))),
+        Err(StoreError::Cluster(_)) => health.history,
+    };
     match result {
         Ok(Ok(probe)) => return Ok(probe),
         Ok(Err(problem)) => health.problem = Some(problem),
@@ -231,8 +277,9 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
 async fn is_needed(member: &Handle) -> Result<bool, RequestError> {
     let (has_had_store, has_dropped) =
         member.query(Consistency::Stale, |view| (view.machine.has_had_store(), view.machine.is_in_store(0))).await?;
-    if has_had_store {
-        return Ok(has_dropped);
+    let awaits_claim = matches!(lock(&member.store.health).history, Some(Err(_)));
+    if has_had_store || awaits_claim {
+        return Ok(has_dropped || awaits_claim);
     }
     let is_new = member.query(Consistency::Linearizable, |view| view.machine.knows_no_key()).await == Ok(true);
     let mut health = lock(&member.store.health);

@@ -46,9 +46,10 @@ use crate::driver::peer_rtt::PeerRtt;
 use crate::driver::principal::{AccessView, Principal};
 use crate::driver::reads::{ReadContext, ReadScheduler, ReadTask};
 use crate::driver::response_queue::{ReplyTo, ResponseBatch, ResponseQueue, Tag};
-use crate::driver::store_calls::{PendingReply, PendingWrite, StoreQueue, StoreResponse, check_owner};
+use crate::driver::store_calls::{PendingReply, PendingWrite, StoreQueue, StoreResponse};
 use crate::lock;
 use crate::peers::{PeerEvent, Peers, invite};
+use crate::record_store::Admission;
 use crate::record_store::{StoreClient, TRIES_MAX};
 use crate::watch::dispatcher::{Dispatcher, WatchRequest};
 use crate::watch::range_index::WatcherId;
@@ -854,7 +855,7 @@ impl DriverLoop {
     /// Sends a transaction to the log, after the lookups that it needs. It has been proposed
     /// `tries` times before.
     fn write(&mut self, txn: Txn, caller: ReplyTo, tries: u8) {
-        let names = if self.must_check_owner(&txn) {
+        let names = if self.handle.store.needs_admission(self.member.machine(), &txn) {
             // The lookup of any name returns a mark.
             Some(vec![Default::default()])
         } else {
@@ -872,10 +873,6 @@ impl DriverLoop {
         }
     }
 
-    fn must_check_owner(&self, txn: &Txn) -> bool {
-        self.handle.store.must_check_owner(self.member.machine()) && txn.names_records()
-    }
-
     /// Returns whether calls have failed at once, which leaves work for another iteration.
     fn start_store_reads(&mut self) -> bool {
         let failures = [self.lookups.start(&self.handle), self.results.start(&self.handle)];
@@ -890,13 +887,11 @@ impl DriverLoop {
                 Ok(rows) => write.txn.lookups = rows.lookups(&names),
                 Err(cause) => write.error = Some(RuleError::store_unavailable(cause)),
             }
-            let machine = self.member.machine();
-            let refusal = self.must_check_owner(&write.txn).then(|| check_owner(response, machine));
-            let refusal = refusal.and_then(Result::err);
-            // A member that is still joining does not know its cluster.
-            if write.is_abandoned() || (refusal.is_some() && machine.cluster() == 0) {
+            let (machine, store) = (self.member.machine(), &self.handle.store);
+            let admission = store.needs_admission(machine, &write.txn).then(|| store.admit(machine, response));
+            if write.is_abandoned() || matches!(admission, Some(Admission::Retry)) {
                 self.responses.reply(write.caller, Err(RequestError::Overloaded));
-            } else if let Some(error) = refusal {
+            } else if let Some(Admission::Refuse(error)) = admission {
                 let reply = Reply { revision: machine.revision(), replayed: false, result: Err(error.into()) };
                 self.complete_write(write.caller, Completion::Done(reply));
             } else {

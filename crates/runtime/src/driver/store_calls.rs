@@ -3,11 +3,11 @@
 //! All other calls pass them.
 //!
 //! A transaction whose lookup has failed is still proposed. It may be a retry with a remembered
-//! reply, or the leader may have its key in memory. Only a new cluster refuses it here.
+//! reply, or the leader may have its key in memory. `StoreClient::admit` has the exceptions.
 
 use std::collections::VecDeque;
 
-use tenure_machine::{Call, FinishedRecord, Machine, NameHash, Op, Reply, RuleError, StoreQuery, StoreRows, Txn};
+use tenure_machine::{Call, FinishedRecord, NameHash, Op, Reply, RuleError, StoreQuery, StoreRows, Txn};
 
 use crate::driver::event_loop::DriverEvent;
 use crate::driver::handle::Handle;
@@ -17,12 +17,6 @@ use crate::driver::response_queue::ReplyTo;
 const WAITING_MAX: usize = 16_384;
 
 pub(super) type StoreResponse = Result<StoreRows, String>;
-
-/// Fails unless the response shows that the store is empty, or that this state may use it.
-pub(super) fn check_owner(response: &StoreResponse, machine: &Machine) -> Result<(), RuleError> {
-    let rows = response.as_ref().map_err(|cause| RuleError::store_unavailable(cause))?;
-    machine.check_store(&rows.marks).map_err(|problem| RuleError::store_unavailable(&problem.to_string()))
-}
 
 /// A transaction on its way to the log.
 pub(super) struct PendingWrite {

@@ -123,11 +123,11 @@ impl fmt::Display for StoreProblem {
             ),
             Self::OtherHistory => write!(
                 f,
-                "another copy of this cluster has written to it, such as a restore or members with other disk images. If this cluster should have it, stop the other copy, and run `tenure store claim`"
+                "another copy of this cluster has written to it, such as a restore or members with other disk images, or a failover has lost this cluster's claim. If this cluster should have it, stop any other copy, and run `tenure store claim`"
             ),
             Self::Overwritten => write!(
                 f,
-                "a restored copy of this cluster has claimed it, and may have put older records over newer ones. If this cluster should have it, stop that copy, and restore the database to a time before its claim. Otherwise, `tenure store claim --accept-loss` accepts that keys which were deleted, corrected or extended since its backup are as they were then, so their work can run again"
+                "a restored copy of this cluster has claimed it, and may have put older records over newer ones. If this cluster should have it, stop that copy, and restore the database to a time before its claim. Otherwise, `tenure store claim --accept-loss` accepts that keys which were deleted, corrected or extended since its backup are as they were then, so their work can run again. Choose that if the other copy has served real clients, whose keys an older database would lack"
             ),
             Self::Unverifiable => write!(
                 f,

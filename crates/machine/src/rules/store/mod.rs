@@ -140,13 +140,6 @@ fn record_names(txn: &Txn) -> Vec<Vec<u8>> {
     names
 }
 
-impl Txn {
-    /// Whether it names an idempotency key, or the key of a job or a reservation.
-    pub fn names_records(&self) -> bool {
-        !record_names(self).is_empty()
-    }
-}
-
 impl Machine {
     fn store(&self) -> Option<&StoreState> {
         self.objects.indexes.records.store.as_deref().filter(|store| !store.is_detached)
@@ -212,6 +205,17 @@ impl Machine {
         hashes.sort_unstable();
         hashes.dedup();
         (!names.is_empty()).then_some(hashes)
+    }
+
+    /// Whether a transaction names a key that is not in memory. Steps count only until a store is
+    /// attached, because their records would hide that a cluster is new.
+    pub fn names_unknown_key(&self, txn: &Txn) -> bool {
+        let is_known = |key: &ObjectKey| {
+            self.objects.indexes.open_keys.contains_key(key)
+                || (self.has_store() && is_step(key))
+                || matches!(self.record(key, &[]), Ok(Some(_)))
+        };
+        record_names(txn).iter().any(|name| !is_known(&ObjectKey::of::<IdempotencyRecord>(txn.namespace, name)))
     }
 
     fn needs_lookup(&self, key: &ObjectKey) -> bool {
