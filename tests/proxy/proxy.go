@@ -5,6 +5,7 @@
 package proxy
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
@@ -12,6 +13,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"tenure.dev/tests/launch"
@@ -22,6 +24,7 @@ type Faults struct {
 	// Hold keeps bytes until the next Set, as if the network had to retransmit them.
 	Hold bool
 	// Drop discards bytes. The streams then have gaps, so the next Set resets all connections.
+	// The server's part of a TLS 1.3 handshake passes, so that a new connection can carry a request.
 	Drop bool
 	// Delay is the time between the arrival of bytes and their delivery.
 	Delay time.Duration
@@ -58,6 +61,22 @@ type connection struct {
 	closed         chan struct{}
 	once           sync.Once
 	broken         bool // bytes may have been dropped, so none may follow; guarded by Proxy.mu
+	inHandshake    atomic.Bool
+}
+
+// isHandshake reports whether a client has sent only unencrypted TLS records (RFC 8446, 5.1).
+func isHandshake(sent []byte) bool {
+	const changeCipherSpec, handshake, header = 20, 22, 5
+	for len(sent) > 0 {
+		if sent[0] != handshake && sent[0] != changeCipherSpec {
+			return false
+		}
+		if len(sent) < header {
+			break
+		}
+		sent = sent[min(len(sent), header+int(binary.BigEndian.Uint16(sent[3:]))):]
+	}
+	return true
 }
 
 // Start starts a proxy without faults for the server at host:port. The caller must close it.
@@ -198,10 +217,15 @@ func (p *Proxy) forward(c *connection, d direction, from, to *net.TCPConn) {
 	chunks := make(chan chunk, 64)
 	go func() {
 		defer close(chunks)
+		var start []byte
 		for {
 			buffer := make([]byte, 16<<10)
 			n, err := from.Read(buffer)
 			if n > 0 {
+				if d == toServer && (start == nil || c.inHandshake.Load()) {
+					start = append(start, buffer[:n]...)
+					c.inHandshake.Store(isHandshake(start))
+				}
 				chunks <- chunk{time.Now(), buffer[:n]}
 			}
 			if err != nil {
@@ -247,7 +271,7 @@ func (p *Proxy) awaitDelivery(c *connection, d direction, arrived time.Time) (Fa
 		delay := faults.Delay + time.Duration(jitterShare*float64(faults.Jitter))
 		var due <-chan time.Time
 		switch left := delay - time.Since(arrived); {
-		case faults.Drop || broken:
+		case broken, faults.Drop && (d == toServer || !c.inHandshake.Load()):
 			return faults, false
 		case faults.Hold:
 		case left <= 0:
