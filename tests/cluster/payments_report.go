@@ -61,7 +61,7 @@ func routeTable(includes func(route) bool, columns ...column) string {
 func (p *paymentsRun) headline() (size, result string) {
 	faults := slices.DeleteFunc(slices.Concat(p.memberFaults, p.appFaults), func(f period) bool { return strings.Contains(f.name, "control") })
 	return fmt.Sprintf("%s payments under %s faults and deployments", commas(p.count(promised)), commas(len(faults))),
-		fmt.Sprintf("%d charged twice and %d left to a person", p.count(promised, chargedTwice), p.count(promised, needsPerson))
+		fmt.Sprintf("%d charges doubled or left to a person", p.count(promised, chargedTwice)+p.count(promised, needsPerson))
 }
 
 func (p *paymentsRun) results() string {

@@ -48,12 +48,13 @@ def test_the_report_is_written(programs: Programs) -> None:
 def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
     _, checkout, _ = blocks("README.md", "python")
     (programs.directory / "shop.py").unlink()  # Use the recipes' stand-ins instead.
+    (programs.directory / "providers.py").write_text("from shop import pay, send_mail")
     with testing.serve() as server:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         server.client.pool("lamps").create(1)
-        programs.start("-c", f"import tenure\nfrom shop import pay, send_mail\n{checkout}")
+        programs.start("-c", checkout)
         for order, result in [("declined", "declined"), ("1", "paid"), ("2", "sold out")]:
-            assert server.client.enqueue("checkouts", "", key=order).result(wait=SOON) == result
+            assert server.client.enqueue("checkouts", {}, key=order).result(wait=SOON) == result
     assert len(programs.lines("charges.log")) == len(programs.lines("mails.log")) == 1
 
 
