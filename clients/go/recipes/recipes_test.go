@@ -526,7 +526,7 @@ func TestTheFirstMinute(t *testing.T) {
 	}
 	directory := t.TempDir()
 	check(t, os.WriteFile(filepath.Join(directory, "main.go"), []byte(block("go")), 0o644))
-	shell := exec.Command("sh", "-ec", "go mod init example.com/nightly\n"+block("sh")+"go run .")
+	shell := exec.Command("sh", "-ec", block("sh")+"go run .")
 	shell.Dir = directory
 	shell.Env = append(os.Environ(), "GOPROXY=off")
 	text, err := shell.CombinedOutput()
