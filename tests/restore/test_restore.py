@@ -73,6 +73,8 @@ class Member(launch.Member):
         self.until(lambda: text in self.log(self.log_start), f"`{text}` in the log of {self.name}")
 
     def assert_refuses(self, alarm):
+        # The series is missing until the member has first assessed its health.
+        self.until(lambda: "tenure_health_problems" in self.read("metrics"), "the first assessment")
         self.until(lambda: self.metric(f'health_problems{{kind="{alarm}"}}'), alarm)
         assert not self.begin("new") and not self.is_ready()
         self.read("livez")
