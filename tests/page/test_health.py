@@ -71,5 +71,6 @@ def test_an_unreachable_record_store_is_a_problem(browser):
     with Member("--record-store", f"postgres://tenure@127.0.0.1:{launch.reserve_port()}/tenure") as member:
         page = browser.open(member.url)
         expect(page.get_by_role("region", name="Problems")).to_contain_text("record store")
-        expect(page.locator("#health")).to_have_text(re.compile("warning$"))
+        # A new cluster refuses keys until it has reached its store.
+        expect(page.locator("#health")).to_have_text(re.compile("degraded$"))
         browser.expects("ERR_")
