@@ -127,11 +127,14 @@ def charts():
         ],
     )
     per_cpu, seconds = "per CPU second of all processes; more is better", "s; less is better"
+    per_second = "checkouts per second; more is better"
     yield (
         "dbos",
         [
             ("Checkouts, one customer", per_cpu, dbos("1 customer", "checkouts per CPU second")),
             ("Checkouts, 8 customers", per_cpu, dbos("8 customers", "checkouts per CPU second")),
+            ("Throughput, one customer", per_second, dbos("1 customer", "checkouts per second")),
+            ("Throughput, 8 customers", per_second, dbos("8 customers", "checkouts per second")),
             ("One customer: median latency", TIME, dbos("1 customer", "median ms to the result")),
             ("8 customers: median latency", TIME, dbos("8 customers", "median ms to the result")),
             ("Application killed, to the order's mail", seconds, dbos("application killed", "seconds to the mail")),

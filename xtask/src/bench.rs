@@ -13,7 +13,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     crate::dist::STORE_FAULTS,
     suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
     suite("dbos", &[PYTHON_3_11, POSTGRESQL], "", |t, args| {
-        t.with("TENURE", &tools::release(t, "tenure")?).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
+        t.with("TENURE", &crate::dist::server(t)?).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
     }),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
