@@ -5,13 +5,14 @@ use crate::run::{Result, Runner, path};
 use crate::suite::{Suite, suite};
 
 const TARGETS: [&str; 3] = ["decoders", "apply", "member"];
-/// An input fails if it takes more memory or more seconds than this. The entropic schedule is off,
-/// because with 100,000 features it takes more time than the target.
-const FLAGS: &str = "-rss_limit_mb=1024 -timeout=60 -max_len=16384 -entropic=0 -reload=0 \
+/// Each target runs for ten minutes, and an input fails if it takes more than 1 GiB or a minute. The
+/// entropic schedule is off, because with 100,000 features it takes more time than the target. Flags
+/// from the command line override these.
+const FLAGS: &str = "-max_total_time=600 -rss_limit_mb=1024 -timeout=60 -max_len=16384 -entropic=0 -reload=0 \
     -print_final_stats=1 -print_funcs=0 -verbosity=0";
 
 /// Each run continues from the corpus of earlier ones.
-pub(crate) const PROOF: Suite = suite("fuzz", &[CXX], "-max_total_time=600", fuzz);
+pub(crate) const PROOF: Suite = suite("fuzz", &[CXX], "", fuzz);
 
 /// `args` are flags of libFuzzer, names of targets, or files to run again. The name of such a file
 /// begins with its target.
