@@ -34,6 +34,7 @@ use crate::{Routes, failed, into_status, to_error};
 /// A continuous backup recognizes the end of a file by a shorter chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 /// How often a stream that has caught up looks for new entries, and how often it sends a message.
+/// It must look several times between two snapshots of `take_snapshot`.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(900);
 /// A member that needs longer to catch up with the leader sends the caller to another one.

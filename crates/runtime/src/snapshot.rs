@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tenure_machine::{Kind, NameSet, NamespaceId};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::Context;
@@ -16,11 +17,38 @@ use crate::driver::handle::{Consistency, RequestError, View};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The call fails if the member has not started to write a snapshot after this time.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The shortest time between two requests for a snapshot. A continuous backup polls the log three
+/// times as often.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Spaces out the snapshots for backups. Each snapshot drops the log up to the previous one, so two
+/// in quick succession would drop entries that a continuous backup has not read yet.
+#[derive(Default)]
+pub(crate) struct SnapshotPacer {
+    /// The time of the last request, and the log index that it returned.
+    last: Mutex<Option<(Instant, u64)>>,
+}
+
+impl SnapshotPacer {
+    /// Returns the index of a request that began after this call. Callers that wait together share
+    /// one request.
+    async fn pace(&self, request: impl Future<Output = Result<u64, RequestError>>) -> Result<u64, RequestError> {
+        let called_at = Instant::now();
+        let mut last = self.last.lock().await;
+        match *last {
+            Some((at, index)) if at > called_at => return Ok(index),
+            Some((at, _)) => tokio::time::sleep_until(at + REQUEST_INTERVAL).await,
+            None => {}
+        }
+        let at = Instant::now();
+        request.await.inspect(|index| *last = Some((at, *index)))
+    }
+}
 
 /// Makes this member write a snapshot. Returns its log index, the open file, and its size in bytes.
 /// `failed` converts an error of the driver to the status of the caller's API.
 pub async fn take_snapshot(context: &Context, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
-    let wanted = context.request_snapshot().await.map_err(failed)?;
+    let wanted = context.snapshot_pacer.pace(context.request_snapshot()).await.map_err(failed)?;
     let opened = open(context, wanted, failed).await?;
     // The caller may have been admitted by a state from before access control was turned on.
     let authorize = |view: &View<'_>| {
@@ -79,4 +107,24 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T
 
 pub fn unreadable(error: io::Error) -> Status {
     Status::internal(format!("the snapshot file cannot be read: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_callers_share_a_snapshot_that_is_newer_than_their_calls() {
+        let pacer = SnapshotPacer::default();
+        let call = async |index| {
+            let request = async {
+                tokio::task::yield_now().await;
+                Ok(index)
+            };
+            pacer.pace(request).await.unwrap()
+        };
+        // The first request is under way when the others arrive, so it may lack their writes.
+        assert_eq!(tokio::join!(call(1), call(2), call(3)), (1, 2, 2));
+        assert_eq!(call(4).await, 4);
+    }
 }

@@ -279,6 +279,7 @@ impl Driver {
             stats: Arc::default(),
             stopping: Arc::default(),
             file_scan: Arc::default(),
+            snapshot_pacer: Default::default(),
             store: StoreClient::default(),
         });
         let mut threads = Vec::new();

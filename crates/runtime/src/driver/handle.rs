@@ -32,6 +32,7 @@ use crate::lock;
 use crate::metrics::{DurationHistogram, ScheduleMetrics};
 use crate::peers::PeerEvent;
 use crate::record_store::StoreClient;
+use crate::snapshot::SnapshotPacer;
 use crate::tasks::quorum_loss::ServiceState;
 use crate::watch::dispatcher::WatchRequest;
 use crate::watch::range_index::WatcherId;
@@ -360,6 +361,7 @@ pub struct DriverShared {
     pub(crate) stopping: Arc<AtomicBool>,
     /// Held while a whole record file is read, so that lists cannot fill the memory.
     pub(crate) file_scan: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) snapshot_pacer: SnapshotPacer,
 }
 
 #[cfg(test)]
@@ -379,6 +381,7 @@ impl Handle {
             stats: Arc::default(),
             stopping: Arc::default(),
             file_scan: Arc::default(),
+            snapshot_pacer: Default::default(),
             store: StoreClient::default(),
         });
         (handle, queue)
