@@ -149,15 +149,18 @@ fn pay(server: &Server, key: &str, result: &str) {
 /// A fault comes before or after an operation. The writer then either continues, or crashes.
 #[tokio::test]
 async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
-    // Two bases, their verifications and the first deletions take fewer steps than this.
-    const STEPS: usize = 180;
-    let server = &Server::start(&[NO_FSYNC]);
-    let run = |(step, crashes): (usize, bool)| async move {
+    // Writers that shared a member would wait for each other's snapshots.
+    let servers = [(); 8].map(|()| Server::start(&[NO_FSYNC]));
+    // Returns how many objects were deleted before the fault.
+    let run = async |server: &Server, step: usize, crashes: bool| {
         let (location, steps) = (Location::new(), Arc::new(AtomicUsize::new(0)));
-        let failed = Arc::new(tokio::sync::Notify::new());
-        let (counter, notify) = (steps.clone(), failed.clone());
-        let fails =
-            move |_: &str| (counter.fetch_add(1, Ordering::Relaxed) == step).then(|| notify.notify_one()).is_some();
+        let (failed, delete_steps) = (Arc::new(tokio::sync::Notify::new()), Arc::new(AtomicUsize::new(0)));
+        let (counter, delete_counter, notify) = (steps.clone(), delete_steps.clone(), failed.clone());
+        let fails = move |verb: &str| {
+            let current = counter.fetch_add(1, Ordering::Relaxed);
+            delete_counter.fetch_add((verb == "delete" && current < step).into(), Ordering::Relaxed);
+            (current == step).then(|| notify.notify_one()).is_some()
+        };
         let store = location.store().with_faults(Arc::new(fails));
         let load = async {
             until(async || put(server).await > 0 && steps.load(Ordering::Relaxed) > step).await;
@@ -172,9 +175,19 @@ async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
         with_writer(&server.address, store.clone(), FOREVER, last).await;
         let chains = location.chains().await;
         replayer(&store).verify(choose(&chains, "", Until::End).unwrap(), usize::MAX).await.unwrap();
+        delete_steps.load(Ordering::Relaxed) / 2
     };
-    let cases = (0..STEPS).flat_map(|step| [(step, false), (step, true)]);
-    futures_util::stream::iter(cases).for_each_concurrent(8, run).await;
+    let run_share = async |first: usize| {
+        for step in (first..2_000).step_by(servers.len()) {
+            run(&servers[first], step, false).await;
+            // By then, the first base has expired, with its log and its part.
+            if run(&servers[first], step, true).await >= 8 {
+                return;
+            }
+        }
+        panic!("nothing expires");
+    };
+    futures_util::stream::iter(0..servers.len()).for_each_concurrent(None, run_share).await;
 }
 
 #[tokio::test]
