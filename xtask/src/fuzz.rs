@@ -5,9 +5,9 @@ use crate::run::{Result, Runner, path};
 use crate::suite::{Suite, suite};
 
 const TARGETS: [&str; 3] = ["decoders", "apply", "member"];
-/// Each target runs for ten minutes, and an input fails if it takes more than 1 GiB or a minute. The
-/// entropic schedule is off, because with 100,000 features it takes more time than the target. Flags
-/// from the command line override these.
+/// Each target runs for ten minutes, and an input fails if it takes more than 1 GiB or a minute.
+/// The entropic schedule is off, because with 100,000 features it takes more time than the target.
+/// Flags from the command line override these.
 const FLAGS: &str = "-max_total_time=600 -rss_limit_mb=1024 -timeout=60 -max_len=16384 -entropic=0 -reload=0 \
     -print_final_stats=1 -print_funcs=0 -verbosity=0";
 
