@@ -341,7 +341,10 @@ def test_another_member_leads(cluster, person, shell):
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         page = person.at(follower.url, "cluster")
-        expect(page.locator("#members tr", has_text=leader.name).get_by_role("button")).to_have_count(0)
+        # The page learns of a new leader up to a second late.
+        row = page.locator("#members tr", has_text=leader.name)
+        expect(row.get_by_text("leader", exact=True)).to_be_visible()
+        expect(row.get_by_role("button")).to_have_count(0)
         page.get_by_role("button", name="Make leader").first.click()
         if way == "button":
             page.locator("dialog button[type=submit]").click()
