@@ -21,7 +21,9 @@ use tenure_replica::ProblemKind;
 use tenure_runtime::backup::{
     self, Backup, BackupError, OpenBackup, RecordSource, RestoreConfig, RestoreError, RestoredMember,
 };
-use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
+use tenure_wire::etcd::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, MemberListRequest, SnapshotRequest, StatusRequest,
+};
 use tenure_wire::tenure::v1::{SnapshotSaveRequest, StatusGetRequest};
 use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
@@ -125,6 +127,12 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
         // With `--format etcd`, the server may be a real etcd instead of Tenure.
         Format::Etcd => {
             let connected = connect_to_etcd(common).await?;
+            if !stale {
+                // etcd's snapshot call returns whatever the member has. A linearizable read makes
+                // it catch up first, and this one needs no permission on any key.
+                let (channel, auth_token) = connected.clone();
+                with_timeout(grpc::call(channel, &auth_token, MemberListRequest { linearizable: true })).await?;
+            }
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch_for_etcd(connected.clone(), &mut new, unwritable, |_, _| ()).await?;
             warn_if_states_differ(connected).await;

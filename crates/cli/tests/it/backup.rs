@@ -459,6 +459,9 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     first.kill();
     let file = saved.to_str().unwrap();
     wait_for("the loss to be noticed", || tenure(&second.address, &["snapshot", "save", file]).code == 69);
+    let refused = tenure(&second.address, &["snapshot", "save", file, "--format=etcd"]);
+    assert!(refused.code == 69 && refused.err.contains("--stale"), "{}", refused.err);
+    ok(&second.address, &["snapshot", "save", file, "--format=etcd", "--stale"]);
     ok(&second.address, &["snapshot", "save", file, "--stale"]);
     let third = restored(&saved, &["--replace", "--members=1"]);
     assert_eq!(ok(&third.address, &["get", "b"]), "2");
