@@ -25,8 +25,8 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
 /// in quick succession would drop entries that a continuous backup has not read yet.
 #[derive(Default)]
 pub(crate) struct SnapshotPacer {
-    /// The time of the last request, and the log index that it returned.
-    last: Mutex<Option<(Instant, u64)>>,
+    /// The time of the last request, and the log index that it returned, if any.
+    last: Mutex<Option<(Instant, Option<u64>)>>,
 }
 
 impl SnapshotPacer {
@@ -36,12 +36,14 @@ impl SnapshotPacer {
         let called_at = Instant::now();
         let mut last = self.last.lock().await;
         match *last {
-            Some((at, index)) if at > called_at => return Ok(index),
+            Some((at, Some(index))) if at > called_at => return Ok(index),
             Some((at, _)) => tokio::time::sleep_until(at + REQUEST_INTERVAL).await,
             None => {}
         }
         let at = Instant::now();
-        request.await.inspect(|index| *last = Some((at, *index)))
+        // The member writes the snapshot even if the caller leaves before the response.
+        *last = Some((at, None));
+        request.await.inspect(|index| *last = Some((at, Some(*index))))
     }
 }
 
@@ -126,5 +128,14 @@ mod tests {
         // The first request is under way when the others arrive, so it may lack their writes.
         assert_eq!(tokio::join!(call(1), call(2), call(3)), (1, 2, 2));
         assert_eq!(call(4).await, 4);
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_request_delays_the_next_one_too() {
+        let pacer = SnapshotPacer::default();
+        let earliest = Instant::now() + REQUEST_INTERVAL;
+        assert!(tokio::time::timeout(Duration::ZERO, pacer.pace(std::future::pending())).await.is_err());
+        assert_eq!(pacer.pace(async { Ok(1) }).await.unwrap(), 1);
+        assert!(Instant::now() >= earliest);
     }
 }
