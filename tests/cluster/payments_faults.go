@@ -28,6 +28,8 @@ const (
 	storeWindow = 1024             // the smallest, so that records soon leave the members
 	freezeTime  = 40 * time.Second // longer than a job's default visibility timeout
 	stopTime    = 90 * time.Second // what the deployment guide allows a gate
+
+	killStore = "kill -9 of the record store's database"
 )
 
 // payUnderFaults spreads the payments over one pass through the faults. If -rate does not allow
@@ -46,6 +48,15 @@ func (p *paymentsRun) payUnderFaults(count int) error {
 	for i, firstPass := 0, len(faults); i < firstPass || int(started.Load()) < count-int(faultTime/p.interval()); i++ {
 		if i == len(faults) {
 			faults = append(faults, repeated...)
+		}
+		if faults[i].name == killStore {
+			// Only payments create the records that this waits for, so they run at the full rate.
+			left := faultsLeft.Swap(0)
+			if err := p.awaitStoredRecords(count - int(started.Load())); err != nil {
+				p.gaveUp.Store(true)
+				return err
+			}
+			faultsLeft.Store(left)
 		}
 		faultBegan.Store(int64(p.now()))
 		p.record(&p.memberFaults, faults[i].name, func() { n.round(fmt.Sprint("fault ", i+1), faults[i]) })
@@ -87,7 +98,7 @@ func (p *paymentsRun) faults() (first, repeated []fault) {
 	repeated = slices.Concat(
 		faults[:third], []fault{p.roll("upgrade of all members", func() { p.release = p.newRelease })},
 		faults[third:2*third], []fault{
-			p.killDatabase("kill -9 of the record store's database", p.storeDB),
+			p.killDatabase(killStore, p.storeDB),
 			p.roll("rollback of the upgrade", func() { p.release = p.oldRelease }),
 		},
 		faults[2*third:], []fault{p.killDatabase("kill -9 of the control's database", p.controlDB)})
@@ -98,27 +109,27 @@ func (p *paymentsRun) faults() (first, repeated []fault) {
 }
 
 func (p *paymentsRun) killDatabase(name string, d *database) fault {
-	return fault{name: name, inject: func(*nemesis, victims) (_ []int, err error) {
-		if d == p.storeDB {
-			err = p.awaitStoredRecords()
-		}
+	return fault{name: name, inject: func(*nemesis, victims) ([]int, error) {
 		p.kill(d.server)
 		time.Sleep(5 * time.Second)
-		return all(3), cmp.Or(err, d.server.Spawn(), d.await())
+		return all(3), cmp.Or(d.server.Spawn(), d.await())
 	}}
 }
 
-// awaitStoredRecords waits until the members depend on the record store.
-func (p *paymentsRun) awaitStoredRecords() error {
-	return launch.Until(launch.Timeout, func() error {
+// awaitStoredRecords waits until the members depend on the record store. Records leave in files of
+// 1,024 from one namespace, and the window keeps one file, so that takes up to about 4,100 records.
+func (p *paymentsRun) awaitStoredRecords(paymentsLeft int) error {
+	return launch.Until(launch.Timeout+time.Duration(paymentsLeft)*p.interval(), func() error {
 		var status struct {
 			Stored int `json:"stored_records,string"`
+			Kept   int `json:"member_records,string"`
 		}
 		_, body, err := p.cluster.members[0].Get("/v1/record-store", launch.Timeout)
 		err = cmp.Or(err, json.Unmarshal([]byte(body), &status))
 		if p.storedRecords = status.Stored; status.Stored == 0 {
 			return errors.Join(err, fmt.Errorf("no record has left the members: %s", body))
 		}
+		fmt.Printf("%d records are only in the store, and %d at the members, at %v\n", status.Stored, status.Kept, round(p.now()))
 		return nil
 	})
 }
@@ -344,7 +355,7 @@ func (p *paymentsRun) payDuringRestore(from int) error {
 
 // loseBackup ends both backups early, so that the restores lose acknowledged writes of every route.
 func (p *paymentsRun) loseBackup() error {
-	err := p.awaitStoredRecords()
+	err := p.awaitStoredRecords(0)
 	p.lostPeriod.from = p.now()
 	if err = cmp.Or(err, p.awaitBackup()); err != nil {
 		return err
