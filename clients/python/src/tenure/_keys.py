@@ -28,6 +28,7 @@ _MISTAKE = re.compile(
     rf"(?<!{_LETTER})(?:not{_GAP}+null"
     rf"|(?P<missing>undefined|None|NaN|null)|(?P<address>0x[0-9a-fA-F]{{10,12}}))(?!{_LETTER})"
 )
+_MAIL_ADDRESS = re.compile(r"(?<![A-Za-z0-9._+])([A-Za-z0-9._+]+)@(?:[A-Za-z0-9-]+\.)+[A-Za-z]+")
 _FRAGMENTS = [
     (re.compile(r"\[object | at 0x"), "an object was printed. Use its id"),
     (re.compile(r"<nil>|%!"), "a value is missing"),
@@ -116,6 +117,8 @@ def _text(value: object, label: str) -> str:
     # `str()` would return the name of an enum, and not its value.
     text = str.__str__(value)
     for found in _MISTAKE.finditer(text):
+        if found[0] == "null" and _is_in_mail_address(text, found.start()):
+            continue
         if found["missing"]:
             raise InvalidError(
                 f"{label} is `{text}`: `{found[0]}` suggests that a value is missing"
@@ -126,6 +129,15 @@ def _text(value: object, label: str) -> str:
         if fragment.search(text):
             raise InvalidError(f"{label} is `{text}`: {reason}")
     return text
+
+
+def _is_in_mail_address(text: str, position: int) -> bool:
+    """Null is a surname. But `null@example.org` has no other word, so its name is missing."""
+    for address in _MAIL_ADDRESS.finditer(text):
+        if address.start() <= position < address.end():
+            words = re.findall("[A-Za-z0-9]+", address[1])
+            return any(word != "null" for word in words)
+    return False
 
 
 def _escaped(text: str) -> str:
