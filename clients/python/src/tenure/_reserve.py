@@ -51,20 +51,42 @@ def available(pool: Handle) -> Steps[int]:
 def take(
     pool: Handle, key: Id, quantity: int = 1, *, key_retention: Optional[float] = None
 ) -> Steps[bool]:
-    """Reserves and confirms `quantity` units, once for each `key`. Returns whether the key has
+    """Takes `quantity` units in one commit, once for each `key`. Returns whether the key has
     them: false if too few are free, or if it has given them back. Raises `NotFoundError` if the
     pool does not exist, and `MismatchError` for a repeat with another quantity.
 
     key_retention: for how many seconds a repeat is recognised, and the units can be given back: at
     least 60, or `math.inf`. The default is 7 days.
     """
-    core, fields = pool._core, key_fields(id_text(key), key_retention)
-    try:
-        hold = yield from reserve(core, ReservationBase, pool.name, quantity, TTL, 0, True, fields)
-    except (HeldError, ConflictError):
-        return False
-    yield from confirm(hold)
-    return True
+    _check_quantity(quantity)
+    body = {"pool": pool.name, "quantity": quantity, "confirm": True}
+    body.update(key_fields(id_text(key), key_retention))
+
+    until = now() + TTL + EXPIRY_MARGIN
+    while True:
+        current_scope().check()
+        try:
+            yield from pool._core.change("/v1/reservations:reserve", body)
+            return True
+        except (HeldError, ConflictError):
+            return False
+        except InFlightError as error:
+            # A `reserve` with this key holds the units, and may still confirm them.
+            pause = _pause_before_retry(error, until)
+        yield Pause(pause)
+
+
+def _check_quantity(quantity: int) -> None:
+    if quantity < 1:
+        raise InvalidError(f"quantity is {quantity}: it must be at least 1")
+
+
+def _pause_before_retry(error: InFlightError, until: float) -> float:
+    """Raises the error if no time is left."""
+    left = until - now()
+    if left <= 0:
+        raise error
+    return min(max(error.retry_after, 0.1), left)
 
 
 def return_units(pool: Handle, key: Id, quantity: int = 1) -> Steps[None]:
@@ -235,8 +257,7 @@ def reserve(
     renew: bool,
     keyed: Json,
 ) -> Steps[H]:
-    if quantity < 1:
-        raise InvalidError(f"quantity is {quantity}: it must be at least 1")
+    _check_quantity(quantity)
     body: Json = {"pool": pool, "quantity": quantity, "hold_ms": milliseconds(ttl, "ttl")}
     body.update(keyed, owner_id=process())
     wait_until = now() + wait
@@ -245,10 +266,7 @@ def reserve(
             hold = yield from _try_reserve(core, kind, body, wait)
             break
         except InFlightError as error:
-            left = wait_until + ttl + EXPIRY_MARGIN - now()
-            if left <= 0:
-                raise
-            pause = min(max(error.retry_after, 0.1), left)
+            pause = _pause_before_retry(error, wait_until + ttl + EXPIRY_MARGIN)
         yield Pause(pause)
         wait = max(wait_until - now(), 0)
     if renew and not hold.confirmed:
