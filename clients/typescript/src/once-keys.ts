@@ -19,6 +19,7 @@ export type Id = string | number | bigint;
 export type IdempotencyKey = Id | Record<string, Id>;
 
 const WORDS = /[0-9A-Za-z\x80-\uffff]+/g;
+const MAIL_ADDRESSES = /(?<![A-Za-z0-9._+])([A-Za-z0-9._+]+)@(?:[A-Za-z0-9-]+\.)+[A-Za-z]+/g;
 const FRAGMENTS: [RegExp, string][] = [
   [/\[object | at 0x/, "an object was printed. Use its id"],
   [/<nil>|%!/, "a value is missing"],
@@ -86,11 +87,17 @@ function textOf(value: unknown, label: string): string {
 
 function mistakeIn(text: string): string | undefined {
   let previous = "";
-  for (const word of text.match(WORDS) ?? []) {
+  for (const word of text.replace(MAIL_ADDRESSES, maskNull).match(WORDS) ?? []) {
     const isMissing = ["undefined", "None", "NaN"].includes(word) || (word === "null" && previous !== "not");
     if (isMissing) return `\`${word}\` suggests that a value is missing`;
     if (/^0x[0-9a-fA-F]{10,12}$/.test(word)) return "it contains an object's address. Use its id";
     previous = word;
   }
   return FRAGMENTS.find(([fragment]) => fragment.test(text))?.[1];
+}
+
+/** Null is a surname, so `jane.null@example.org` is no mistake. But `null@example.org` is one. */
+function maskNull(address: string, localPart: string): string {
+  const hasOtherWord = localPart.match(WORDS)?.some((word) => word !== "null");
+  return hasOtherWord ? address.replaceAll("null", "name") : address;
 }
