@@ -51,7 +51,8 @@ export async function replayOf(retry: IncomingMessage, replay: Replay): Promise<
   headers.set("idempotency-first-seen", `${Math.floor(Number(first_seen_ms) / 1000)}`);
 
   // An operator may have stored a result without a status.
-  const status = result.status >= 200 && result.status <= 599 ? result.status : 200;
+  const defaultStatus = replay.failed ? 500 : 200;
+  const status = result.status >= 200 && result.status <= 599 ? result.status : defaultStatus;
   const body = result.body === undefined ? Buffer.from(result.body_bytes ?? "", "base64") : Buffer.from(result.body);
   const encoding = String(headers.get("content-encoding")).toLowerCase();
   const decode = DECODERS[encoding];
