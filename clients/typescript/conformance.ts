@@ -129,7 +129,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const trace_ids: string[] = [];
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
     const done = within(timeout_ms).worker(queues ?? queue, options, async (job) => {
-      const values = steps && (await runSteps(job, steps));
+      const run = () => steps && runSteps(job, steps);
+      const values = await (handler.lock ? client.lock(handler.lock, { ttl: "600s" }, run) : run());
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       if (gives_up) {
         while (!job.isCancelled) await sleep(20);
@@ -183,6 +184,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "settings.get": (_, settings: tenure.Settings<unknown>) => ({ value: settings.value }),
 
   pool: ({ name, size }) => client.pool(name).create(size),
+  "pool.take": async ({ pool, key, amount }) => ({ taken: await client.pool(pool).take(key, { quantity: amount }) }),
   reserve: ({ pool, amount, ttl_ms, key, renew }) =>
     new Promise((resolve, reject) => {
       // The work never ends: a later call confirms or cancels.
@@ -201,18 +203,69 @@ async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object
 
 class WorkError extends Error {}
 
-async function runSteps(job: tenure.Job, steps: Args[]): Promise<string[]> {
-  const values = [];
-  for (const { name, url, on_unknown, settle } of steps) {
-    const work = async ({ effectKey }: tenure.Attempt) => {
-      const { status, body } = await charge(url, undefined, effectKey);
-      if (status === 429) throw new tenure.Snooze("100ms");
-      if (status >= 300) throw new Error(`the provider responded with ${status}`);
-      return body;
-    };
-    values.push(await job.step(name, { ttl: "600s", onUnknown: on_unknown, settle: settleAt(settle, String) }, work));
+class ProviderError extends Error {}
+
+function statusError(status: number): ProviderError {
+  return Object.assign(new ProviderError(`status ${status}`), { status, code: `http_${status}` });
+}
+
+class OddError extends Error {
+  override get message(): string {
+    throw new OddError();
   }
-  return values;
+}
+
+async function runSteps(job: tenure.Job, steps: Args[]): Promise<unknown[]> {
+  const values: Promise<unknown>[] = [];
+  for (const step of steps) {
+    await new Promise<unknown>((next, fail) => {
+      const value = runStep(job, step, () => step.beside && next(undefined));
+      values.push(value);
+      value.then(next, step.beside ? next : fail);
+    });
+  }
+  return Promise.all(values);
+}
+
+async function runStep(job: tenure.Job, step: Args, onBegin: () => void): Promise<unknown> {
+  const declarations: Args = { true: ProviderError, all: Error };
+  const options = {
+    ttl: "600s",
+    onUnknown: step.on_unknown,
+    failsWith: declarations[step.declare],
+    settle: settleAt(step.settle, String),
+  };
+  const work = ({ effectKey }: tenure.Attempt) => {
+    onBegin();
+    return doStep(step, effectKey).catch((error) => {
+      throw step.declare === "reject" && error instanceof ProviderError ? new tenure.Reject(error) : error;
+    });
+  };
+
+  try {
+    return (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;
+  } catch (error) {
+    if (!step.catch) throw error;
+    if (error instanceof tenure.FailedError) return { type: error.type, message: error.message, code: error.code };
+    await client.put("compensated", "yes").catch(() => {});
+    return "caught";
+  }
+}
+
+async function doStep({ url, gate, retry_ms, odd, value }: Args, effectKey: string): Promise<unknown> {
+  if (gate) {
+    while (!(await client.get(gate))) await sleep(20);
+    await client.put(`${gate}/passed`, "yes");
+  }
+
+  const { status, body } = await charge(url, undefined, effectKey).catch((cause) => {
+    throw new ProviderError("no response", { cause });
+  });
+  if (status === 429 && retry_ms !== undefined) throw new tenure.RetryableError("status 429", { delay: ms(retry_ms) });
+  if (status === 429) throw new tenure.Snooze("100ms");
+  if (status >= 300) throw statusError(status);
+  if (odd) throw new OddError();
+  return value === "unstorable" ? new Map() : body;
 }
 
 /** Calls the provider of a scenario. */
@@ -233,6 +286,7 @@ function settleAt<T>(url: string | undefined, resultOf: (body: string) => T) {
     const response = await fetch(url, { headers: { "effect-key": effectKey, connection: "close" } });
     const body = await response.text();
     if (response.status === 200) return { outcome: "done", result: resultOf(body) };
+    if (response.status === 402) return { outcome: "failed", error: statusError(402) };
     return { outcome: response.status === 404 ? "not-done" : "undecided" };
   };
 }

@@ -8,7 +8,7 @@ const once = new Client().idempotent({
   async settle({ effectKey, ageMs }) {
     const receipt = await findReceipt(effectKey);
     if (receipt) return { outcome: "done", result: { status: 201, body: { receipt } } };
-    return { outcome: ageMs > 300_000 ? "not-done" : "undecided" };
+    return { outcome: ageMs > 120_000 ? "not-done" : "undecided" };
   },
 });
 const server = express()

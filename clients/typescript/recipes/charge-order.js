@@ -10,7 +10,7 @@ const { result } = await new Client().once(
     async settle({ effectKey, ageMs }) {
       const receipt = await findReceipt(effectKey);
       if (receipt) return { outcome: "done", result: receipt };
-      return { outcome: ageMs > 300_000 ? "not-done" : "undecided" };
+      return { outcome: ageMs > 120_000 ? "not-done" : "undecided" };
     },
   },
   (attempt) => retryableIfRefused(() => charge(`order ${order}`, attempt.effectKey)),

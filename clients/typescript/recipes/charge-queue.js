@@ -1,7 +1,10 @@
-import { Client, JobError, stopSignal } from "tenure-client";
-import { chargeIdempotently } from "./provider.js";
+import { Client, Reject, stopSignal } from "tenure-client";
+import { CardError, pay } from "./provider.js";
 
 await new Client().worker("charges", { jobTimeout: "1m", signal: stopSignal() }, async (job) => {
-  const isPaid = await chargeIdempotently(job.text, job.effectKey);
-  if (!isPaid) throw new JobError("the card was declined", "never");
+  try {
+    await pay(job.text, job.effectKey);
+  } catch (error) {
+    throw error instanceof CardError ? new Reject(error) : error;
+  }
 });

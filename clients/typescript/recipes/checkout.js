@@ -1,15 +1,24 @@
-import { Client, stopSignal } from "tenure-client";
-import { chargeIdempotently, sendMail } from "./provider.js";
+import { Client, FailedError, stopSignal } from "tenure-client";
+import { CardError, pay } from "./provider.js";
 
 const client = new Client();
+const stock = client.pool("lamps");
+
 await client.worker("checkouts", { signal: stopSignal() }, async (job) => {
-  const [{ order }, stock] = [job.json(), client.pool("lamps")];
+  const { order } = job.json();
   const taken = await job.step("stock", { onUnknown: "retry" }, () => stock.take(order, { keyRetention: "90d" }));
-  if (taken === false) return "sold out";
-  if ((await job.step("charge", { onUnknown: "retry" }, (it) => chargeIdempotently(order, it.effectKey))) === false) {
-    await stock.giveBack(order);
+  if (!taken) return "sold out";
+
+  try {
+    await job.step("charge", { onUnknown: "retry", failsWith: CardError }, (step) => pay(order, step.effectKey));
+  } catch (error) {
+    if (!(error instanceof FailedError)) throw error;
+    await job.step("restock", { onUnknown: "retry" }, () => stock.giveBack(order));
     return "declined";
   }
-  await job.step("mail", () => sendMail(order));
+
+  await job.step("receipt", { onUnknown: "retry" }, async () => {
+    await client.enqueue("mails", order, { key: `receipt-${order}` });
+  });
   return "paid";
 });

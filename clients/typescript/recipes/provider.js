@@ -12,11 +12,12 @@ export async function findReceipt(reference = "") {
   return charges.find((line) => line.startsWith(`${reference} `))?.slice(reference.length + 1);
 }
 
-/** A provider with idempotency keys. Returns whether the card was accepted. */
-export async function chargeIdempotently(item = "", key = "") {
-  if (item.includes("declined")) return false;
-  if (!(await findReceipt(key))) await charge(item, key);
-  return true;
+export class CardError extends Error {}
+
+/** A provider with idempotency keys. Throws a `CardError` if the card is declined. */
+export async function pay(item = "", key = "") {
+  if (item.includes("declined")) throw new CardError("the card was declined");
+  return (await findReceipt(key)) ?? charge(item, key);
 }
 
 export async function sendMail(to = "") {

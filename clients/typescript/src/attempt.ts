@@ -159,8 +159,13 @@ async function undoLater(calls: Calls, name: RecordName, undo: () => Promise<unk
   clearTimeout(keepAlive);
 }
 
-/** How an attempt ends without a result. */
-export type Failure = { retryable: true } | { nothing_ran: true } | { unknown: true; reason: string };
+/** The response to a report. */
+export interface Reported {
+  not_retained?: boolean;
+}
+
+/** How an attempt ends without success. */
+export type Failure = { final: Body } | { retryable: true } | { nothing_ran: true } | { unknown: true; reason: string };
 
 /** One execution of the work for a key. */
 export class Attempt {
@@ -215,12 +220,12 @@ export class Attempt {
   /**
    * @internal Stores the result. Throws a `FencedError` if another attempt has replaced this one.
    */
-  complete(result: Body, shouldWait?: () => boolean): Promise<void> {
+  complete(result: Body, shouldWait?: () => boolean): Promise<Reported> {
     return this.#report("complete", { result }, shouldWait);
   }
 
-  /** @internal Ends the attempt without a result. */
-  fail(how: Failure, shouldWait?: () => boolean): Promise<void> {
+  /** @internal Ends the attempt without success. */
+  fail(how: Failure, shouldWait?: () => boolean): Promise<Reported> {
     return this.#report("fail", how, shouldWait);
   }
 
@@ -232,18 +237,20 @@ export class Attempt {
    * Reports the outcome. In an outage, it waits for one call, and then while `shouldWait` returns
    * true. After that it moves the report to the backlog, and throws an `UnknownError`.
    */
-  async #report(verb: string, how: Body, shouldWait = () => false): Promise<void> {
+  async #report(verb: string, how: Body, shouldWait = () => false): Promise<Reported> {
     const [calls, path, body] = [this.#calls, `/v1/idempotency:${verb}`, Object.assign(how, this.#name)];
     this.#lease.outliveHandler();
     try {
-      await calls.deliver(path, body, shouldWait);
+      const reported = await calls.deliver<Reported>(path, body, shouldWait);
       this.#leave();
+      return reported;
     } catch (error) {
       if (!isTemporary(error)) {
         this.#leave();
-        if (!(error instanceof FencedError) || error.facts.state !== "absent") throw error;
+        if (!(error instanceof FencedError) || error.facts.state !== "absent" || how.final) throw error;
         // No other attempt exists, and an error would make the caller repeat the work.
-        return warn(`the outcome of \`${body.key}\` was not stored: a restore or a deletion removed its record`);
+        warn(`the outcome of \`${body.key}\` was not stored: a restore or a deletion removed its record`);
+        return {};
       }
       // Heartbeats continue until the report arrives, so that no other caller repeats the work.
       const key = `${body.key}`;

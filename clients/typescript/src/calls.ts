@@ -30,6 +30,7 @@ import { IdAllocator, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
 import { type ApiResponse, type Exchange, type Lane, Server, NoResponseError, type TlsOptions } from "./transport.js";
+import { refuseChangeIfEnded } from "./work-scope.js";
 
 /** The endpoints and credentials of a client. Missing options are read from the environment. */
 export interface ClientOptions {
@@ -266,12 +267,12 @@ export class Calls {
    * report must be safe to repeat. If `stop` is aborted or the process is stopping, it tries only
    * briefly.
    */
-  async deliver(
+  async deliver<T = void>(
     path: string,
     body: Body,
     shouldRetry: () => boolean = () => true,
     stop?: AbortSignal | undefined,
-  ): Promise<void> {
+  ): Promise<T> {
     const until = notAfterNow() + RETRY_MAX_MS;
     for (;;) {
       if (stop?.aborted) return this.repeat(path, body, { timeoutMs: Math.max(2 * STOP_MS, this.workerStopMs) });
@@ -440,6 +441,9 @@ export class Calls {
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
     requireRealTicks();
+    // The backlog is shared, and runs in the context of the caller that happened to start it.
+    if (!plan.isBackground) refuseChangeIfEnded(path, body);
+
     const call = path.slice("/v1/".length);
     let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
     let { reachBy } = plan;

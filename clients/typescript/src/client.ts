@@ -192,7 +192,7 @@ export class Client {
    * caller simply runs it again only after a `RetryableError`: see `retryableIfRefused`.
    *
    * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored
-   * under the key, as `tenure once` does for a command, this throws a `FailedError`.
+   * under the key, by `failsWith` or by `tenure once`, this throws a `FailedError`.
    */
   once<T>(key: IdempotencyKey, options: OnceOptions<T>, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   once<T>(key: IdempotencyKey, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
@@ -231,7 +231,7 @@ export class Client {
   /**
    * Works on the jobs of a queue until `signal` is aborted. Then it takes no new jobs, and returns
    * when the running ones have ended. If the handler throws, the job is retried later; see
-   * `JobError` and `Snooze`. Up to 64 queues can share a worker's `concurrency`, and take turns.
+   * `Reject` and `Snooze`. Up to 64 queues can share a worker's `concurrency`, and take turns.
    *
    * What the handler returns is the job's result. If JSON cannot hold it, or it has more than
    * 16 KiB, the job is done without it, and the worker emits a process warning the first time.

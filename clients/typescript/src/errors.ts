@@ -6,6 +6,9 @@
 // call, because that would be a new request.
 
 import { brand } from "./copies.js";
+import { type Duration, millis } from "./duration.js";
+
+const DELAY_MAX_MS = 366 * 86_400_000;
 
 /** The base class of all errors of this package. */
 export class TenureError extends Error {
@@ -53,12 +56,41 @@ export class UnknownError extends TenureError {
 }
 
 /**
- * Throw this in the work of `once` to state that nothing was done, whatever the `cause` is. The
- * next caller runs the work again.
+ * Throw this in the work of a step or of `once` to state that nothing was done, whatever the
+ * `cause` is. The work may then run again. In a job, it uses an attempt.
  */
 export class RetryableError extends TenureError {
-  constructor(message: string, options?: ErrorOptions) {
+  /** @internal */
+  readonly delayMs: number | undefined;
+
+  /** `delay` is the pause before the job's next attempt. Default: the backoff of the queue. */
+  constructor(message: string, options?: ErrorOptions & { delay?: Duration | undefined }) {
     super("RETRYABLE", message, options);
+    const delay = options?.delay;
+    this.delayMs = delay === undefined ? undefined : Math.min(millis(delay, "delay"), DELAY_MAX_MS);
+  }
+}
+
+/**
+ * Thrown by a handler if no attempt can succeed: the job becomes a dead letter. In the work of a
+ * step, it is a declared failure, as with `failsWith`. Pass the provider's error as the `cause`,
+ * so that the client can check that it proves the outcome.
+ */
+export class Reject extends Error {
+  constructor(reason: string | Error, options?: ErrorOptions) {
+    const isWrapper = typeof reason === "object";
+    super(isWrapper ? reason.message : reason, isWrapper ? { cause: reason } : options);
+    this.name = "Reject";
+  }
+}
+
+/**
+ * A step has no stored outcome, so this attempt at the job is over. The worker reports the `cause`,
+ * whatever the handler does next, and the handler's further changes throw this error too.
+ */
+export class AttemptEndedError extends TenureError {
+  constructor(message: string, options?: ErrorOptions) {
+    super("ATTEMPT_ENDED", message, options);
   }
 }
 
@@ -81,17 +113,30 @@ export class LostError extends TenureError {
   }
 }
 
-/** The work of this key has run before, and its failure is stored. It does not run again. */
+/**
+ * The work of a step or of `once` has failed for good, and does not run again. `type`, `message`
+ * and `code` are those of the original error, or empty. There is no `cause`, because every attempt
+ * gets only what was stored.
+ */
 export class FailedError extends TenureError {
-  constructor(
-    key: string,
-    /** The exit code of the command, or the status that a program has stored. */
-    readonly status: number,
-    /** What the work printed or returned; `undefined` if that was not retained. */
-    readonly output: Uint8Array | undefined,
-  ) {
-    const hint = "To run it again, remove its record with `tenure once delete`";
-    super("FAILED", `\`${key}\` has run before, and failed with status ${status}. ${hint}`);
+  /** The name of the original error's class, such as `StripeCardError`. */
+  readonly type: string;
+  /** The name of the step; `undefined` for `once`. */
+  readonly step: string | undefined;
+  /** The key of the record that stores the failure. */
+  readonly key: string;
+  /** The exit code of a command, or 1 for a declared error. */
+  readonly status: number;
+  /** What a command printed, or the message; `undefined` if that was not retained. */
+  readonly output: Uint8Array | undefined;
+
+  constructor(stored: Partial<Omit<FailedError, "name" | "stack" | "cause">>) {
+    super(stored.code ?? "", stored.message ?? "");
+    this.type = stored.type ?? "";
+    this.step = stored.step;
+    this.key = stored.key ?? "";
+    this.status = stored.status ?? 1;
+    this.output = stored.output;
   }
 }
 
@@ -184,7 +229,7 @@ export class DuplicateError extends RefusedError {}
 
 brand({ TenureError, InvalidError, UnavailableError, UnknownError, RetryableError, LostError, FailedError });
 brand({ RefusedError, HeldError, NotFoundError, ConflictError, FencedError, MismatchError, InFlightError });
-brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError, JobFailedError });
+brand({ NeedsReconcileError, NotRetainedError, SessionExpiredError, JobFailedError, Reject, AttemptEndedError });
 brand({ DeadlockError, DeniedError, LimitError, CompactedError, DuplicateError, StoreUnavailableError });
 
 const KINDS: Record<string, typeof RefusedError> = {
@@ -223,4 +268,14 @@ export function isTemporary(error: unknown): boolean {
 /** @internal */
 export function warn(message: string): void {
   process.emitWarning(message, "TenureWarning");
+}
+
+/** @internal */
+export function log(message: string, ...error: unknown[]): void {
+  try {
+    console.error("tenure: %s", message, ...error);
+  } catch {
+    // Anything can be thrown, even a value that cannot be printed.
+    console.error("tenure: %s", message);
+  }
 }

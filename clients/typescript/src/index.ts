@@ -3,6 +3,7 @@ export type { CallOptions, ClientOptions } from "./calls.js";
 export { Client } from "./client.js";
 export type { Duration, Wait } from "./duration.js";
 export {
+  AttemptEndedError,
   CompactedError,
   ConflictError,
   DeadlockError,
@@ -21,6 +22,7 @@ export {
   NotFoundError,
   NotRetainedError,
   RefusedError,
+  Reject,
   RetryableError,
   SessionExpiredError,
   StoreUnavailableError,
@@ -28,6 +30,7 @@ export {
   UnavailableError,
   UnknownError,
 } from "./errors.js";
+export type { FailsWith } from "./failures.js";
 export type { EnqueuedJob, ResultOptions } from "./job-result.js";
 export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
@@ -40,10 +43,8 @@ export {
   type EnqueueOptions,
   type Handler,
   Job,
-  JobError,
   type JobOptions,
   Snooze,
-  type StepOptions,
   type WorkerOptions,
   type WorkStats,
 } from "./queue.js";
@@ -55,6 +56,7 @@ export { Session, type SessionOptions } from "./session.js";
 export { Settings, type SettingsOptions } from "./settings.js";
 export type { Settlement, UnknownAttempt } from "./settle.js";
 export { stopSignal } from "./signals.js";
+export type { StepOptions } from "./steps.js";
 export type { Change, Condition, Transaction, TransactionResult } from "./transaction.js";
 export type { TlsOptions } from "./transport.js";
 export type { Watch, WatchEvent, WatchOptions } from "./watch.js";

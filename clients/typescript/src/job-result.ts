@@ -12,6 +12,7 @@ import {
   NotRetainedError,
   refused,
 } from "./errors.js";
+import { probing } from "./placeholder.js";
 import { refuseLoss } from "./results.js";
 import { sleep } from "./signals.js";
 
@@ -57,7 +58,7 @@ interface StoredJob {
 
 /** The JSON text of a result. Throws if it cannot be stored. */
 export function encodeJobResult(value: unknown): string | undefined {
-  const text: string | undefined = JSON.stringify(value, refuseLoss);
+  const text: string | undefined = probing(() => JSON.stringify(value, refuseLoss));
   const size = Buffer.byteLength(text ?? "");
   if (size > RESULT_BYTES_MAX) throw new Error(`it has ${size} bytes, and at most 16 KiB are stored`);
   return text;

@@ -244,7 +244,11 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const { scope, key, note } = name;
     const body = await readBody();
     const print = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
-    const hook = settle && { ask: (unknown: UnknownAttempt) => settle(unknown, request), encode: encodeResponse };
+    const hook = settle && {
+      ask: (unknown: UnknownAttempt) => settle(unknown, request),
+      encode: encodeResponse,
+      encodeFailure: refuseFailure,
+    };
     const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: print, note }, waitMs, hook);
     if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
     if (!message.socket || message.socket.destroyed || message.socket.readableEnded || response.writableEnded) {
@@ -289,7 +293,12 @@ async function runRoute(request: unknown, next: () => unknown): Promise<void> {
   }
 }
 
-function encodeResponse({ status, headers = {}, body = "" }: SettledResponse): Body {
+function refuseFailure(): never {
+  throw new InvalidError('"failed" decides nothing for a request: return "done" with a response, such as a 402');
+}
+
+function encodeResponse({ result }: { result: SettledResponse }): Body {
+  const { status, headers = {}, body = "" } = result;
   if (!Number.isInteger(status) || status < 200 || status > 599) {
     throw new InvalidError("result: give a response with an HTTP status, such as { status: 201, body }");
   }

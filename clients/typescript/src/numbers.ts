@@ -4,7 +4,7 @@ import type { Body, CallOptions, Calls } from "./calls.js";
 import { brand } from "./copies.js";
 import { ConflictError, HeldError, named, NotFoundError } from "./errors.js";
 import { type Id, idText } from "./once-keys.js";
-import { reserve, type ReserveOptions } from "./reservation.js";
+import { type ReserveOptions, take } from "./reservation.js";
 
 /** A number that many clients change. Above 2^53, this client loses its last digits. */
 export class Counter {
@@ -83,12 +83,11 @@ export class Pool {
   /**
    * Takes units out of the pool, once for each key, such as an order id. Returns true if the key
    * has its units, even from an earlier call. Returns false if too few are free, or if the key has
-   * given them back. It has the errors of `reserve` and `confirm`, after which you can repeat it.
+   * given them back. After an `UnknownError`, the key may have its units: repeat the call.
    */
   async take(key: Id, options: Pick<ReserveOptions, "quantity" | "keyRetention" | "signal"> = {}): Promise<boolean> {
     try {
-      const hold = await named("take", reserve(this.#calls, this.name, { ...options, key, ttl: "15s" }));
-      await hold.confirm(options);
+      await named("take", take(this.#calls, this.name, key, options));
       return true;
     } catch (error) {
       if (error instanceof HeldError || error instanceof ConflictError) return false;

@@ -6,16 +6,18 @@
 
 import { types } from "node:util";
 
-import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./attempt.js";
+import { Attempt, ATTEMPT_TTL_MS, begin, type RecordName, type Replay } from "./attempt.js";
 import type { Body, Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
-import { FailedError, InvalidError, named, NotRetainedError, RetryableError, warn } from "./errors.js";
-import { describeError, markEscaped, nextRun, showsNothingDone } from "./outcome.js";
-import { bodyOf, decode, encode, fingerprintOf } from "./results.js";
+import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "./errors.js";
+import { declaredErrors, doubtAbout, encodeFailure, failedError, type FailsWith } from "./failures.js";
+import { describeError, errorType, isInstance, markEscaped, nextRun, orElse, showsNothingDone } from "./outcome.js";
+import { decode, encode, fingerprintOf, headerOf, refuseConversion } from "./results.js";
 import { PROCESS } from "./session.js";
-import { type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
+import { type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
 import { alive } from "./signals.js";
 import { Span } from "./tracing.js";
+import { refuseIfEnded, WorkScope } from "./work-scope.js";
 
 /** The options of `once`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
@@ -39,6 +41,12 @@ export interface OnceOptions<T = any> {
    * after an error. Default: `ask`.
    */
   onUnknown?: "ask" | "retry" | "skip" | undefined;
+  /**
+   * The errors that prove that the work has failed for good, such as a declined card. Such a
+   * failure is stored, and every caller gets a `FailedError`, including the first. An error never
+   * matches if it is or wraps a timeout, a broken connection, a 5xx or an error of Tenure.
+   */
+  failsWith?: FailsWith | undefined;
   /**
    * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
    * ledger. For a day after a restore, it is also asked before the work of a new key. Requires
@@ -70,76 +78,180 @@ export interface Once<T> {
   readonly result: T | undefined;
 }
 
-/** The record of some work. A step also has the receipt of its job. */
-type Target = RecordName & { receipt?: Body };
+/** The record of some work. */
+interface Target extends RecordName {
+  step?: { name: string; receipt: Body; afterWork(): Promise<void> };
+}
+
+type Work<T> = (attempt: Attempt) => T | Promise<T>;
+
+/** A failure is returned, so that it cannot be mistaken for that of a nested call. */
+export type StoredOutcome<T> =
+  | (Once<T> & { isStored: boolean; reason?: string | undefined })
+  | { failure: FailedError }
+  | { missing: NotRetainedError };
 
 export async function once<T>(
   calls: Calls,
+  name: RecordName,
+  options: OnceOptions<T>,
+  work: Work<T>,
+): Promise<Once<T>> {
+  const outcome = await runOnce(calls, name, options, work);
+  if ("failure" in outcome) throw outcome.failure;
+  if ("missing" in outcome) return withoutResult(outcome.missing);
+
+  const { ran, unconfirmed, result } = outcome;
+  return { ran, unconfirmed, result };
+}
+
+/** Runs or replays the work of a step or of `once`. Throws unless its outcome is stored. */
+export async function runOnce<T>(
+  calls: Calls,
   target: Target,
   options: OnceOptions<T>,
-  work: (attempt: Attempt) => T | Promise<T>,
-): Promise<Once<T>> {
+  work: Work<T>,
+): Promise<StoredOutcome<T>> {
   if (types.isGeneratorFunction(work as unknown)) {
     throw new InvalidError("the function is a generator, so nothing of it would run: use an async function");
   }
+  if (work.length > 1) {
+    const example = "(attempt) => pay(order, attempt.effectKey)";
+    throw new InvalidError(`the function has ${work.length} parameters, but gets only one: write ${example}`);
+  }
+
   const span = new Span("once", "INTERNAL", { "tenure.once.key": target.key, "tenure.once.ran": false });
   const workInSpan = (attempt: Attempt) => {
     span.set("tenure.once.ran", true);
     return span.run(() => work(attempt));
   };
-  return span.endAfter(() => runOrReplay(calls, target, options, workInSpan));
+  return span.endAfter(async () => {
+    const outcome = await WorkScope.nested(() => runOrReplay(calls, target, options, workInSpan));
+    if ("failure" in outcome) span.fail(outcome.failure);
+    return outcome;
+  });
 }
 
 async function runOrReplay<T>(
   calls: Calls,
-  { receipt, ...name }: Target,
+  target: Target,
   options: OnceOptions<T>,
-  work: (attempt: Attempt) => T | Promise<T>,
-): Promise<Once<T>> {
+  work: Work<T>,
+): Promise<StoredOutcome<T>> {
+  const { step, ...name } = target;
   const { fingerprint, retention, settle, signal } = options;
+  const isDeclared = declaredErrors(options.failsWith);
   const settings = {
     attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
     retention_ms: retentionMillis(retention, "retention"),
     fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
     on_unknown: unknownPolicy(options),
     note: `${PROCESS.host}/${PROCESS.pid}`,
-    ...receipt,
+    ...step?.receipt,
   };
-  const hook = settle && { ask: settle, encode: (result: unknown) => encodeOrWarn(name.key, result).result };
+  const hook: SettleHook | undefined = settle && {
+    ask: settle,
+    encode: (found) => encodeSettled(target, found),
+    encodeFailure,
+  };
+
   let attempt: Attempt | Replay;
   try {
     attempt = await named("once", begin(calls, name, settings, waitMillis(options.wait), hook, signal));
   } catch (error) {
     if (!(error instanceof NotRetainedError)) throw error;
-    return withoutResult(name.key, error);
+    if (error.facts.failed !== "true") return { missing: error };
+    return { failure: failedError(name.key, step?.name, Number(error.facts.status)) };
   }
-  if (!(attempt instanceof Attempt)) {
-    const { result, failed, unconfirmed } = attempt;
-    if (failed) throw new FailedError(name.key, result.status, bodyOf(result));
-    return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T) };
-  }
+  if (!(attempt instanceof Attempt)) return replayed(target, attempt);
+
   const run = nextRun();
   let result: T;
   try {
-    result = await alive(() => work(attempt));
-  } catch (error) {
-    // An interrupted `fetch` throws the signal's reason, which may be the error of other work.
-    const causes = error instanceof RetryableError ? [error, error.cause] : [error];
-    const isNotDone = !(signal?.aborted && causes.includes(signal.reason)) && showsNothingDone(error, run);
-    const how: Failure = isNotDone ? { retryable: true } : { unknown: true, reason: describeError(error) };
+    result = await alive(() => work(attempt)).finally(step?.afterWork);
+    refuseIfEnded();
+  } catch (thrown) {
+    // After a nested step has ended the attempt, nothing that the work returns or throws counts.
+    const error = WorkScope.current()?.endedBy ?? thrown;
+    const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, error, run, isDeclared);
+    if (verdict === "failed") return storeFailure(target, attempt, error);
+
+    const how =
+      verdict === "not-done" ? { retryable: true as const } : { unknown: true as const, reason: describeError(error) };
     // Wait while the lease lasts, because the error may end the process, and the backlog with it.
     await attempt.fail(how, () => !attempt.isLost).catch(() => {});
     markEscaped(error);
     throw error;
   }
-  // The work is done, so record its completion even if the result cannot be stored.
-  const stored = encodeOrWarn(name.key, result);
-  if (stored.reason === undefined) result = decode(stored.result) as T;
-  await attempt.complete(stored.result, () => true);
-  return { ran: true, unconfirmed: false, result };
+  return storeResult(target, attempt, result);
 }
 
-function encodeOrWarn(key: string, result: unknown): ReturnType<typeof encode> {
+function replayed<T>({ key, step }: Target, { result, failed, unconfirmed }: Replay): StoredOutcome<T> {
+  if (failed) return { failure: failedError(key, step?.name, result.status, result) };
+
+  const isStored = headerOf(result, "tenure-value") !== "none";
+  return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T), isStored };
+}
+
+/** An interrupted `fetch` throws the signal's reason, which may be the error of other work. */
+function isAbortReason(error: unknown, signal: AbortSignal | undefined): boolean {
+  if (!signal?.aborted) return false;
+  return error === signal.reason || orElse(false, () => (error as Error).cause === signal.reason);
+}
+
+/** Decides what an error says about the work, and logs why it is not a failure. */
+function judge(
+  { key, step }: Target,
+  error: unknown,
+  run: number,
+  isDeclared: (error: unknown) => boolean,
+): "not-done" | "failed" | "unknown" {
+  if (showsNothingDone(error, run)) return "not-done";
+
+  const matches = (step && isInstance(error, Reject)) || isDeclared(error);
+  const doubt = doubtAbout(error, run);
+  if (matches && !doubt) return "failed";
+
+  const subject = step ? `the step \`${step.name}\`` : `\`${key}\``;
+  const unknown = `the outcome of ${subject} is unknown after its ${errorType(error) ?? "error"}`;
+  if (matches) {
+    log(`${unknown}. That error is declared, but proves nothing, because it involves ${doubt}`);
+  } else if (step && !doubt) {
+    log(`${unknown}. If that error proves a failure, such as a declined card, declare it with the option failsWith`);
+  }
+  return "unknown";
+}
+
+async function storeFailure(
+  { key, step }: Target,
+  attempt: Attempt,
+  error: unknown,
+): Promise<{ failure: FailedError }> {
+  const final = encodeFailure(error);
+  const { not_retained } = await attempt.fail({ final }, () => true);
+  return { failure: failedError(key, step?.name, final.status, not_retained ? undefined : final) };
+}
+
+/** The work is done, so this records its completion even if the result cannot be stored. */
+async function storeResult<T>(target: Target, attempt: Attempt, value: T): Promise<StoredOutcome<T>> {
+  const stored = encodeOrWarn(target, value);
+  const { not_retained } = await attempt.complete(stored.result, () => true);
+
+  const result = stored.reason === undefined ? (decode(stored.result) as T) : value;
+  return { ran: true, unconfirmed: false, result, isStored: !stored.reason && !not_retained, reason: stored.reason };
+}
+
+function encodeSettled(target: Target, found: { result?: unknown }): Body {
+  if (target.step && !("result" in found)) return { headers: [{ name: "Tenure-Value", value: "none" }] };
+  // Without a header, the server would take empty text for a missing value.
+  if (found.result === "") return { headers: [{ name: "Content-Type", value: "text/plain" }] };
+  return encodeOrWarn(target, found.result).result;
+}
+
+function encodeOrWarn({ key, step }: Target, result: unknown): ReturnType<typeof encode> {
+  // A step needs no warning, because its first attempt already fails if it uses the value.
+  if (step) return encode(result, refuseConversion);
+
   const stored = encode(result);
   if (stored.reason) warn(`\`${key}\` is done, but later callers will not get its result: ${stored.reason}`);
   return stored;
@@ -149,8 +261,7 @@ function encodeOrWarn(key: string, result: unknown): ReturnType<typeof encode> {
  * Returns the outcome of finished work whose result was not stored. The error is thrown only if the
  * caller reads `result`.
  */
-function withoutResult<T>(key: string, error: NotRetainedError): Once<T> {
-  if (error.facts.failed === "true") throw new FailedError(key, Number(error.facts.status), undefined);
+function withoutResult<T>(error: NotRetainedError): Once<T> {
   const get = () => {
     throw error;
   };

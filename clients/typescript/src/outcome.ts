@@ -1,7 +1,9 @@
 // What an error says about the work that threw it.
 //
-// An error leaves the outcome unknown, unless it is the program's own `RetryableError`. A refused
-// connection or a 429 describes one call, and the work may have charged a card before that call.
+// An error leaves the outcome unknown, unless it is the program's own `RetryableError`, or is
+// declared as a failure (`failures.ts`).
+//
+// A refused connection or a 429 describes one call, and the work may have charged a card before it.
 // So they count only inside `retryableIfRefused`. Keep its list short: a missing entry makes
 // someone check an outcome, but a wrong one charges a card twice.
 //
@@ -11,13 +13,15 @@ import { inspect, types } from "node:util";
 
 import { shared } from "./copies.js";
 import { RetryableError, TenureError } from "./errors.js";
+import { probing } from "./placeholder.js";
 
 const CONNECT_CALLS = ["connect", "getaddrinfo"];
 const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
-/** Nodemailer's codes for a refusal of the sender, of all recipients, or of the message. */
-const SMTP_CODES = ["EENVELOPE", "EMESSAGE"];
+/** The commands whose refusal means that no mail was sent, as Nodemailer names them. */
+const SMTP_COMMANDS = /^(EHLO|HELO|LHLO|STARTTLS|AUTH .*|MAIL FROM|RCPT TO|DATA)$/;
+const UNPRINTABLE = "an error that cannot be printed";
 /** Ends the search in a cycle of causes. */
-const ERRORS_MAX = 1000;
+export const ERRORS_MAX = 1000;
 /** Servers keep 256 bytes of a reason. */
 const REASON_MAX = 300;
 
@@ -25,10 +29,10 @@ const REASON_MAX = 300;
 const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() });
 
 /**
- * Wraps the one call that has the effect, in the work of `once` or in a route. If the call was
+ * Wraps the one call that has the effect, in a step, in `once` or in a route. If the call was
  * refused, its error becomes the `cause` of a `RetryableError`, so the work may run again. Refused
- * means that no connection was made, or that the error has the HTTP status 429 or an SMTP 4xx of
- * Nodemailer. Other errors pass unchanged.
+ * means that no connection was made, that the error has the HTTP status 429, or that a mail server
+ * has refused Nodemailer's whole mail, with any code. Other errors pass unchanged.
  *
  * Turn off the library's own retries and redirects, because they hide earlier requests. For the
  * same reason, never retry this call inside the work.
@@ -38,7 +42,7 @@ export async function retryableIfRefused<T>(call: () => T | PromiseLike<T>): Pro
   try {
     return await call();
   } catch (cause) {
-    if (cause instanceof RetryableError || !showsNothingDone(cause, run, { countRefusals: true })) throw cause;
+    if (isInstance(cause, RetryableError) || !showsNothingDone(cause, run, { countRefusals: true })) throw cause;
     throw new RetryableError(describeError(cause), { cause });
   }
 }
@@ -56,12 +60,17 @@ export function markEscaped(error: unknown): void {
   if (typeof error === "object" && error !== null) runs.escaped.set(error, runs.count);
 }
 
+/** Whether an error has left the work of a step or of `once` since this run began, or ever. */
+export function hasEscaped(error: object, run = 1): boolean {
+  return (runs.escaped.get(error) ?? 0) >= run;
+}
+
 /** Whether the error that ended a run shows that the run had no effect. */
 export function showsNothingDone(thrown: unknown, run: number, { countRefusals = false } = {}): boolean {
   let visited = 0;
   const shows = (error: any): boolean => {
     if (typeof error !== "object" || error === null || ++visited > ERRORS_MAX) return false;
-    if ((runs.escaped.get(error) ?? 0) >= run) return false;
+    if (hasEscaped(error, run)) return false;
     // A failed call to Tenure says nothing about what the work did before it.
     if (error instanceof TenureError) return error instanceof RetryableError;
     // The cause of an abort is why the request was interrupted, not how far it got.
@@ -74,8 +83,7 @@ export function showsNothingDone(thrown: unknown, run: number, { countRefusals =
     const status = statusOf(error);
     if (status !== undefined && status !== 429) return false;
     const isUnsent = CONNECT_CALLS.includes(error.syscall) || CONNECT_CODES.test(error.code);
-    const isMailRefused = SMTP_CODES.includes(error.code) && error.responseCode >= 400 && error.responseCode < 500;
-    const isClear = status === 429 || isUnsent || isMailRefused;
+    const isClear = status === 429 || isUnsent || isMailRefused(error);
     if (isClear && !countRefusals) return false;
     // Some libraries keep the body of a 429 in `errors` or `cause`.
     return isClear ? causes.filter(isError).every(shows) : causes.length > 0 && causes.every(shows);
@@ -95,7 +103,9 @@ export function withCauses(thrown: unknown): Error[] {
     if (isError(thrown)) errors.push(thrown);
     for (const error of errors) {
       if (errors.length > ERRORS_MAX) break;
-      errors.push(...[error.cause, (error as AggregateError).errors].flat().filter(isError));
+      // `await using` wraps an error in the field `suppressed` if the cleanup throws too.
+      const inner = ["cause", "errors", "suppressed"].flatMap((name) => Reflect.get(error, name));
+      errors.push(...inner.filter(isError));
     }
   } catch {
     // Anything can be thrown, even a value whose getters throw.
@@ -113,18 +123,61 @@ export function describeError(error: unknown): string {
     // The conversion to bytes replaces lone surrogates, which servers refuse.
     return Buffer.from(text.slice(0, REASON_MAX)).toString();
   } catch {
-    return "an error that cannot be printed";
+    return UNPRINTABLE;
   }
 }
 
-/** Unlike `instanceof Error`, this also works across Jest's sandbox. */
+/** The first error of this class among an error and its causes. */
+export function findCause<E>(thrown: unknown, kind: Class<E>): E | undefined {
+  return withCauses(thrown).find((error): error is Error & E => isInstance(error, kind));
+}
+
+/** The message of anything that was thrown. */
+export function messageOf(error: unknown): string {
+  return orElse(UNPRINTABLE, () => {
+    const message = (error as { message?: unknown } | undefined)?.message ?? error;
+    return typeof message === "string" ? message : inspect(message);
+  });
+}
+
+/** The name of an error's class. Many subclasses of `Error` do not set `name`. */
+export function errorType(error: unknown): string | undefined {
+  if (!isError(error)) return undefined;
+  return orElse(undefined, () => `${error.name === "Error" ? error.constructor.name : error.name}`);
+}
+
+/** Examines a thrown value, which may be a revoked proxy, or have getters that throw. */
+export function orElse<T>(fallback: T, examine: () => T): T {
+  try {
+    return probing(examine);
+  } catch {
+    return fallback;
+  }
+}
+
+type Class<E> = abstract new (...args: never[]) => E;
+
+/** Like `instanceof`, but never throws. */
+export function isInstance<E>(value: unknown, kind: Class<E>): value is E {
+  return orElse(false, () => value instanceof kind);
+}
+
+/** Unlike `instanceof Error`, this also works across Jest's sandbox, and never throws. */
 export function isError(value: unknown): value is Error {
-  const isDomException = Object.prototype.toString.call(value) === "[object DOMException]";
-  return value instanceof Error || types.isNativeError(value) || isDomException;
+  if (types.isNativeError(value) || isInstance(value, Error)) return true;
+  return orElse(false, () => Object.prototype.toString.call(value) === "[object DOMException]");
+}
+
+/** Whether Nodemailer got a reply that refuses the whole mail, and not just one `recipient`. */
+function isMailRefused({ responseCode, command, message, recipient }: any): boolean {
+  const isRefusal = responseCode >= 400 && responseCode < 600 && recipient === undefined;
+  // `CONN` also stands for a connection that was lost later.
+  const isGreeting = command === "CONN" && /^Invalid greeting/.test(message);
+  return isRefusal && (isGreeting || SMTP_COMMANDS.test(command));
 }
 
 /** The HTTP status on an error of axios, got, ky, Stripe, the AWS SDK or a similar library. */
-function statusOf({ status, statusCode, response, $metadata }: any): number | undefined {
+export function statusOf({ status, statusCode, response, $metadata }: any): number | undefined {
   const candidates = [response?.status, response?.statusCode, status, statusCode, $metadata?.httpStatusCode];
   return candidates.find((it) => typeof it === "number" && it >= 100);
 }

@@ -15,9 +15,9 @@
 
 import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
-import { inspect, types } from "node:util";
+import { types } from "node:util";
 
-import { required, type Rest, split } from "./arguments.js";
+import type { Rest } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
@@ -29,28 +29,40 @@ import {
   InFlightError,
   InvalidError,
   LimitError,
+  log,
   LostError,
   named,
   NeedsReconcileError,
-  NotRetainedError,
   RefusedError,
+  Reject,
   StoreUnavailableError,
   RetryableError,
   UnavailableError,
   warn,
 } from "./errors.js";
+import { truncate } from "./failures.js";
 import { HandlerScope } from "./handler.js";
 import { encodeJobResult, type EnqueuedJob, jobResult, willNotRun } from "./job-result.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
-import { once, type OnceOptions } from "./once.js";
 import { type Id, idText } from "./once-keys.js";
-import { describeError, isError, withCauses } from "./outcome.js";
+import {
+  describeError,
+  errorType,
+  findCause,
+  hasEscaped,
+  isInstance,
+  messageOf,
+  orElse,
+  withCauses,
+} from "./outcome.js";
 import { isUndecided } from "./settle.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
+import { type Ending, shellWord, type StepOptions, Steps } from "./steps.js";
 import { clearTimeout, setTimeout, type Timer } from "./timers.js";
 import { messagingSpan, type TraceFields, traceFields } from "./tracing.js";
 import { NoResponseError } from "./transport.js";
+import { WorkScope } from "./work-scope.js";
 
 /** The options of `enqueue`. */
 export interface EnqueueOptions extends JobOptions, CallOptions {}
@@ -152,41 +164,20 @@ export interface WorkStats {
   released: number;
 }
 
-/** Thrown by a handler to set when the job is retried, or `never` if no attempt can succeed. */
-export class JobError extends Error {
-  /** The pause before the next attempt, or `never` to make the job a dead letter. */
-  readonly retry: Duration | "never";
-
-  constructor(reason: string, retry: Duration | "never") {
-    super(reason);
-    this.retry = retry;
-    if (retry !== "never") millis(retry, "retry");
-  }
-}
-
 /**
  * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
  * step or of `once`, it also states that this work did nothing.
  */
 export class Snooze extends RetryableError {
-  /** @internal */
-  readonly delayMs: number | undefined;
-
   /**
    * `delay` is at most 366 days. By default, the pause is 1 s, and doubles each time in a row, up
    * to a minute.
    */
   constructor(delay?: Duration) {
-    super("the job is snoozed");
-    this.delayMs = delay === undefined ? undefined : Math.min(millis(delay, "delay"), DELAY_MAX_MS);
+    super("the job is snoozed", { delay });
   }
 }
 
-/** The options of `job.step`, for work that returns a `T`. */
-// biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
-export type StepOptions<T = any> = Pick<OnceOptions<T>, "onUnknown" | "settle" | "ttl">;
-
-const DELAY_MAX_MS = 366 * 86_400_000;
 /** How long one receive call waits for a job. */
 const RECEIVE_WAIT_MS = 5000;
 /** When a receive is given up, and so the most that a frozen member can cost. */
@@ -238,7 +229,8 @@ export class Job {
   readonly token: number;
   /**
    * Send this key to other systems, so that they can detect a second attempt. It is the same for
-   * every attempt at this job, even after a redrive or a restore, and no other job has it.
+   * every attempt at this job, even after a redrive or a restore. A later job that reuses
+   * this job's `key` has it too.
    */
   readonly effectKey: string;
   /** The idempotency key that the job was enqueued with. */
@@ -263,13 +255,8 @@ export class Job {
   isCancelRequested = false;
   /** @internal The fields of the ack that store the handler's result. */
   resultFields: Body = {};
-  /** @internal The errors of steps that can never succeed. */
-  readonly permanentErrors = new Set<Error>();
-  /** @internal The names of the steps that have not ended. */
-  readonly runningSteps = new Set<string>();
-  /** The steps of this attempt that are running or have succeeded. */
-  readonly #stepNames = new Set<string>();
-  readonly #stepScope: string;
+  /** @internal */
+  readonly steps: Steps;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
   readonly #lease: Lease;
@@ -290,7 +277,7 @@ export class Job {
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
     this.#calls = calls;
-    this.#stepScope = job.step_scope;
+    this.steps = new Steps(calls, this, job.step_scope);
     this.#visibilityMs = Number(job.visibility_ms);
     this.scope = new HandlerScope(`job ${job.id}`);
     this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
@@ -347,69 +334,35 @@ export class Job {
    * stored result, as with `once`. Each step has its own effect key.
    *
    * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
-   * without commas or control characters, and a job has at most 100. Using a name twice in one
-   * attempt throws an `InvalidError`, unless the earlier call has failed.
+   * without commas or control characters, and a job has at most 100. An attempt can use each name
+   * only once. Await every step: if the handler returns while one is running, the attempt fails.
    *
-   * A result that cannot be stored, such as the `Response` of `fetch`, is returned with a warning,
-   * and later attempts get a `NotRetainedError`. If the handler returns while a step is running,
-   * the attempt fails.
+   * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
+   * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
    *
-   * Let errors end the handler, directly or as a `cause`. They decide what happens to the job:
-   * - An error of the work fails the attempt. As in `once`, the step's outcome is unknown.
-   * - With a `NeedsReconcileError` or an `InFlightError`, the job waits without losing an attempt,
-   *   until the outcome is decided or the earlier attempt at the step has ended.
-   * - With a `LimitError` from a full or busy server, it also waits.
-   * - With a `FailedError` or a `NotRetainedError`, the job becomes a dead letter.
-   * - With the reason of `signal`, such as a `LostError`, the step has not begun.
+   * A step throws one of two errors:
+   * - A `FailedError` is a stored failure: see `failsWith`. If the handler does not catch it, the
+   *   job becomes a dead letter.
+   * - An `AttemptEndedError` wraps any other error. A `catch` still runs, but the client refuses
+   *   its changes and ignores its result. The job is retried, or waits until the step can begin.
    */
   step<T>(name: string, options: StepOptions<T>, work: (step: Attempt) => T | Promise<T>): Promise<T>;
   step<T>(name: string, work: (step: Attempt) => T | Promise<T>): Promise<T>;
-  async step<T>(name: string, ...rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
-    const [{ onUnknown, settle, ttl }, given] = split(rest);
-    const work = required(given);
-    if (typeof name !== "string") throw new InvalidError('step: give its name first, such as "charge"');
-    if (this.#stepNames.has(name)) {
-      throw new InvalidError(
-        `step: \`${name}\` is used twice in this attempt. In a loop, add the item's id to the name`,
-      );
-    }
-    // After an outage, only the server knows whether the lease is really lost.
-    if (!this.wasLeaseLost && this.isCancelled) throw this.stopReason;
-    this.#stepNames.add(name);
-    const receipt = { job_id: this.id, job_token: this.token };
-    const target = { scope: this.#stepScope, key: `${name}@${this.effectKey}`, receipt };
-    let hasBegun = false;
-    this.runningSteps.add(name);
-    try {
-      const done = await once(this.#calls, target, { onUnknown, settle, ttl }, (step) => {
-        hasBegun = true;
-        return work(step);
-      });
-      return done.result as T;
-    } catch (error) {
-      this.#stepNames.delete(name);
-      // The work's own errors say nothing about the job.
-      if (hasBegun) throw error;
-      if (error instanceof FailedError || error instanceof NotRetainedError) this.permanentErrors.add(error);
-      if (!(error instanceof RefusedError)) throw error;
-      if (error instanceof NotRetainedError) {
-        error.message =
-          `the step \`${name}\` is done, but its value was not stored: supply it with ` +
-          `\`tenure once reconcile ${target.key} complete --body VALUE\`, ` +
-          `and continue with \`tenure job retry ${this.id}\``;
-      } else if (["QUOTA", "RATE_LIMITED"].includes(error.code)) {
-        Object.assign(error, { facts: { ...error.facts, step: name } });
-      } else if (error.code === "CANCELLED") {
-        this.isCancelRequested = true;
-        this.stop("it was cancelled");
-        if (this.isCancelled) throw this.stopReason;
-      } else if (error instanceof FencedError) {
-        this.#lease.end(error.message);
-        this.check();
-      }
-      throw error;
-    } finally {
-      this.runningSteps.delete(name);
+  step<T>(name: string, ...rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    return this.steps.start(name, rest);
+  }
+
+  /** @internal Learns from a refused begin. Throws the reason of `signal` if the job must stop. */
+  noteRefusedStep(name: string, error: RefusedError): void {
+    if (["QUOTA", "RATE_LIMITED"].includes(error.code)) {
+      Object.assign(error, { facts: { ...error.facts, step: name } });
+    } else if (error.code === "CANCELLED") {
+      this.isCancelRequested = true;
+      this.stop("it was cancelled");
+      if (this.isCancelled) throw this.stopReason;
+    } else if (error instanceof FencedError) {
+      this.#lease.end(error.message);
+      this.check();
     }
   }
 
@@ -481,7 +434,7 @@ export class Job {
   }
 }
 
-brand({ JobError, Snooze, Job });
+brand({ Snooze, Job });
 
 /** A new job in the JSON of the API. */
 export function newJob(payload: unknown, options: JobOptions): Body {
@@ -554,7 +507,7 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
   const worker = new Worker(calls, handlers, options);
   const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
-    const loops = Array.from({ length: concurrency }, () => worker.loop());
+    const loops = Array.from({ length: concurrency }, () => WorkScope.outside(() => worker.loop()));
     // Let all loops finish their jobs before rethrowing the error of one of them.
     const ended = await Promise.allSettled(loops);
     for (const loop of ended) if (loop.status === "rejected") throw loop.reason;
@@ -734,7 +687,7 @@ class Worker {
       await this.#settle(job, "release", outcome.release);
     } else if (outcome.isUnconfirmed) {
       await this.#settle(job, "nack", unconfirmed(job));
-    } else if (outcome.error instanceof JobError) {
+    } else if (isDecision(job, outcome.error)) {
       // Report the handler's explicit decision even if the worker is stopping. The server checks
       // the token, and ignores the report if another worker has the job.
       await this.#settle(job, "nack", failure(job, outcome.error));
@@ -771,13 +724,18 @@ class Worker {
       if (completion === "unconfirmed") return { error: await this.#publishUnconfirmed(job), isUnconfirmed: true };
       if (job.wasLeaseLost) this.#rememberLate(job);
       return "done";
-    } catch (error) {
-      if (job.scope.isAbandoned && error !== timeout) return "left";
-      const snooze = withCauses(error).find((it) => it instanceof Snooze);
+    } catch (thrown) {
+      if (job.scope.isAbandoned && thrown !== timeout) return "left";
+
+      // The report of an abandoned handler must say that it is still running.
+      const ending = job.scope.isAbandoned ? undefined : decisiveEnding(job, thrown);
+      const error = ending ? ending.error : thrown;
+      const snooze = findCause(error, Snooze);
       if (snooze) return { release: { delay_ms: snooze.delayMs } };
-      const causes = [error, types.isNativeError(error) ? error.cause : undefined];
+
+      const causes = withCauses(error);
       // The signal has another reason if the job was cancelled or lost before its time limit.
-      if (timeout && (error === timeout || job.stopReason === timeout) && !(error instanceof JobError)) {
+      if (timeout && (error === timeout || job.stopReason === timeout) && !isDecision(job, error)) {
         // Keep an unrelated error of the handler, which may explain the delay.
         const reported = causes.includes(timeout)
           ? timeout
@@ -786,7 +744,7 @@ class Worker {
         return { error: reported, isTimeout: true };
       }
       const release = waitForStep(error);
-      if (release && !job.stopReason && !(error instanceof JobError)) {
+      if (release && !job.stopReason && !isDecision(job, error)) {
         log(`job ${job.id} returns to \`${job.queue}\` without using an attempt: ${release.reason}`);
         return { release };
       }
@@ -817,9 +775,8 @@ class Worker {
       }, this.#timeoutMs);
     });
     const running = job.scope.run(async () => {
-      const result = await (this.#handlers.get(job.queue) as Handler)(job);
-      const [step] = job.runningSteps;
-      if (step) throw new InvalidError(`the handler returned while the step \`${step}\` was running: await it`);
+      const handler = this.#handlers.get(job.queue) as Handler;
+      const result = await job.steps.runHandler(() => handler(job));
       job.resultFields = this.#encodeResult(job, result);
       return result;
     });
@@ -929,8 +886,8 @@ function lateKey(job: Job): string {
  * unknown outcome is decided, or the record store is back.
  */
 function waitForStep(error: unknown): Body | undefined {
-  const isStep = (kind: typeof RefusedError) => withCauses(error).some((it) => it instanceof kind && it.facts.step);
-  const needsStore = withCauses(error).some((it) => it instanceof StoreUnavailableError);
+  const isStep = (kind: typeof RefusedError) => withCauses(error).some((it) => isInstance(it, kind) && it.facts.step);
+  const needsStore = findCause(error, StoreUnavailableError) !== undefined;
   const mayEndByItself = needsStore || isUndecided(error) || isStep(InFlightError) || isStep(LimitError);
   if (!mayEndByItself && !isStep(NeedsReconcileError)) return undefined;
   return { reason: reasonOf(error), awaits_decision: !mayEndByItself };
@@ -947,21 +904,66 @@ function unconfirmed(job: Job): Body {
   return { unconfirmed: true, reason: `${UNCONFIRMED}: ${job.stopReason?.message}` };
 }
 
-function failure(job: Job, error: unknown): Body {
-  const reason = job.isCancelRequested ? "cancelled" : reasonOf(error);
-  const retry = error instanceof JobError ? error.retry : undefined;
-  const isPermanent = withCauses(error).some((it) => job.permanentErrors.has(it));
-  if (retry === "never" || isPermanent) return { reason, dead: true };
-  return { reason, delay_ms: retry === undefined ? undefined : millis(retry, "retry") };
+/**
+ * The step's error that is reported instead of what the handler has thrown: the first that uses an
+ * attempt, or else the first that makes the job wait. A step that the program has aborted comes
+ * last, because the usual reason for that is the error of another step.
+ */
+function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
+  const { endings } = job.steps;
+  const original = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
+  if (original.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
+
+  return original.find(({ error }) => !findCause(error, Snooze) && !waitForStep(error)) ?? original[0];
 }
 
-/** The reason of a failure. Anything can be thrown, but servers accept only valid text. */
-function reasonOf(error: unknown): string {
-  const words: unknown = isError(error) ? error.message : error;
-  const text = typeof words === "string" ? words : inspect(words);
-  const origin = error instanceof JobError || error instanceof RefusedError ? "" : originOf(error);
-  // The conversion to bytes replaces lone surrogates.
-  return Buffer.from(text.slice(0, REASON_MAX - origin.length) + origin).toString();
+function isAbortError(error: Error): boolean {
+  return /(Abort|^Canceled)Error$/.test(errorType(error) ?? "");
+}
+
+/** Whether an error says what must happen to the job, even after its time limit. */
+function isDecision(job: Job, error: unknown): boolean {
+  return isPermanent(job, error) || findCause(error, RetryableError)?.delayMs !== undefined;
+}
+
+function isPermanent(job: Job, error: unknown): boolean {
+  const ending = decisiveEnding(job, error);
+  if (ending) return ending.isPermanent && ending.error === error;
+  return isInstance(error, Reject) || uncaughtFailure(error) !== undefined;
+}
+
+/** A failure that has escaped from other work does not count: that work's outcome is unknown. */
+function uncaughtFailure(error: unknown): FailedError | undefined {
+  const isNested = withCauses(error).some((it) => hasEscaped(it));
+  return isNested ? undefined : findCause(error, FailedError);
+}
+
+function failure(job: Job, error: unknown): Body {
+  const reason = job.isCancelRequested ? "cancelled" : reasonOf(error, rerunHint(job, error));
+  if (isPermanent(job, error)) return { reason, dead: true };
+  return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
+}
+
+/** A retry of the dead job alone would get the stored failure again. */
+function rerunHint(job: Job, error: unknown): string | undefined {
+  const failed = uncaughtFailure(error);
+  if (!failed) return undefined;
+
+  const commands = `\`tenure once delete ${shellWord(failed.key)}\`, and then \`tenure job retry ${job.id}\``;
+  return `; to run the ${failed.step ? "step" : "work"} again, use ${commands}`;
+}
+
+/** The reason of a failure. Anything can be thrown, but servers accept only short, valid text. */
+function reasonOf(error: unknown, hint?: string): string {
+  const text = isInstance(error, FailedError) ? describeFailure(error) : messageOf(error);
+  const isDeliberate = [Reject, RetryableError, RefusedError, FailedError].some((it) => isInstance<Error>(error, it));
+  const suffix = truncate(hint ?? (isDeliberate ? "" : orElse("", () => originOf(error))), REASON_MAX);
+  return truncate(text, REASON_MAX - Buffer.byteLength(suffix)) + suffix;
+}
+
+function describeFailure({ step, key, type, message }: FailedError): string {
+  const subject = step ? `the step \`${step}\`` : `\`${key}\``;
+  return [`${subject} has failed`, type, message].filter(Boolean).join(": ");
 }
 
 /** Names the file and the line where an error was created. */
@@ -969,13 +971,4 @@ function originOf(error: unknown): string {
   const stack = types.isNativeError(error) ? String(error.stack) : "";
   const location = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
   return location === undefined ? "" : ` (at ${location})`;
-}
-
-function log(message: string, ...error: unknown[]): void {
-  try {
-    console.error("tenure: %s", message, ...error);
-  } catch {
-    // Anything can be thrown, even a value that cannot be printed.
-    console.error("tenure: %s", message);
-  }
 }

@@ -12,6 +12,7 @@ import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
 import { alive, isStopping, onAbort, sleep } from "./signals.js";
+import { refuseIfEnded, WorkScope } from "./work-scope.js";
 
 /** The options of `reserve`. */
 export interface ReserveOptions extends CallOptions {
@@ -41,6 +42,7 @@ const TTL_MS = 60_000;
 const WAIT_MAX_MS = 86_400_000;
 /** The time that a repeat allows for the server to expire the hold of a dead process. */
 const EXPIRY_MARGIN_MS = 5000;
+const TAKE_WAIT_MS = 20_000;
 const RETRY_MS = 500;
 const EXTEND = "/v1/reservations:extend";
 
@@ -117,7 +119,11 @@ export class Reservation {
    */
   async confirm({ signal }: CallOptions = {}): Promise<void> {
     if (this.confirmed) return;
-    this.#confirmation = this.#confirmation?.catch(() => this.#confirm()) ?? this.#confirm();
+    refuseIfEnded();
+
+    // A confirmation that may have been sent is retried even if a step ends the attempt meanwhile.
+    const send = () => WorkScope.outside(() => this.#confirm());
+    this.#confirmation = this.#confirmation?.catch(send) ?? send();
     await waitFor(this.#confirmation, signal);
   }
 
@@ -183,6 +189,7 @@ export class Reservation {
     let result: T;
     try {
       result = await alive(() => work(this));
+      if (this.#state === "held") refuseIfEnded();
     } catch (error) {
       await this.cancel().catch(() => {});
       throw error;
@@ -226,6 +233,24 @@ export async function reserve(calls: Calls, pool: string, options: ReserveOption
       if (!(error instanceof InFlightError) || bootTime() >= waitUntil + hold_ms + EXPIRY_MARGIN_MS) throw error;
       await sleep(error.retryAfterMs ?? RETRY_MS, signal);
       wait_ms = Math.max(Math.floor(waitUntil - bootTime()), 0);
+    }
+  }
+}
+
+/** Reserves and confirms in one commit. Waits while a call of `reserve` holds the key. */
+export async function take(calls: Calls, pool: string, key: Id, options: ReserveOptions): Promise<void> {
+  const { quantity = 1, signal } = options;
+  const key_retention_ms = retentionMillis(options.keyRetention, "keyRetention");
+  const body = { pool, quantity, key: idText(key), key_retention_ms, confirm: true };
+
+  const waitUntil = bootTime() + TAKE_WAIT_MS;
+  for (;;) {
+    refuseIfAbandoned();
+    try {
+      return await calls.change("/v1/reservations:reserve", body, { signal });
+    } catch (error) {
+      if (!(error instanceof InFlightError) || bootTime() >= waitUntil) throw error;
+      await sleep(error.retryAfterMs ?? RETRY_MS, signal);
     }
   }
 }

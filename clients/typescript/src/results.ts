@@ -10,6 +10,8 @@ import { types } from "node:util";
 import { BODY_BYTES_MAX } from "./attempt.js";
 import type { Body } from "./calls.js";
 import { InvalidError } from "./errors.js";
+import { messageOf } from "./outcome.js";
+import { probing } from "./placeholder.js";
 
 const [JSON_TYPE, BYTES_TYPE] = ["application/json", "application/octet-stream"];
 
@@ -21,12 +23,13 @@ export type StoredResult = { headers: { name: string; value: string }[]; body?: 
  */
 export function encode(
   value: unknown,
+  replacer = refuseLoss,
 ): { result: StoredResult; reason?: undefined } | { result: Body; reason: string } {
   let body: Buffer, type: string | undefined;
   try {
-    [body, type] = serialize(value);
+    [body, type] = probing(() => serialize(value, replacer));
   } catch (error) {
-    return { result: notRetained(Buffer.alloc(0)), reason: `JSON cannot hold it (${(error as Error)?.message})` };
+    return { result: notRetained(Buffer.alloc(0)), reason: `JSON cannot hold it (${messageOf(error)})` };
   }
   if (body.length > BODY_BYTES_MAX) {
     return { result: notRetained(body), reason: `it has ${body.length} bytes, and at most 256 KiB are stored` };
@@ -38,8 +41,7 @@ export function encode(
 /** The value of a stored result. */
 export function decode(result: StoredResult): unknown {
   const body = bodyOf(result);
-  const header = result.headers.find(({ name }) => name.toLowerCase() === "content-type");
-  const type = header?.value.split(";")[0]?.trim().toLowerCase();
+  const type = headerOf(result, "content-type")?.split(";")[0]?.trim().toLowerCase();
   if (type === BYTES_TYPE || !isUtf8(body)) return body;
   const text = body.toString();
   if (type !== JSON_TYPE) return text;
@@ -51,6 +53,11 @@ export function decode(result: StoredResult): unknown {
   }
 }
 
+export function headerOf({ headers }: StoredResult, lowerCaseName: string): string | undefined {
+  return headers.find(({ name }) => name.toLowerCase() === lowerCaseName)?.value;
+}
+
+/** @internal Users may not have the type `Buffer`. */
 export function bodyOf({ body, body_bytes }: StoredResult): Buffer {
   return body_bytes ? Buffer.from(body_bytes, "base64") : Buffer.from(body ?? "");
 }
@@ -72,7 +79,7 @@ export function fingerprintOf(value: unknown): Body {
     const content = isRaw ? value : sortedJson(JSON.parse(JSON.stringify(value, refuseLoss)));
     return { algorithm: "sha256-1", digest: createHash("sha256").update(content).digest("base64") };
   } catch (error) {
-    throw new InvalidError(`fingerprint: JSON cannot hold it (${(error as Error)?.message})`);
+    throw new InvalidError(`fingerprint: JSON cannot hold it (${messageOf(error)})`);
   }
 }
 
@@ -84,11 +91,11 @@ function sortedJson(value: unknown): string {
   return `{${names.map((name) => `${JSON.stringify(name)}:${sortedJson(value[name])}`).join()}}`;
 }
 
-function serialize(value: unknown): [Buffer, string | undefined] {
+function serialize(value: unknown, replacer: typeof refuseLoss): [Buffer, string | undefined] {
   if (types.isUint8Array(value)) return [Buffer.from(value), BYTES_TYPE];
   // A string with lone surrogates cannot be encoded as UTF-8, so it is stored as JSON.
   if (typeof value === "string" && !/\p{Surrogate}/u.test(value)) return [Buffer.from(value), undefined];
-  return [Buffer.from(JSON.stringify(value, refuseLoss) ?? ""), JSON_TYPE];
+  return [Buffer.from(JSON.stringify(value, replacer) ?? ""), JSON_TYPE];
 }
 
 /**
@@ -104,6 +111,18 @@ export function refuseLoss(this: Record<string, unknown>, name: string, value: u
   if (typeof value === "object" && value !== null && !Array.isArray(value) && !isPlainObject(value)) {
     throw new Error(`it contains an instance of ${value.constructor?.name}`);
   }
+  return value;
+}
+
+/** Like `refuseLoss`, but also throws if a value would change its type, as a `Date` does. */
+export function refuseConversion(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  refuseLoss.call(this, name, value);
+  if (value === undefined && Array.isArray(this)) throw new Error("it contains undefined in an array");
+
+  const original = Object(this[name]);
+  const type = original.constructor?.name;
+  const isConverted = typeof original.toJSON === "function" || (Array.isArray(original) && type !== "Array");
+  if (isConverted) throw new Error(`it contains an instance of ${type}`);
   return value;
 }
 

@@ -10,7 +10,7 @@
 import type { Attempt, RecordName } from "./attempt.js";
 import type { Body, Calls } from "./calls.js";
 import { InvalidError, isTemporary, type NeedsReconcileError, refused, RefusedError, warn } from "./errors.js";
-import { describeError, withCauses } from "./outcome.js";
+import { describeError, isInstance, withCauses } from "./outcome.js";
 import { alive } from "./signals.js";
 
 /** An attempt whose outcome is unknown. */
@@ -23,20 +23,31 @@ export interface UnknownAttempt {
   number: number;
   /** Its error or its response's status. Empty if its process died or lost contact. */
   reason: string;
-  /** The time since the attempt began, or since a later restore of the cluster. */
+  /**
+   * The time since the attempt reported its error or its lease ended, or since a later restore of
+   * the cluster.
+   */
   ageMs: number;
 }
 
 /**
  * What a `settle` function has found. A request that timed out may still be under way at the
  * provider, so return `not-done` only if `ageMs` rules that out.
+ *
+ * `failed` stores an error or a message, and callers get a `FailedError`. The middleware does not
+ * accept it: return `done` with the response instead.
  */
-export type Settlement<T> = { outcome: "done"; result: T } | { outcome: "not-done" } | { outcome: "undecided" };
+export type Settlement<T> =
+  | { outcome: "done"; result: T }
+  | { outcome: "failed"; error: Error | string; type?: string; code?: string }
+  | { outcome: "not-done" }
+  | { outcome: "undecided" };
 
 /** A user's `settle` function, and the conversion of its result for the API. */
 export interface SettleHook {
   ask(attempt: UnknownAttempt): Settlement<unknown> | Promise<Settlement<unknown>>;
-  encode(result: unknown): Body;
+  encode(found: { result?: unknown }): Body;
+  encodeFailure(error: unknown, given: { type?: string; code?: string }): Body;
 }
 
 interface WireRecord {
@@ -104,9 +115,10 @@ export async function settleRestored(
   const decision = await decide(hook, { key, effectKey, number, reason, ageMs });
   const isWanted = () => !attempt.isLost && !signal?.aborted;
   if (decision?.release && isWanted()) return "not-done";
-  if (decision?.complete) {
+  if (decision && !decision.release) {
     try {
-      await attempt.complete(decision.complete, isWanted);
+      if (decision.complete) await attempt.complete(decision.complete, isWanted);
+      if (decision.fail) await attempt.fail({ final: decision.fail }, isWanted);
       return "done";
     } catch (error) {
       // The backlog delivers the result.
@@ -130,19 +142,20 @@ export function markUndecided(error: RefusedError): RefusedError {
 
 /** Whether an error or one of its causes has that mark. */
 export function isUndecided(thrown: unknown): boolean {
-  return withCauses(thrown).some((error) => error instanceof RefusedError && error.facts.undecided === "true");
+  return withCauses(thrown).some((error) => isInstance(error, RefusedError) && error.facts.undecided === "true");
 }
 
 async function decide(
   hook: SettleHook,
   unknown: UnknownAttempt,
-): Promise<{ complete?: Body; release?: true } | undefined> {
+): Promise<{ complete?: Body; fail?: Body; release?: true } | undefined> {
   try {
     const found = await alive(() => hook.ask(unknown));
-    if (found?.outcome === "done") return { complete: hook.encode(found.result) };
+    if (found?.outcome === "done") return { complete: hook.encode(found) };
+    if (found?.outcome === "failed") return { fail: hook.encodeFailure(found.error, found) };
     if (found?.outcome === "not-done") return { release: true };
     if (found?.outcome === "undecided") return undefined;
-    throw new InvalidError('return an object whose `outcome` is "done", "not-done" or "undecided"');
+    throw new InvalidError('return an object whose `outcome` is "done", "failed", "not-done" or "undecided"');
   } catch (error) {
     warn(`the settle function failed for \`${unknown.key}\`: ${describeError(error)}`);
     return undefined;

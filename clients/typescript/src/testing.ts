@@ -15,10 +15,12 @@ import { join } from "node:path";
 
 import { addressesOf, Calls, TEST_ENDPOINTS } from "./calls.js";
 import { Client } from "./client.js";
+import { bootTime } from "./clock.js";
 import { shared } from "./copies.js";
-import { InvalidError, TenureError } from "./errors.js";
+import { InvalidError, RetryableError, TenureError } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
 import { sleep } from "./signals.js";
+import { stepHooks } from "./steps.js";
 import { requireRealTicks } from "./timers.js";
 
 /** The server of one test. */
@@ -33,13 +35,24 @@ export interface TestServer extends AsyncDisposable {
    */
   allow(endpoints: string | readonly string[]): void;
   /**
-   * Ends the running attempt of `once` or of a request, as if its process had died. The next caller
-   * is handled according to `onUnknown`. With `skip`, this takes a second.
+   * Ends the running attempt of `once`, of a request, or of the step with this name, as if its
+   * process had died. `onUnknown` then applies. With `skip`, this takes a second.
    *
    * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A
    * second attempt is used to fence it, so the next one has the number 3.
    */
   expireAttempt(key: IdempotencyKey): Promise<void>;
+  /**
+   * Makes the next run of this step end after its work, as if the worker had died before storing
+   * the outcome. `onUnknown` applies, and the job is delivered again at once. The worker must run
+   * in this process. If no such step runs, the end of the test throws.
+   */
+  crashStep(name: string): void;
+  /**
+   * Waits until a job of this queue pauses after a failed attempt, and ends that pause. Throws if
+   * none does within 30 s. Snoozed jobs are left alone.
+   */
+  skipBackoff(queue: string): Promise<void>;
   /**
    * Takes a lock away from its holders. Guarded writes and the release fail at once, and
    * `held.signal` is aborted after the next renewal.
@@ -57,6 +70,9 @@ export type TestContext = { after: Hook } | { onTestFinished: Hook };
  * The variables that stay set during a test, because they do not affect where a client connects.
  */
 const KEPT = ["TENURE_BINARY", "TENURE_SERVICE"];
+const STEP_SCOPE = "job-steps/";
+const BACKOFF_WAIT_MS = 30_000;
+const POLL_MS = 20;
 const testServer = shared("testServer", { isRunning: false });
 
 /**
@@ -76,12 +92,15 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
   });
   const restore = [replaceEnvironment(endpoint), Calls.redirect(endpoint)];
   const client = new Client({ endpoints: endpoint });
+  const crashes = new StepCrashes(client);
+
   let stopped: Promise<void> | undefined;
   const stop = () => {
     if (stopped) return stopped;
     for (const undo of restore) undo();
     testServer.isRunning = false;
-    return (stopped = kill());
+    crashes.uninstall();
+    return (stopped = kill().then(() => crashes.requireAllHappened()));
   };
   if (context && "after" in context) context.after(stop);
   else context?.onTestFinished(stop);
@@ -90,26 +109,105 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
     client,
     allow: (endpoints) => void (process.env[TEST_ENDPOINTS] += `,${addressesOf(endpoints).join()}`),
     expireAttempt: (key) => expireAttempt(client, keyText(key)),
+    crashStep: (name) => crashes.add(name),
+    skipBackoff: (queue) => skipBackoff(client, queue),
     revokeLock: (name) => revokeLock(client, name),
     stop,
     [Symbol.asyncDispose]: stop,
   };
 }
 
-async function expireAttempt(client: Client, text: string): Promise<void> {
+/** The crashes that a test has asked for. */
+class StepCrashes {
+  readonly #pending: string[] = [];
+  readonly #errors: unknown[] = [];
+
+  constructor(readonly client: Client) {
+    stepHooks.afterWork = (name, key) => this.#afterWork(name, key);
+  }
+
+  add(name: string): void {
+    this.#pending.push(name);
+  }
+
+  uninstall(): void {
+    delete stepHooks.afterWork;
+  }
+
+  requireAllHappened(): void {
+    if (this.#errors.length > 0) throw this.#errors[0];
+    if (this.#pending.length > 0) {
+      throw new InvalidError(`crashStep: the step \`${this.#pending[0]}\` has not run in this process since that call`);
+    }
+  }
+
+  async #afterWork(name: string, key: string): Promise<void> {
+    const index = this.#pending.indexOf(name);
+    if (index < 0) return;
+    this.#pending.splice(index, 1);
+
+    await expireAttempt(this.client, key).catch((error: unknown) => this.#errors.push(error));
+    // The step's attempt is fenced now, so this error affects only the job.
+    throw new RetryableError(`the test has crashed the step \`${name}\``, { delay: "0ms" });
+  }
+}
+
+async function skipBackoff(client: Client, queue: string): Promise<void> {
+  const until = bootTime() + BACKOFF_WAIT_MS;
+  while (bootTime() < until) {
+    const { count } = await client.change<{ count: string }>("queues:redrive", { queue, backoff: true });
+    if (Number(count) > 0) return;
+    await sleep(POLL_MS);
+  }
+  throw new InvalidError(`skipBackoff: no job of \`${queue}\` is pausing after a failed attempt`);
+}
+
+type RunningRecord = { scope: string; key: string; [field: string]: unknown };
+
+/** The name of a step, and the effect key of its job. */
+function stepOf({ scope, key }: RunningRecord): { name: string; effectKey: string } | undefined {
+  const at = key.lastIndexOf("@");
+  return scope.startsWith(STEP_SCOPE) ? { name: key.slice(0, at), effectKey: key.slice(at + 1) } : undefined;
+}
+
+async function findRunning(client: Client, text: string): Promise<RunningRecord> {
+  const query = { all_scopes: true, state: "running", limit: 1000 };
+  const { records } = await client.read<{ records: RunningRecord[] }>("idempotency", query);
+
   // Ignore the order of the fields, because the server has sorted them.
   const sorted = (key: string) => key.split(",").sort().join();
-  type Listed = { records: { key: string; [field: string]: unknown }[] };
-  const { records } = await client.read<Listed>("idempotency", { all_scopes: true, state: "running", limit: 1000 });
-  const record = records.find(({ key }) => sorted(key) === sorted(text));
-  if (!record) throw new InvalidError(`no attempt of \`${text}\` is running: call this during its work`);
+  const withKey = records.find(({ key }) => sorted(key) === sorted(text));
+  if (withKey) return withKey;
+
+  const [step, another] = records.filter((record) => stepOf(record)?.name === text);
+  if (another) throw new InvalidError(`several jobs are running the step \`${text}\`: use crashStep`);
+  if (!step) throw new InvalidError(`no attempt of \`${text}\` is running: call this during its work`);
+  return step;
+}
+
+/** The fields with which a step's begin names the delivery of its job. */
+async function receiptOf(client: Client, record: RunningRecord): Promise<object> {
+  const step = stepOf(record);
+  if (!step) return {};
+
+  type Listed = { jobs: { id: string; token: string; effect_key: string }[] };
+  const query = { queue: record.scope.slice(STEP_SCOPE.length), state: "leased", limit: 1000 };
+  const { jobs } = await client.read<Listed>("jobs", query);
+  const job = jobs.find(({ effect_key }) => effect_key === step.effectKey);
+  return { job_id: job?.id, job_token: job?.token };
+}
+
+async function expireAttempt(client: Client, text: string): Promise<void> {
+  const record = await findRunning(client, text);
+  const receipt = await receiptOf(client, record);
+
   const { scope, key, attempt, on_unknown, retention_ms, fingerprint, note } = record;
   // Only an attempt that really expires is skipped.
   const mustExpire = on_unknown === "SKIP";
   const attempt_ttl_ms = mustExpire ? 1000 : undefined;
   const then = [
     { idempotency_fail: { scope, key, attempt, retryable: true } },
-    { idempotency_begin: { scope, key, on_unknown, retention_ms, fingerprint, note, attempt_ttl_ms } },
+    { idempotency_begin: { scope, key, on_unknown, retention_ms, fingerprint, note, attempt_ttl_ms, ...receipt } },
   ];
   type Replaced = { replies: [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
   const { granted } = (await client.change<Replaced>("txn:run", { then })).replies[1].idempotency_begin;

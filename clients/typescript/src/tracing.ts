@@ -8,7 +8,7 @@
 
 import type * as otel from "@opentelemetry/api";
 
-import { describeError, isError } from "./outcome.js";
+import { describeError, errorType } from "./outcome.js";
 
 /** The server's limit for a job's headers and trace context together. */
 const HEADER_BYTES_MAX = 8192;
@@ -63,7 +63,7 @@ export class Span {
 
   fail(error: unknown, type?: string): void {
     if (!api || !this.#span?.isRecording()) return;
-    this.#span.setAttribute("error.type", type ?? typeOf(error));
+    this.#span.setAttribute("error.type", type ?? errorType(error) ?? "_OTHER");
     this.#span.setStatus({ code: api.SpanStatusCode.ERROR, message: describeError(error) });
   }
 
@@ -117,16 +117,6 @@ export function traceFields(headers: object | undefined): TraceFields {
   const tracestate = context.traceState?.serialize() ?? "";
   const isAccepted = /^[ -~]+$/.test(tracestate) && used + tracestate.length <= HEADER_BYTES_MAX;
   return isAccepted ? { traceparent, tracestate } : { traceparent };
-}
-
-function typeOf(error: unknown): string {
-  try {
-    // Many subclasses of `Error` do not set `name`.
-    if (isError(error)) return error.name === "Error" ? error.constructor.name : error.name;
-  } catch {
-    // Anything can be thrown, even an object whose getters throw.
-  }
-  return "_OTHER";
 }
 
 function parse({ traceparent = "", tracestate }: TraceFields): otel.SpanContext | undefined {

@@ -52,7 +52,7 @@ test("the errors of another copy decide the outcome", async () => {
 
 test("every public class keeps its name, and instanceof works across copies", () => {
   const classes = Object.keys(original).filter((name) => /^[A-Z]/.test(name));
-  assert(classes.includes("JobError"));
+  assert(classes.includes("Reject"));
   const [ours, theirs]: any[] = [first, second];
   for (const name of classes) {
     const object = Object.create(ours[name].prototype);
@@ -73,7 +73,7 @@ test("jobs, locks and sessions work with another copy", async () => {
   const stop = new AbortController();
   const working = client.worker("mails", { visibility: LONG, signal: stop.signal }, async (job) => {
     await otherClient.transaction({ require: [job, held], then: [{ put: { key: "mail", value: job.text } }] });
-    throw new second.JobError("no such address", "never");
+    throw new second.Reject("no such address");
   });
   const dead = async () => (await client.read<any>("queues:get", { name: "mails" })).queue.dead;
   await until("the job is a dead letter", async () => (await dead()) === "1").finally(() => stop.abort());

@@ -164,6 +164,9 @@ test("after a restore, only a not-done in time starts the work", async () => {
   await assert.rejects(call(late, stop.signal), { name: "AbortError" });
   const { ran, result } = await call(({ reason }: UnknownAttempt) => ({ outcome: "done", result: reason }));
   assert.deepEqual([ran, result], [false, "the cluster was restored from a backup"]);
+
+  const settle = () => ({ outcome: "failed", error: "no funds" }) as const;
+  await assert.rejects(client.once("declined", { settle }, twice), { name: "FailedError", message: "no funds" });
 });
 
 test("options that would be ignored are refused", async () => {

@@ -94,12 +94,13 @@ test("an error in the wrapper leaves the outcome unknown, unless it shows that n
     failure("", { response: { status: 429, redirected: true } }),
     failure("", { status: 429, request: { _redirectable: { _redirectCount: 1 } } }),
     ...[{ _redirectCount: 1 }, { redirectUrls: ["/paid"] }].map((request) => failure("", { request, cause: connect })),
-    failure("", { code: "ECONNECTION", responseCode: 421 }),
+    failure("", { code: "ECONNECTION", responseCode: 421, command: "CONN" }),
+    failure("", { code: "EENVELOPE", responseCode: 550, command: "RCPT TO", recipient: "one@example.org" }),
     failure("", { status: 504, cause: connect }),
     failure("", { name: "AbortError", cause: connect }),
   ];
   const notDone = [
-    failure("", { code: "EENVELOPE", responseCode: 450 }),
+    failure("", { code: "EENVELOPE", responseCode: 450, command: "RCPT TO" }),
     ...[retryable, refusal(), failure("", { code: "ENOTFOUND" })],
     failure("", { code: "ETIMEDOUT", errors: [connect, connect] }),
     failure("", { statusCode: 429, errors: [{ message: "slow down" }] }),

@@ -13,7 +13,7 @@ import {
   type Handler,
   InFlightError,
   type Job,
-  JobError,
+  Reject,
   LostError,
   NeedsReconcileError,
   RetryableError,
@@ -56,8 +56,8 @@ describe("workers", { concurrency: true }, () => {
     const [again, never] = [await add("failing", "again"), await add("failing", "never")];
     const working = client.worker("failing", { signal: stop.signal }, async (job) => {
       tries.push(job);
-      if (job.text === "never") throw new JobError("no such address", "never");
-      if (job.attempt === 1) throw new JobError("busy", "10ms");
+      if (job.text === "never") throw new Reject("no such address");
+      if (job.attempt === 1) throw new RetryableError("busy", { delay: "10ms" });
     });
     await until(
       "both have ended",
@@ -89,22 +89,22 @@ describe("workers", { concurrency: true }, () => {
     for (const payload of ["same", "same"]) keys.set(await add("effects", payload), []);
     await client.worker("effects", { signal: stop.signal }, (job) => {
       keys.get(job.id)?.push(job.effectKey);
-      if (job.attempt === 1) throw new JobError("busy", "10ms");
+      if (job.attempt === 1) throw new RetryableError("busy", { delay: "10ms" });
       if ([...keys.values()].flat().length === 4) stop.abort();
     });
     assert.match([...keys.values()].join(), /^([0-9a-f]{64}),\1,(?!\1)([0-9a-f]{64}),\2$/);
   });
 
   test("the decision of a handler counts even if the worker stops", async () => {
-    for (const [retry, state] of [
-      ["never", "dead"],
-      ["1h", "backoff"],
+    for (const [decision, state] of [
+      [new Reject("the card is blocked"), "dead"],
+      [new RetryableError("busy", { delay: "1h" }), "backoff"],
     ] as const) {
       const [{ id }, stop] = [await client.enqueue("blocked", ""), new AbortController()];
       await client.worker("blocked", { signal: stop.signal, grace: "100ms" }, async (job) => {
         stop.abort();
         await new Promise((over) => job.signal.addEventListener("abort", over));
-        throw new JobError("the card is blocked", retry);
+        throw decision;
       });
       assert.equal((await jobOf(id)).state, state);
     }
@@ -298,7 +298,7 @@ describe("the time limit", { concurrency: true }, () => {
   test("the decision of a cancelled handler counts", async () => {
     const { job } = await attempt("deciding", async (job) => {
       await aborted(job);
-      throw new JobError("too large", "never");
+      throw new Reject("too large");
     });
     assert.deepEqual([job.state, job.attempts[0].error], ["dead", "too large"]);
   });
@@ -573,27 +573,6 @@ describe("steps and results", () => {
   }
   const resultOf = async (queue: string) =>
     (await client.enqueue(queue, "", { maxAttempts: 1 })).result({ wait: Infinity });
-
-  test("a step that has failed can be called again, and returns its stored form", async (t) => {
-    const again = async (job: Job) => {
-      await assert.rejects(job.step("charge", () => Promise.reject(new RetryableError("busy"))));
-      return typeof (await job.step("charge", () => new Date()));
-    };
-    startWorker(t, { again });
-    assert.equal(await resultOf("again"), "string");
-  });
-
-  test("only a later attempt misses a step's result that cannot be stored", async (t) => {
-    const seen: unknown[] = [];
-    const unstored = async (job: Job) => {
-      seen.push(await job.step("charge", () => new Map()));
-      throw new Snooze("1ms");
-    };
-    startWorker(t, { unstored });
-    const job = await client.enqueue("unstored", "");
-    await assert.rejects(job.result({ wait: Infinity }), { lastError: /reconcile charge@.* --body .*job retry/ });
-    assert.deepEqual([seen, (await jobOf(job.id)).attempt], [[new Map()], 1]);
-  });
 
   test("a handler that returns while a step is running has failed", async (t) => {
     startWorker(t, { hasty: (job) => void job.step("charge", { onUnknown: "retry" }, () => "paid").catch(() => {}) });

@@ -232,16 +232,19 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("checkout: a decline returns the last lamp, and the next customer gets it", async () => {
+    // Its mails must not reach the test of the worker pool.
+    const { client, address } = await serve();
     const stock = client.pool("lamps");
     await stock.create(1);
     // An operator can complete a step without a value, which is no refusal.
     const decided = await client.enqueue("checkouts", { order: "decided" });
     const { jobs } = await client.change<any>("queues:receive", { queues: ["checkouts"], visibility_ms: 600_000 });
     const [{ id, token, step_scope, effect_key }] = jobs;
-    for (const step of ["stock", "charge", "mail"]) {
+    for (const step of ["stock", "charge", "receipt"]) {
       const name = { scope: step_scope, key: `${step}@${effect_key}` };
       const { granted } = await client.change<any>("idempotency:begin", { ...name, job_id: id, job_token: token });
-      await client.change("idempotency:complete", { ...name, attempt: granted.attempt, result: {} });
+      await client.change("idempotency:fail", { ...name, attempt: granted.attempt, unknown: true });
+      await client.change("idempotency:reconcile", { ...name, complete: {} });
     }
     await client.change("queues:release", { id, token, stopping: true });
     const own = mkdtempSync(join(directory, "checkout-"));
@@ -252,6 +255,8 @@ describe("recipes", { concurrency: true }, () => {
     await stock.giveBack("declined");
     assert.equal(await stock.take("declined"), false);
     assert.deepEqual([await buy("1"), await stock.take("1"), await buy("2")], ["paid", true, "sold out"]);
+    const mails = await client.change<any>("queues:receive", { queues: ["mails"] });
+    assert.deepEqual([mails.jobs[0].key, mails.jobs[0].payload], ["receipt-1", "1"]);
     worker.kill("SIGTERM");
     assert.equal(await worker.ended, 0, worker.out);
   });
@@ -306,10 +311,12 @@ describe("recipes", { concurrency: true }, () => {
     proxy.isDown = false;
     await client.enqueue("mails", "bob@example.org");
     const state = async () => (await client.read<any>("queues:get", { name: "mails" })).queue.done;
-    await second.says("NeedsReconcileError");
-    const { records } = await client.read<any>("idempotency", { state: "needs-reconcile" });
-    const { key, attempt } = records.find(({ key }: any) => key.length === 64);
-    await client.change("idempotency:reconcile", { key, attempt, complete: {} });
+    const undecided = async () =>
+      (await client.read<any>("idempotency", { scope: "job-steps/mails", state: "needs-reconcile" })).records[0];
+    await second.says("without using an attempt");
+    await until("the question", undecided);
+    const { scope, key } = await undecided();
+    await client.change("idempotency:reconcile", { scope, key, complete: {} });
     await until("both are done", async () => (await state()) === "2");
     second.kill("SIGTERM");
     assert.equal(await second.ended, 0, second.out);
@@ -382,7 +389,7 @@ test("README.md shows each program exactly, and each is short", () => {
     const program = readFileSync(join(recipes, file), "utf8");
     assert(book.includes(`\`\`\`js\n// ${file}\n${program}\`\`\``), `${file} in README.md`);
     if (file === "provider.js") continue;
-    const limit = program.includes("async settle(") ? 23 : 15;
+    const limit = /async settle\(|failsWith/.test(program) ? 24 : 15;
     assert(program.trimEnd().split("\n").length <= limit, `${file} has more than ${limit} lines`);
   }
 });

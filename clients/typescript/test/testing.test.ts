@@ -87,6 +87,30 @@ test("an expired attempt follows `onUnknown`", async (t) => {
   for (const helper of [server.expireAttempt, server.revokeLock]) await assert.rejects(helper("mail"), /call this/);
 });
 
+test("a test can crash a step, expire it by its name, and skip the backoff", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const server = await tenureServer();
+  t.after(() => server.stop().catch(() => {}));
+  await server.client.configureQueue("orders", { backoffFirst: "10m" });
+  const runs: string[] = [];
+  void production.worker("orders", async (job) => {
+    await job.step("mail", { onUnknown: "skip" }, () => runs.push("mail"));
+    return job.step("charge", { onUnknown: "retry" }, async () => {
+      if (runs.push("charge") === 3) await server.expireAttempt("charge");
+      return job.attempt;
+    });
+  });
+
+  for (const name of ["mail", "charge", "misspelt"]) server.crashStep(name);
+  const job = await server.client.enqueue("orders", "");
+  await until("both crashes", () => runs.length === 3);
+  await server.skipBackoff("orders");
+
+  assert.equal(await job.result({ wait: "1m" }), 4);
+  assert.deepEqual(runs, ["mail", "charge", "charge", "charge"]);
+  await assert.rejects(server.stop(), /`misspelt` has not run/);
+});
+
 const start = 'await (await import("tenure-client/testing")).tenureServer(); console.log("ready");';
 
 test("a missing program is explained", async () => {

@@ -927,6 +927,15 @@ test("settle gets the reason of an unknown outcome, and the caller does not", as
   assert.deepEqual(reasons, Array(3).fill("status 504"));
 });
 
+test("settle cannot fail a request, and an operator's failure is a 500", async () => {
+  const keys = idempotent({ service: "failed", settle: () => ({ outcome: "failed", error: "declined" }) });
+  const url = await listen((request, response) => keys(request, response, () => response.writeHead(504).end()));
+  assert.deepEqual(await summaries(url), ["504", "409 needs-reconcile"]);
+
+  await client.change("idempotency:reconcile", { scope: "failed ann POST /", key: "order-1", fail: { status: 1 } });
+  assert.equal((await post(url)).summary, "500 replayed");
+});
+
 test("an abandoned request is settled, but only with a valid status, and a 4xx is replaceable", async () => {
   const route = (keys: Middleware) => listen(express5().use(keys, (_, response) => void response.sendStatus(504)));
   await post(await route(idempotent({ service: "settled", onUnknown: "retry" })));

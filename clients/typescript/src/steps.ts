@@ -1,0 +1,228 @@
+// The steps of one attempt at a job. A handler goes on only with a stored outcome.
+//
+// A step returns its stored value, or throws its stored failure. Any other error ends the attempt:
+// it is remembered here, and the worker reports it whatever the handler does next.
+// `work-scope.ts` refuses the handler's further changes.
+
+import { required, type Rest, split } from "./arguments.js";
+import type { Attempt } from "./attempt.js";
+import type { Calls } from "./calls.js";
+import { shared } from "./copies.js";
+import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "./errors.js";
+import { type OnceOptions, runOnce, type StoredOutcome } from "./once.js";
+import { describeError, isInstance } from "./outcome.js";
+import { placeholder } from "./placeholder.js";
+import type { Job } from "./queue.js";
+import type { Settlement, UnknownAttempt } from "./settle.js";
+import { setImmediate } from "./timers.js";
+import { WorkScope } from "./work-scope.js";
+
+/** The options of `job.step`, for work that returns a `T`. */
+// biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
+export interface StepOptions<T = any> extends Pick<OnceOptions<T>, "onUnknown" | "failsWith" | "ttl"> {
+  /** As for `once`. After `done` without a `result`, the step returns a placeholder. */
+  settle?: ((attempt: UnknownAttempt) => StepSettlement<T> | Promise<StepSettlement<T>>) | undefined;
+}
+
+type StepSettlement<T> = Settlement<T> | { outcome: "done"; result?: never };
+
+/** @internal An error that has ended the attempt. */
+export interface Ending {
+  error: unknown;
+  /** Whether every later attempt would end in the same way. */
+  isPermanent: boolean;
+}
+
+/** @internal Lets `tenure-client/testing` crash a step between its work and its report. */
+export const stepHooks = shared<{ afterWork?: (name: string, key: string) => Promise<void> }>("stepHooks", {});
+
+/** Knows whether the handler has awaited it. If not, its rejection does not end the process. */
+class StepPromise<T> extends Promise<T> {
+  static override readonly [Symbol.species] = Promise;
+  isAwaited = false;
+  readonly ended = super.then(
+    () => {},
+    () => {},
+  );
+
+  override then<A = T, B = never>(
+    onValue?: ((value: T) => A | PromiseLike<A>) | null,
+    onError?: ((error: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    this.isAwaited = true;
+    return super.then(onValue, onError);
+  }
+}
+
+interface StepCall {
+  name: string;
+  promise?: StepPromise<unknown>;
+  failure?: FailedError;
+  /** Whether another step failed while this one ran, so that `Promise.all` no longer waits. */
+  isBesideFailure?: boolean;
+}
+
+/** @internal */
+export class Steps {
+  /** In the order in which they happened. */
+  readonly endings: Ending[] = [];
+  readonly #calls: Calls;
+  readonly #job: Job;
+  readonly #recordScope: string;
+  readonly #handlerScope = new WorkScope();
+  readonly #begun = new Map<string, StepCall>();
+  readonly #running = new Set<StepCall>();
+  /** The errors that the handler got for the endings. */
+  readonly #thrown = new Set<unknown>();
+  #hasHandlerEnded = false;
+
+  constructor(calls: Calls, job: Job, recordScope: string) {
+    this.#calls = calls;
+    this.#job = job;
+    this.#recordScope = recordScope;
+  }
+
+  /** Calls the handler, and waits for its steps. Throws if the attempt has ended. */
+  async runHandler(handler: () => unknown): Promise<unknown> {
+    let result: unknown;
+    try {
+      result = await this.#handlerScope.run(async () => handler());
+      this.#requireAwaited();
+    } finally {
+      this.#hasHandlerEnded = true;
+      await this.#waitForRunning();
+    }
+
+    if (this.#handlerScope.endedBy) throw this.#handlerScope.endedBy;
+    for (const { failure, promise } of this.#begun.values()) {
+      if (failure && !promise?.isAwaited) throw failure;
+    }
+    return result;
+  }
+
+  start<T>(name: string, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    const call: StepCall = { name };
+    const promise = new StepPromise<T>((resolve) => resolve(this.#run(call, rest)));
+    call.promise = promise;
+    return promise;
+  }
+
+  async #run<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    const scope = this.#currentScope();
+    if (this.#hasHandlerEnded && scope === this.#handlerScope) {
+      scope.end(new AttemptEndedError(`the step \`${call.name}\` was called after its handler had ended: await it`));
+    }
+    if (scope.endedBy) throw scope.endedBy;
+
+    let outcome: StoredOutcome<T>;
+    this.#running.add(call);
+    try {
+      outcome = await scope.run(() => this.#runOrReplay(call, rest));
+    } catch (error) {
+      throw this.#end(call.name, { error, isPermanent: false });
+    } finally {
+      this.#running.delete(call);
+    }
+
+    if ("failure" in outcome) {
+      call.failure = outcome.failure;
+      for (const other of this.#running) other.isBesideFailure = true;
+      throw outcome.failure;
+    }
+    if ("missing" in outcome) return this.#placeholder(call.name) as T;
+    return (outcome.isStored ? outcome.result : this.#placeholder(call.name, outcome.reason)) as T;
+  }
+
+  async #runOrReplay<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
+    const { name } = call;
+    const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
+    if (typeof name !== "string") throw new InvalidError('step: give its name first, such as "charge"');
+    if (this.#begun.has(name)) {
+      throw new InvalidError(
+        `step: \`${name}\` is used twice in this attempt. In a loop, add the item's id to the name`,
+      );
+    }
+    this.#begun.set(name, call);
+
+    // After an outage, only the server knows whether the lease is really lost.
+    const job = this.#job;
+    if (!job.wasLeaseLost && job.isCancelled) throw job.stopReason;
+
+    const key = this.#keyOf(name);
+    let hasRun = false;
+    const afterWork = async () => {
+      hasRun = true;
+      await stepHooks.afterWork?.(name, key);
+    };
+    const step = { name, receipt: { job_id: job.id, job_token: job.token }, afterWork };
+    const options = { onUnknown, failsWith, settle, ttl } as OnceOptions<T>;
+
+    try {
+      return await runOnce(this.#calls, { scope: this.#recordScope, key, step }, options, required(work));
+    } catch (error) {
+      // The work's own errors say nothing about the job.
+      if (!hasRun && isInstance(error, RefusedError)) job.noteRefusedStep(name, error);
+      throw error;
+    }
+  }
+
+  #placeholder(name: string, reason?: string): unknown {
+    const detail =
+      `the step \`${name}\` is done, but its value was not stored: supply it with ` +
+      `\`tenure once reconcile ${shellWord(this.#keyOf(name))} complete --body VALUE\`, ` +
+      `and continue with \`tenure job retry ${this.#job.id}\``;
+    const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
+
+    return placeholder(name, () => {
+      if (reason)
+        log(`the value of the step \`${name}\` cannot be stored: ${reason}. Return plain data, such as an id`);
+      const error = refused({ ...problem, code: "RESULT_NOT_RETAINED" });
+      return this.#end(name, { error, isPermanent: true });
+    });
+  }
+
+  /** Ends the attempt, and returns the error for the handler. */
+  #end(name: unknown, ending: Ending): Error {
+    const cause = ending.error;
+    // A nested step has already ended it.
+    if (this.#thrown.has(cause)) return cause as Error;
+
+    const step = typeof name === "string" ? `the step \`${name}\`` : "a step";
+    const error = new AttemptEndedError(`${step} has ended this attempt: ${describeError(cause)}`, { cause });
+    this.endings.push(ending);
+    this.#thrown.add(error);
+    this.#currentScope().end(error);
+    return error;
+  }
+
+  /** A callback of a shared library may have no context, or that of another job. */
+  #currentScope(): WorkScope {
+    const scope = WorkScope.current();
+    return scope?.root === this.#handlerScope ? scope : this.#handlerScope;
+  }
+
+  /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
+  #requireAwaited(): void {
+    for (const { name, isBesideFailure } of this.#running) {
+      if (isBesideFailure) continue;
+      throw new InvalidError(`the handler returned while the step \`${name}\` was running: await it`);
+    }
+  }
+
+  async #waitForRunning(): Promise<void> {
+    while (this.#running.size > 0) {
+      await Promise.all([...this.#running].map(({ promise }) => promise?.ended));
+      // Let the code that has awaited these steps continue, because it may call another.
+      await new Promise<void>((resolve) => setImmediate(resolve));
+    }
+  }
+
+  #keyOf(name: string): string {
+    return `${name}@${this.#job.effectKey}`;
+  }
+}
+
+/** @internal Quotes an argument of a command, if a shell needs that. */
+export function shellWord(text: string): string {
+  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+}

@@ -1,0 +1,377 @@
+// A handler goes on only with the stored outcome of a step, even with real libraries.
+
+import assert from "node:assert/strict";
+import { exec } from "node:child_process";
+import { once } from "node:events";
+import http from "node:http";
+import net from "node:net";
+import { createInterface } from "node:readline";
+import { describe, mock, test, type TestContext } from "node:test";
+import { format, inspect, promisify } from "node:util";
+
+import nodemailer from "nodemailer";
+import Stripe from "stripe";
+import {
+  AttemptEndedError,
+  Client,
+  FailedError,
+  type Handler,
+  InvalidError,
+  type Job,
+  Reject,
+  RetryableError,
+  retryableIfRefused,
+  Snooze,
+} from "tenure-client";
+
+import { LONG } from "./patience.js";
+import { Program, serve, soon } from "./server.js";
+
+const { client, address } = await serve();
+
+const logged: string[] = [];
+mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...parts)));
+
+class CardError extends Error {
+  code = "card_declined";
+}
+
+const declared = { failsWith: CardError };
+const lost = new Error("the response was lost");
+const lose = () => Promise.reject(lost);
+const decline = () => Promise.reject(new CardError("no funds"));
+const caught = (promise: Promise<unknown>): Promise<any> => promise.catch((error) => error);
+
+let queues = 0;
+
+/** Runs one attempt at a new job, or the next attempt in `queue`. */
+async function attempt(handler: Handler, queue = `steps-${queues++}`) {
+  await client.configureQueue(queue, { backoffFirst: "10m" });
+  const { id } = await client.enqueue(queue, "", { key: 1 });
+  await client.change("queues:redrive", { queue, backoff: true });
+
+  const stop = new AbortController();
+  const errors: any[] = [];
+  const options = { signal: stop.signal, visibility: LONG, onError: (error: unknown) => errors.push(error) };
+  const working = client.worker(queue, options, (job) => {
+    stop.abort();
+    return handler(job);
+  });
+  await soon("the attempt", working);
+
+  const { job } = await client.read<any>("jobs:get", { id });
+  const steps = Object.fromEntries(job.steps.map(({ name, state }: any) => [name, state]));
+  return { ...job, steps, errors, reason: job.attempts.at(-1)?.error };
+}
+
+async function listen(t: TestContext, server: net.Server): Promise<number> {
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  return (server.address() as net.AddressInfo).port;
+}
+
+describe("a declared failure", { concurrency: true }, () => {
+  test("is the same in every attempt, and its work runs once", async () => {
+    const work = mock.fn(() => Promise.reject(new CardError(`\ud800${"ü".repeat(300)}`)));
+    const seen: FailedError[] = [];
+    const handler = async (job: Job) => {
+      seen.push(await caught(job.step("charge", declared, work)));
+      throw new Error("once more");
+    };
+    await attempt(handler, (await attempt(handler)).queue);
+
+    const expected = ["charge", "CardError", "card_declined", `\ufffd${"ü".repeat(248)}`, undefined];
+    assert.deepEqual(
+      seen.map((it) => [it.step, it.type, it.code, it.message, it.cause]),
+      [expected, expected],
+    );
+    assert.equal(work.mock.callCount(), 1);
+  });
+
+  test("that is not caught ends the job, and its hint runs the step again", async () => {
+    const { state, reason, queue } = await attempt(async (job) => {
+      const cause = await caught(job.step("ann's card", declared, decline));
+      throw new Error("ü".repeat(2000), { cause });
+    });
+    assert.equal(state, "dead");
+
+    for (const [, words] of reason.matchAll(/`tenure (.*?)`/g)) {
+      await promisify(exec)(`"$TENURE" ${words} --endpoints ${address}`);
+    }
+    assert.equal((await attempt((job) => job.step("ann's card", () => 7), queue)).result, "7");
+  });
+
+  test("ends the job if nobody awaits its step", async () => {
+    const { state } = await attempt(async (job) => {
+      // This waits for the step without its knowledge.
+      await Promise.prototype.then.call(job.step("charge", declared, decline), undefined, () => {});
+    });
+    assert.equal(state, "dead");
+  });
+
+  test("can be caught around Promise.all, but no step begins after the handler's end", async () => {
+    for (const hasLateStep of [false, true]) {
+      const { state, steps } = await attempt(async (job) => {
+        const charge = job.step("charge", declared, decline);
+        const hotel = job.step("hotel", () => charge.catch(() => {}));
+        await caught(Promise.all([charge, hotel.then(() => hasLateStep && job.step("late", () => true))]));
+      });
+      assert.deepEqual([state, steps], [hasLateStep ? "backoff" : "done", { charge: "failed", hotel: "completed" }]);
+    }
+  });
+
+  test("of a nested call neither fails the outer step nor ends the job", async () => {
+    const nested: Handler[] = [
+      (job) => job.step("inner", declared, decline),
+      (job) => client.once(job.id, declared, decline),
+      (job) => client.once(job.id, decline),
+      (job) => client.once(job.id, () => Promise.reject(new Reject("no"))),
+    ];
+    const failsWith = (error: any) => error.code === "card_declined";
+    for (const work of nested) {
+      const { state, steps } = await attempt((job) => job.step("outer", { failsWith }, () => work(job)));
+      assert.deepEqual([state, steps.outer], ["backoff", "needs-reconcile"]);
+    }
+  });
+
+  test("cannot be too wide, or impossible", async () => {
+    class GatewayTimeout extends Error {}
+    const wrong: any[] = [Error, Object, [CardError, TypeError], FailedError, GatewayTimeout, "CardError", [undefined]];
+    for (const failsWith of [...wrong, (error: any) => error.status !== 500]) {
+      await assert.rejects(client.once("wide", { failsWith }, decline), InvalidError, inspect(failsWith));
+    }
+    await assert.rejects(client.once("wide", ((_order: string, _key: string) => {}) as any), /2 parameters/);
+    assert((await client.once("wide", () => {})).ran);
+  });
+
+  test("does not match by a broken predicate, or if anything in it casts doubt", async () => {
+    for (const failsWith of [async () => true, lose, () => assert.fail()]) {
+      await assert.rejects(client.once(queues++, { failsWith }, decline), CardError);
+    }
+    for (const fields of [
+      { cause: new DOMException("", "TimeoutError") },
+      { errors: [lost, { code: "ERR_CANCELED" }] },
+      { originalError: new TypeError("fetch failed") },
+      { response: { status: 408 } },
+      { code: 14, metadata: {} },
+    ]) {
+      const work = () => Promise.reject(Object.assign(new CardError(), fields));
+      await assert.rejects(client.once(queues++, declared, work), CardError, inspect(fields));
+    }
+  });
+
+  test("is only a decline, even if Stripe's base class is declared", async (t) => {
+    const json = (code: string) => JSON.stringify({ error: { code, message: "No." } });
+    const replies: Record<string, (response: http.ServerResponse) => unknown> = {
+      paid: (it) => it.end('{"id":"pi_1"}'),
+      declined: (it) => it.writeHead(402).end(json("card_declined")),
+      broken: (it) => it.writeHead(500).end(json("")),
+      limited: (it) => it.writeHead(429).end(json("")),
+      concurrent: (it) => it.writeHead(409).end(json("idempotency_key_in_use")),
+      changed: (it) => it.writeHead(400).end('{"error":{"type":"idempotency_error"}}'),
+      proxied: (it) => it.writeHead(502).end("<html>"),
+      empty: (it) => it.end(),
+      truncated: (it) => it.write('{"id"', () => it.destroy()),
+      closed: (it) => it.destroy(),
+    };
+    const server = http.createServer(({ headers }, response) => replies[`${headers["idempotency-key"]}`]?.(response));
+    const options = {
+      host: "127.0.0.1",
+      port: await listen(t, server),
+      protocol: "http",
+      maxNetworkRetries: 0,
+    } as const;
+
+    for (const httpClient of [Stripe.createNodeHttpClient(), Stripe.createFetchHttpClient()]) {
+      const stripe = new Stripe("sk_test_1", { ...options, httpClient });
+      const charge = (idempotencyKey: string) =>
+        attempt(async (job) => {
+          const pay = () => stripe.paymentIntents.create({ amount: 100, currency: "eur" }, { idempotencyKey });
+          try {
+            return (await job.step("charge", { failsWith: Stripe.errors.StripeError }, pay)).id;
+          } catch (error: any) {
+            return `${error.type} ${error.code}`;
+          }
+        });
+      const [paid, declined, ...others] = await Promise.all(Object.keys(replies).map(charge));
+
+      assert.deepEqual([paid.result, declined.result], ['"pi_1"', '"StripeCardError card_declined"']);
+      for (const job of others)
+        assert.deepEqual([job.state, job.steps.charge], ["backoff", "needs-reconcile"], job.reason);
+    }
+    assert.match(logged.join(), /is declared, but proves nothing, because it involves the HTTP status 500/);
+  });
+});
+
+describe("any other error of a step", { concurrency: true }, () => {
+  test("is reported, whatever the handler does next", async () => {
+    for (const next of [() => "declined", () => Promise.reject(new Reject("no")), () => Promise.reject(new Snooze())]) {
+      const job = await attempt((job) => job.step("undeclared", lose).catch<string>(next));
+      assert.deepEqual([job.state, job.attempt, job.errors], ["backoff", 1, [lost]]);
+    }
+    assert.match(logged.join(), /`undeclared` is unknown after its Error.*failsWith/);
+  });
+
+  test("refuses changes, even after the handler's end, but releases locks and holds", async () => {
+    const stock = client.pool("ended");
+    await stock.create(1);
+    const other = new Client({ endpoints: address });
+    const reported = new EventTarget();
+    const changes: Promise<unknown>[] = [];
+    let read: unknown;
+
+    await attempt(async (job) => {
+      const charge = () => caught(job.step("charge", lose));
+      await caught(client.lock("ended", { ttl: LONG }, () => client.reserve("ended", charge)));
+      read = await stock.available();
+
+      const calls = [
+        other.put("ended", ""),
+        client.transaction({ then: [{ put: { key: "ended", value: "" } }] }),
+        client.lock("another"),
+        client.once("ended", () => {}),
+        job.step("restock", () => {}),
+        once(reported, "end").then(() => stock.take("late")),
+      ];
+      changes.push(...calls.map(caught));
+    });
+    reported.dispatchEvent(new Event("end"));
+
+    for (const error of await Promise.all(changes)) assert(error instanceof AttemptEndedError, inspect(error));
+    assert.deepEqual([read, await client.get("ended"), await client.getLeader("ended")], [1, undefined, undefined]);
+  });
+
+  test("leaves the enclosing step unknown, and lets a step beside it finish", async () => {
+    const { steps, errors } = await attempt((job) => {
+      const outer = job.step("outer", () => job.step("inner", lose).catch(() => "declined"));
+      const beside = job.step("beside", () => outer.catch(() => client.put("beside", "")));
+      return Promise.all([outer, beside]);
+    });
+    assert.deepEqual(
+      [steps, errors],
+      [{ outer: "needs-reconcile", inner: "needs-reconcile", beside: "completed" }, [lost]],
+    );
+  });
+
+  test("beats an earlier snooze, unless it is the program's cancellation", async () => {
+    const snooze = () => Promise.reject(new Snooze("1h"));
+    const cancel = () => AbortSignal.abort().throwIfAborted();
+    for (const [first, second, expected] of [
+      [snooze, lose, ["backoff", 1]],
+      [snooze, cancel, ["backoff", 0]],
+      [decline, cancel, ["dead", 1]],
+    ] as const) {
+      const job = await attempt((job) => {
+        const step = job.step("first", declared, first);
+        return Promise.all([step, job.step("second", () => step.catch<unknown>(second))]);
+      });
+      assert.deepEqual([job.state, job.attempt], expected);
+    }
+  });
+
+  test("does not end the process from a branch that nothing awaits, but other errors still do", async () => {
+    await client.enqueue("branches", "");
+    const code = `
+      const client = new (require("tenure-client").Client)();
+      const stop = new AbortController();
+      client.worker("branches", { signal: stop.signal }, async (job) => {
+        stop.abort();
+        await job.step("charge", () => assert.fail()).finally(() => void client.counter("tries").add(1));
+      }).then(({ failed }) => assert.fail("reported: " + failed));`;
+    const program = new Program(["-e", code], "survives", { TENURE_ENDPOINTS: address }, import.meta.dirname);
+    assert.equal(await program.ended, 1, program.out);
+    assert.match(program.out, /nothing awaits.*reported: 1/s);
+  });
+
+  test("cannot break the worker, however odd it is", async () => {
+    const { proxy, revoke } = Proxy.revocable({}, {});
+    revoke();
+    const throwing = (name: string) => Object.defineProperty(new Error(), name, { get: () => assert.fail() });
+    const cycle = new Error();
+    cycle.cause = cycle;
+    const odd = [proxy, new Error("", { cause: proxy }), null, Symbol(), Object.freeze(cycle)];
+
+    const check = async (error: unknown) => {
+      const work = () => retryableIfRefused(() => Promise.reject(error));
+      const { state, steps } = await attempt((job) => job.step("odd", declared, work));
+      assert.deepEqual([state, steps.odd], ["backoff", "needs-reconcile"]);
+      assert.equal((await attempt(work)).state, "backoff");
+    };
+    await Promise.all([...odd, ...["name", "message", "stack", "cause", "code"].map(throwing)].map(check));
+  });
+});
+
+describe("a value that cannot be stored", { concurrency: true }, () => {
+  test("can be logged and returned", async () => {
+    const { state, errors } = await attempt(async (job) => {
+      const value = await job.step("charge", () => new Response());
+      assert.match(inspect({ value }), /`charge`, which was not stored/);
+      await job.step("outer", () => [value]);
+      return { value };
+    });
+    assert.deepEqual([state, errors], ["done", []]);
+  });
+
+  test("ends the job when any attempt reads it, even inside a try", async () => {
+    for (const value of [new Map(), { at: new Date() }, [undefined], "x".repeat(300_000)]) {
+      const work = mock.fn(() => value);
+      const read = (job: Job) =>
+        job
+          .step("charge", work)
+          .then(String)
+          .catch(() => "declined");
+      const first = await attempt(read);
+      await client.change("queues:redrive", { queue: first.queue });
+      const second = await attempt(read, first.queue);
+
+      assert.deepEqual(
+        [first.state, second.state, second.reason, work.mock.callCount()],
+        ["dead", "dead", first.reason, 1],
+      );
+      assert.match(first.reason, /reconcile charge@.* --body .*job retry/);
+    }
+  });
+});
+
+test("settle can find a failure, empty text, or no value", async () => {
+  for (const [found, expected] of [
+    [{ outcome: "failed", error: new CardError("no funds") }, /FailedError: no funds.*card_declined.*CardError/s],
+    [{ outcome: "failed", error: "expired", code: "old" }, /FailedError: expired.*'old'/s],
+    [{ outcome: "done", result: "" }, /^"''"$/],
+    [{ outcome: "done" }, /not stored/],
+  ] as const) {
+    const handler = (job: Job) => caught(job.step<string>("charge", { settle: () => found }, lose)).then(inspect);
+    const { queue } = await attempt(handler);
+    assert.match((await attempt(handler, queue)).result, expected);
+  }
+});
+
+test("a mail is retryable if the server has refused all of it, with any code", async (t) => {
+  /** Responds to `verb` with `refusal`, or hangs up. The greeting's verb is empty. */
+  async function send(verb: string, refusal?: string) {
+    const usual: Record<string, string> = {
+      "": "220 hi",
+      EHLO: "250-hi\r\n250-PIPELINING\r\n250 AUTH PLAIN",
+      AUTH: "235 ok",
+      DATA: "354 go",
+    };
+    const server = net.createServer((socket) => {
+      const reply = (to: string) => {
+        if (to !== verb && to !== "HELO") socket.write(`${usual[to] ?? "250 ok"}\r\n`);
+        else if (refusal) socket.write(`${refusal}\r\n`);
+        else socket.destroy();
+      };
+      reply("");
+      const lines = createInterface(socket).on("error", () => {});
+      lines.on("line", (line) => /^([A-Z]+(?= |$)|\.$)/.test(line) && reply(line.split(" ")[0] as string));
+    });
+    const options = { host: "127.0.0.1", port: await listen(t, server), requireTLS: verb === "STARTTLS" };
+    const mailer = nodemailer.createTransport({ ...options, auth: { user: "shop", pass: "secret" } });
+    return retryableIfRefused(() => mailer.sendMail({ from: "shop@example.org", to: "ada@example.org", text: "hi" }));
+  }
+
+  for (const verb of ["", "EHLO", "STARTTLS", "AUTH", "MAIL", "RCPT", "DATA", "."]) {
+    for (const refusal of ["421 busy", "550 no"]) await assert.rejects(send(verb, refusal), RetryableError);
+  }
+  await assert.rejects(send("."), { name: "Error" });
+});
