@@ -45,6 +45,8 @@ class Recipe:
     setup: tuple = ()
     # The program, if it is not among the recipes of its language.
     file: str = ""
+    # Whether it reaches the provider through Stripe's library or SMTP, instead of plain HTTP.
+    uses_libraries: bool = False
 
     def __post_init__(self):
         self.language, self.stem = re.split("[/:]", self.name)[:2]
@@ -59,26 +61,22 @@ class Recipe:
     def install(self, directory):
         """Puts the unchanged recipe beside our world, and returns the command that starts it."""
         directory.mkdir(parents=True)
+        world = WORLD / "libraries" if self.uses_libraries else WORLD
         if self.language == "python":
-            for file in self.source, WORLD / "shop.py":
+            for file in self.source, world / "shop.py":
                 shutil.copy(file, directory)
             if self.path:
                 return f'"$PYTHON" -m gunicorn {self.stem}:app --threads 8 -b 127.0.0.1:$PORT --no-control-socket'
             return f'"$PYTHON" {self.source.name} {self.command}'
         if self.language == "typescript":
             client = ROOT / "clients/typescript"
-            for file in self.source, WORLD / "provider.js", client / "package.json":
+            for file in self.source, world / "provider.js", client / "package.json":
                 shutil.copy(file, directory)
             for name in "build", "node_modules":
                 (directory / name).symlink_to(client / name)
             return f"node {self.source.name} {self.command}"
         if self.language == "go":
-            overlay, program = directory / "overlay.json", directory.with_suffix(".bin")
-            replace = {str(self.source.parents[1] / "world/world.go"): str(WORLD / "world.go")}
-            overlay.write_text(json.dumps({"Replace": replace}))
-            build = ["go", "build", "-buildvcs=false", "-ldflags=-s", "-overlay", overlay, "-o", program]
-            subprocess.run(build, cwd=self.source.parent, check=True)
-            return f"{program} {self.command}"
+            return f"{self.build_go(directory)} {self.command}"
         for name, text in re.findall(r"^cat > (\S+) <<'EOF'\n(.*?)^EOF$", self.page, re.M | re.S):
             if name == self.script:
                 key = re.search(r"\$TENURE_\w*KEY|\$1|$", text)[0]
@@ -87,6 +85,23 @@ class Recipe:
         printed = re.search(re.escape(self.command).replace(r"\.\.\.", ".*"), self.page)
         assert printed, f"{self.source} does not print `{self.command}`"
         return printed[0].replace("http://127.0.0.1:8000", "$PROVIDER").replace(":8080", ":$PORT")
+
+    def build_go(self, directory):
+        # Stripe's library is in a module of its own, so that the client does not depend on it.
+        if self.uses_libraries:
+            world = module = WORLD / "stripe"
+            package = f"tenure/recipes/{self.stem}"
+        else:
+            world, module, package = WORLD, self.source.parent, "."
+
+        overlay = directory / "overlay.json"
+        replace = {str(self.source.parents[1] / "world/world.go"): str(world / "world.go")}
+        overlay.write_text(json.dumps({"Replace": replace}))
+
+        program = directory.with_suffix(".bin")
+        build = ["go", "build", "-buildvcs=false", "-ldflags=-s", "-overlay", overlay, "-o", program, package]
+        subprocess.run(build, cwd=module, check=True)
+        return program
 
 
 # What a step does: it calls a provider that honours idempotency keys, ignores them, or responds
@@ -106,6 +121,33 @@ class Job(Recipe):
     result: object = None
     # How many units of all pools are available in the end.
     available: int = 0
+    # Whether its steps use `retryable_if_refused`, so that a refusal must not need a decision.
+    retries_refusals: bool = False
+    # The job that this one enqueues, for another worker.
+    follow_up: "Job | None" = None
+
+    def all_steps(self):
+        return self.steps | (self.follow_up.steps if self.follow_up else {})
+
+    def install(self, directory):
+        command = super().install(directory)
+        if self.follow_up:
+            # Outside of `directory`, which is copied for each cell.
+            files = directory.with_name(f"{directory.name}-follow-up")
+            (directory / "follow-up.sh").write_text(f"cd {files} && exec {self.follow_up.install(files)}")
+        return command
+
+
+def mail(language, uses_libraries=False):
+    stem = "worker_pool" if language == "python" else "worker-pool"
+    return Job(
+        f"{language}/{stem}{':smtp' if uses_libraries else ''}",
+        queue="mails",
+        payload="1",
+        steps={"mail": UNKEYED},
+        retries_refusals=True,
+        uses_libraries=uses_libraries,
+    )
 
 
 def checkout(language):
@@ -113,25 +155,34 @@ def checkout(language):
         setup = [f"tenure pool create lamps {stock}"]
         return Job(f"{language}/checkout{variant}", queue="checkouts", setup=setup, **fields)
 
-    yield path(
+    paid = path(
         "",
         stock=2,
-        steps={"stock": LOCAL, "charge": KEYED, "mail": UNKEYED},
-        calls=["reservations:confirm"],
+        steps={"stock": LOCAL, "charge": KEYED, "receipt": LOCAL},
+        calls=["reservations:reserve", "queues:enqueue"],
         result="paid",
         available=1,
-        without=("mail-(restart|hang|slow|repeat|restore)", "the charge covers them"),
+        follow_up=mail(language),
     )
-    yield path(
+    declined = path(
         ":declined",
         stock=2,
-        steps={"stock": LOCAL, "charge": DECLINED},
+        steps={"stock": LOCAL, "charge": DECLINED, "restock": LOCAL},
         calls=["pools:return"],
         result="declined",
         available=2,
         without=("stock|charge-kill-at-begin", "nothing is declined yet"),
     )
-    yield path(":sold-out", stock=0, steps={"stock": LOCAL}, result="sold out")
+    sold_out = path(":sold-out", stock=0, steps={"stock": LOCAL}, result="sold out")
+
+    def with_stripe(job, variant, **fields):
+        name = f"{language}/checkout:{variant}"
+        without = ("(?!charge|kill-at-ack)|charge-kill-at-begin", "the library makes no difference there")
+        return dataclasses.replace(job, name=name, uses_libraries=True, without=without, **fields)
+
+    yield from (paid, declined, sold_out)
+    yield with_stripe(paid, "stripe", follow_up=mail(language, uses_libraries=language != "go"))
+    yield with_stripe(declined, "stripe-declined")
 
 
 OUTBOX = {"table": "tenure_outbox", "without": ("restart|restore", "only the relay calls Tenure")}
@@ -153,7 +204,8 @@ RECIPES = [
         sqlite_table="credit",
         without=("(?!repeat-later|restore)", "SQLite runs inside the recipe, where no call can be intercepted"),
     ),
-    Recipe("python/worker_pool", queue="mails"),
+    mail("python"),
+    mail("python", uses_libraries=True),
     Recipe("typescript/charge-once", path="charges"),
     Recipe("typescript/charge-order", "ann"),
     Recipe("typescript/charge-queue", queue="charges", has_keys=True),
@@ -162,7 +214,8 @@ RECIPES = [
     Recipe("typescript/enqueue-on-commit", "ann", **OUTBOX),
     Recipe("typescript/last-seat", "ann", pool="concert", has_keys=True),
     Recipe("typescript/welcome-once", queue="customers", table="credit"),
-    Recipe("typescript/worker-pool", queue="mails"),
+    mail("typescript"),
+    mail("typescript", uses_libraries=True),
     Recipe("go/charge-once", "ann"),
     Recipe("go/charge-once-http", "127.0.0.1:$PORT", path="orders/1"),
     Recipe("go/charge-queue", queue="charges", has_keys=True),
@@ -176,7 +229,7 @@ RECIPES = [
         counter="credit/",
         without=("refusal|error-after|kill-before", "its only call comes after the effect, and cannot fail"),
     ),
-    Recipe("go/worker-pool", queue="mails"),
+    mail("go"),
     Recipe("shell/charge-once", "tenure once order-51 sh charge.sh 51", script="charge.sh"),
     Recipe("shell/charge-once:keys", "tenure once order-53 --wait ...", has_keys=True, script="pay.sh"),
     Recipe("shell/charge-once-http", "tenure gate ...:8080", path="effect"),

@@ -4,7 +4,6 @@ import argparse
 import collections
 import concurrent.futures
 import contextlib
-import http.server
 import json
 import os
 import pathlib
@@ -29,6 +28,7 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 import psycopg
 
 from launch import TENURE, Member, environment, reserve_port, until
+from providers import MailServer, Provider
 from recipes import DECLINED, KEYED, RECIPES, UNKEYED, WORLD, Job, check_that_all_are_known
 from results import run_all
 
@@ -39,11 +39,11 @@ REPORTS_UNKNOWN = re.compile(r"needs.?reconcile|may have done|may already be don
 SAMPLE = [
     "python/charge_queue/restore",
     "python/charge_web/error-after",
-    "python/checkout/mail-error-after",
-    "python/worker_pool/refusal",
+    "python/checkout:stripe-declined/charge-refusal",
+    "python/worker_pool/mail-error-after",
     "typescript/charge-order/repeat-at-once",
     "typescript/last-seat/repeat-later",
-    "typescript/worker-pool/sigterm",
+    "typescript/worker-pool:smtp/mail-sigterm",
     "go/last-seat/kill-after",
     "shell/last-seat/kill-before",
     "shell/worker-pool/error-after",
@@ -52,50 +52,6 @@ SAMPLE = [
 Target = collections.namedtuple("Target", "step call", defaults=[None, None])
 # Starting is the only part of a cell that keeps a processor busy.
 starting = threading.Semaphore(4)
-
-
-class Provider(http.server.ThreadingHTTPServer):
-    """Counts the effects of each step. The first call of `step` waits until the mishap has set
-    `first_status`. In a recipe without steps, all calls belong to the step `None`."""
-
-    def __init__(self, recipe, step):
-        super().__init__(("127.0.0.1", 0), ProviderRequest)
-        self.url, self.step = f"http://127.0.0.1:{self.server_port}", step
-        self.kinds = recipe.steps if isinstance(recipe, Job) else {None: KEYED if recipe.has_keys else UNKEYED}
-        self.calls, self.effects, self.lock = [], [], threading.Lock()
-        self.first_status = concurrent.futures.Future()
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def take_effect(self, step, key):
-        with self.lock:
-            if not (self.kinds.get(step) == KEYED and key and (step, key) in self.effects):
-                self.effects.append((step, key))
-
-    def counts(self):
-        return collections.Counter(step for step, _ in self.effects)
-
-    def status(self, action, key):
-        step = None if None in self.kinds else action
-        if self.kinds.get(step) == DECLINED:
-            return 402
-        with self.lock:
-            is_first = step == self.step and not self.calls
-            if is_first:
-                self.calls.append(key)
-        if is_first:
-            return self.first_status.result()
-        self.take_effect(step, key)
-        return 200
-
-
-class ProviderRequest(http.server.BaseHTTPRequestHandler):
-    def do_POST(self):
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        provider, (action, _, key) = self.server, self.path[1:].partition("?")
-        if status := 200 if action == "find" else provider.status(action, key):
-            body = b"receipt" if status == 200 and any(key == it for _, it in provider.effects) else b""
-            with contextlib.suppress(ConnectionError):
-                self.wfile.write(b"HTTP/1.0 %d \r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body))
 
 
 class Proxy(socketserver.ThreadingTCPServer):
@@ -174,6 +130,10 @@ class Cell(contextlib.ExitStack):
             PGDATABASE=f"cell{self.port}",
             DATABASE_URL="",
         )
+        if recipe.uses_libraries:
+            mail_server = self.enter_context(MailServer(self.provider))
+            self.callback(mail_server.shutdown)
+            self.environment.update(STRIPE_URL=self.provider.url, SMTP_PORT=str(mail_server.server_address[1]))
         for command in recipe.setup:
             self.run(command)
         if recipe.pool:
@@ -413,17 +373,34 @@ class JobCell(Cell):
         self.wait(lambda: self.exit_code(self.requests[-1]) == 0 or not self.request(), "the enqueue")
         self.wait(has_ended, "the job")
 
+    def run_follow_up(self):
+        """Starts the second worker only now, which shows that the result has not waited for it."""
+        follow_up = self.recipe.follow_up
+        others = [it["name"] for it in self.rows("queues") if it["name"] != self.recipe.queue]
+        assert others == ([follow_up.queue] if follow_up else []), f"the job has used the queues {others}"
+        if not follow_up:
+            return
+
+        query = f"queue={follow_up.queue}&state="
+        assert len(self.rows("jobs", query + "ready")) == 1, "the job has not added exactly one job"
+        self.services.append(self.spawn("sh follow-up.sh"))
+        self.wait(lambda: self.rows("jobs", query + "done"), "the follow-up job")
+
     def outcome(self, mishap):
         self.settle()
         self.request()
         self.settle()
+        self.run_follow_up()
+
         recipe, job, counts = self.recipe, self.job(), self.provider.counts()
         assert job["state"] == "done", f"the job is {job['state']}"
         assert json.loads(job["result"] or "null") == recipe.result, f"the result is {job['result']}"
         assert self.seats("available") == recipe.available, f"{self.seats('available')} units are available"
         repeated = [it for it in counts if mishap is restore and recipe.steps.get(it) == UNKEYED and counts[it] == 2]
-        expected = [it for it, kind in recipe.steps.items() if kind in (KEYED, UNKEYED)]
+        expected = [it for it, kind in recipe.all_steps().items() if kind in (KEYED, UNKEYED)]
         assert counts == collections.Counter(expected + repeated), f"the effects are {dict(counts)}"
+        if mishap is refusal and recipe.retries_refusals:
+            assert not self.has_decided, "a refusal has needed a decision"
         if repeated:
             return "repeated after a restore, without keys"
         return "each effect once, after a decision" if self.has_decided else "each effect once"
@@ -540,14 +517,15 @@ def targets(recipe, mishap):
         if mishap is not kill_at_call:
             yield label, Target()
     elif mishap is kill_at_call:
-        for step in recipe.steps:
-            for call in "begin", "complete":
+        for step, kind in recipe.steps.items():
+            for call in "begin", "fail" if kind == DECLINED else "complete":
                 yield f"{step}-kill-at-{call}", Target(call=f'idempotency:{call}.*"{re.escape(step)}@')
         for call in *recipe.calls, "queues:ack":
             yield f"kill-at-{call.split(':')[1]}", Target(call=call)
     else:
         for step, kind in recipe.steps.items():
-            if kind in (KEYED, UNKEYED):
+            needs_effect = mishap not in (kill_before, sigterm, refusal)
+            if kind in (KEYED, UNKEYED) or (kind == DECLINED and not needs_effect):
                 yield f"{step}-{label}", Target(step)
 
 

@@ -5,6 +5,10 @@ import urllib.error
 import urllib.request
 
 
+class CardError(Exception):
+    pass
+
+
 def call(action, key=""):
     with urllib.request.urlopen(f"{os.environ['PROVIDER']}/{action}?{key}", b"") as response:
         return response.read().decode()
@@ -16,11 +20,11 @@ def charge(order, key):
 
 def pay(order, key):
     try:
-        return bool(charge(order, key))
+        return charge(order, key)
     except urllib.error.HTTPError as error:
         if error.code != 402:
             raise
-        return False
+        raise CardError("the card was declined") from error
 
 
 def find_receipt(key):

@@ -1,0 +1,20 @@
+// Replaces the module of the TypeScript recipes with Stripe's library and Nodemailer.
+
+import nodemailer from "nodemailer";
+import Stripe from "stripe";
+
+const { hostname: host, port } = new URL(process.env.STRIPE_URL);
+// The library's own retries would hide most mishaps from the recipe.
+const stripe = new Stripe("sk_test_1", { host, port, protocol: "http", maxNetworkRetries: 0 });
+const mailer = nodemailer.createTransport({ host, port: process.env.SMTP_PORT });
+
+export const CardError = Stripe.errors.StripeCardError;
+
+export function pay(order, idempotencyKey) {
+  const payment = { amount: 1999, currency: "eur", confirm: true, description: order };
+  return stripe.paymentIntents.create(payment, { idempotencyKey });
+}
+
+export function sendMail(order) {
+  return mailer.sendMail({ from: "shop@example.org", to: "ann@example.org", subject: `Order ${order}` });
+}
