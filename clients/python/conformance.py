@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import json
 import sys
@@ -13,6 +14,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from datetime import datetime, timezone
 from typing import Any, Callable, Dict, List, Optional, Tuple
@@ -105,6 +107,20 @@ class StatusError(WorkError):
         self.status_code = status
 
 
+class ProviderError(WorkError):
+    """The one error class of a provider's library."""
+
+    def __init__(self, status: Optional[int] = None) -> None:
+        super().__init__(f"status {status}" if status else "no response")
+        self.status_code = status
+        self.code = f"http_{status}" if status else None
+
+
+class OddError(Exception):
+    def __str__(self) -> str:
+        raise self
+
+
 def fetch(a: Args, effect_key: str, body: Optional[bytes] = b"") -> Tuple[str, int]:
     """Calls the provider, and returns its body and status."""
     request = urllib.request.Request(a["url"], body, {"Effect-Key": effect_key})
@@ -125,6 +141,8 @@ def settle_at(url: Optional[str]) -> Any:
         body, status = fetch({"url": url}, attempt.effect_key, None)
         if status == 200:
             return tenure.Done(body)
+        if status == 402:
+            return tenure.Failed(ProviderError(status))
         return tenure.NotDone() if status == 404 else tenure.Undecided()
 
     return settle if url else None
@@ -156,6 +174,86 @@ def enqueue(a: Args) -> Any:
         context.detach(token)
 
 
+class Step:
+    """One entry in the `steps` of `work`."""
+
+    def __init__(self, job: tenure.Job, a: Args) -> None:
+        self.job = job
+        self.a = a
+        self.begun = threading.Event()
+
+    def start(self) -> Callable[[], Any]:
+        """Returns a function that collects the step's value."""
+        if not self.a.get("beside"):
+            value = self.run_and_catch()
+            return lambda: value
+
+        threads = ThreadPoolExecutor(1)
+        running = threads.submit(contextvars.copy_context().run, self.run_and_catch)
+        running.add_done_callback(lambda _: self.begun.set())
+        threads.shutdown(wait=False)
+        self.begun.wait()
+        return running.result
+
+    def run_and_catch(self) -> Any:
+        if not self.a.get("catch"):
+            return self.run()
+        try:
+            return self.run()
+        except tenure.FailedError as error:
+            return {"type": error.type, "message": error.message, "code": error.code}
+        except BaseException:
+            with contextlib.suppress(BaseException):
+                client.put("compensated", "yes")
+            return "caught"
+
+    def run(self) -> Any:
+        a = self.a
+        value = self.job.step(
+            a["name"],
+            self.work,
+            on_unknown=a.get("on_unknown", "ask"),
+            fails_with={True: ProviderError, "all": Exception}.get(a.get("declare")),
+            settle=settle_at(a.get("settle")),
+            ttl=600,
+        )
+        bool(value)  # A placeholder raises here.
+        return value
+
+    def work(self, attempt: tenure.Attempt) -> object:
+        a = self.a
+        self.begun.set()
+        if "gate" in a:
+            while client.get(a["gate"]) is None:
+                time.sleep(0.02)
+            client.put(a["gate"] + "/passed", "yes")
+
+        try:
+            body = self.post(attempt.effect_key)
+        except ProviderError as error:
+            if a.get("declare") == "reject":
+                raise tenure.Reject from error
+            raise
+
+        if a.get("odd"):
+            raise OddError
+        return object() if a.get("value") == "unstorable" else body
+
+    def post(self, effect_key: str) -> str:
+        try:
+            body, status = fetch(self.a, effect_key)
+        except WorkError as error:
+            raise ProviderError from error
+
+        if status == 429 and "retry_ms" in self.a:
+            raise tenure.RetryableError("status 429", delay=self.a["retry_ms"] / 1000)
+        if status == 429:
+            raise tenure.Snooze(0.1)
+        if not 200 <= status < 300:
+            raise ProviderError(status)
+        return body
+
+
 class Work:
     """A worker in a thread, with the bodies of the jobs that it has done."""
 
@@ -174,7 +272,9 @@ class Work:
     def handle(self, job: tenure.Job) -> Any:
         a = self.a
         self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
-        values = [self.step(job, step) for step in a.get("steps", [])]
+        with client.lock(a["lock"], ttl=600) if "lock" in a else contextlib.nullcontext():
+            started = [Step(job, step).start() for step in a.get("steps", [])]
+            values = [collect() for collect in started]
         if a.get("gives_up"):
             while not job.cancelled:
                 time.sleep(0.02)
@@ -193,18 +293,6 @@ class Work:
         self.bodies.append(job.text)
         result = a.get("returns", values or None)
         return result * int(a.get("repeat", 1)) if isinstance(result, str) else result
-
-    def step(self, job: tenure.Job, a: Args) -> Any:
-        def work(attempt: tenure.Attempt) -> str:
-            body, status = fetch(a, attempt.effect_key)
-            if status == 429:
-                raise tenure.Snooze(0.1)
-            if not 200 <= status < 300:
-                raise StatusError(status)
-            return body
-
-        on_unknown, settle = a.get("on_unknown", "ask"), settle_at(a.get("settle"))
-        return job.step(a["name"], work, on_unknown=on_unknown, settle=settle, ttl=600)
 
     def work(self, job: tenure.Job) -> str:
         a = self.a
@@ -326,6 +414,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "work": Work,
     "settings": settings,
     "pool": lambda a: client.pool(a["name"]).create(a["size"]),
+    "pool.take": lambda a: {"taken": client.pool(a["pool"]).take(a["key"], a.get("amount", 1))},
     "reserve": reserve,
     "list": lambda a: {"keys": [record.key for record in client.list(a["prefix"])]},
     "update": update,

@@ -117,7 +117,7 @@ def test_a_job_that_comes_while_a_worker_stops_goes_to_another(
 def test_what_a_handler_raises_decides(client: tenure.Client, name: str) -> None:
     def work(job: tenure.Job) -> None:
         if job.text == "later":
-            raise tenure.Retry("not now", delay=3600)
+            raise tenure.RetryableError("not now", delay=3600)
         if job.text == "never":
             raise tenure.Reject("no such customer")
         if job.text == "exit":
@@ -159,7 +159,7 @@ def test_no_handler_ends_its_worker_or_its_job_unseen(
         if job.text in ("task", "generator"):
             return {"task": task, "generator": generator}[job.text](job)
         if job.text == "past":
-            raise tenure.Retry("at noon", delay=-3600)
+            raise tenure.RetryableError("at noon", delay=-3600)
         raise Silent if job.text == "silent" else ValueError("\udcff" + "x" * 2_000_000)
 
     texts = ("task", "generator", "past", "silent", "odd")
@@ -171,7 +171,7 @@ def test_no_handler_ends_its_worker_or_its_job_unseen(
     errors = {text: read_job(client, jobs[text])["attempts"][0]["error"] for text in texts}
     for text in ("task", "generator"):
         assert "nothing of it has run" in errors[text]
-    assert errors["past"] == "Retry: at noon"
+    assert errors["past"] == "RetryableError: at noon"
     assert errors["silent"].startswith("Silent (at ")
     assert errors["odd"].startswith("ValueError: ?xxx")
 
@@ -325,7 +325,7 @@ tenure.worker(sys.argv[1], work, grace=0.2).run()
                 try:
                     await asyncio.sleep(LONG)
                 except asyncio.CancelledError:
-                    raise tenure.Retry("the bank is closed", delay=3600) from None
+                    raise tenure.RetryableError("the bank is closed", delay=3600) from None
 
             id = (await other.enqueue(name, "for tasks")).id
             running = asyncio.ensure_future(other.worker(name, work, grace=0.1).run())
@@ -635,7 +635,7 @@ def test_an_attempt_that_times_out_fails_and_is_reported(
     [
         (None, "backoff", TIMED_OUT),
         (tenure.Reject("too large"), "dead", "Reject: too large"),
-        (tenure.Retry("busy", delay=LONG), "backoff", "Retry: busy"),
+        (tenure.RetryableError("busy", delay=LONG), "backoff", "RetryableError: busy"),
         (OSError("closed"), "backoff", TIMED_OUT),
     ],
     ids=["returns", "rejects", "retries", "raises"],
@@ -816,7 +816,7 @@ def test_the_effect_key_is_the_same_for_all_attempts_of_one_job(
 
     def work(job: tenure.Job) -> None:
         keys[job.id].append(job.effect_key)
-        raise tenure.Retry(delay=0)
+        raise tenure.RetryableError(delay=0)
 
     with Running(client.worker(name, work)):
         for id in keys:

@@ -75,7 +75,7 @@ def test_a_trace_follows_a_job_into_each_attempt(
     def work(job: tenure.Job) -> None:
         traces.tracer.start_span("query").end()
         if job.attempt == 1:
-            raise tenure.Retry(delay=0)
+            raise tenure.RetryableError(delay=0)
 
     with remote({"shop": "7"}):
         id = client.enqueue(name, "").id
@@ -84,7 +84,7 @@ def test_a_trace_follows_a_job_into_each_attempt(
     [send], attempts = traces.named(f"send {name}"), traces.named(f"process {name}")
     assert (send.kind, send.parent.span_id) == (SpanKind.PRODUCER, 2)
     assert send.attributes == messaging("send", name, id)
-    assert [failure(span) for span in attempts] == ["tenure.Retry", None]
+    assert [failure(span) for span in attempts] == ["tenure.RetryableError", None]
     assert attempts[1].attributes == {**messaging("process", name, id), "tenure.job.attempt": 2}
     for span, query in zip(attempts, traces.named("query")):
         assert (span.kind, span.context.trace_id) == (SpanKind.CONSUMER, 1)

@@ -37,6 +37,7 @@ from ._default import (
     worker,
 )
 from ._errors import (
+    AttemptEnded,
     CompactedError,
     ConflictError,
     DeadlockError,
@@ -56,6 +57,7 @@ from ._errors import (
     NotFoundError,
     NotRetainedError,
     RefusedError,
+    Reject,
     RetryableError,
     SessionExpiredError,
     Snooze,
@@ -72,12 +74,12 @@ from ._kv import Record, Transaction, TransactionResult
 from ._locks import AsyncGrant, Grant, Leader
 from ._middleware import AsgiMiddleware, WsgiMiddleware
 from ._once import Attempt, Once
-from ._queue import AsyncWorker, Job, Reject, Retry, Worker
+from ._queue import AsyncWorker, Job, Worker
 from ._registry import AsyncRegistration, AsyncRegistry, Registration, Registry, ServiceInstance
 from ._reserve import AsyncPool, AsyncReservation, Pool, Reservation
 from ._session import AsyncSession, Session
 from ._settings import Settings
-from ._settle import Decision, Done, NotDone, Undecided, UnknownAttempt
+from ._settle import Decision, Done, Failed, NotDone, Undecided, UnknownAttempt
 from ._watch import AsyncWatch, Watch, WatchEvent
 
 __all__ = [
@@ -95,6 +97,7 @@ __all__ = [
     "AsyncWatch",
     "AsyncWorker",
     "Attempt",
+    "AttemptEnded",
     "Client",
     "CompactedError",
     "ConflictError",
@@ -105,6 +108,7 @@ __all__ = [
     "Done",
     "DuplicateError",
     "EnqueuedJob",
+    "Failed",
     "FailedError",
     "FencedError",
     "Grant",
@@ -130,7 +134,6 @@ __all__ = [
     "Registry",
     "Reject",
     "Reservation",
-    "Retry",
     "RetryableError",
     "Schedule",
     "ScheduleInfo",

@@ -36,30 +36,43 @@ _ENDED_WORK_AT = "_tenure_ended_work_at"
 _EARLIER_ERROR = "_tenure_earlier_error"
 
 
-@contextlib.contextmanager
-def retryable_if_refused() -> Iterator[None]:
+def retryable_if_refused() -> _RefusalBlock:
     """Raises `RetryableError`, with the error as its cause, if the call in this block was refused:
 
         with tenure.retryable_if_refused():
             send_mail(address)
 
-    A refusal is a connection that was never made, HTTP status 429, or a 4xx reply with which
-    `smtplib` fails before the mail is accepted. Other errors pass unchanged. Wrap only the call
-    that has the effect, and only if the work has had no effect before it. The block may `await`.
+    A refusal is a connection that was never made, HTTP status 429, or a reply that refuses the
+    whole mail of `smtplib`. Other errors pass unchanged. Wrap only the call that has the effect,
+    and only if the work has had no effect before it. The block may `await`.
 
     Never retry the block inside the work: a refusal says nothing about an earlier try.
     """
-    began, outer = now(), sys.exc_info()[1]
-    try:
-        yield
-    except RetryableError:
-        raise
-    except Exception as error:
-        if _shows_nothing_done(error, began, outer, needs_marker=False):
+    return _RefusalBlock()
+
+
+class _RefusalBlock(contextlib.ContextDecorator):
+    """Not a `contextmanager`, which would replace an error that is a frozen dataclass."""
+
+    def _recreate_cm(self) -> _RefusalBlock:
+        # Each call of a decorated function needs its own state.
+        return _RefusalBlock()
+
+    def __enter__(self) -> None:
+        self._began = now()
+        self._outer = sys.exc_info()[1]
+
+    def __exit__(self, kind: Any, error: Optional[BaseException], traceback: object) -> None:
+        if error is None or issubclass(kind, RetryableError) or not issubclass(kind, Exception):
+            return
+
+        is_refusal = False
+        with contextlib.suppress(Exception):  # A property may raise anything.
+            is_refusal = _shows_nothing_done(error, self._began, self._outer, needs_marker=False)
+        if is_refusal:
             marker = RetryableError(describe(error))
-            vars(marker)[_EARLIER_ERROR] = outer
+            vars(marker)[_EARLIER_ERROR] = self._outer
             raise marker from error
-        raise
 
 
 def releases_key(error: BaseException, began: float, outer: Optional[BaseException]) -> bool:
@@ -69,9 +82,26 @@ def releases_key(error: BaseException, began: float, outer: Optional[BaseExcepti
     `outer` is the error that the program was handling when the work began. Python makes it the
     context of the work's errors, but it says nothing about the work.
     """
-    did_nothing = _shows_nothing_done(error, began, outer, needs_marker=True)
-    vars(error)[_ENDED_WORK_AT] = now()
+    did_nothing = False
+    with contextlib.suppress(Exception):  # A property may raise anything.
+        did_nothing = _shows_nothing_done(error, began, outer, needs_marker=True)
+        vars(error)[_ENDED_WORK_AT] = now()
     return did_nothing
+
+
+def ended_other_work(error: BaseException, began: float) -> bool:
+    """Whether the error has ended the work of another key since `began`."""
+    return bool(vars(error).get(_ENDED_WORK_AT, -1) >= began)
+
+
+def readable(error: BaseException) -> BaseException:
+    """Returns the error, or a substitute if even the attributes of all exceptions raise."""
+    try:
+        for name in ("__class__", "__traceback__"):
+            getattr(error, name)
+    except Exception:
+        return RuntimeError(describe(error))
+    return error
 
 
 def with_causes(error: BaseException, contexts: bool = True) -> Iterator[BaseException]:
@@ -81,10 +111,11 @@ def with_causes(error: BaseException, contexts: bool = True) -> Iterator[BaseExc
     for _ in range(CAUSES_MAX):
         if not pending:
             break
-        one = pending.pop()
+        one = readable(pending.pop())
         yield one
-        cause = one.__cause__ if one.__suppress_context__ or not contexts else one.__context__
-        pending += _errors([cause, *one.args])
+        with contextlib.suppress(Exception):  # A property may raise anything.
+            cause = one.__cause__ if one.__suppress_context__ or not contexts else one.__context__
+            pending += errors_among([cause, *one.args])
 
 
 def _shows_nothing_done(
@@ -95,7 +126,7 @@ def _shows_nothing_done(
         if not pending:
             return True
         one, is_connecting = pending.pop()
-        if vars(one).get(_ENDED_WORK_AT, -1) >= began:
+        if ended_other_work(one, began):
             return False
         if isinstance(one, RetryableError):
             earlier = vars(one).get(_EARLIER_ERROR)
@@ -105,17 +136,17 @@ def _shows_nothing_done(
         # A failed call to Tenure says nothing about the effect.
         if isinstance(one, TenureError):
             return False
-        status = _status(one)
+        status = next(iter(http_statuses(one)), None)
         if status not in (None, 429) or _was_redirected(one):
             return False
         # A library's connect error covers what it wraps, which is often a plain timeout.
         is_connecting = is_connecting or _is_connect_error(one)
-        causes = [cause for cause in _errors([one.__cause__, *one.args]) if cause is not outer]
+        causes = [cause for cause in errors_among([one.__cause__, *one.args]) if cause is not outer]
         is_wrapper = causes and isinstance(one, Exception) and not isinstance(one, TimeoutError)
-        is_refusal = is_connecting or _never_connected(one) or status == 429 or _defers_mail(one)
+        is_refusal = is_connecting or _never_connected(one) or status == 429 or _refuses_mail(one)
         if not (is_wrapper or (is_refusal and not needs_marker)):
             return False
-        related = {id(it): (it, is_connecting) for it in causes + _errors(vars(one).values())}
+        related = {id(it): (it, is_connecting) for it in causes + errors_among(vars(one).values())}
         context = one.__context__
         if context is not None:
             # The context may be an earlier try, which was sent. But a cancellation is only how
@@ -127,7 +158,7 @@ def _shows_nothing_done(
     return False
 
 
-def _errors(values: Iterable[Any]) -> List[BaseException]:
+def errors_among(values: Iterable[Any]) -> List[BaseException]:
     """Returns the errors among the values, including those in a list, as in a group."""
     flat: List[Any] = []
     for value in values:
@@ -136,32 +167,50 @@ def _errors(values: Iterable[Any]) -> List[BaseException]:
     return [value for value in flat if issubclass(type(value), BaseException)]
 
 
+def class_names(kind: type) -> List[str]:
+    """Returns `package.Class` for a class and its bases."""
+    return [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__]
+
+
 def _is_connect_error(error: BaseException) -> bool:
-    return any(
-        _CONNECT_ERRORS.fullmatch(f"{kind.__module__.partition('.')[0]}.{kind.__name__}")
-        for kind in type(error).__mro__
-    )
+    return any(_CONNECT_ERRORS.fullmatch(name) for name in class_names(type(error)))
 
 
 def _never_connected(error: BaseException) -> bool:
     if isinstance(error, (ConnectionRefusedError, socket.gaierror)):
         return True
     # The standard library has no class for a connect timeout, so only the traceback shows it.
-    return isinstance(error, OSError) and any(
-        (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("socket", "create_connection")
-        for frame, _ in traceback.walk_tb(error.__traceback__)
-    )
+    return isinstance(error, OSError) and _was_raised_in(error, "socket", "create_connection")
 
 
-def _defers_mail(error: Any) -> bool:
+def _refuses_mail(error: Any) -> bool:
+    """Even a 5xx reply is worth a retry, because it may only mean that our password is wrong."""
     smtp = sys.modules.get("smtplib")
     if smtp is None:
         return False
     if isinstance(error, smtp.SMTPRecipientsRefused):
-        return all(400 <= code < 500 for code, _ in error.recipients.values())
-    # Their base class is not enough: it also reports a failed QUIT, after the mail was accepted.
-    kinds = (smtp.SMTPConnectError, smtp.SMTPHeloError, smtp.SMTPSenderRefused, smtp.SMTPDataError)
-    return isinstance(error, kinds) and 400 <= error.smtp_code < 500
+        return True  # If any recipient gets the mail, smtplib raises nothing.
+
+    # A garbled reply has the code -1, and may have been an acceptance.
+    if not (isinstance(error, smtp.SMTPResponseException) and 400 <= error.smtp_code < 600):
+        return False
+
+    # The base class is not enough: it also reports a failed QUIT, after the mail was accepted.
+    kinds = (
+        smtp.SMTPConnectError,
+        smtp.SMTPHeloError,
+        smtp.SMTPAuthenticationError,
+        smtp.SMTPSenderRefused,
+        smtp.SMTPDataError,
+    )
+    return isinstance(error, kinds) or _was_raised_in(error, "smtplib", "starttls")
+
+
+def _was_raised_in(error: BaseException, module: str, function: str) -> bool:
+    return any(
+        (frame.f_globals.get("__name__"), frame.f_code.co_name) == (module, function)
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
 
 
 def _was_redirected(error: BaseException) -> bool:
@@ -177,11 +226,21 @@ def _was_redirected(error: BaseException) -> bool:
     return False
 
 
-def _status(error: BaseException) -> Optional[int]:
-    with contextlib.suppress(Exception):  # A property may raise anything.
-        for holder in (getattr(error, "response", None), error):
-            for name in ("status_code", "http_status", "status", "code"):
-                status = getattr(holder, name, None)
-                if isinstance(status, int) and 100 <= status <= 599:
-                    return status
-    return None
+def http_statuses(error: BaseException) -> List[int]:
+    """Returns each field of the error or its response that looks like an HTTP status."""
+    if any(".SMTP" in name for name in class_names(type(error))):
+        return []
+
+    response = field_of(error, "response")
+    names = ("status_code", "http_status", "status", "code")
+    values = [field_of(holder, name) for holder in (response, error) for name in names]
+    if isinstance(response, dict):  # botocore
+        values.append(response.get("ResponseMetadata", {}).get("HTTPStatusCode"))
+    return [value for value in values if isinstance(value, int) and 100 <= value <= 599]
+
+
+def field_of(holder: object, name: str) -> Any:
+    try:
+        return getattr(holder, name)
+    except Exception:  # A property may raise anything.
+        return None

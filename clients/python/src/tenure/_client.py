@@ -218,8 +218,8 @@ class ClientBase(Redirectable, Generic[L, W]):
 
         If the handler returns, the job is done, and the value is its result: up to 16 KiB of JSON.
         Other values are dropped with a warning. If it raises, the job is retried later; see
-        `Snooze`, `Retry` and `Reject`. The exception is logged with its traceback, to the logger
-        `tenure`. Waiting for a step, or for the `settle` of a `once`, does not use an attempt.
+        `Snooze`, `RetryableError` and `Reject`. The exception is logged with its traceback, to the
+        logger `tenure`. Waiting for a step, or for the `settle` of a `once`, uses no attempt.
 
         queue: a name, a list of up to 64 names, or a dict with a handler for each name. The queues
             take turns.
@@ -374,7 +374,9 @@ class Client(ClientBase[Lock, Worker]):
 
             with client.reserve("finale", key=order) as seat:
                 seat.confirm()
-                if pay(order, seat.effect_key).declined:
+                try:
+                    pay(order, seat.effect_key)
+                except CardError:
                     seat.give_back()
 
         key: an idempotency key, such as the order's id. A repeat waits for the first hold, and

@@ -48,6 +48,7 @@ from urllib.parse import urlencode
 from . import _threads
 from ._batch import AsyncBatcher, Batcher, may_join
 from ._errors import (
+    AttemptEnded,
     FencedError,
     InvalidError,
     NotFoundError,
@@ -62,6 +63,7 @@ from ._errors import (
 from ._http import AsyncHttp, Http
 from ._lease import Lease, PendingLease, monotonic, now
 from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
+from ._scope import NO_HANDLER, check_call, current_scope
 from ._steps import ApiRequest, ApiResponse, Do, NoResponse, Pause, Step, Steps
 
 log = logging.getLogger("tenure")
@@ -219,6 +221,10 @@ class Core:
         that slot again after each pause, so that endless retries cannot starve other steps."""
         _threads.refuse_eventlet()
         http = http or self.active._async_http()
+        # Cleanup and background work have no name, and never wait.
+        if call and (prepare := current_scope().before_async_call):
+            await prepare()
+
         try:
             step = next(steps)
             while True:
@@ -346,6 +352,7 @@ class Core:
         tries_max: Optional[int] = None,
         lease: Optional[Lease] = None,
     ) -> Steps[Json]:
+        check_call(path, body)
         timeout = self.timeout if timeout is None else timeout
         if not timeout > 0:
             raise InvalidError(f"timeout is {timeout} s: it must be greater than 0")
@@ -495,19 +502,20 @@ class Core:
 
     def deliver(
         self, path: str, body: Json, retry_for: float = 0, ends: Optional[Lease] = None
-    ) -> Steps[None]:
+    ) -> Steps[Json]:
         """Makes a change that must reach the server, and is safe to repeat. If no response arrives
         within the timeout and `retry_for`, or if the caller is stopped, retries continue in the
         background. The lease `ends` is renewed until the change has arrived."""
-        began, leaving = now(), sys.exc_info()[1]
+        check_call(path, body)
+
+        began, leaving = now(), sys.exc_info()[0]
         # SystemExit, Ctrl-C or a cancelled task: the program must end without waiting for a server.
-        is_stopped = leaving is not None and not isinstance(leaving, Exception)
+        is_stopped = leaving is not None and not issubclass(leaving, (Exception, AttemptEnded))
         try:
             while True:
                 try:
                     timeout = STOP_TIMEOUT if is_stopped else None
-                    yield from self.change(path, body, timeout)
-                    return
+                    return (yield from self.change(path, body, timeout))
                 except TenureError as error:
                     is_over = is_stopped or self.is_replaced or now() >= began + retry_for
                     if is_over or not is_temporary(error):
@@ -644,7 +652,8 @@ class Background:
             return
         if self._http is None:
             self._http = core.new_async_http()
-        with contextlib.suppress(TenureError):
+        # This task has inherited its caller's context, but must outlast that caller's attempt.
+        with contextlib.suppress(TenureError), NO_HANDLER.work.current():
             await core.run_async(steps, http=self._http, slots=slots)
 
     async def _renew_later(self, leases: List[Tuple[Lease, Steps[None]]]) -> None:

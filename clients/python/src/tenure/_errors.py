@@ -11,7 +11,10 @@ A change ends in one of four ways:
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Mapping, Optional
+
+log = logging.getLogger("tenure")
 
 
 class TenureError(Exception):
@@ -31,8 +34,22 @@ class UnknownError(TenureError, TimeoutError):
 
 
 class RetryableError(TenureError):
-    """Raise this in the work of `once`, or in an `@idempotent` handler, if nothing was done. The
-    next caller then runs it again. Its causes are ignored, even a timeout."""
+    """Raise this in the work of a step or of `once`, or in an `@idempotent` handler, if nothing was
+    done. The work then runs again next time. Its causes are ignored, even a timeout.
+
+    In a job, inside or outside a step, it uses an attempt. The next one follows after `delay`
+    seconds, which can be up to 366 days, or else after the queue's backoff."""
+
+    delay: Optional[float] = None
+
+    def __init__(self, *args: object, delay: Optional[float] = None) -> None:
+        super().__init__(*args)
+        # A negative delay can be computed from a time that has passed.
+        if delay is None or float(delay) < 0:
+            return
+        self.delay = float(delay)
+        if not self.delay <= 366 * 86400:
+            raise InvalidError(f"delay is {delay} s: it must be at most 366 days")
 
 
 class Snooze(RetryableError):
@@ -42,11 +59,20 @@ class Snooze(RetryableError):
     In the work of a step or of `once`, it also reports that this work has done nothing."""
 
     def __init__(self, delay: Optional[float] = None) -> None:
-        super().__init__(delay)
-        # A negative delay can be computed from a time that has passed.
-        self.delay = None if delay is None else max(float(delay), 0)
-        if self.delay is not None and not self.delay <= 366 * 86400:
-            raise InvalidError(f"delay is {delay} s: it must be at most 366 days")
+        super().__init__(delay, delay=None if delay is None else max(float(delay), 0))
+
+
+class Reject(Exception):
+    """Raise this in a handler if no attempt can succeed. The job becomes a dead letter.
+
+    In the work of a step, it is a declared failure, as with `fails_with`."""
+
+
+class AttemptEnded(BaseException):
+    """A step has no stored outcome, so its handler cannot continue. `__cause__` is the reason.
+
+    `except Exception` does not catch this. If a handler catches it anyway, its further changes
+    raise it again, and the worker still reports the step's error."""
 
 
 class LostError(TenureError):
@@ -58,17 +84,37 @@ class JobTimeoutError(LostError):
 
 
 class FailedError(TenureError):
-    """The work of this key has run before, and its failure is stored. It does not run again."""
+    """The work of a step or of `once` has failed, and does not run again. Every caller gets the
+    same stored failure, including the caller that ran the work."""
 
-    def __init__(self, key: str, status: int, output: Optional[bytes]) -> None:
+    def __init__(
+        self,
+        key: str,
+        status: int,
+        output: Optional[bytes],
+        type: str = "",
+        code: str = "",
+        step: str = "",
+    ) -> None:
         super().__init__(key, status, output)
         self.key = key
+        self.step = step
+        """The name of the step. Empty for `once`."""
+        self.type = type
+        """The class name of the original error, such as `CardError`, or empty."""
+        self.code = code
+        """The `code` of the original error, such as `card_declined`, or empty."""
+        self.message = (output or b"").decode(errors="replace")
+        """The first 500 bytes of the original error's message, or else the output as text."""
         self.status = status
         """The exit code of the command, or the status that a program has stored."""
         self.output = output
         """What the work printed or returned, or `None` if that was not retained."""
 
     def __str__(self) -> str:
+        if self.step or self.type:
+            subject = f"the step `{self.step}`" if self.step else f"`{self.key}`"
+            return ": ".join(filter(None, [f"{subject} has failed", self.type, self.message]))
         return (
             f"`{self.key}` has run before, and failed with status {self.status}. "
             "To run it again, remove its record with `tenure once delete`"
@@ -236,8 +282,23 @@ def is_temporary(error: BaseException) -> bool:
 
 def describe(error: BaseException, limit: int = 256) -> str:
     """Describes any error, even if its text cannot be created or encoded."""
-    try:
-        text = f"{type(error).__name__}: {error}".removesuffix(": ")
-    except Exception:
-        text = type(error).__name__
+    text = f"{type(error).__name__}: {message_of(error)}".removesuffix(": ")
     return text[:limit].encode(errors="replace").decode()
+
+
+def log_error(
+    error: BaseException, message: str, *args: object, level: int = logging.ERROR
+) -> None:
+    """Logs an error of the program, with its traceback if that can be formatted."""
+    try:
+        # The logging module would skip an error whose `bool` is false.
+        log.log(level, message, *args, exc_info=(type(error), error, error.__traceback__))
+    except Exception:
+        log.log(level, message + ": %s", *args, describe(error))
+
+
+def message_of(error: object) -> str:
+    try:
+        return str(error)
+    except BaseException:
+        return ""

@@ -23,6 +23,7 @@ from ._lease import now
 from ._once import Attempt, abandon, end, unknown
 from ._responses import Headers, Response, restore, superseded
 from ._results import RESULT_BYTES_MAX, encode
+from ._scope import Binding
 from ._settle import Done
 from ._steps import Steps
 
@@ -98,13 +99,8 @@ class Exchange:
         # Guards the exchange, because a handler in a thread may outlive its request.
         self._mutex = threading.Lock()
 
-    @contextlib.contextmanager
-    def as_current(self) -> Iterator[None]:
-        token = current.set(self)
-        try:
-            yield
-        finally:
-            current.reset(token)
+    def as_current(self) -> Binding[Optional[Exchange]]:
+        return Binding(current, self)
 
     def with_context(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         """Lets the code that produces a stream call `effect_key`."""

@@ -401,7 +401,9 @@ class Call:
             function = adapter.off_loop(settle) if self.is_async else settle
             return self._await(exchange, lambda: function(adapter.request))
 
-        settler = None if self.rule.settle is None else Settler(ask, settled_response)
+        settler = (
+            None if self.rule.settle is None else Settler(ask, settled_response, can_fail=False)
+        )
         begin_waiting = functools.partial(self._begin, adapter, exchange)
         return begin_or_settle(self.core, body, begin_waiting, settler)
 

@@ -34,7 +34,7 @@ from ._errors import (
 from ._lease import Lease
 from ._owners import Block, BlockExit, Caller
 from ._requests import Request
-from ._scope import current_scope
+from ._scope import current_scope, current_work
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
 from ._session import end as end_session
 from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
@@ -244,6 +244,7 @@ class LockBase(Redirectable):
 
 
 def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
+    current_work().check()
     current_scope().check()
     if not lock._allow_transaction:
         refuse_transaction(lock._call, lock.name, _STALE_READ)

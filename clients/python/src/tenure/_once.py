@@ -3,7 +3,8 @@
 The service keeps an idempotency record for each key. The first caller gets an attempt, does the
 work, and stores the result. Heartbeats in the background keep the attempt alive. If the process
 dies or the work raises, it is unknown whether the work was done, and `on_unknown` decides what the
-next caller gets. Only the program can report that nothing was done: see `_causes.py`.
+next caller gets. Only the program can report that nothing was done (`_causes.py`), or that the work
+has failed for good (`_failures.py`).
 
 Work outside of the service can therefore still happen twice. If the other system accepts
 idempotency keys, send it `Attempt.effect_key`.
@@ -12,13 +13,14 @@ idempotency keys, send it `Attempt.effect_key`.
 from __future__ import annotations
 
 import contextlib
+import inspect
 import json
 import logging
 import sys
 from typing import Any, Callable, Literal, Optional, Union
 
 from ._causes import releases_key
-from ._core import Core, Json, milliseconds, read_payload, retention_ms
+from ._core import Core, Json, milliseconds, retention_ms
 from ._databases import refuse_transaction
 from ._errors import (
     FailedError,
@@ -35,13 +37,14 @@ from ._errors import (
     is_temporary,
     refused,
 )
+from ._failures import FailsWith, accepts, declaration, decode_failure, encode_failure, find_doubt
 from ._keys import Key, key_text
 from ._lease import WorkLease, now
 from ._requests import Request
 from ._results import decode, encode, fingerprint_of
-from ._scope import current_scope
+from ._scope import WorkScope, current_scope, current_work
 from ._session import TTL, process
-from ._settle import Settler, SettleResult, UnknownAttempt, check_settle
+from ._settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
 from ._steps import Do, HasCore, Pause, Steps, has_run
 from ._traces import Span
 
@@ -59,7 +62,7 @@ class Once:
         *,
         ran: bool = False,
         unconfirmed: bool = False,
-        missing: Optional[NotRetainedError] = None,
+        missing: Optional[RefusedError] = None,
     ) -> None:
         self._result, self._missing = result, missing
         self.ran = ran
@@ -105,6 +108,7 @@ class Attempt:
         if granted.get("may_have_run"):
             self._since_restore = int(granted["since_restore_ms"]) / 1000
         self._core, self._name = core, _name(body, granted)
+        self._is_step = "job_id" in body
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         label = f"attempt {self.number} of `{body['key']}`"
         self._lease = WorkLease(label, ttl, sent, current_scope())
@@ -117,10 +121,76 @@ class Attempt:
         self._lease.check()
 
 
-class Progress:
-    """How far the work has come. This distinguishes its errors from those of its record."""
+class Work:
+    """One call of `once`: the program's functions, and how their outcomes are stored. A step
+    overrides parts of this: see `_job_steps.py`."""
 
-    has_begun = False
+    name = ""
+    """The name of the step, if this is one."""
+
+    def __init__(
+        self,
+        body: Json,
+        function: Callable[[Attempt], object],
+        settle: Optional[Callable[[UnknownAttempt], SettleResult]],
+        fails_with: FailsWith,
+    ) -> None:
+        _check_function(function)
+        self.body = body
+        self.key: str = body["key"]
+        self.function = function
+        self.settle = settle
+        self._declaration = declaration(fails_with)
+        self.scope = WorkScope(current_work())
+        self.has_begun = False
+        """This distinguishes the errors of the work from those of its record."""
+
+    def declares(self, error: BaseException) -> bool:
+        return accepts(self._declaration, error)
+
+    def after_call(self) -> None:
+        """Called when the function has returned or raised."""
+
+    def end_attempt(self, error: BaseException) -> None:
+        """Called as soon as it is clear that no outcome will be stored."""
+
+    def log_undeclared(self, error: BaseException, doubt: Optional[str]) -> None:
+        """The caller of `once` gets the error itself, so it needs no explanation."""
+
+    def encode(self, value: object) -> Json:
+        """The work is done, so its completion is recorded even if the value cannot be stored."""
+        stored, reason = encode(value)
+        if reason is not None:
+            message = "`%s` is done, but later callers will not get its result: %s"
+            log.warning(message, self.key, reason)
+        return stored
+
+    def encode_decision(self, done: Done) -> Json:
+        return self.encode(done.result)
+
+    def replay(self, stored: Json) -> Once:
+        return Once(decode(stored))
+
+    def without_stored_value(self, value: object) -> Once:
+        return Once(value, ran=True)
+
+
+def _check_function(function: object) -> None:
+    """After the begin, this mistake would look like work with an unknown outcome."""
+    hint = "pass a function with one parameter, such as `lambda attempt: send(mail)`"
+    if not callable(function):
+        raise InvalidError(f"the work is a {type(function).__name__}: {hint}")
+
+    try:
+        # A decorator may supply some arguments of the function that it wraps.
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        return  # Some built-in functions have no signature.
+
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise InvalidError(f"the work has the wrong parameters ({error}): {hint}") from None
 
 
 def _name(body: Json, granted: Json) -> Json:
@@ -135,6 +205,7 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
     caller is doing it."""
     core, scope = core.active, current_scope()
+    current_work().check()
     scope.check()
     sent, request = now(), core.change_ids.request()
     body = {**body, "waiter": request.name}
@@ -197,7 +268,7 @@ def begin_or_settle(
 
 
 def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
-    """Settles work that a restore may have forgotten. If it was done, this stores its result and
+    """Settles work that a restore may have forgotten. If it has ended, this stores its outcome and
     returns false, and the next begin gets the replay."""
     key, age = attempt._name["key"], attempt._since_restore
     if age is None:
@@ -213,9 +284,12 @@ def _may_run(attempt: Attempt, settler: Settler) -> Steps[bool]:
     except BaseException:
         yield from undo(attempt)
         raise
-    if "complete" in decision:
+    if "complete" in decision or "fail" in decision:
         try:
-            yield from end(attempt, "complete", {"result": decision["complete"]})
+            if "fail" in decision:
+                yield from end(attempt, "fail", {"final": decision["fail"]})
+            else:
+                yield from end(attempt, "complete", {"result": decision["complete"]})
             return False
         except TenureError as error:
             if is_temporary(error):
@@ -261,18 +335,20 @@ def abandon(attempt: Attempt, reason: str) -> None:
     attempt._core.deliver_later("/v1/idempotency:fail", body, ends=attempt._lease)
 
 
-def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Steps[None]:
+def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Steps[Json]:
     """Reports the outcome of an attempt. If no server responds, retries continue in the background:
     the report is accepted until another attempt starts."""
     body = {**attempt._name, **outcome}
     attempt._lease.is_reporting = True
+    path = f"/v1/idempotency:{call}"
     try:
-        yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for, attempt._lease)
+        return (yield from attempt._core.deliver(path, body, retry_for, attempt._lease))
     except FencedError as error:
-        if error.facts.get("state") != "absent":
+        if attempt._is_step or error.facts.get("state") != "absent":
             raise
         # No other attempt exists, and an error would make the caller repeat the work.
         log.warning("the outcome of `%s` is not stored: its record was removed", body["key"])
+        return {}
 
 
 def once(
@@ -280,6 +356,7 @@ def once(
     key: Key,
     work: Callable[[Attempt], object],
     *,
+    fails_with: FailsWith = None,
     fingerprint: object = None,
     ttl: float = TTL,
     wait: float = 0,
@@ -296,8 +373,11 @@ def once(
     a mistake, such as `user-None`, raises `InvalidError`.
     work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
     Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
-    the work counts as done. If it raises anything but `RetryableError`, the outcome is unknown. See
-    also `retryable_if_refused`.
+    the work counts as done. If it raises anything but `RetryableError` or a declared failure, the
+    outcome is unknown. See also `retryable_if_refused`.
+    fails_with: the errors that prove that the work has failed for good: a class, a tuple of them,
+    or a function that gets the error. The failure is stored, and every caller gets `FailedError`.
+    A timeout, a broken connection or a 5xx response never matches, even if it is wrapped.
     fingerprint: the content of the work, such as the amount: text, bytes or a JSON value. A repeat
     with another fingerprint raises `MismatchError`. By default, only the key is compared.
     ttl: how soon others notice that this process has died: 1 s to an hour.
@@ -308,8 +388,9 @@ def once(
     work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps
     never was. After an error, `skip` is like `ask`.
     settle: with `ask`, finds out what happened, for example from the provider. It gets an
-    `UnknownAttempt`, and returns `Done(result)`, `NotDone()` or `Undecided()`. For a day after a
-    restore, it is also asked about each new key, and `InFlightError` is raised until it decides.
+    `UnknownAttempt`, and returns `Done(result)`, `Failed(error)`, `NotDone()` or `Undecided()`. For
+    a day after a restore, it is also asked about each new key, and `InFlightError` is raised until
+    it decides.
     retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
     days. A later call can extend it, but not shorten it.
     allow_transaction: allows the call inside a Django transaction, although the key stays done
@@ -325,7 +406,11 @@ def once(
         body["retention_ms"] = retention_ms(retention, "retention")
     if fingerprint is not None:
         body["fingerprint"] = fingerprint_of(fingerprint)
-    return (yield from run_once(core, body, work, settle, until, Progress()))
+
+    outcome = yield from run_once(core, Work(body, work, settle, fails_with), until)
+    if isinstance(outcome, FailedError):
+        raise outcome
+    return outcome
 
 
 def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
@@ -340,16 +425,12 @@ def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
     }
 
 
-def run_once(
-    core: Core,
-    body: Json,
-    work: Callable[[Attempt], object],
-    settle: Optional[Callable[[UnknownAttempt], SettleResult]],
-    until: float,
-    progress: Progress,
-) -> Steps[Once]:
+def run_once(core: Core, work: Work, until: float) -> Steps[Union[Once, FailedError]]:
+    """Returns the stored outcome. A `FailedError` that is raised belongs to a nested call."""
+    settle = work.settle
+
     def ask(attempt: UnknownAttempt) -> Steps[object]:
-        return has_run((yield Do(lambda: settle and settle(attempt))))
+        return has_run((yield Do(lambda: None if settle is None else settle(attempt))))
 
     def begin_waiting(body: Json) -> Steps[Union[Attempt, Json]]:
         while True:
@@ -362,44 +443,107 @@ def run_once(
                 pause = min(max(error.retry_after, 0.1), left)
             yield Pause(pause)
 
-    settler = None if settle is None else Settler(ask, lambda done: _encode(body, done.result))
-    span = Span("once", {"tenure.once.key": body["key"], "tenure.once.ran": False})
+    settler = None if settle is None else Settler(ask, work.encode_decision)
+    span = Span("once", {"tenure.once.key": work.key, "tenure.once.ran": False})
     with span, span.current():
+        outcome: Union[Once, FailedError]
         try:
-            begun = yield from begin_or_settle(core, body, begin_waiting, settler)
+            begun = yield from begin_or_settle(core, work.body, begin_waiting, settler)
         except NotRetainedError as error:
-            if error.facts.get("failed") == "true":
-                raise FailedError(body["key"], error.number("status"), None) from None
-            return Once(missing=error)
-        if not isinstance(begun, Attempt):
-            stored = begun["result"]
-            if begun["failed"]:
-                raise FailedError(body["key"], stored["status"], read_payload(stored, "body"))
-            return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
-        span.set("tenure.once.ran", True)
-        progress.has_begun = True
-        attempt, began, outer, result = begun, now(), sys.exc_info()[1], None
-        try:
-            result = yield Do(lambda: work(attempt))
-            has_run(result)
-        except BaseException as error:
-            did_nothing = _is_unstarted(result, work) or releases_key(error, began, outer)
-            outcome = {"retryable": True} if did_nothing else unknown(describe(error))
-            with contextlib.suppress(TenureError):
-                yield from end(attempt, "fail", outcome)
+            if error.facts.get("failed") != "true":
+                return Once(missing=error)
+            outcome = FailedError(work.key, error.number("status"), None, step=work.name)
+        else:
+            if isinstance(begun, Attempt):
+                span.set("tenure.once.ran", True)
+                outcome = yield from _run_work(work, begun)
+            else:
+                outcome = _replay(work, begun)
+
+        if isinstance(outcome, FailedError):
+            span.end(outcome)
+        return outcome
+
+
+def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
+    if replay["failed"]:
+        return decode_failure(work.key, work.name, replay["result"])
+    if replay["unconfirmed"]:
+        return Once(unconfirmed=True)
+    return work.replay(replay["result"])
+
+
+def _run_work(work: Work, attempt: Attempt) -> Steps[Union[Once, FailedError]]:
+    began = now()
+    outer = sys.exc_info()[1]
+    result = None
+    try:
+        result = yield from _call_in_scope(work, attempt)
+        stored = work.encode(has_run(result))
+    except BaseException as error:
+        doubt = find_doubt(error, began, outer)
+        is_declared = work.declares(error)
+        if is_declared and not doubt:
+            return (yield from _store_failure(work, attempt, error))
+
+        work.end_attempt(error)
+        did_nothing = _is_unstarted(result, work.function) or releases_key(error, began, outer)
+        if is_declared and not did_nothing:
+            message = "%s does not count as a declared failure of `%s`, because %s"
+            log.warning(message, type(error).__name__, work.name or work.key, doubt)
+        elif not did_nothing:
+            work.log_undeclared(error, doubt)
+
+        outcome = {"retryable": True} if did_nothing else unknown(describe(error))
+        with contextlib.suppress(TenureError):
+            yield from end(attempt, "fail", outcome)
+        raise
+
+    reply = yield from _store(attempt, "complete", {"result": stored})
+    if "not_retained" in stored:
+        return work.without_stored_value(result)
+    if reply.get("not_retained"):
+        return work.without_stored_value(decode(stored))
+    return Once(decode(stored), ran=True)
+
+
+def _call_in_scope(work: Work, attempt: Attempt) -> Steps[object]:
+    """Calls the work. If a step inside it has ended the job's attempt, whatever the work returns or
+    raises is a guess, and `AttemptEnded` replaces it."""
+    work.has_begun = True
+    try:
+        with work.scope.current():
+            try:
+                result = yield Do(lambda: work.function(attempt))
+            finally:
+                work.after_call()
+        work.scope.check()
+        return result
+    except Exception:
+        work.scope.check()
+        raise
+    finally:
+        work.scope.has_returned = True
+
+
+def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Steps[FailedError]:
+    stored = encode_failure(error)
+    reply = yield from _store(attempt, "fail", {"final": stored})
+    if reply.get("not_retained"):
+        return FailedError(work.key, stored["status"], None, step=work.name)
+    return decode_failure(work.key, work.name, stored)
+
+
+def _store(attempt: Attempt, call: str, outcome: Json) -> Steps[Json]:
+    try:
+        # Until the lease expires, no other attempt can begin.
+        return (yield from end(attempt, call, outcome, retry_for=attempt._lease.left()))
+    except TenureError as error:
+        if not is_temporary(error):
             raise
-        stored = _encode(body, result)
-        try:
-            # Until the lease expires, no other attempt can begin.
-            retry_for = attempt._lease.left()
-            yield from end(attempt, "complete", {"result": stored}, retry_for)
-        except TenureError as error:
-            if not is_temporary(error):
-                raise
-            raise UnknownError(
-                f"`{body['key']}` is done, but this is not stored yet: {error}"
-            ) from error
-        return Once(result if "not_retained" in stored else decode(stored), ran=True)
+        key = attempt._name["key"]
+        state = "is done" if call == "complete" else "has failed"
+        raise UnknownError(f"`{key}` {state}, but this is not stored yet: {error}") from error
 
 
 def _is_unstarted(result: object, work: object) -> bool:
@@ -407,13 +551,3 @@ def _is_unstarted(result: object, work: object) -> bool:
     may have done something first."""
     codes = [getattr(result, name, None) for name in ("cr_code", "gi_code", "ag_code")]
     return getattr(work, "__code__", work) in filter(None, codes)
-
-
-def _encode(body: Json, result: object) -> Json:
-    """The work is done, so its completion is recorded even if the result cannot be stored."""
-    stored, reason = encode(result)
-    if reason is not None:
-        log.warning(
-            "`%s` is done, but later callers will not get its result: %s", body["key"], reason
-        )
-    return stored

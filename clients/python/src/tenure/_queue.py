@@ -14,8 +14,8 @@ running is abandoned: the attempt fails, and the worker takes the next job. A ha
 late still completes its job, unless it has seen its cancellation.
 
 A job can run twice: a worker may die after the work, or be frozen while another one takes over.
-Put each effect into a step, which is a `once` that belongs to the job. A job whose step runs
-elsewhere or needs a decision is released, and the server wakes it when that step ends.
+Put each effect into a step, which is a `once` that belongs to the job: see `_job_steps.py`. A job
+whose step runs elsewhere or needs a decision is released, and wakes when that step ends.
 """
 
 from __future__ import annotations
@@ -29,11 +29,15 @@ import logging
 import math
 import os
 import secrets
+import shlex
 import threading
 import traceback
 from typing import (
+    TYPE_CHECKING,
     Any,
+    Awaitable,
     Callable,
+    Coroutine,
     Dict,
     List,
     Literal,
@@ -43,38 +47,50 @@ from typing import (
     Sequence,
     Set,
     Tuple,
+    TypedDict,
+    TypeVar,
     Union,
+    overload,
 )
 
 from . import _databases, _traces
-from ._causes import with_causes
+from ._causes import readable, with_causes
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, read_payload
 from ._errors import (
-    FailedError,
-    FencedError,
+    AttemptEnded,
     InvalidError,
     JobTimeoutError,
     LimitError,
     LostError,
-    NotRetainedError,
     RefusedError,
+    Reject,
+    RetryableError,
     Snooze,
     StoreUnavailableError,
     TenureError,
     UnavailableError,
     UnknownError,
     describe,
+    log_error,
+    message_of,
 )
+from ._failures import FailsWith
 from ._http import retire_connections
 from ._job_results import encode_result
+from ._job_steps import JobSteps, StepWork, ends_attempt_if_misused
 from ._lease import WorkLease, now
-from ._once import Attempt, Progress, begin_body, run_once
+from ._once import Attempt, begin_body
 from ._scope import HandlerScope
 from ._session import TTL, process
 from ._settle import SettleResult, UnknownAttempt
 from ._steps import Do, HasCore, Pause, Steps, has_run
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
 log = logging.getLogger("tenure")
+
+T = TypeVar("T")
 
 # How long one call waits for a job.
 RECEIVE_WAIT = 5.0
@@ -96,32 +112,29 @@ ABANDONED_MAX = 100
 STOP_TIMEOUT = 0.5
 # How long handler threads may still report their outcome after the grace period.
 REPORT_TIMEOUT = 0.5
+REASON_BYTES_MAX = 1000
 
 _ACK = "/v1/queues:ack"
+_NACK = "/v1/queues:nack"
 _RELEASE = "/v1/queues:release"
 _CANCEL_WAIT = "/v1/queues:cancel-wait"
 
 
-class Retry(Exception):
-    """Raise this in a handler to retry the job after `delay` seconds."""
-
-    def __init__(self, reason: str = "", delay: Optional[float] = None) -> None:
-        super().__init__(reason)
-        # Validate the delay here, so that an invalid one fails the job and not the worker. A
-        # negative delay is ignored, because it can be computed from a time that has passed.
-        self._delay_ms = None if delay is None or delay < 0 else milliseconds(delay, "delay")
-
-
-class Reject(Exception):
-    """Raise this in a handler if no attempt can succeed. The job becomes a dead letter."""
-
-
 # The errors that say how an attempt ends, even after its time limit or the worker's stop.
-_EXPLICIT = (Snooze, Retry, Reject, JobTimeoutError)
+_EXPLICIT = (RetryableError, Reject, JobTimeoutError)
+# The errors that end the program instead of an attempt.
+_EXITS = (SystemExit, KeyboardInterrupt, GeneratorExit)
 
 
 class _Abandoned(BaseException):
     """Ends the thread of an abandoned handler. Another thread has taken over its job and slot."""
+
+
+class StepOptions(TypedDict, total=False):
+    fails_with: FailsWith
+    settle: Optional[Callable[[UnknownAttempt], SettleResult]]
+    ttl: float
+    allow_transaction: bool
 
 
 class Job:
@@ -156,19 +169,14 @@ class Job:
         """The worker has stopped, and no longer waits for the handler."""
         self._core, self._step_scope = core, job.get("step_scope", "")
         self._is_async = False
-        self._steps: Dict[str, object] = {}
-        """The steps of this attempt that are running or done."""
-        self._unawaited_steps: Set[str] = set()
-        self._running_steps: Set[str] = set()
-        self._final_errors: List[BaseException] = []
-        """The errors of steps that no attempt can get past."""
+        self._steps = JobSteps(self)
         self._result: Json = {}
         core.background.renew(self._lease, self._keep(core, _receipt(self)))
 
     @property
     def effect_key(self) -> str:
         """Send this key to other systems as their idempotency key. It is the same for each attempt,
-        even after a redrive or a restore, and differs between jobs."""
+        even after a redrive or a restore. A later job that reuses this job's key gets it too."""
         if not self._effect_key:
             # A provider might ignore an empty key, and charge twice.
             raise TenureError(f"job {self.id} has no effect key: upgrade the server")
@@ -183,12 +191,54 @@ class Job:
         """The payload, read as JSON."""
         return json.loads(self.payload)
 
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], Awaitable[T]],
+        *,
+        on_unknown: Literal["ask", "retry"] = ...,
+        **options: Unpack[StepOptions],
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], Awaitable[T]],
+        *,
+        on_unknown: Literal["skip"],
+        **options: Unpack[StepOptions],
+    ) -> Coroutine[Any, Any, Optional[T]]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], T],
+        *,
+        on_unknown: Literal["ask", "retry"] = ...,
+        **options: Unpack[StepOptions],
+    ) -> T: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], T],
+        *,
+        on_unknown: Literal["skip"],
+        **options: Unpack[StepOptions],
+    ) -> Optional[T]: ...
+
+    @ends_attempt_if_misused
     def step(
         self,
         name: str,
         work: Callable[[Attempt], object],
         *,
         on_unknown: Literal["ask", "retry", "skip"] = "ask",
+        fails_with: FailsWith = None,
         settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
         ttl: float = TTL,
         allow_transaction: bool = False,
@@ -198,21 +248,19 @@ class Job:
 
             receipt = job.step("charge", lambda step: charge(order, step.effect_key))
 
-        name: 1 to 128 bytes, without a comma. A job can have 100 steps. Using a name again in one
-        attempt raises `InvalidError`, unless its step has failed.
-        work: gets an `Attempt`, and returns up to 256 KiB of bytes or JSON. If it raises anything
-        but `RetryableError` or `Snooze`, the outcome is unknown.
-        on_unknown: what the next attempt does then, or after a crash. `ask`: the job waits for a
-        decision. `retry`: the work runs again. `skip`: after a crash, the step returns `None`.
+        name: 1 to 128 bytes, without a comma, and used once in an attempt. A job can have 100
+        steps.
+        work: gets an `Attempt`, and returns up to 256 KiB: bytes, or plain JSON types. For anything
+        else, even a tuple, every attempt gets a placeholder, and using that makes the job dead.
+        fails_with: the errors that prove a failure, as in `once`. `Reject` always counts. Every
+        attempt then gets `FailedError`. If the handler does not catch it, the job is dead.
+        on_unknown: what the next attempt does after a crash, or an error other than these,
+        `RetryableError` and `Snooze`. `ask`: the job waits for a decision. `retry`: the work runs
+        again. `skip`: after a crash, the step returns `None`.
         settle, ttl, allow_transaction: as in `once`.
 
-        A value that cannot be stored is returned with a warning, and later attempts get
-        `NotRetainedError`. If the handler returns while a step is running, the attempt fails.
-
-        Let its errors end the handler. After `InFlightError`, `NeedsReconcileError`, or
-        `LimitError` from a full or busy server, the job waits without using an attempt. After
-        `FailedError` or `NotRetainedError`, it is dead. `LostError` means that this delivery has
-        ended, or that the job is cancelled.
+        Every error but a stored failure ends the attempt with `AttemptEnded`. If the step runs
+        elsewhere, needs a decision or meets a full server, the job waits without using an attempt.
         """
         if not self._step_scope:
             raise TenureError(f"job {self.id} cannot have steps: upgrade the server")
@@ -220,66 +268,8 @@ class Job:
         body.update(scope=self._step_scope, job_id=self.id, job_token=self.token)
         if not allow_transaction:
             _databases.refuse_transaction("step", name, "it would stay done after a rollback")
-        steps = self._step(name, body, work, settle)
-        if not self._is_async:
-            return self._core.run(steps, "step")
-        self._unawaited_steps.add(name)
-        return self._core.run_async(steps, "step")
 
-    def _step(
-        self,
-        name: str,
-        body: Json,
-        work: Callable[[Attempt], object],
-        settle: Optional[Callable[[UnknownAttempt], SettleResult]],
-    ) -> Steps[Any]:
-        self._unawaited_steps.discard(name)
-        # The server checks the lease, which may have survived an outage.
-        if self._has_timed_out() or self._cancel_requested:
-            self.check()
-        if self._steps.setdefault(name, body) is not body:
-            raise InvalidError(f"the step `{name}` is used twice: give each step its own name")
-        progress = Progress()
-        self._running_steps.add(name)
-        try:
-            return (yield from run_once(self._core, body, work, settle, 0, progress)).result
-        except BaseException as error:
-            del self._steps[name]
-            if not progress.has_begun:
-                self._note_refusal(name, body["key"], error)
-            raise
-        finally:
-            self._running_steps.discard(name)
-
-    def _note_refusal(self, name: str, key: str, error: BaseException) -> None:
-        """Records what it means for the job that a step could not begin."""
-        if isinstance(error, (FailedError, NotRetainedError)):
-            self._final_errors.append(error)
-        if not isinstance(error, RefusedError):
-            return
-        if isinstance(error, NotRetainedError):
-            error.detail = (
-                f"the step `{name}` is done, but its value was not stored: supply it with "
-                f"`tenure once reconcile {key} complete --body VALUE`, "
-                f"and continue with `tenure job retry {self.id}`"
-            )
-        elif error.code in ("QUOTA", "RATE_LIMITED"):
-            error.facts = {**error.facts, "step": name}
-        elif error.code == "CANCELLED":
-            self._cancel_requested = True
-            self._stop()
-            self.check()
-        elif isinstance(error, FencedError):
-            self._lease.end(str(error))
-            self.check()
-
-    def _check_steps_ended(self) -> None:
-        for name in sorted(self._unawaited_steps):
-            raise InvalidError(f"the step `{name}` has not run: await it")
-        for name in sorted(self._running_steps):
-            raise InvalidError(
-                f"the handler returned while the step `{name}` was running: wait for it"
-            )
+        return self._steps.run(StepWork(self._steps, name, body, work, settle, fails_with))
 
     @property
     def cancelled(self) -> bool:
@@ -319,6 +309,14 @@ class Job:
 
     def _timeout_error(self) -> JobTimeoutError:
         return JobTimeoutError(f"the attempt timed out after {self._timeout:g} s")
+
+    def _as_reported(self, error: Exception) -> Exception:
+        """After the time limit, any error other than an explicit decision counts as the timeout."""
+        if isinstance(error, _EXPLICIT) or not self._has_timed_out():
+            return error
+        timeout = self._timeout_error()
+        timeout.__cause__ = error
+        return timeout
 
     def _keep(self, core: Core, receipt: Json) -> Steps[None]:
         yield from core.keep(self._lease, "/v1/queues:heartbeat", receipt, self._extended)
@@ -546,6 +544,8 @@ class WorkerBase(HasCore):
 
     def _set_result(self, job: Job, value: object) -> None:
         """The work is done, so a value that cannot be stored does not fail the job."""
+        if job._steps.errors:
+            return
         try:
             job._result = encode_result(value)
         except Exception as error:
@@ -567,70 +567,57 @@ class WorkerBase(HasCore):
 
     def _attempt(self, job: Job, call: Handler) -> Steps[bool]:
         """Returns whether `call` has succeeded, and reports any other outcome."""
-        receipt, is_done = _receipt(job), False
+        is_done = False
         try:
-            yield from self._traced_call(job, call)
+            error = yield from self._traced_call(job, call)
         except _Abandoned:
             raise
-        except Exception as error:
-            if job._is_interrupted and not isinstance(error, _EXPLICIT):
-                # The worker has stopped the handler, so the attempt does not count.
-                self._core.deliver_later(*_put_back(job))
-                return False
-            if release := _release(error, job):
-                yield from self._report(job, _RELEASE, release)
-                return False
-            reason = "cancelled" if job._cancel_requested else _describe(error)
-            nack: Json = {**receipt, "reason": reason, "dead": _is_final(error, job)}
-            if isinstance(error, Retry) and error._delay_ms is not None:
-                nack["delay_ms"] = error._delay_ms
-            if isinstance(error, JobTimeoutError) and job._scope.is_abandoned:
-                nack["abandoned"] = True
-            yield from self._report(job, "/v1/queues:nack", nack)
         except BaseException:
             if job._exits:
                 # Count `sys.exit` as a failed attempt, as in `Worker._handle`.
-                nack = {**receipt, "reason": "the handler has called sys.exit"}
-                self._core.deliver_later("/v1/queues:nack", nack)
+                nack = {**_receipt(job), "reason": "the handler has called sys.exit"}
+                self._core.deliver_later(_NACK, nack)
             else:
                 # The handler was stopped from outside, so the attempt does not count.
                 self._core.deliver_later(*_put_back(job))
             raise
         else:
-            self._unreported[job], is_done = _ack(job), True
+            if error is None:
+                self._unreported[job] = _ack(job)
+                is_done = True
+            elif job._is_interrupted and not isinstance(error, _EXPLICIT):
+                # The worker has stopped the handler, so the attempt does not count.
+                self._core.deliver_later(*_put_back(job))
+            elif release := _release(error, job):
+                yield from self._report(job, _RELEASE, release)
+            else:
+                yield from self._report(job, _NACK, _nack(error, job))
         finally:
             if not is_done:
                 job._lease.end("this worker is done with it")
         return is_done
 
-    def _traced_call(self, job: Job, call: Handler) -> Steps[None]:
+    def _traced_call(self, job: Job, call: Handler) -> Steps[Optional[Exception]]:
         try:
             with job._span.current():
-                yield from self._call(job, call)
+                error = yield from self._call(job, call)
         except _Abandoned:
             raise  # The thread that has taken over ends the span.
-        except BaseException as error:
-            job._span.end(error)
+        except BaseException as interruption:
+            job._span.end(interruption)
             raise
-        job._span.end()
+        job._span.end(error)
+        return error
 
-    def _call(self, job: Job, call: Handler) -> Steps[None]:
-        """Calls `call`, and publishes its error. After the time limit, any error other than an
-        explicit decision counts as the timeout."""
+    def _call(self, job: Job, call: Handler) -> Steps[Optional[Exception]]:
+        """Calls `call`. Publishes and returns the error that ends the attempt, if any."""
         self._running.add(job)
         try:
-            yield Do(lambda: call(job))
-            if job._scope.saw_cancellation:
-                job.check()
-                raise LostError(f"the handler of job {job.id} returned after it was asked to stop")
-        except Exception as error:
-            if isinstance(error, _EXPLICIT) or not job._has_timed_out():
+            raised = yield from _error_of(job, call)
+            error = job._steps.error_to_report(raised, lambda one: _release(one, job))
+            if error is not None:
                 yield from self._publish_error(error, job)
-                raise
-            timeout = job._timeout_error()
-            timeout.__cause__ = error
-            yield from self._publish_error(timeout, job)
-            raise timeout from error
+            return error
         finally:
             # Update `_quiet_since` first, or `run` could see no running handler and return before
             # the job's outcome is reported.
@@ -653,8 +640,8 @@ class WorkerBase(HasCore):
         if hook is not None:
             try:
                 has_run((yield Do(lambda: hook(error, job))))
-            except (Exception, SystemExit):
-                log.exception("on_error of the worker of `%s` has failed", self._name)
+            except (Exception, SystemExit, AttemptEnded) as failure:
+                log_error(failure, "on_error of the worker of `%s` has failed", self._name)
 
     def _report(self, job: Job, path: str, body: Json) -> Steps[None]:
         """Reports the outcome of a job, even after the worker has stopped."""
@@ -709,16 +696,64 @@ def _put_back(job: Job) -> Tuple[str, Json]:
     return _RELEASE, {**_receipt(job), "stopping": True}
 
 
-def _is_final(error: Exception, job: Job) -> bool:
-    """Whether no attempt can succeed."""
-    return isinstance(error, Reject) or any(one in job._final_errors for one in with_causes(error))
+def _error_of(job: Job, call: Handler) -> Steps[Optional[Exception]]:
+    """Returns the handler's error. Raises only what ends the worker's thread or task."""
+    try:
+        yield Do(lambda: call(job))
+        if job._scope.saw_cancellation:
+            job.check()
+            raise LostError(f"the handler of job {job.id} returned after it was asked to stop")
+        return None
+    except (_Abandoned, *_EXITS):
+        raise
+    except BaseException as raised:
+        error = readable(raised)
+        if isinstance(error, asyncio.CancelledError) and asyncio._get_running_loop():
+            raise
+        if not isinstance(error, Exception):
+            error = RuntimeError(f"the handler was interrupted by {describe(raised)}")
+            error.__cause__ = raised
+        return job._as_reported(error)
+
+
+def _nack(error: Exception, job: Job) -> Json:
+    is_final = job._steps.is_final(error)
+    hint = _hint(error, job) if is_final else ""
+    reason = "cancelled" if job._cancel_requested else _describe(error, hint)
+    nack = {**_receipt(job), "reason": reason, "dead": is_final}
+
+    for one in with_causes(error, contexts=False):
+        if isinstance(one, RetryableError) and not is_final:
+            # A subclass may use the name `delay` for something else.
+            with contextlib.suppress(TypeError, InvalidError):
+                if one.delay is not None:
+                    nack["delay_ms"] = milliseconds(one.delay, "delay")
+            break
+
+    if isinstance(error, JobTimeoutError) and job._scope.is_abandoned and not job._steps.errors:
+        nack["abandoned"] = True
+    return nack
+
+
+def _hint(error: Exception, job: Job) -> str:
+    """A plain retry of the dead job would only meet its stored failure again."""
+    failure = job._steps.uncaught_failure(error)
+    if failure is None:
+        return ""
+
+    # The text of a group or a wrapper may not mention the failure.
+    cause = "" if str(failure) in message_of(error) else f"; {str(failure)[:200]}"
+    return (
+        f"{cause}; to run the step again, use `tenure once delete {shlex.quote(failure.key)}`, "
+        f"and then `tenure job retry {job.id}`"
+    )
 
 
 def _snooze(error: Exception, job: Job) -> Optional[Snooze]:
     """The snooze that the error is, wraps or groups, unless another decision overrides it."""
     if isinstance(error, Snooze):
         return error
-    if isinstance(error, _EXPLICIT) or _is_final(error, job):
+    if isinstance(error, _EXPLICIT) or job._steps.is_final(error):
         return None
     # A bug in an `except Snooze` block must not snooze the job silently forever.
     return next((it for it in with_causes(error, contexts=False) if isinstance(it, Snooze)), None)
@@ -731,7 +766,7 @@ def _release(error: Exception, job: Job) -> Optional[Json]:
     if snooze := _snooze(error, job):
         delay = {} if snooze.delay is None else {"delay_ms": milliseconds(snooze.delay, "delay")}
         return {**_receipt(job), **delay}
-    if isinstance(error, JobTimeoutError) or _is_final(error, job):
+    if isinstance(error, JobTimeoutError) or job._steps.is_final(error):
         return None
     for one in with_causes(error):
         if isinstance(one, StoreUnavailableError):
@@ -751,16 +786,20 @@ def _abandon(job: Job) -> NoReturn:
 
 
 def _log_failure(error: BaseException, job: Job) -> None:
-    level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
+    level = logging.WARNING if isinstance(error, RetryableError) else logging.ERROR
     message = "job %s of `%s` has failed in attempt %d of %d"
-    log.log(level, message, job.id, job.queue, job.attempt, job.max_attempts, exc_info=error)
+    log_error(error, message, job.id, job.queue, job.attempt, job.max_attempts, level=level)
 
 
-def _describe(error: Exception) -> str:
+def _describe(error: Exception, hint: str) -> str:
     if isinstance(error, JobTimeoutError):
-        return str(error)
-    location = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
-    return describe(error, 1000 - len(location)) + location.encode(errors="replace").decode()
+        return str(error) + hint
+
+    location = "" if isinstance(error, (RetryableError, Reject)) else _origin(error)[:200]
+    suffix = (location + hint).encode(errors="replace")
+    # Shorten the message, because the server would cut off the hint.
+    message = describe(error, REASON_BYTES_MAX).encode()[: max(REASON_BYTES_MAX - len(suffix), 0)]
+    return message.decode(errors="ignore") + suffix.decode()
 
 
 def _origin(error: Exception) -> str:
@@ -788,11 +827,14 @@ class Worker(WorkerBase):
         try:
             _databases.close_old()
             _databases.close_broken()
-            with job._scope.running():
-                result = has_run(self._handlers[job.queue](job))
-                job._check_steps_ended()
+            with job._scope:
+                try:
+                    result = has_run(self._handlers[job.queue](job))
+                    job._steps.check_awaited()
+                finally:
+                    job._steps.wait()
                 self._set_result(job, result)
-            is_done = not job._scope.saw_cancellation
+            is_done = not (job._scope.saw_cancellation or job._steps.errors)
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
             # after another.
@@ -954,10 +996,17 @@ class AsyncWorker(WorkerBase):
     async def _run(self, job: Job) -> None:
         job._is_async = True
         try:
-            with job._scope.running():
-                result = self._handlers[job.queue](job)
-                result = has_run(await result if inspect.isawaitable(result) else result)
-            job._check_steps_ended()
+            with job._scope:
+                try:
+                    result = self._handlers[job.queue](job)
+                    result = has_run(await result if inspect.isawaitable(result) else result)
+                    job._steps.check_awaited()
+                except _EXITS:
+                    raise
+                except BaseException:
+                    await job._steps.wait_async()
+                    raise
+                await job._steps.wait_async()
             self._set_result(job, result)
         except SystemExit as error:
             # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.

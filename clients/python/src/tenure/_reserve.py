@@ -26,7 +26,7 @@ from ._errors import (
 from ._keys import Id, id_text, key_fields
 from ._lease import WorkLease, now
 from ._requests import Request
-from ._scope import current_scope
+from ._scope import current_scope, current_work
 from ._session import TTL, process
 from ._steps import Handle, HasCore, Pause, Steps, awaiting, blocking
 
@@ -159,6 +159,8 @@ def confirm(hold: ReservationBase) -> Steps[None]:
     """Makes the reservation final, unless it already is. Raises `FencedError` if the hold has
     expired or was cancelled. The units may be paid for by now, so this waits until a server
     responds. If it is interrupted, retries continue in the background."""
+    current_work().check()
+
     core, lease = hold._core, hold._lease
     hold._is_confirming = lease.is_reporting = True
     # All tries share a request id, because the server remembers that longer than an ended hold.
@@ -281,6 +283,7 @@ def _ttl(extension: Json) -> int:
 
 
 def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Steps[H]:
+    current_work().check()
     current_scope().check()
     if wait:
         body = {**body, "wait_ms": milliseconds(wait, "wait")}

@@ -62,7 +62,7 @@ class Response:
 
 def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, Response]:
     """Returns two forms of a stored response: one for the middleware, and one for the client."""
-    response = _valid_response(stored["result"])
+    response = _valid_response(stored["result"], 500 if stored.get("failed") else 200)
     headers = response.headers
     headers.append(("idempotent-replayed", "true"))
     headers.append(("age", str(int(stored["finished_ms"]) // 1000)))
@@ -84,9 +84,9 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, R
     return plain, response if is_accepted else plain
 
 
-def _valid_response(result: Json) -> Response:
+def _valid_response(result: Json, default_status: int) -> Response:
     """An operator can store any result, and web servers drop the connection if it is not HTTP."""
-    status = result["status"] if 200 <= result["status"] <= 599 else 200
+    status = result["status"] if 200 <= result["status"] <= 599 else default_status
     headers = [
         (one["name"], one["value"].strip(" \t"))
         for one in result["headers"]

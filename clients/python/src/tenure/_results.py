@@ -13,11 +13,13 @@ import json
 from typing import Any, Dict, List, Optional, Tuple
 
 from ._core import Json, payload, read_payload
-from ._errors import InvalidError
+from ._errors import InvalidError, describe
 
 # The size of the largest result that the server stores.
 RESULT_BYTES_MAX = 256 << 10
 JSON, BYTES = "application/json", "application/octet-stream"
+# The result of a step that was decided without a value.
+NO_VALUE: Json = {"headers": [{"name": "Tenure-Value", "value": "none"}]}
 
 
 def encode(value: object) -> Tuple[Json, Optional[str]]:
@@ -25,17 +27,51 @@ def encode(value: object) -> Tuple[Json, Optional[str]]:
     try:
         body, content_type = _serialize(value)
     except Exception as error:
-        return _not_retained(b""), f"JSON cannot hold it ({error})"
+        return _not_retained(b""), f"JSON cannot hold it ({describe(error)})"
     if len(body) > RESULT_BYTES_MAX:
         return _not_retained(body), f"it has {len(body)} bytes, and at most 256 KiB are stored"
     headers = [{"name": "Content-Type", "value": content_type}] if content_type else []
     return {**payload("body", body), "headers": headers}, None
 
 
+def encode_exactly(value: object) -> Tuple[Json, Optional[str]]:
+    """Like `encode`, but only for a value that comes back with the same types."""
+    try:
+        if type(value) is not bytes:
+            _check_types(value)
+    except (TypeError, RuntimeError) as error:  # A cycle raises `RecursionError`.
+        return _not_retained(b""), str(error)
+
+    if value == "":
+        # Without a header, the server would take this for a decision without a value.
+        return {"headers": [{"name": "Content-Type", "value": "text/plain"}]}, None
+    return encode(value)
+
+
+def _check_types(value: object) -> None:
+    if type(value) is dict:
+        if any(type(key) is not str for key in value):
+            raise TypeError("JSON cannot hold a dict whose keys are not text")
+        _check_types(list(value.values()))
+    elif type(value) is list:
+        for item in value:
+            _check_types(item)
+    elif value is not None and type(value) not in (str, int, float, bool):
+        raise TypeError(f"JSON cannot hold the type {type(value).__name__}")
+
+
+def headers_of(result: Json) -> Dict[str, str]:
+    return {header["name"].lower(): header["value"] for header in result["headers"]}
+
+
+def lacks_value(result: Json) -> bool:
+    return headers_of(result).get("tenure-value") == "none"
+
+
 def decode(result: Json) -> Any:
     """Returns the value of a stored result."""
     body = read_payload(result, "body")
-    headers = {header["name"].lower(): header["value"] for header in result["headers"]}
+    headers = headers_of(result)
     content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
     if content_type == BYTES:
         return body

@@ -1,16 +1,84 @@
-"""The link between a job's handler and the leases that it takes.
+"""The link between a job's handler and the calls that it makes.
 
-Leases find their handler through a context variable. Tasks and `asyncio.to_thread` inherit it, but
+Calls find their handler through context variables. Tasks and `asyncio.to_thread` inherit them, but
 a thread that the handler starts by itself usually does not.
+
+The handler and the work of each step or `once` are nested scopes. A step's error ends the scopes
+that enclose it, and the client then refuses their changes. Work beside that step can still finish.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 from contextvars import ContextVar
-from typing import Iterator
+from typing import Any, Awaitable, Callable, Generic, Iterator, Mapping, Optional, TypeVar
 
-from ._errors import LostError
+from ._errors import AttemptEnded, LostError, describe
+
+T = TypeVar("T")
+
+# The calls that an ended scope may still make.
+_ALWAYS_ALLOWED = re.compile(
+    r"""
+    [^:]* | .*:(get|range|history|watch|poll)    # Reads.
+    | .*:(heartbeat|renew|extend|cancel-wait)    # Keeping a lease, or giving it up.
+    | /v1/(locks:release|sessions:end|reservations:cancel|services:(drain|deregister))
+    | /v1/idempotency:(complete|fail|checkpoint) # Reports of work that has begun.
+    """,
+    re.VERBOSE,
+)
+
+
+class Binding(Generic[T]):
+    """Sets a context variable during a `with` block. A `contextmanager` would assign to the
+    traceback of an error, which fails for a frozen dataclass."""
+
+    def __init__(self, variable: ContextVar[T], value: T) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(self._value)
+
+    def __exit__(self, *error: object) -> None:
+        # The garbage collector closes an abandoned task in another context.
+        with contextlib.suppress(ValueError):
+            self._variable.reset(self._token)
+
+
+class WorkScope:
+    """A handler, or the work of a step or of `once`."""
+
+    def __init__(self, parent: Optional[WorkScope] = None) -> None:
+        self._parent = parent
+        self.has_returned = False
+        self.error: Optional[Exception] = None
+        """The error of a step that has ended this scope."""
+
+    def current(self) -> Binding[WorkScope]:
+        return Binding(_current_work, self)
+
+    def enclosing(self) -> Iterator[WorkScope]:
+        """Yields this scope, and then the scopes around it."""
+        scope: Optional[WorkScope] = self
+        while scope is not None:
+            yield scope
+            scope = scope._parent
+
+    def end(self, error: Exception) -> None:
+        for scope in self.enclosing():
+            if scope.error is None:
+                scope.error = error
+
+    def check(self) -> None:
+        """Raises `AttemptEnded` if code in this scope may no longer change anything."""
+        for scope in self.enclosing():
+            if scope.error is not None:
+                raise AttemptEnded(describe(scope.error)) from scope.error
+            # A task that outlives its work belongs to the scope around it.
+            if not scope.has_returned:
+                return
 
 
 class HandlerScope:
@@ -22,17 +90,17 @@ class HandlerScope:
         """Its leases expire. They are not released, because it may still be using them."""
         self.saw_cancellation = False
         """It may have given up halfway, so returning does not complete its job."""
+        self.work = WorkScope()
+        self.before_async_call: Optional[Callable[[], Awaitable[None]]] = None
 
-    @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
-        token = _current.set(self)
-        try:
-            yield
-        finally:
-            self.has_ended = True
-            # The garbage collector closes an abandoned task in another context.
-            with contextlib.suppress(ValueError):
-                _current.reset(token)
+    def __enter__(self) -> None:
+        self._bindings = contextlib.ExitStack()
+        self._bindings.enter_context(Binding(_current, self))
+        self._bindings.enter_context(self.work.current())
+
+    def __exit__(self, *error: object) -> None:
+        self.has_ended = True
+        self._bindings.close()
 
     def check(self) -> None:
         if self.is_abandoned:
@@ -43,7 +111,30 @@ class HandlerScope:
 # The scope of all code outside of handlers. It never ends, and is never abandoned.
 NO_HANDLER = HandlerScope()
 _current: ContextVar[HandlerScope] = ContextVar("tenure.handler", default=NO_HANDLER)
+_current_work: ContextVar[WorkScope] = ContextVar("tenure.work", default=NO_HANDLER.work)
 
 
 def current_scope() -> HandlerScope:
     return _current.get()
+
+
+def current_work() -> WorkScope:
+    return _current_work.get()
+
+
+def check_call(path: str, body: Mapping[str, Any]) -> None:
+    """Raises `AttemptEnded` instead of a change from an ended scope. Every call passes here.
+
+    Code that repeats or undoes an interrupted call in the background must also check before that
+    call, or it would send what was refused."""
+    try:
+        current_work().check()
+    except AttemptEnded:
+        if not (_ALWAYS_ALLOWED.fullmatch(path) or _releases_lock(path, body)):
+            raise
+
+
+def _releases_lock(path: str, body: Mapping[str, Any]) -> bool:
+    if path != "/v1/txn:run" or body.keys() - {"request"} != {"then"}:
+        return False
+    return all(operation.keys() <= {"lock_release", "session_end"} for operation in body["then"])

@@ -27,7 +27,7 @@ from ._errors import (
     UnknownError,
 )
 from ._lease import Lease, PendingLease, now
-from ._scope import current_scope
+from ._scope import current_scope, current_work
 from ._steps import HasCore, Pause, Steps, awaiting, blocking
 
 TTL = 15.0
@@ -93,6 +93,7 @@ def process() -> str:
 
 
 def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Steps[S]:
+    current_work().check()
     current_scope().check()
     id = _new_id()
     body = {

@@ -22,10 +22,14 @@ from ._errors import (
     NeedsReconcileError,
     NotFoundError,
     TenureError,
+    log_error,
 )
+from ._failures import encode_failure
 from ._steps import Steps
 
 log = logging.getLogger("tenure")
+
+_NO_RESULT = object()
 
 
 @dataclass(frozen=True)
@@ -40,17 +44,37 @@ class UnknownAttempt:
     """The error or status that ended the attempt. Empty if its process died or lost contact. If a
     restore may have lost an attempt, it is "the cluster was restored from a backup"."""
     age: float
-    """Seconds since the attempt began, or since the restore if it began before that."""
+    """Seconds since the attempt ended: it reported its error, or its lease expired. If a restore
+    came later, the age counts from the restore."""
 
 
 @dataclass(frozen=True)
 class Done:
     """A decision of `settle`: the work was done, with this result. For a request, the result is the
-    response body: text, bytes or a JSON value. `once` ignores `status` and `headers`."""
+    response body: text, bytes or a JSON value. `once` ignores `status` and `headers`.
 
-    result: object = None
+    Without a result, a step returns a placeholder, as for a value that cannot be stored."""
+
+    result: object = _NO_RESULT
     status: int = 200
     headers: Mapping[str, str] = field(default_factory=dict)
+    has_result: bool = field(default=True, init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.result is _NO_RESULT:
+            vars(self).update(result=None, has_result=False)
+
+
+@dataclass(frozen=True)
+class Failed:
+    """A decision of `settle`: the work has failed for good, and every caller gets `FailedError`.
+    `error` is an exception or a message. For a request, use `Done` with a status instead."""
+
+    error: Union[BaseException, str]
+    type: str = ""
+    """By default, the class name of the exception."""
+    code: str = ""
+    """By default, the `code` of the exception."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +89,7 @@ class Undecided:
     """A decision of `settle`: the outcome stays unknown, and the next call asks again."""
 
 
-Decision = Union[Done, NotDone, Undecided]
+Decision = Union[Done, Failed, NotDone, Undecided]
 SettleResult = Union[Decision, Awaitable[Decision]]
 
 
@@ -82,19 +106,28 @@ class Settler:
 
     ask: Callable[[UnknownAttempt], Steps[object]]
     encode: Callable[[Done], Json]
+    can_fail: bool = True
 
     def decide(self, attempt: UnknownAttempt) -> Steps[Json]:
-        """Returns the decision as the field `complete` or `release`, or no field if undecided."""
+        """Returns the decision as the field `complete`, `fail` or `release`, or else no field."""
         try:
             decision = yield from self.ask(attempt)
             if isinstance(decision, Done):
                 return {"complete": self.encode(decision)}
+            if isinstance(decision, Failed):
+                if not self.can_fail:
+                    raise InvalidError(
+                        "Failed cannot settle a request: return Done(body, status) instead"
+                    )
+                return {"fail": encode_failure(decision.error, decision.type, decision.code)}
             if isinstance(decision, NotDone):
                 return {"release": True}
             if not isinstance(decision, Undecided):
-                raise InvalidError("settle must return Done(result), NotDone() or Undecided()")
-        except Exception:
-            log.exception("settle has failed, so the outcome of `%s` stays unknown", attempt.key)
+                raise InvalidError(
+                    "settle must return Done(result), Failed(error), NotDone() or Undecided()"
+                )
+        except Exception as error:
+            log_error(error, "settle has failed, so the outcome of `%s` stays unknown", attempt.key)
         return {}
 
     def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Steps[bool]:

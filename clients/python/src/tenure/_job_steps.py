@@ -1,0 +1,391 @@
+"""The steps of a job. A handler continues after a step only if its outcome is stored.
+
+That outcome is a value or a declared failure. Any other error ends the attempt, because the handler
+would otherwise act on a guess, and the next attempt might guess differently. Three things enforce
+this, each for the handlers that get past the previous one:
+
+- The step raises `AttemptEnded`, which `except Exception` does not catch.
+- The client refuses further changes from the handler: see `_scope.py`.
+- The worker reports the step's error, whatever the handler returns or raises.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import logging
+import shlex
+import time
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Callable,
+    Coroutine,
+    Dict,
+    List,
+    NoReturn,
+    Optional,
+    Set,
+    TypeVar,
+    cast,
+)
+
+from ._causes import readable, with_causes
+from ._core import Json, named
+from ._errors import (
+    AttemptEnded,
+    FailedError,
+    FencedError,
+    InvalidError,
+    LostError,
+    RefusedError,
+    Reject,
+    RetryableError,
+    UnavailableError,
+    UnknownError,
+    describe,
+    refused,
+)
+from ._failures import is_catch_all
+from ._once import Once, Work, run_once
+from ._results import NO_VALUE, encode_exactly, lacks_value
+from ._scope import WorkScope, current_work
+from ._settle import Done
+from ._steps import Steps
+from ._threads import mutex
+
+if TYPE_CHECKING:
+    from ._queue import Job
+
+log = logging.getLogger("tenure")
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+# How often a worker checks on steps that have outlived their handler.
+POLL_PAUSE = 0.01
+
+# Called between the work of a step and its report. `tenure.testing` sets it during a test.
+after_work: Optional[Callable[[StepWork], None]] = None
+
+
+class JobSteps:
+    """The steps of one attempt. They may run in several threads or tasks."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self.errors: List[Exception] = []
+        """The errors that have ended the attempt, oldest first."""
+        self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
+        self._used: Set[str] = set()
+        self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
+        self._failures: List[FailedError] = []
+        self._missing_values: List[Exception] = []
+        self._interruptions: List[Exception] = []
+        self._is_closed = False
+        self._mutex = mutex()
+
+    def run(self, step: StepWork) -> Any:
+        """Returns the step's value, or a coroutine in an async worker."""
+        core = self._job._core
+        step.scope = WorkScope(self._calling_scope())
+        if not self._job._is_async:
+            return core.run(self._run(step), "step")
+
+        self._job._scope.before_async_call = self._await_cancellations
+        coroutine = core.run_async(self._run(step), "step")
+        self._unstarted[step] = coroutine
+        return coroutine
+
+    def _run(self, step: StepWork) -> Steps[Any]:
+        self._unstarted.pop(step, None)
+        try:
+            self._admit(step)
+            outcome = yield from run_once(self._job._core, step, until=0)
+        except BaseException as error:
+            step.end_attempt(error)
+            if issubclass(type(error), Exception):
+                step.scope.check()
+            raise
+        finally:
+            self._running.pop(step, None)
+
+        if isinstance(outcome, FailedError):
+            self._failures.append(outcome)
+            raise outcome
+        if outcome._missing is not None:
+            return Placeholder(step.name, lambda: self._miss_value(step))
+        return outcome.result
+
+    def _calling_scope(self) -> WorkScope:
+        """A thread that has lost the handler's context counts as the handler."""
+        handler = self._job._scope.work
+        current = current_work()
+        return current if handler in current.enclosing() else handler
+
+    def _admit(self, step: StepWork) -> None:
+        job = self._job
+        self._calling_scope().check()
+        # The server checks the lease, which may have survived an outage.
+        if job._has_timed_out() or job._cancel_requested:
+            job.check()
+
+        with self._mutex:
+            if self._is_closed:
+                raise LostError(f"the step `{step.name}` cannot begin: its handler has ended")
+            if step.name in self._used:
+                raise InvalidError(
+                    f"the step `{step.name}` is used twice: give each step its own name"
+                )
+            self._used.add(step.name)
+            self._running[step] = asyncio.current_task() if job._is_async else None
+
+    # Ending the attempt.
+
+    def record(self, step: StepWork, error: BaseException) -> None:
+        """Ends the attempt because of an error of this step."""
+        error = readable(error)
+        if isinstance(error, (UnavailableError, UnknownError)):
+            named(error, "step")
+        if isinstance(error, RefusedError) and not step.has_begun:
+            error = self._interpret_refusal(step, error)
+
+        if isinstance(error, AttemptEnded) and self.errors:
+            step.scope.end(self.errors[0])
+            return
+
+        if isinstance(error, Exception):
+            reported = self._job._as_reported(error)
+        else:
+            reported = self._job._as_reported(self._interruption(step, error))
+            self._interruptions.append(reported)
+        self.errors.append(reported)
+        step.scope.end(reported)
+
+    async def _await_cancellations(self) -> None:
+        """`task.cancel()` returns before its step notices. The handler must not undo that step in
+        the meantime, so its next call waits here."""
+        while any(_is_being_cancelled(*running) for running in self._running.copy().items()):
+            await asyncio.sleep(POLL_PAUSE)
+
+        # A step that is cancelled before its first line never notices.
+        for step, coroutine in self._unstarted.copy().items():
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED:
+                step.end_attempt(asyncio.CancelledError())
+
+    def _interpret_refusal(self, step: StepWork, error: RefusedError) -> Exception:
+        """Applies the refusal of a begin to the job, and returns the error to report."""
+        job = self._job
+        if error.code in ("QUOTA", "RATE_LIMITED"):
+            error.facts = {**error.facts, "step": step.name}
+        elif error.code == "CANCELLED":
+            job._cancel_requested = True
+            job._stop()
+            return LostError(f"job {job.id} is cancelled")
+        elif isinstance(error, FencedError):
+            job._lease.end(str(error))
+            return LostError(f"job {job.id} is lost: {error}")
+        return error
+
+    def _interruption(self, step: StepWork, cause: BaseException) -> Exception:
+        kind = LostError if self._job._scope.saw_cancellation else RuntimeError
+        error = kind(f"the step `{step.name}` was interrupted by {describe(cause)}")
+        error.__cause__ = cause
+        return error
+
+    def _miss_value(self, step: StepWork) -> NoReturn:
+        reason = f", because {step.unstorable}" if step.unstorable else ""
+        detail = (
+            f"the step `{step.name}` is done, but its value was not stored{reason}: supply it with "
+            f"`tenure once reconcile {shlex.quote(step.key)} complete --body VALUE`, "
+            f"and continue with `tenure job retry {self._job.id}`"
+        )
+        error = refused({"code": "RESULT_NOT_RETAINED", "detail": detail})
+        self._missing_values.append(error)
+        self.end_attempt(error)
+
+    def end_attempt(self, error: Exception) -> NoReturn:
+        """Ends the attempt from the calling code."""
+        self.errors.append(error)
+        self._calling_scope().end(error)
+        raise AttemptEnded(describe(error)) from error
+
+    # After the handler.
+
+    def check_awaited(self) -> None:
+        """Raises if the handler has returned without the outcome of a step."""
+        for step in self._unstarted.copy():
+            raise InvalidError(f"the step `{step.name}` has not run: await it")
+
+        # `asyncio.gather` raises the first failure without waiting for the other steps.
+        if self._failures:
+            return
+        for step in self._running.copy():
+            raise InvalidError(
+                f"the handler returned while the step `{step.name}` was running: wait for it"
+            )
+
+    def wait(self) -> None:
+        """Waits until the running steps are stored, or the worker gives up the job."""
+        while not self._try_close():
+            time.sleep(POLL_PAUSE)
+
+    async def wait_async(self) -> None:
+        """Like `wait`. If the worker cancels the handler, its remaining steps are cancelled."""
+        try:
+            while not self._try_close():
+                await asyncio.sleep(POLL_PAUSE)
+        except asyncio.CancelledError:
+            for task in filter(None, self._running.copy().values()):
+                task.get_loop().call_soon_threadsafe(task.cancel)
+            await self.wait_async()
+            raise
+
+    def _try_close(self) -> bool:
+        is_given_up = self._job._is_interrupted or self._job._scope.is_abandoned
+        with self._mutex:
+            self._is_closed = is_given_up or not self._running
+            return self._is_closed
+
+    def error_to_report(
+        self, raised: Optional[Exception], only_waits: Callable[[Exception], object]
+    ) -> Optional[Exception]:
+        """Chooses between the errors of the steps and the one that the handler has `raised`."""
+        # A failure outranks a wait, or it could repeat forever beside a step that snoozes.
+        own = [error for error in self.errors if not _is_among(error, self._interruptions)]
+        if own:
+            return next((error for error in own if not only_waits(error)), own[0])
+
+        # Interruptions come last, because a task group cancels its steps when one of them fails.
+        if raised is not None and self.uncaught_failure(raised):
+            return raised
+        return self.errors[0] if self.errors else raised
+
+    def is_final(self, error: Exception) -> bool:
+        """Whether no attempt can get past the error that this one reports."""
+        if _is_among(error, self.errors):
+            return _is_among(error, self._missing_values)
+        return isinstance(error, Reject) or self.uncaught_failure(error) is not None
+
+    def uncaught_failure(self, error: Exception) -> Optional[FailedError]:
+        """The stored failure that the error is, wraps or groups. Its context does not count: an
+        outage inside `except FailedError` deserves another attempt."""
+        for one in with_causes(error, contexts=False):
+            if isinstance(one, FailedError) and one in self._failures:
+                return one
+        return None
+
+
+def _is_being_cancelled(step: StepWork, task: Optional[asyncio.Task[Any]]) -> bool:
+    """Whether a cancellation may be about to end the caller's scope. It may also be a timeout
+    inside the work, which the work handles itself."""
+    _, *around = step.scope.enclosing()
+    if current_work() not in around or task is asyncio.current_task():
+        return False
+    return bool(getattr(task, "cancelling", lambda: 0)())  # Since Python 3.11.
+
+
+def _is_among(error: Exception, errors: List[Exception]) -> bool:
+    """`in` would call the error's `__eq__`."""
+    return any(error is one for one in errors)
+
+
+def ends_attempt_if_misused(step: F) -> F:
+    """Keeps a handler from taking a wrong argument of `Job.step` for a failure of the work."""
+
+    @functools.wraps(step)
+    def checked(job: Job, *args: Any, **options: Any) -> Any:
+        try:
+            return step(job, *args, **options)
+        except FailedError:
+            raise
+        except Exception as error:
+            job._steps.end_attempt(error)
+
+    return cast(F, checked)
+
+
+class StepWork(Work):
+    """How the work of a step differs from that of `once`."""
+
+    def __init__(self, steps: JobSteps, name: str, *work: Any) -> None:
+        super().__init__(*work)
+        self.steps = steps
+        self.name = name
+        self.unstorable: Optional[str] = None
+        """Why the value could not be stored, if this attempt has tried."""
+
+    def declares(self, error: BaseException) -> bool:
+        return issubclass(type(error), Reject) or super().declares(error)
+
+    def after_call(self) -> None:
+        if after_work is not None:
+            after_work(self)
+
+    def end_attempt(self, error: BaseException) -> None:
+        if self.scope.error is None:
+            self.steps.record(self, error)
+
+    def log_undeclared(self, error: BaseException, doubt: Optional[str]) -> None:
+        kind = type(error)
+        if issubclass(kind, RetryableError) or not issubclass(kind, Exception):
+            return
+
+        if doubt:
+            advice = f"fails_with cannot declare this error, because {doubt}"
+        else:
+            option = "a function that recognises it" if is_catch_all(kind) else kind.__name__
+            advice = f"If it proves that the work has failed, declare it with fails_with={option}"
+        message = "the step `%s` raised %s, so its outcome is unknown and the attempt ends. %s"
+        log.warning(message, self.name, kind.__name__, advice)
+
+    def encode(self, value: object) -> Json:
+        stored, self.unstorable = encode_exactly(value)
+        return stored
+
+    def encode_decision(self, done: Done) -> Json:
+        return self.encode(done.result) if done.has_result else NO_VALUE
+
+    def replay(self, stored: Json) -> Once:
+        if lacks_value(stored):
+            return self.without_stored_value(None)
+        return super().replay(stored)
+
+    def without_stored_value(self, value: object) -> Once:
+        return Once(missing=refused({"code": "RESULT_NOT_RETAINED"}))
+
+
+class Placeholder:
+    """What a step returns instead of a value that is not stored. Using it ends the attempt."""
+
+    def __init__(self, step: str, on_use: Callable[[], NoReturn]) -> None:
+        vars(self).update(_step=step, _on_use=on_use)
+
+    def __repr__(self) -> str:
+        return f"<the value of the step `{self._step}`, which is not stored>"
+
+    def __getattr__(self, name: str) -> Any:
+        # Debuggers and error trackers probe objects for hooks such as `__sentry_repr__`.
+        if name.startswith("_") and name.endswith("_"):
+            raise AttributeError(name)
+        self._on_use()
+
+    def __deepcopy__(self, memo: object) -> Placeholder:
+        return self
+
+    def _use(self, *args: object, **options: object) -> Any:
+        self._on_use()
+
+
+# Python looks up operators on the class, without asking `__getattr__`.
+_BINARY_OPERATORS = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
+_OTHER_OPERATORS = (
+    "bool str bytes format int float complex index round trunc floor ceil neg pos abs invert hash "
+    "eq ne lt le gt ge len iter next reversed contains getitem setitem delitem setattr delattr "
+    "call enter exit aenter aexit aiter anext fspath reduce_ex"
+)
+for _name in _BINARY_OPERATORS.split():
+    setattr(Placeholder, f"__{_name}__", Placeholder._use)
+    setattr(Placeholder, f"__r{_name}__", Placeholder._use)
+for _name in _OTHER_OPERATORS.split():
+    setattr(Placeholder, f"__{_name}__", Placeholder._use)

@@ -1,0 +1,440 @@
+"""Declared failures, ended attempts and placeholders, in handlers as users write them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import http
+import re
+import shlex
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, Callable, List, Optional
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from conftest import TENURE, Network, Server
+from patience import LONG, SOON, skip, until
+from test_causes import throw
+from test_queue import read_job, working
+from test_steps import both_workers, outcome
+
+if TYPE_CHECKING:
+    from typing_extensions import assert_type
+
+    async def values_keep_their_static_type(job: tenure.Job, untyped: Any) -> None:
+        async def count(step: tenure.Attempt) -> int:
+            return 1
+
+        assert_type(job.step("a", lambda step: step.effect_key), str)
+        assert_type(job.step("b", lambda step: len(job.text), on_unknown="skip"), Optional[int])
+        assert_type(await job.step("c", lambda step: count(step)), int)
+        assert_type(await job.step("d", count, on_unknown="skip"), Optional[int])
+        job.step("e", lambda step: untyped())
+        await job.step("f", lambda step: untyped())
+
+
+DAY = 86400
+
+
+class CardError(Exception):
+    code = "card_declined"
+
+
+def raises(error: BaseException) -> Callable[[tenure.Attempt], None]:
+    return lambda step: throw(error)
+
+
+def death(client: tenure.Client, queue: str, handler: Any, **options: Any) -> Any:
+    """Returns the dead job, with its last error as `error`."""
+    with pytest.raises(tenure.JobFailedError) as raised:
+        outcome(client, queue, handler, **options)
+    return {**read_job(client, raised.value.id), "error": raised.value.last_error}
+
+
+def await_failure(client: tenure.Client, id: str) -> Any:
+    """Returns the job, with its first error as `error`. An undecided step keeps a job alive."""
+    until(lambda: read_job(client, id)["state"] in ("backoff", "dead"), "the failure")
+    job = read_job(client, id)
+    return {**job, "error": job["attempts"][0]["error"]}
+
+
+def first_failure(
+    client: tenure.Client, queue: str, handler: Any, is_async: bool = False, **options: Any
+) -> Any:
+    client.configure_queue(queue, backoff_first=DAY, backoff_max=DAY, visibility=LONG)
+    id = client.enqueue(queue, "").id
+    with working(queue, handler, is_async, **options):
+        return await_failure(client, id)
+
+
+def states(job: Any) -> Any:
+    return {step["name"]: step["state"] for step in job["steps"]}
+
+
+def follow_hint(job: Any) -> None:
+    for command in re.findall("`tenure (.*?)`", job["error"]):
+        subprocess.run([TENURE, *shlex.split(command)], check=True, stdin=subprocess.DEVNULL)
+
+
+def test_every_attempt_gets_the_same_failure(client: tenure.Client, name: str) -> None:
+    seen = []
+
+    def handle(job: tenure.Job) -> None:
+        try:
+            job.step("charge", raises(CardError("\udcff" + "é" * 999)), fails_with=CardError)
+        except tenure.FailedError as error:
+            seen.append((error.step, error.type, error.code, error.message, error.__context__))
+            # An error during the compensation must not make the job dead.
+            assert job.attempt == 2
+
+    outcome(client, name, handle, attempts=2)
+    assert seen == [("charge", "CardError", "card_declined", "?" + "é" * 249, None)] * 2
+
+
+def test_a_step_can_fail_while_a_failure_is_handled(client: tenure.Client, name: str) -> None:
+    async def decline(step: tenure.Attempt) -> None:
+        await asyncio.to_thread(throw, CardError())
+
+    async def handle(job: tenure.Job) -> None:
+        try:
+            await job.step("first card", decline, fails_with=CardError)
+        except tenure.FailedError:
+            with pytest.raises(tenure.FailedError, match="second card"):
+                await job.step("second card", decline, fails_with=CardError)
+
+    outcome(client, name, handle, is_async=True)
+
+
+def test_the_hint_runs_a_failed_step_again(client: tenure.Client, name: str) -> None:
+    work = Mock(side_effect=[tenure.Reject(CardError("é" * 999)), "paid"])
+
+    def handle(job: tenure.Job) -> Any:
+        return job.step("ada's card", work)
+
+    job = death(client, name, handle, attempts=5)
+    assert job["attempt"] == 1
+    assert "has failed: CardError: é" in job["error"]
+
+    follow_hint(job)
+    with working(name, handle, False):
+        assert client.job_result(job["id"], wait=SOON) == "paid"
+
+
+@pytest.mark.parametrize("call", ["step", "once"])
+@pytest.mark.parametrize("kind", [tenure.Reject, CardError])
+def test_a_nested_failure_says_nothing_about_its_step(
+    client: tenure.Client, name: str, call: str, kind: Any
+) -> None:
+    def handle(job: tenure.Job) -> None:
+        nested: Any = job.step if call == "step" else client.once
+
+        def work(step: tenure.Attempt) -> None:
+            nested(name, raises(kind()), on_unknown="retry")
+
+        job.step("outer", work, on_unknown="retry", fails_with=CardError)
+
+    job = death(client, name, handle, attempts=2)
+    assert job["attempt"] == 2
+    assert states(job)["outer"] != "failed"
+
+
+def test_work_that_hides_a_nested_error_is_not_stored(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> None:
+        def work(step: tenure.Attempt) -> None:
+            with contextlib.suppress(BaseException):
+                job.step("inner", raises(TimeoutError()))
+
+        job.step("outer", lambda step: client.once(name, work))
+
+    assert states(first_failure(client, name, handle))["outer"] == "needs-reconcile"
+    with pytest.raises(tenure.NeedsReconcileError):
+        client.once(name, print)
+
+
+def test_misuse_ends_the_attempt_before_the_step_begins(client: tenure.Client, name: str) -> None:
+    declarations = [Exception, OSError, (CardError, TimeoutError), tenure.HeldError, "a", bool, id]
+    mistakes: List[Any] = [{"work": print, "fails_with": one} for one in declarations]
+    mistakes += [{"work": "receipt"}, {"work": lambda: None}, {"work": print, "retries": 3}]
+
+    def handle(job: tenure.Job) -> None:
+        with contextlib.suppress(Exception):
+            job.step("charge", **mistakes[job.attempt - 1])
+
+    client.configure_queue(name, backoff_first=0.01, backoff_max=0.01)
+    assert death(client, name, handle, attempts=len(mistakes))["steps"] == []
+
+
+def test_an_ended_handler_can_only_read_and_release(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    pool = client.pool(name)
+    pool.create(2)
+    pool.take("sold")
+    finished = []
+
+    def handle(job: tenure.Job) -> None:
+        with client.lock(name, ttl=LONG), client.reserve(name, ttl=LONG) as hold:
+            with contextlib.suppress(BaseException):
+                job.step("charge", raises(TimeoutError()))
+            network.requests.clear()
+
+            changes: List[Callable[[], object]] = [
+                hold.confirm,
+                client.session,
+                client.lock("other").acquire,
+                lambda: pool.give_back("sold"),
+                lambda: client.reserve(name),
+                lambda: client.once(name, print),
+                lambda: client.read("kv:put", {"key": name}),
+                lambda: client.transaction(tenure.Transaction().put(name, "")),
+                lambda: ThreadPoolExecutor().submit(lambda: job.step("undo", print)).result(),
+            ]
+            for change in changes:
+                with pytest.raises(tenure.AttemptEnded):
+                    change()
+        finished.append(pool.available())
+        raise tenure.Snooze
+
+    assert first_failure(client, name, handle)["error"].startswith("TimeoutError")
+    assert finished == [1]
+
+    client.close()  # This waits for calls in the background.
+    calls = network.calls("pools", "reserv", "kv", "txn", "idem", "sessions", "locks")
+    assert calls == ["reservations:cancel", "txn:run", "pools:get"]
+
+
+@both_workers
+def test_the_hook_and_the_log_get_the_original_error(
+    client: tenure.Client, name: str, is_async: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def on_error(error: Exception, job: tenure.Job) -> None:
+        client.put(name, repr([error, error.__context__]))
+
+    client.enqueue(name, "", max_attempts=1)
+    with working(name, lambda job: job.step("a", raises(CardError())), is_async, on_error=on_error):
+        assert until(lambda: client.get(name)).text == "[CardError(), None]"
+    assert re.search("step `a` raised CardError.*fails_with=CardError", caplog.text)
+
+
+def test_a_step_that_the_program_cancels_ends_the_attempt(client: tenure.Client, name: str) -> None:
+    async def handle(job: tenure.Job) -> None:
+        try:
+            await asyncio.wait_for(job.step("charge", lambda step: asyncio.sleep(LONG)), 0.05)
+        except asyncio.TimeoutError:
+            client.put(name, "declined")
+
+    assert "`charge` was interrupted" in first_failure(client, name, handle, is_async=True)["error"]
+    assert client.get(name) is None
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Task.cancelling")
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_nothing_is_undone_right_after_a_cancellation(
+    client: tenure.Client, name: str, has_begun: bool
+) -> None:
+    async def handle(job: tenure.Job) -> None:
+        began = asyncio.Event()
+
+        async def charge(step: tenure.Attempt) -> None:
+            began.set()
+            await asyncio.sleep(LONG)
+
+        task = asyncio.create_task(job.step("charge", charge))
+        if has_begun:
+            await began.wait()
+        task.cancel()
+        if not has_begun:
+            await asyncio.wait([task])
+        await job.step("restock", lambda step: asyncio.sleep(0))
+
+    assert "restock" not in states(first_failure(client, name, handle, is_async=True))
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, tenure.Reject])
+def test_the_steps_that_gather_leaves_behind_are_stored(
+    client: tenure.Client, name: str, kind: Any
+) -> None:
+    async def handle(job: tenure.Job) -> None:
+        left = asyncio.Event()
+
+        async def book(step: tenure.Attempt) -> None:
+            await left.wait()
+            await job.step("nested", lambda step: asyncio.to_thread(client.put, name, "booked"))
+
+        charge = job.step("charge", lambda step: asyncio.to_thread(throw, kind()))
+        try:
+            await asyncio.gather(charge, job.step("book", book))
+        finally:
+            left.set()
+
+    assert states(first_failure(client, name, handle, is_async=True))["book"] == "completed"
+
+
+def test_a_failed_attempt_outranks_an_earlier_snooze(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> None:
+        began = threading.Event()
+
+        def charge(step: tenure.Attempt) -> None:
+            began.set()
+            until(lambda: job._steps.errors)
+            raise TimeoutError
+
+        ThreadPoolExecutor().submit(lambda: job.step("charge", charge))
+        began.wait(SOON)
+        job.step("mail", raises(tenure.Snooze(LONG)))
+
+    assert first_failure(client, name, handle)["error"].startswith("TimeoutError")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
+def test_a_task_group_reports_the_cause_of_its_cancellations(
+    client: tenure.Client, name: str
+) -> None:
+    errors = [tenure.Snooze(0), tenure.Reject("no funds")]
+
+    async def handle(job: tenure.Job) -> None:
+        began = asyncio.Event()
+
+        async def book(step: tenure.Attempt) -> None:
+            began.set()
+            await asyncio.sleep(LONG)
+
+        async def charge(step: tenure.Attempt) -> None:
+            await began.wait()
+            raise errors.pop(0)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.step("book", book, on_unknown="retry"))
+            group.create_task(job.step("charge", charge))
+
+    job = death(client, name, handle, is_async=True, attempts=5)
+    assert job["attempt"] == 1
+    assert "no funds" in job["error"]
+
+
+def test_the_time_limit_ends_the_wait_for_other_steps(client: tenure.Client, name: str) -> None:
+    hanging = []
+
+    async def hang(step: tenure.Attempt) -> None:
+        hanging.append(step)
+        await asyncio.sleep(LONG)
+
+    async def handle(job: tenure.Job) -> None:
+        charge = job.step("charge", lambda step: asyncio.to_thread(throw, CardError()))
+        try:
+            await asyncio.gather(charge, job.step("book", hang, ttl=LONG))
+        finally:
+            await asyncio.to_thread(until, lambda: hanging)
+            skip(SOON / 2)
+
+    job = first_failure(client, name, handle, is_async=True, job_timeout=SOON / 2)
+    assert job["error"].startswith("CardError")
+    assert states(job)["book"] == "needs-reconcile"
+
+
+@both_workers
+def test_an_unused_placeholder_does_no_harm(
+    client: tenure.Client, name: str, is_async: bool
+) -> None:
+    with pytest.raises(tenure.NotRetainedError, match="is done, but"):
+        outcome(client, name, lambda job: job.step("charge", lambda step: object()), is_async)
+
+
+def test_only_values_that_keep_their_types_are_stored(client: tenure.Client, name: str) -> None:
+    cycle: List[object] = []
+    cycle.append(cycle)
+    stored = ["", b"", None, False, {"a": [1.0]}]
+    others = [(1,), {1: 2}, [http.HTTPStatus.OK], type("Charge", (dict,), {})(), cycle, "a" * 2**19]
+    seen = []
+
+    def handle(job: tenure.Job) -> None:
+        for number, value in enumerate(stored + others):
+            seen.append(repr(job.step(str(number), Mock(return_value=value))))
+        assert job.attempt == 2
+
+    outcome(client, name, handle, attempts=2)
+    kept = [text for text in seen if "not stored" not in text]
+    assert kept == [repr(value) for value in stored] * 2
+
+
+@pytest.mark.parametrize("use", ["it.id", "it['id']", "not it", "1 == it", "f'{it}'", "[*it]"])
+def test_using_a_placeholder_makes_the_job_dead(client: tenure.Client, name: str, use: str) -> None:
+    def handle(job: tenure.Job) -> None:
+        with contextlib.suppress(Exception):
+            eval(use, {"it": job.step("charge", lambda step: (1, 2))})
+
+    job = death(client, name, handle, attempts=5)
+    assert job["attempt"] == 1
+    assert "cannot hold the type tuple" in job["error"]
+
+
+def test_the_hint_supplies_a_value_that_settle_left_out(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> str:
+        return str(job.step("a b", raises(TimeoutError()), settle=lambda _: tenure.Done()))
+
+    job = death(client, name, handle, attempts=5)
+    follow_hint(job)
+    with working(name, handle, False):
+        assert client.job_result(job["id"], wait=SOON) == "VALUE"
+
+
+@pytest.mark.parametrize("value", ["", None, b""])
+def test_settle_can_supply_an_empty_value(client: tenure.Client, name: str, value: object) -> None:
+    def handle(job: tenure.Job) -> str:
+        return repr(job.step("a", raises(TimeoutError()), settle=lambda _: tenure.Done(value)))
+
+    assert outcome(client, name, handle, attempts=2) == repr(value)
+
+
+def test_settle_stores_a_failure_after_a_restore(restored_server: Server, name: str) -> None:
+    settle = Mock(return_value=tenure.Failed("no funds", type="Decline", code="5\n1"))
+    with tenure.Client(restored_server.address) as client:
+        for _ in range(2):
+            with pytest.raises(tenure.FailedError, match="Decline: no funds") as raised:
+                client.once(name, print, settle=settle)
+            assert raised.value.code == "5 1"
+    settle.assert_called_once()
+
+
+@dataclasses.dataclass(frozen=True)
+class FrozenError(Exception):
+    reason: str = "frozen"
+
+
+def broken(*args: object) -> None:
+    raise KeyError
+
+
+ODD_ERRORS: List[Any] = [
+    FrozenError,
+    StopIteration,
+    type("Interruption", (BaseException,), {}),
+    type("NoText", (Exception,), {"__str__": broken, "__repr__": broken, "__eq__": broken}),
+    type("NoTruth", (Exception,), {"__bool__": broken, "args": None}),
+    type("NoFields", (Exception,), {"__getattr__": broken}),
+    type("NoAttributes", (Exception,), {"__getattribute__": broken}),
+]
+
+
+@both_workers
+def test_no_error_breaks_the_worker(client: tenure.Client, name: str, is_async: bool) -> None:
+    def handle(job: tenure.Job) -> Any:
+        number, in_step = job.json()
+
+        def work(step: object) -> None:
+            with tenure.retryable_if_refused():
+                raise ODD_ERRORS[number]()
+
+        return job.step("a", work, fails_with=broken) if in_step else work(None)
+
+    with working(name, handle, is_async):
+        for number, kind in enumerate(ODD_ERRORS):
+            for expected in ({}, {"a": "needs-reconcile"}):
+                job = client.enqueue(name, [number, bool(expected)], max_attempts=1)
+                assert kind.__name__ in await_failure(client, job.id)["error"]
+                assert states(read_job(client, job.id)) == expected
