@@ -14,9 +14,9 @@ import flask
 import pytest
 import tenure
 from conftest import HERE, Programs, Server
-from patience import until
+from patience import SOON, until
 from tenure import testing
-from test_queue import receivers
+from test_queue import receivers, working
 
 
 def test_all_clients_use_the_empty_server_and_are_restored(
@@ -142,3 +142,31 @@ def test_a_killed_test_run_leaves_nothing(programs: Programs, tmp_path: Path) ->
     assert list(tmp_path.iterdir())
     program.kill()
     until(lambda: not list(tmp_path.iterdir()), "the removal of the directory")
+
+
+@pytest.mark.parametrize("call", ["crash_step", "expire_attempt"])
+def test_the_policy_of_a_crashed_step_applies(tenure_server: testing.Server, call: str) -> None:
+    def handle(job: tenure.Job) -> object:
+        def work(step: tenure.Attempt) -> str:
+            if job.attempt == 1:
+                getattr(tenure_server, call)("charge")
+            return f"attempt {job.attempt}"
+
+        settle = (lambda _: tenure.Done("settled")) if job.json() == ["ask"] else None
+        return job.step("charge", work, on_unknown=job.json()[0], settle=settle)
+
+    tenure.configure_queue("orders", backoff_first=0.01)
+    with working("orders", handle, False):
+        for policy, result in {"retry": "attempt 2", "ask": "settled", "skip": None}.items():
+            assert tenure.enqueue("orders", [policy]).result(wait=SOON) == result
+
+
+def test_a_fault_that_did_not_happen_fails_the_test() -> None:
+    with pytest.raises(AssertionError, match=r"`mial` is running.*`chrage` never ran"):
+        with testing.serve() as server:
+            server.crash_step("chrage")
+            with pytest.raises(tenure.InvalidError):
+                server.skip_backoff("orders", wait=0)
+            with working("orders", lambda job: server.expire_attempt("mial"), False):
+                with pytest.raises(tenure.JobFailedError):
+                    tenure.enqueue("orders", "", max_attempts=1).result(wait=SOON)

@@ -22,13 +22,15 @@ import time
 import weakref
 from typing import Dict, Iterator, List, Sequence, Union
 
-from . import _core
+from . import _core, _job_steps
 from .__main__ import find_binary
 from ._client import TEST_ENDPOINTS, Client, addresses, is_allowed
-from ._core import Core
+from ._core import Core, Json
 from ._default import default
-from ._errors import InvalidError, UnavailableError
+from ._errors import InvalidError, NotFoundError, RetryableError, UnavailableError
 from ._keys import Key, key_text
+from ._lease import monotonic
+from ._scope import NO_HANDLER, current_scope
 
 __all__ = ["Server", "serve"]
 
@@ -47,6 +49,8 @@ class Server:
         self.client = Client(endpoint)
         _pinned.add(self.client._core)
         self._allowed = allowed
+        self._crashes: List[str] = []
+        self._problems: List[str] = []
 
     def allow(self, endpoints: Union[str, Sequence[str]]) -> None:
         """Lets clients with these `endpoints` use them for the rest of the test."""
@@ -54,22 +58,37 @@ class Server:
         os.environ[TEST_ENDPOINTS] = ",".join(self._allowed)
 
     def expire_attempt(self, key: Key) -> None:
-        """Ends the running attempt of the `once` or request with `key`, as if its process had died.
-        The next caller is handled according to `on_unknown`.
+        """Ends the running attempt of the `once` or request with `key`, or of the step with that
+        name, as if its process had died. The next caller is handled according to `on_unknown`.
 
         The attempt cannot report any more: if its work returns, `once` raises `FencedError`. A
         second attempt is used to fence it, so the next one has the number 3.
         """
         text = key_text(key)
         running = {"all_scopes": True, "state": "running", "limit": 1000}
-        for record in self.client.read("idempotency", running)["records"]:
-            # Ignore the order of the fields, because the server has sorted them.
-            if sorted(record["key"].split(",")) == sorted(text.split(",")):
-                break
+        records = self.client.read("idempotency", running)["records"]
+        matches = [record for record in records if _is_named(record, text)]
+
+        if not matches:
+            problem = f"no attempt of `{text}` is running: call this during its work"
+        elif len(matches) > 1 and _is_step(matches[0]):
+            problem = f"several steps named `{text}` are running: use crash_step"
         else:
-            raise InvalidError(f"no attempt of `{text}` is running: call this during its work")
+            return self._expire(matches[0])
+
+        # A worker would swallow the error and retry the job, which looks much like a crash.
+        if current_scope() is not NO_HANDLER:
+            self._problems.append(problem)
+        raise InvalidError(problem)
+
+    def _expire(self, record: Json) -> None:
         name = {"scope": record["scope"], "key": record["key"]}
         same = {it: record.get(it) for it in ("on_unknown", "retention_ms", "fingerprint", "note")}
+        if _is_step(record):
+            job_id = record["note"].rpartition(" ")[2]
+            job = self.client.read("jobs:get", {"id": job_id})["job"]
+            same.update(job_id=job_id, job_token=job["token"])
+
         # `skip` does not cover a reported failure, so there the second attempt must really expire.
         skips = record["on_unknown"] == "SKIP"
         if skips:
@@ -87,6 +106,48 @@ class Server:
         report = {"attempt": attempt, "unknown": True, "reason": "expired by a test"}
         self.client.change("idempotency:fail", {**name, **report})
 
+    def crash_step(self, name: str) -> None:
+        """Makes the next run of the step `name` end as if its worker had died after the work.
+        Nothing is stored, `on_unknown` applies, and the job's next attempt follows at once.
+
+        The worker must run in this process. If the step never runs, the test fails at its end.
+        """
+        self._crashes.append(name)
+
+    def _crash_if_requested(self, step: _job_steps.StepWork) -> None:
+        try:
+            self._crashes.remove(step.name)
+        except ValueError:
+            return
+
+        if step.body["on_unknown"] == "SKIP":
+            name = {"scope": step.body["scope"], "key": step.key}
+            self._expire(self.client.read("idempotency:get", name)["record"])
+        crash = RetryableError(f"a test has crashed the step `{step.name}`", delay=0)
+        step.end_attempt(crash)
+
+    def skip_backoff(self, queue: str, wait: float = 30) -> None:
+        """Retries the jobs of `queue` that pause after a failed attempt. Waits up to `wait` seconds
+        for such a job, and then raises `InvalidError`.
+
+        A backoff is random, and may end before this call sees it. So give the queue a long one with
+        `configure_queue`. In an async test, call this through `asyncio.to_thread`.
+        """
+        until = monotonic() + wait
+        while True:
+            with contextlib.suppress(NotFoundError):
+                reply = self.client.change("queues:redrive", {"queue": queue, "backoff": True})
+                if int(reply["count"]):
+                    return
+            if monotonic() >= until:
+                raise InvalidError(f"no job of `{queue}` was in its backoff within {wait:g} s")
+            time.sleep(0.02)
+
+    def _check_faults_happened(self) -> None:
+        missed = [f"the step `{name}` never ran in this process" for name in self._crashes]
+        if problems := self._problems + missed:
+            raise AssertionError("a simulated crash did not happen: " + "; ".join(problems))
+
     def revoke_lock(self, name: str) -> None:
         """Takes the lock `name` away from its holders. Guarded writes and the end of the block fail
         at once, and `check()` fails after the next renewal."""
@@ -96,6 +157,17 @@ class Server:
         for token in {holder["token"] for holder in holders}:
             body = {"name": name, "expected_token": token, "reason": "revoked by a test"}
             self.client.change("locks:force-release", body)
+
+
+def _is_step(record: Json) -> bool:
+    return bool(record["scope"].startswith("job-steps/"))
+
+
+def _is_named(record: Json, name: str) -> bool:
+    if _is_step(record) and record["key"].rpartition("@")[0] == name:
+        return True
+    # Ignore the order of the fields, because the server has sorted them.
+    return sorted(record["key"].split(",")) == sorted(name.split(","))
 
 
 try:
@@ -122,7 +194,14 @@ else:
 def serve() -> Iterator[Server]:
     """The fixture as a block, for a wider scope or for `unittest`."""
     with _process() as endpoint, _environment(endpoint), _redirect(endpoint) as allowed:
-        yield Server(endpoint, allowed)
+        server = Server(endpoint, allowed)
+        outer_hook = _job_steps.after_work
+        _job_steps.after_work = server._crash_if_requested
+        try:
+            yield server
+        finally:
+            _job_steps.after_work = outer_hook
+        server._check_faults_happened()
 
 
 @contextlib.contextmanager
