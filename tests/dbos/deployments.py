@@ -22,7 +22,6 @@ from database import Postgres
 from launch import WAIT, Member, Running, environment
 
 HERE = pathlib.Path(__file__).resolve().parent
-RECIPE = HERE.parents[1] / "clients/python/recipes/checkout.py"
 STOCK = 1_000_000
 
 Request = collections.namedtuple("Request", "key time")
@@ -131,12 +130,8 @@ class OnTenure(Deployment):
         self.client.pool("lamps").create(STOCK)
 
     def start_instance(self, _):
-        recipe = RECIPE.read_text()
-        if self.at_most_once:
-            before, after = recipe.split('step.effect_key), on_unknown="retry"')
-            recipe = f"{before}step.effect_key){after}"
-        # With -c, the recipe imports the shop.py of this directory instead of its own.
-        self.spawn("-c", recipe, TENURE_ENDPOINTS=self.server.endpoint)
+        at_most_once = "1" if self.at_most_once else ""
+        self.spawn("checkout.py", TENURE_ENDPOINTS=self.server.endpoint, AT_MOST_ONCE=at_most_once)
         return self.spawn("on_tenure.py", TENURE_ENDPOINTS=self.server.endpoint)
 
     def sold(self):

@@ -1,4 +1,4 @@
-"""Takes orders for clients/python/recipes/checkout.py, which runs in another process."""
+"""Takes orders for checkout.py, which runs in another process."""
 
 import tenure
 
