@@ -1,4 +1,4 @@
-"""A shop with two lamps: `python app.py [PORT]` starts its server, worker and endpoint."""
+"""A shop with two lamps: `python app.py [PORT]` starts its server, workers and endpoint."""
 
 import contextlib
 import json
@@ -16,16 +16,27 @@ REFUND_PERIOD = 90 * 86400
 def checkout(job):
     order, card = job.key, job.json()["card"]
     stock = tenure.pool("lamps")
-    # The pool and the bank have keys, so these steps are safe to retry.
-    taken = job.step("stock", lambda step: stock.take(key=order, key_retention=REFUND_PERIOD), on_unknown="retry")
-    if taken is False:
+
+    # The pool, the bank and the queue have keys, so each step is safe to retry.
+    if not job.step("stock", lambda step: stock.take(order, key_retention=REFUND_PERIOD), on_unknown="retry"):
         return "sold out"
-    paid = job.step("charge", lambda step: pay(order, card, step.effect_key), on_unknown="retry")
-    if paid is False:
-        stock.give_back(key=order)
+
+    try:
+        job.step("charge", lambda step: pay(order, card, step.effect_key), on_unknown="retry", fails_with=CardError)
+    except tenure.FailedError:
+        job.step("restock", lambda step: stock.give_back(order), on_unknown="retry")
         return "declined"
-    job.step("mail", lambda step: send_mail(order))
+
+    job.step("receipt", lambda step: tenure.enqueue("mails", order, key=f"receipt-{order}").id, on_unknown="retry")
     return "paid"
+
+
+def mail(job):
+    def send(step):
+        with tenure.retryable_if_refused():
+            send_mail(job.text)
+
+    job.step("mail", send)
 
 
 def place_order(order, card):
@@ -57,19 +68,22 @@ class Endpoint(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps({"status": status}).encode() + b"\n")
 
 
+class CardError(Exception):
+    """The bank has declined the card, and charged nothing."""
+
+
 charged_keys = set()
 
 
 def pay(order, card, key):
     """Simulates a bank, which charges once for each idempotency key."""
     if card == "declined":
-        return False
+        raise CardError("insufficient funds")
     if key not in charged_keys:
         charged_keys.add(key)
         print(f"bank: charged order {order}")
         if card == "flaky":
             raise TimeoutError("the bank's response was lost")
-    return True
 
 
 def send_mail(order):
@@ -82,6 +96,8 @@ def main(port="8000"):
         tenure.pool("lamps").create(2)
         web = ThreadingHTTPServer(("127.0.0.1", int(port)), Endpoint)
         threading.Thread(target=web.serve_forever, daemon=True).start()
+        # Mails have their own worker, so they never delay a checkout.
+        threading.Thread(target=tenure.worker("mails", mail).run, daemon=True).start()
         print(f"Tenure is at {server.endpoint}, and the shop at http://127.0.0.1:{web.server_port}", flush=True)
         tenure.worker("checkouts", checkout, concurrency=4).run()
 

@@ -7,8 +7,8 @@ from shop import charge, find_receipt
 def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
     if receipt := find_receipt(attempt.effect_key):
         return tenure.Done(receipt)
-    # A recent charge may still be under way at the provider.
-    return tenure.NotDone() if attempt.age > 600 else tenure.Undecided()
+    # This provider ends each request within 60 s, so wait for twice as long.
+    return tenure.NotDone() if attempt.age > 120 else tenure.Undecided()
 
 
 order = sys.argv[1]

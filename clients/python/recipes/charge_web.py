@@ -8,8 +8,8 @@ app = flask.Flask(__name__)
 def settle(attempt: tenure.UnknownAttempt, request: flask.Request) -> tenure.Decision:
     if receipt := find_receipt(attempt.effect_key):
         return tenure.Done(receipt, 201)
-    # A recent charge may still be under way at the provider.
-    return tenure.NotDone() if attempt.age > 600 else tenure.Undecided()
+    # This provider ends each request within 60 s, so wait for twice as long.
+    return tenure.NotDone() if attempt.age > 120 else tenure.Undecided()
 
 
 @app.post("/orders/<order>/charge")

@@ -1,23 +1,36 @@
 import tenure
-from shop import pay, send_mail
+from shop import CardError, pay
 
 REFUND_PERIOD = 90 * 86400
+stock = tenure.pool("lamps")
 
 
 def checkout(job: tenure.Job) -> str:
     order = job.json()["order"]
-    stock = tenure.pool("lamps")
-    # The pool and the payment provider have keys, so these steps are safe to retry.
+
+    # The pool, the payment provider and the queue have keys, so each step is safe to retry.
     taken = job.step(
-        "stock", lambda step: stock.take(key=order, key_retention=REFUND_PERIOD), on_unknown="retry"
+        "stock", lambda step: stock.take(order, key_retention=REFUND_PERIOD), on_unknown="retry"
     )
-    if taken is False:
+    if not taken:
         return "sold out"
-    paid = job.step("charge", lambda step: pay(order, step.effect_key), on_unknown="retry")
-    if paid is False:
-        stock.give_back(key=order)
+
+    try:
+        job.step(
+            "charge",
+            lambda step: pay(order, step.effect_key),
+            on_unknown="retry",
+            fails_with=CardError,
+        )
+    except tenure.FailedError:
+        job.step("restock", lambda step: stock.give_back(order), on_unknown="retry")
         return "declined"
-    job.step("mail", lambda step: send_mail(order))
+
+    job.step(
+        "receipt",
+        lambda step: tenure.enqueue("mails", order, key=f"receipt-{order}").id,
+        on_unknown="retry",
+    )
     return "paid"
 
 

@@ -21,9 +21,15 @@ def charge(order: str, key: str) -> str:
     return f"receipt for order {order}"
 
 
-def pay(order: str, key: str) -> bool:
-    """Like `charge`, but returns false if the card is declined, as for the order `declined`."""
-    return order != "declined" and bool(charge(order, key))
+class CardError(Exception):
+    """The card was declined, so nothing was charged."""
+
+
+def pay(order: str, key: str) -> str:
+    """Like `charge`, but raises `CardError` for the order `declined`."""
+    if order == "declined":
+        raise CardError("Your card was declined.")
+    return charge(order, key)
 
 
 def find_receipt(key: str) -> Optional[str]:

@@ -2,13 +2,13 @@ import tenure
 from shop import send_mail
 
 
-def welcome(job: tenure.Job) -> None:
-    def send(attempt: tenure.Attempt) -> None:
+def mail(job: tenure.Job) -> None:
+    def send(step: tenure.Attempt) -> None:
         with tenure.retryable_if_refused():
             send_mail(job.text)
 
-    tenure.once({"mail": "welcome", "to": job.text}, send, wait=60)
+    job.step("mail", send)
 
 
 tenure.exit_on_sigterm()
-tenure.worker("mails", welcome, concurrency=4).run()
+tenure.worker("mails", mail, concurrency=4).run()

@@ -53,3 +53,4 @@ if ROLE != "impatient":
     vars(time)["sleep"] = work
 for name in ("idempotent", "leader", "lock", "once", "reserve", "worker"):
     vars(tenure)[name] = lasting(vars(tenure)[name], "visibility" if name == "worker" else "ttl")
+tenure.Job.step = lasting(tenure.Job.step, "ttl")  # type: ignore[method-assign]

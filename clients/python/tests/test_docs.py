@@ -13,6 +13,7 @@ import pytest
 import tenure
 from conftest import HERE, Programs
 from patience import SOON
+from providers import Stripe, serving
 from tenure import testing
 from tenure._jobs import JobOptions
 
@@ -24,8 +25,8 @@ def blocks(page: str, language: str) -> List[str]:
 @pytest.fixture(autouse=True)
 def files(programs: Programs) -> None:
     shop, _, nightly = blocks("README.md", "python")
-    test_shop, test_lock = blocks("docs/start/testing.md", "python")
-    texts = {"shop": shop, "nightly": nightly, "test_shop": test_shop, "test_lock": test_lock}
+    names = ["test_shop", "billing", "test_billing", "test_lock"]
+    texts = dict(zip(names, blocks("docs/start/testing.md", "python")), shop=shop, nightly=nightly)
     for name, text in texts.items():
         (programs.directory / f"{name}.py").write_text(text)
 
@@ -47,15 +48,16 @@ def test_the_report_is_written(programs: Programs) -> None:
 
 def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
     _, checkout, _ = blocks("README.md", "python")
-    (programs.directory / "shop.py").unlink()  # Use the recipes' stand-ins instead.
-    (programs.directory / "providers.py").write_text("from shop import pay, send_mail")
-    with testing.serve() as server:
-        programs.environment["TENURE_ENDPOINTS"] = server.endpoint
+    orders = [("declined", "declined"), ("good", "paid"), ("good", "sold out")]
+    with testing.serve() as server, serving(Stripe) as port:
+        programs.environment.update(TENURE_ENDPOINTS=server.endpoint, no_proxy="*")
         server.client.pool("lamps").create(1)
-        programs.start("-c", checkout)
-        for order, result in [("declined", "declined"), ("1", "paid"), ("2", "sold out")]:
-            assert server.client.enqueue("checkouts", {}, key=order).result(wait=SOON) == result
-    assert len(programs.lines("charges.log")) == len(programs.lines("mails.log")) == 1
+        setup = f"import stripe; stripe.api_key = 'a'; stripe.api_base = 'http://127.0.0.1:{port}'"
+        programs.start("-c", f"{setup}\n{checkout}")
+
+        for order, (card, result) in enumerate(orders):
+            assert server.client.enqueue("checkouts", card, key=order).result(wait=SOON) == result
+        assert server.client.read("queues:get", {"name": "mails"})["queue"]["ready"] == "1"
 
 
 def test_the_programs_of_the_clients_readme_run(programs: Programs) -> None:
@@ -92,9 +94,9 @@ def test_the_cache_is_refreshed_during_an_outage(programs: Programs, reserved: s
     assert output == "refreshed\n"
 
 
-def test_the_tests_of_the_endpoint_pass(programs: Programs) -> None:
-    output = programs.run("-m", "pytest", "-p", "tenure.testing", "test_shop.py")
-    assert "= 2 passed" in output, output
+def test_the_tests_of_the_endpoint_and_the_worker_pass(programs: Programs) -> None:
+    output = programs.run("-m", "pytest", "-p", "tenure.testing", "test_shop.py", "test_billing.py")
+    assert "= 4 passed" in output, output
 
 
 def test_unittest_needs_no_other_package(programs: Programs) -> None:
