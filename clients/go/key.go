@@ -98,9 +98,10 @@ func keyValue(value reflect.Value) (string, error) {
 }
 
 var (
-	keyWords   = regexp.MustCompile(`[A-Za-z0-9\x{80}-\x{10ffff}]+`)
-	keyAddress = regexp.MustCompile(`^0x[0-9a-fA-F]{10,12}$`)
-	emptyField = regexp.MustCompile(`(?:^|,)([a-z_. -]*)=\s*(?:,|$)`)
+	keyWords    = regexp.MustCompile(`[A-Za-z0-9\x{80}-\x{10ffff}]+`)
+	keyAddress  = regexp.MustCompile(`^0x[0-9a-fA-F]{10,12}$`)
+	mailAddress = regexp.MustCompile(`[A-Za-z0-9._+]+@([A-Za-z0-9-]+\.)+[A-Za-z]+`)
+	emptyField  = regexp.MustCompile(`(?:^|,)([a-z_. -]*)=\s*(?:,|$)`)
 	// Matches a key that ends in a separator. Random ids can also end with "-", but they contain
 	// capitals or digits.
 	cutShort = regexp.MustCompile(`^[-a-z_:/.]*[-:]$`)
@@ -129,7 +130,9 @@ func checkKeyText(text string) error {
 			return contains(part, mistake.advice)
 		}
 	}
+
 	previous := ""
+	text = mailAddress.ReplaceAllStringFunc(text, allowNullAsName)
 	for _, word := range keyWords.FindAllString(text, -1) {
 		if word == "undefined" || word == "None" || word == "NaN" || word == "null" && previous != "not" {
 			return contains(word, "is a variable not set?")
@@ -140,4 +143,15 @@ func checkKeyText(text string) error {
 		previous = word
 	}
 	return nil
+}
+
+// allowNullAsName hides the word "null" in an address such as jane.null@example.org. If nothing
+// else precedes the @, it is more likely a variable that was not set.
+func allowNullAsName(address string) string {
+	local, _, _ := strings.Cut(address, "@")
+	isOtherWord := func(word string) bool { return word != "null" }
+	if !slices.ContainsFunc(keyWords.FindAllString(local, -1), isOtherWord) {
+		return address
+	}
+	return strings.ReplaceAll(address, "null", "name")
 }
