@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -14,9 +15,8 @@ const resultMax = 256 << 10
 
 // Attempt is one execution of work that must happen only once.
 type Attempt struct {
-	// EffectKey is the same for every attempt at this work, and no other work has it. If you send
-	// it to a provider that supports idempotency keys, the effect happens once even if the work
-	// repeats.
+	// EffectKey is the same for every attempt at this work. If you send it to a provider that
+	// supports idempotency keys, the effect happens once even if the work repeats.
 	EffectKey string
 	Token     uint64 // fencing token, larger than that of every earlier attempt
 	Number    int    // 1 for the first attempt
@@ -37,7 +37,8 @@ type attempt struct {
 	Attempt
 	client  *Client
 	ref     Fields // identifies the attempt in API calls
-	retries bool   // when the lease has expired, another attempt may begin
+	isStep  bool
+	retries bool // when the lease has expired, another attempt may begin
 
 	users        atomic.Int32 // the work, and reports on their way: the lease is renewed for them
 	stopRenewals func()       // nil until the work starts
@@ -58,6 +59,15 @@ type replay struct {
 }
 
 func (r *replay) body() string { return either(r.Result.Body, r.Result.BodyBytes) }
+
+func (r *replay) header(name string) string {
+	for _, header := range r.Result.Headers {
+		if strings.EqualFold(header.Name, name) {
+			return header.Value
+		}
+	}
+	return ""
+}
 
 type beginResponse struct {
 	Granted *struct {
@@ -116,7 +126,7 @@ func (c *Client) begin(
 			lease := &workLease{handler: handlerOf(ctx), ttl: millis(granted.TTL), sent: began}
 			a := &attempt{
 				Attempt: Attempt{granted.Key, granted.Attempt, granted.Number, lease}, client: c,
-				ref: key.with(Fields{"attempt": granted.Attempt}), retries: o.onUnknown == Retry,
+				ref: key.with(Fields{"attempt": granted.Attempt}), isStep: o.step != "", retries: o.onUnknown == Retry,
 			}
 			// After a late grant, another attempt may replace this one, or already has.
 			if now := bootTime(); now-began > lease.ttl/2 {
@@ -133,11 +143,11 @@ func (c *Client) begin(
 				return nil, nil, fmt.Errorf("tenure: the work has not begun: %w", cmp.Or(stopped, waiting.Err()))
 			}
 			if granted.MayHaveRun && o.settle != nil {
-				wasDone, err := a.settleRestored(waiting, millis(granted.SinceRestore), o)
+				hasEnded, err := a.settleRestored(waiting, millis(granted.SinceRestore), o)
 				if err != nil {
 					return nil, nil, err
 				}
-				if wasDone {
+				if hasEnded {
 					continue // to get the replay
 				}
 			}
@@ -228,16 +238,28 @@ func (a *attempt) release() {
 // end completes or fails the attempt. It retries until a server responds, in the background if ctx
 // has ended.
 func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
+	_, err := a.store(ctx, call, outcome)
+	return err
+}
+
+// store is like end, and also reports whether the server has kept the content of the result.
+func (a *attempt) store(ctx context.Context, call string, outcome Fields) (isRetained bool, _ error) {
+	var reply struct {
+		NotRetained bool `json:"not_retained"`
+	}
 	call, body := "idempotency:"+call, a.ref.with(outcome)
-	report := func(ctx context.Context) error { return a.client.Change(ctx, call, body, nil) }
+	report := func(ctx context.Context) error { return a.client.Change(ctx, call, body, &reply) }
+
 	a.users.Add(1)
 	a.lease.isReporting.Store(true)
 	err := a.client.deliver(ctx, call, a.ref["key"], report, a.release)
-	if isRecordGone(err) { // an error would make the caller repeat the work
+
+	mustBeStored := a.isStep || outcome["final"] != nil
+	if isRecordGone(err) && !mustBeStored { // an error would make the caller repeat the work
 		a.client.log.Warn("tenure: an outcome is not stored, because its record was removed", "key", a.ref["key"])
-		return nil
+		return false, nil
 	}
-	return err
+	return err == nil && !reply.NotRetained, err
 }
 
 // isRecordGone reports whether an attempt was fenced by a restore or a deletion, and not by another
@@ -254,14 +276,16 @@ func unknownOutcome(reason string) Fields {
 
 // complete stores the result of the work. If content is nil, or the server does not store it, later
 // callers get ErrResultNotRetained.
-func (a *attempt) complete(ctx context.Context, result, content Fields, size int, digest []byte) error {
+func (a *attempt) complete(
+	ctx context.Context, result, content Fields, size int, digest []byte,
+) (isRetained bool, _ error) {
 	if content != nil && size <= resultMax {
-		err := a.end(ctx, "complete", Fields{"result": result.with(content)})
+		isRetained, err := a.store(ctx, "complete", Fields{"result": result.with(content)})
 		if err == nil || errors.Is(err, ErrFenced) || isRetryable(err) {
-			return err
+			return isRetained, err
 		}
 		a.client.log.Warn("tenure: the result of finished work could not be stored", "key", a.ref["key"], "error", err)
 	}
 	lost := Fields{"size": size, "sha256": digest}
-	return a.end(ctx, "complete", Fields{"result": result.with(Fields{"not_retained": lost})})
+	return false, a.end(ctx, "complete", Fields{"result": result.with(Fields{"not_retained": lost})})
 }

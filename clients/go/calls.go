@@ -70,6 +70,10 @@ type request struct {
 func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
+	if err := checkCall(ctx, r.call); err != nil {
+		return err
+	}
+
 	c, body, err := c.redirect(r.call, r.body)
 	if err != nil {
 		return err

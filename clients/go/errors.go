@@ -23,7 +23,7 @@ var (
 	ErrLost = errors.New("lost")
 )
 
-// ErrRetryable lets the work of Once state that nothing was done, so the next caller runs it again.
+// ErrRetryable lets the work of Step or Once state that nothing was done, so it can run again.
 // It overrides the errors that fmt.Errorf wraps together with it, even a timeout:
 //
 //	return "", fmt.Errorf("%w: %w", tenure.ErrRetryable, err)

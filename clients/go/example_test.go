@@ -71,7 +71,7 @@ func ExampleStep() {
 	checkout := func(ctx context.Context, job *tenure.Job) (string, error) {
 		receipt, err := tenure.Step(ctx, job, "charge", charge)
 		if err == nil && job.Attempt == 1 {
-			err = tenure.RetryIn(0, errors.New("the mail server is down"))
+			err = tenure.RetryableAfter(0, errors.New("the mail server is down"))
 		}
 		return receipt, err
 	}

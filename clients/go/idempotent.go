@@ -550,6 +550,9 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 	status, body := replay.Result.Status, replay.body()
 	if status < 200 || status > 599 { // an operator may have stored no status, or an exit code
 		status = http.StatusOK
+		if replay.Failed {
+			status = http.StatusInternalServerError
+		}
 	}
 	if status == http.StatusNoContent || status == http.StatusNotModified {
 		body = ""
@@ -657,7 +660,10 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 	}
 	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
 	content, size, digest := response.content(run.before), response.size, response.digest.Sum(nil)
-	return func() error { return run.attempt.complete(context.Background(), result, content, size, digest) }
+	return func() error {
+		_, err := run.attempt.complete(context.Background(), result, content, size, digest)
+		return err
+	}
 }
 
 func (run *keyedRun) fail(how string) func() error {

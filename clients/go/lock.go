@@ -205,7 +205,7 @@ func (c *Client) grant(
 	}
 	cleanUpBriefly(func() {
 		defer done()
-		life, cancel := context.WithTimeout(life, retryMax)
+		life, cancel := context.WithTimeout(unscoped(life), retryMax)
 		defer cancel()
 		// The original call may reach the server after the first withdrawal, so withdraw again if
 		// nothing was found.
@@ -320,7 +320,7 @@ func (l *Lock) endSession(ctx context.Context) error {
 	ctx, cancel := s.client.releaseContext(ctx)
 	defer cancel()
 	ending := Fields{"id": s.id, "token": s.token}
-	err := s.client.Change(ctx, "txn:run", Fields{
+	err := s.client.Change(unscoped(ctx), "txn:run", Fields{
 		"requires": []Fields{{"lock_held": l.required()}},
 		"then":     []Fields{{"session_end": ending}},
 	}, nil)

@@ -23,31 +23,15 @@ type Done[T any] struct {
 	Unconfirmed bool
 }
 
-// FailedError is the error of work that has failed permanently, such as a command under
-// `tenure once`. It does not run again until its record is deleted.
-type FailedError struct {
-	Key    string // the key of the work, as text
-	Status int    // such as the exit code
-	Output string // empty if the output was too large to store
-}
-
-// Error names the key and the status, and includes the end of the output.
-func (f *FailedError) Error() string {
-	text := fmt.Sprintf("tenure: %s has failed permanently with status %d", f.Key, f.Status)
-	if output := strings.TrimSpace(f.Output); output != "" {
-		text += ": " + strings.ToValidUTF8(output[max(0, len(output)-reasonMax):], "")
-	}
-	return text
-}
-
 // Once does work once, in whichever process calls it first, and stores its result for 30 days, or
 // as long as Retention specifies. Later callers get the result. If it has more than 256 KiB, they
-// get ErrResultNotRetained. If a permanent failure is stored for the key, they get a *FailedError.
+// get ErrResultNotRetained. An error that [FailsWith] declares is stored too, and all callers get
+// it as a *FailedError.
 //
 // If another process is doing the work, Once returns ErrInFlight at once, or waits as long as Wait
 // allows.
 //
-// If work returns an error or panics, or the process dies, the outcome is unknown. OnUnknown or
+// After any other error, a panic or the death of the process, the outcome is unknown. OnUnknown or
 // Settle decides what the next caller gets. Only the work can say that nothing was done, with
 // ErrRetryable, RetryableIfRefused or Snooze. The next caller then runs it again.
 //
@@ -81,17 +65,29 @@ func OnceJSON[T any](
 	if err != nil {
 		return Done[T]{}, err
 	}
-	return tracedOnce(ctx, c, name, o, work)
+	if work == nil {
+		return Done[T]{}, invalid("the work of %s is nil", name)
+	}
+
+	caller := workScopeOf(ctx)
+	if err := caller.check("once"); err != nil {
+		return Done[T]{}, err
+	}
+	return tracedOnce(ctx, c, caller, name, o, work)
 }
 
 func tracedOnce[T any](
-	ctx context.Context, c *Client, name string, o options, work func(context.Context, Attempt) (T, error),
+	ctx context.Context, c *Client, caller *workScope, name string, o options,
+	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	ran, failure := false, errPanicked
 	defer observeFailure(ctx, &failure)
 	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
-	done, failure := runOnce(traced, c, name, o, func(working context.Context, a Attempt) (T, error) {
+	scoped, leave := caller.enter(traced)
+	defer leave()
+
+	done, failure := runOnce(scoped, c, name, o, func(working context.Context, a Attempt) (T, error) {
 		ran = true
 		var use contextUse
 		result, err := work(observedContext{working, &use}, a)
@@ -102,7 +98,7 @@ func tracedOnce[T any](
 			err = fmt.Errorf("tenure: %s returned after it was asked to stop, and may not have finished: %w",
 				name, working.Err())
 		}
-		return result, err
+		return result, o.withoutForeignCause(working, readable(err))
 	})
 	return done, failure
 }
@@ -162,81 +158,143 @@ func runOnce[T any](
 	ctx context.Context, c *Client, name string, o options,
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
-	o.encodeSettled = encodeSettledResult[T]
+	o.encodeSettled = func(v Verdict) (Fields, error) { return encodeSettledResult[T](v, o.step != "") }
 	key := Fields{"key": name}
 	if o.scope != "" {
 		key["scope"] = o.scope
 	}
 	a, replay, err := c.begin(ctx, ctx, key, o.fields.with(Fields{"note": processName()}), o)
+
 	var refused *RefusedError
-	if errors.As(err, &refused) && refused.Code == ErrResultNotRetained && refused.Facts["failed"] == "true" {
+	isDropped := errors.As(err, &refused) && refused.Code == ErrResultNotRetained
+	switch {
+	case isDropped && refused.Facts["failed"] == "true":
 		status, _ := strconv.Atoi(refused.Facts["status"])
-		return Done[T]{}, &FailedError{Key: name, Status: status}
-	}
-	if err != nil {
+		return Done[T]{}, &FailedError{Key: name, Step: o.step, Status: status}
+	case isDropped && o.step != "":
+		return Done[T]{}, errNoValue
+	case err != nil:
 		return Done[T]{}, withCallName("once", err)
+	case replay == nil:
+		return runWork(ctx, a, name, o, work)
+	case replay.Failed:
+		return Done[T]{}, &FailedError{Key: name, Step: o.step, Status: replay.Result.Status,
+			Type: replay.header("Error-Type"), Code: replay.header("Error-Code"), Message: replay.body()}
+	case o.step != "":
+		return replayedValue[T](name, replay)
 	}
-	if replay != nil {
-		return replayedResult[T](name, replay)
-	}
+	return replayedResult[T](name, replay)
+}
+
+// runWork runs the work of an attempt, and reports its outcome.
+func runWork[T any](
+	ctx context.Context, a *attempt, name string, o options, work func(context.Context, Attempt) (T, error),
+) (Done[T], error) {
 	working, returned := a.start(ctx, false)
 	defer returned()
 	defer a.release()
 
-	reason, isDone, didNothing := "the goroutine has exited", false, false
+	reason, didNothing, isReported := "the goroutine has exited", false, false
 	defer func() {
-		if isDone {
-			return
-		}
-		outcome := unknownOutcome(reason)
-		if didNothing {
-			outcome = Fields{"retryable": true}
-		}
-		ctx, cancel := context.WithTimeout(ctx, c.timeout)
-		defer cancel()
-		if err := a.end(ctx, "fail", outcome); err != nil {
-			c.log.Warn("tenure: could not store that an attempt failed", "key", name, "error", err)
+		if !isReported {
+			a.giveUp(ctx, reason, didNothing)
 		}
 	}()
 	defer notePanic(&reason, &didNothing)
 	result, err := work(working, a.Attempt)
-	if err != nil {
-		if reason, didNothing = reasonOf(err), nothingWasDone(err); didNothing {
-			err = releasedError{err}
-		}
-		return Done[T]{}, err
+
+	// Work that has continued without the outcome of a step inside it proves nothing.
+	if ended := workScopeOf(ctx).endedBy(); ended != nil {
+		reason = reasonOf(ended)
+		return Done[T]{}, fmt.Errorf("tenure: %w inside %s: %w", ErrAttemptEnded, name, ended)
 	}
-	media, body, decoded, err := encodeResult(result)
-	isDone = true
+
+	switch {
+	case a.client.mustCrash(o.step):
+		isReported = true
+		return Done[T]{}, a.crash(ctx, o.onUnknown)
+	case err == nil:
+		isReported = true
+		return storeResult(ctx, a, name, result)
+	case nothingWasDone(err):
+		didNothing = true
+		return Done[T]{}, releasedError{o.unstored(err)}
+	case a.client.isFinal(err, name, o):
+		isReported = true
+		return Done[T]{}, a.storeFailure(ctx, name, o.step, err)
+	}
+	reason = reasonOf(err)
+	return Done[T]{}, o.unstored(err)
+}
+
+// giveUp ends an attempt that has neither a result nor a declared failure.
+func (a *attempt) giveUp(ctx context.Context, reason string, didNothing bool) {
+	outcome := unknownOutcome(reason)
+	if didNothing {
+		outcome = Fields{"retryable": true}
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, a.client.timeout)
+	defer cancel()
+	if err := a.end(ctx, "fail", outcome); err != nil {
+		a.client.log.Warn("tenure: could not store that an attempt failed", "key", a.ref["key"], "error", err)
+	}
+}
+
+// storeResult completes an attempt, and returns the result as later callers will get it.
+func storeResult[T any](ctx context.Context, a *attempt, name string, result T) (Done[T], error) {
 	var content Fields
+	media, body, decoded, err := encodeResult(result)
 	if err != nil {
-		c.log.Warn("tenure: the work is done, but its result cannot be stored", "key", name, "error", err)
+		a.client.log.Warn("tenure: the work is done, but its result cannot be stored", "key", name, "error", readable(err))
 	} else {
 		result, content = decoded, resultContent(media, body)
 	}
+
 	digest := sha256.Sum256(body)
-	if err := a.complete(ctx, Fields{}, content, len(body), digest[:]); err != nil {
+	isRetained, err := a.complete(ctx, Fields{}, content, len(body), digest[:])
+	if err != nil {
 		return Done[T]{}, fmt.Errorf("tenure: %s was done, but this could not be stored: %w", name, err)
+	}
+	if a.isStep && !isRetained {
+		return Done[T]{}, errNoValue
 	}
 	return Done[T]{Result: result, Ran: true}, nil
 }
 
+// storeFailure ends an attempt for good, and returns the failure as later callers will get it.
+func (a *attempt) storeFailure(ctx context.Context, name, step string, cause error) error {
+	failed := describeFailure(cause)
+	isRetained, err := a.store(ctx, "fail", Fields{"final": failed.encode()})
+	if err != nil {
+		return fmt.Errorf("tenure: %s has failed (%s), but this could not be stored: %w", name, failed.Message, err)
+	}
+
+	if !isRetained {
+		failed = FailedError{Status: failed.Status}
+	}
+	failed.Key, failed.Step = name, step
+	return &failed
+}
+
 func replayedResult[T any](name string, replay *replay) (Done[T], error) {
-	if replay.Failed {
-		return Done[T]{}, &FailedError{Key: name, Status: replay.Result.Status, Output: replay.body()}
-	}
-	media := ""
-	for _, header := range replay.Result.Headers {
-		if strings.EqualFold(header.Name, "Content-Type") {
-			media, _, _ = strings.Cut(header.Value, ";")
-		}
-	}
+	media, _, _ := strings.Cut(replay.header("Content-Type"), ";")
 	result, err := decodeResult[T](media, []byte(replay.body()))
 	if err != nil {
-		return Done[T]{}, fmt.Errorf("tenure: %s was done before, but its result is not a %v: %w",
-			name, reflect.TypeFor[T](), err)
+		return Done[T]{}, undecodable[T](name, readable(err))
 	}
 	return Done[T]{Result: result, Unconfirmed: replay.Unconfirmed}, nil
+}
+
+// undecodableError means that a stored result does not have the type that the work returns now.
+type undecodableError struct{ error }
+
+func (e undecodableError) Unwrap() error { return e.error }
+
+func undecodable[T any](name string, cause error) error {
+	return undecodableError{
+		fmt.Errorf("tenure: %s was done before, but its result is not a %v: %w", name, reflect.TypeFor[T](), cause),
+	}
 }
 
 // The media types of results. Text has none.
@@ -252,6 +310,7 @@ func resultContent(media string, body []byte) Fields {
 
 // encodeResult returns the stored form of a result, and the value that later callers get from it.
 func encodeResult[T any](result T) (media string, body []byte, decoded T, err error) {
+	defer catchPanic(&err) // of a MarshalJSON method
 	switch result := any(result).(type) {
 	case string:
 		if body = []byte(result); !utf8.Valid(body) {
@@ -299,6 +358,7 @@ func hasOnlyUnexportedFields(value reflect.Value) bool {
 // decodeResult reads a stored result. If T cannot hold text, the result is parsed as JSON, so that
 // decoding also works with the output of a command, or with a result that an operator has entered.
 func decodeResult[T any](media string, body []byte) (result T, err error) {
+	defer catchPanic(&err) // of an UnmarshalJSON method
 	switch target := any(&result).(type) {
 	case *string:
 		if media != mediaJSON || json.Unmarshal(body, target) != nil {

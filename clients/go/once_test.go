@@ -120,7 +120,7 @@ func TestAStoredFailureIsAnError(t *testing.T) {
 		check(t, a.end(t.Context(), "fail", Fields{"final": Fields{"status": 3, "body": output}}))
 		_, err = client.Once(t.Context(), key, returning("done"))
 		var failed *FailedError
-		if !errors.As(err, &failed) || *failed != (FailedError{key, 3, kept}) {
+		if !errors.As(err, &failed) || *failed != (FailedError{Key: key, Status: 3, Message: kept}) {
 			t.Error(err)
 		}
 	}

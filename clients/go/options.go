@@ -31,6 +31,16 @@ type (
 		option
 		forStep()
 	}
+	// WorkOption is an option of both Once and Step.
+	WorkOption interface {
+		OnceOption
+		StepOption
+	}
+	// TakeOption is an option of Take: KeyRetention.
+	TakeOption interface {
+		option
+		forTake()
+	}
 	// ResultOption is an option of the calls that read a job's result.
 	ResultOption interface {
 		option
@@ -71,14 +81,16 @@ type options struct {
 	wait         time.Duration
 	fields       Fields // extra fields of the request
 	schedule     Fields // fields of a schedule, as opposed to its job
+	step         string // the name of a step; empty for other work
 	scope        string // the scope of a step's record
 	isFixed      bool   // the hold is not renewed
 	onUnknown    OnUnknown
 	hasOnUnknown bool
 	retention    time.Duration // 0 selects the server's default
 
+	failsWith     []func(error) bool
 	settle        Settle
-	encodeSettled func(any) (Fields, error) // returns the stored form of the argument of WasDone
+	encodeSettled func(Verdict) (Fields, error) // returns the stored form of WasDone or Failed
 
 	service      string
 	maxBody      int64
@@ -266,6 +278,7 @@ func (k KeyRetention) apply(o *options) error {
 func (KeyRetention) forSchedule() {}
 func (KeyRetention) forJob()      {}
 func (KeyRetention) forReserve()  {}
+func (KeyRetention) forTake()     {}
 
 // processName is a human-readable name for this process.
 var processName = sync.OnceValue(func() string {

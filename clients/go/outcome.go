@@ -5,16 +5,13 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"net/textproto"
 	"os"
 	"reflect"
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 )
-
-// causesMax limits the search through the causes of an error.
-const causesMax = 1000
 
 // releasedError is the error of work that did nothing. It proves nothing about an enclosing Once,
 // whose work may have done something before.
@@ -31,7 +28,8 @@ var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o ti
 //   - a failed dial or DNS lookup, except in a call to Tenure;
 //   - the HTTP status 429, in a field or method StatusCode or HTTPStatusCode, or in a field Status
 //     or Response;
-//   - a reply from 450 to 455 in net/smtp. A 421 may come after the mail was accepted.
+//   - an error of [SendMail] for a mail that was not sent, whatever the code of the reply. A reply
+//     that smtp.SendMail returns proves nothing, because it may be the reply to QUIT.
 //
 // If errors are joined, this must hold for all of them. Other errors and nil are returned
 // unchanged.
@@ -40,10 +38,26 @@ var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o ti
 // redirects, its last error says nothing about its earlier requests. For the same reason, never
 // retry the call inside the work, unless you return the errors of all tries with errors.Join.
 func RetryableIfRefused(err error) error {
-	if showsNoEffect(err, true) {
+	if showsNoEffect(readable(err), true) {
 		return fmt.Errorf("%w: %w", ErrRetryable, err)
 	}
 	return err
+}
+
+// RetryableAfter adds ErrRetryable to an error, which may be nil, and sets the pause before the
+// job's next attempt: at most 366 days. If the delay is negative, the queue decides.
+//
+// Unlike Snooze, it uses an attempt. In the work of Step or Once, it states that nothing was done.
+func RetryableAfter(delay time.Duration, err error) error {
+	marked := ErrRetryable
+	if err != nil {
+		marked = fmt.Errorf("%w: %w", ErrRetryable, readable(err))
+	}
+
+	if delay < 0 {
+		return verdict{marked, nil}
+	}
+	return verdict{marked, Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
 }
 
 // nothingWasDone reports whether the user's work has returned ErrRetryable or Snooze.
@@ -70,8 +84,8 @@ func showsNoEffect(err error, orRefused bool) bool {
 			return orRefused
 		case *net.OpError:
 			return orRefused && (err.Op == "dial" || err.Op == "proxyconnect")
-		case *textproto.Error:
-			return orRefused && err.Code >= 450 && err.Code <= 455
+		case unsentMailError:
+			return orRefused
 		}
 		causes, status := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil), statusOf(err)
 		if slices.Contains(causes, ErrUnknown) || status != 0 && status != http.StatusTooManyRequests {
@@ -96,7 +110,7 @@ func showsNoEffect(err error, orRefused bool) bool {
 		}
 		return !earlierTry.MatchString(ownText)
 	}
-	return shows(err, false)
+	return accepts(func(err error) bool { return shows(err, false) }, err)
 }
 
 // statusOf returns the HTTP status of an error, or 0. Go has no common type for such errors. If a
@@ -108,69 +122,58 @@ func statusOf(err error) int {
 	case interface{ HTTPStatusCode() int }:
 		return err.HTTPStatusCode()
 	}
-	value := reflect.Indirect(reflect.ValueOf(err))
-	if value.Kind() != reflect.Struct {
-		return 0
+
+	if response, _ := fieldOf(err, "Response").(*http.Response); response != nil {
+		if response.Request != nil && response.Request.Response != nil {
+			response = response.Request.Response
+		}
+		return response.StatusCode
 	}
-	for _, name := range []string{"Response", "StatusCode", "HTTPStatusCode", "Status"} {
-		declared, exists := value.Type().FieldByName(name)
-		field, err := value.FieldByIndexErr(declared.Index)
-		if !exists || err != nil {
-			continue
-		}
-		if field.CanInt() {
-			return int(field.Int())
-		}
-		if response, _ := field.Interface().(*http.Response); response != nil {
-			if response.Request != nil && response.Request.Response != nil {
-				response = response.Request.Response
-			}
-			return response.StatusCode
+
+	fields := []any{
+		fieldOf(err, "StatusCode"), fieldOf(err, "HTTPStatusCode"), fieldOf(err, "HTTPStatus"), fieldOf(err, "Status"),
+		fieldOf(fieldOf(err, "LastResponse"), "StatusCode"), // stripe-go
+	}
+	// Code is the status in Google's libraries, but not in net/smtp.
+	if _, isHTTP := fieldOf(err, "Header").(http.Header); isHTTP {
+		fields = append(fields, fieldOf(err, "Code"))
+	}
+	for _, field := range fields {
+		if status := reflect.Indirect(reflect.ValueOf(field)); status.CanInt() && !status.IsZero() {
+			return int(status.Int())
 		}
 	}
 	return 0
 }
 
-// reasonOf describes an error by its message, and by the first type that is not a plain wrapper.
+// reasonOf describes an error by its type and its message.
 func reasonOf(err error) string {
-	for queue := []error{err}; len(queue) > 0; queue = queue[1:] {
-		if !isFrom("fmt", queue[0]) && !isFrom("errors", queue[0]) {
-			return strings.TrimPrefix(fmt.Sprintf("%T: %v", queue[0], err), "*")
+	return strings.TrimPrefix(typeOf(err), "*") + ": " + messageOf(err)
+}
+
+// typeOf returns the first type among the causes of an error that is not a plain wrapper.
+func typeOf(err error) string {
+	all, _ := flatten(err, causesOf)
+	for _, cause := range all {
+		if !isPlain(cause) {
+			return fmt.Sprintf("%T", cause)
 		}
-		queue = append(queue, causesOf(queue[0])...)
 	}
-	return fmt.Sprint("error: ", err)
+	return "error"
 }
 
 // notePanic stores the value of a panic in reason, notes whether it is ErrRetryable, and lets the
 // panic continue. Defer it.
 func notePanic(reason *string, didNothing *bool) {
-	if value := recover(); value != nil {
-		*reason = fmt.Sprint("panic: ", value)
-		if err, _ := value.(error); nothingWasDone(err) && errors.Is(err, ErrRetryable) {
-			*didNothing, value = true, releasedError{err}
-		}
-		panic(value)
+	value := recover()
+	if value == nil {
+		return
 	}
-}
 
-func causesOf(err error) []error {
-	switch err := err.(type) {
-	case interface{ Unwrap() []error }:
-		return err.Unwrap()
-	case interface{ WrappedErrors() []error }: // hashicorp/go-multierror
-		return err.WrappedErrors()
-	case interface{ Unwrap() error }:
-		return []error{err.Unwrap()}
+	*reason = "panic: " + panicText(value)
+	err, _ := value.(error)
+	if err = readable(err); nothingWasDone(err) && errors.Is(err, ErrRetryable) {
+		*didNothing, value = true, releasedError{err}
 	}
-	return nil
-}
-
-func isFrom(packageName string, err error) bool {
-	return strings.HasPrefix(fmt.Sprintf("%T", err), "*"+packageName+".")
-}
-
-func isNil(err error) bool {
-	value := reflect.ValueOf(err)
-	return err == nil || value.Kind() == reflect.Pointer && value.IsNil()
+	panic(value)
 }

@@ -54,9 +54,9 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 			statusError{refused, 504}, statusError{timeout, 429}, statusError{fmt.Errorf("%w", ErrUnknown), 429},
 			responseError{&http.Response{StatusCode: 429, Request: &http.Request{Response: &http.Response{StatusCode: 303}}}},
 			errors.Join(timeout, refused), errors.Join(timeout, ErrRetryable),
-			&textproto.Error{Code: 421}, fmt.Errorf("%v, then %w", timeout, refused)},
+			&textproto.Error{Code: 451}, fmt.Errorf("%v, then %w", timeout, refused)},
 		nil: {refused, retryable, ErrRetryable, errors.Join(refused, retryable), &net.DNSError{IsTimeout: true},
-			&textproto.Error{Code: 451}, &url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}},
+			RetryableAfter(time.Hour, timeout), &url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}},
 			&stripeError{429}, statusError{errors.New("slow down"), 429}, responseError{&http.Response{StatusCode: 429}},
 			fmt.Errorf("%w: %v", ErrRetryable, timeout), fmt.Errorf("%w: %w", ErrRetryable, nested)},
 	} {

@@ -64,17 +64,31 @@ func (p Pool) Available(ctx context.Context) (int, error) {
 // key has its units, even from an earlier call. It returns false if too few are free, or if the key
 // has given them back. After an error, repeat the call.
 //
-// It is Reserve with a TTL of 15 s, followed by Confirm, and has their options and errors.
-func (p Pool) Take(ctx context.Context, key Key, quantity int, options ...ReserveOption) (bool, error) {
-	options = append([]ReserveOption{IdempotencyKey(key), TTL(15 * time.Second)}, options...)
-	hold, err := p.client.Reserve(ctx, p.name, quantity, options...)
-	if isAny(err, ErrHeld, ErrTimeoutWaiting, ErrConflict) {
+// While a Reserve with the same key holds units, Take waits for up to 20 s, and then returns
+// ErrInFlight.
+func (p Pool) Take(ctx context.Context, key Key, quantity int, options ...TakeOption) (_ bool, err error) {
+	defer observeFailure(ctx, &err)
+	ctx = unobserved(ctx)
+	o, err := collect(options)
+	if err != nil {
+		return false, err
+	}
+	text, err := KeyText(key)
+	if err != nil {
+		return false, err
+	}
+
+	body := o.fields.with(Fields{"pool": p.name, "quantity": quantity, "key": text, "confirm": true})
+	err = retryWhileInFlight(ctx, 20*time.Second, func() error {
+		if err := handlerOf(ctx).check(); err != nil {
+			return err
+		}
+		return p.client.Change(ctx, "reservations:reserve", body, nil)
+	})
+	if isAny(err, ErrHeld, ErrConflict) {
 		return false, nil
 	}
-	if err == nil {
-		err = hold.Confirm(ctx)
-	}
-	return err == nil, err
+	return err == nil, withCallName("take", err)
 }
 
 // GiveBack returns the units that a key has taken. A repeat changes nothing. It returns ErrNotFound
@@ -114,16 +128,25 @@ func (c *Client) Reserve(
 	if o.wait > waitMax {
 		o.wait = waitMax // only waits under a session may exceed waitMax
 	}
-	for end := time.Now().Add(o.wait + o.ttl + 5*time.Second); ; {
-		r, err := c.reserve(ctx, pool, quantity, o)
+
+	var reservation *Reservation
+	err = retryWhileInFlight(ctx, o.wait+o.ttl+5*time.Second, func() (err error) {
+		reservation, err = c.reserve(ctx, pool, quantity, o)
+		return err
+	})
+	return reservation, err
+}
+
+// retryWhileInFlight repeats a call while another reservation with its key is open.
+func retryWhileInFlight(ctx context.Context, limit time.Duration, call func() error) error {
+	for end := time.Now().Add(limit); ; {
+		err := call()
 		var refused *RefusedError
 		if !errors.As(err, &refused) || refused.Code != ErrInFlight || time.Now().After(end) {
-			return r, err
+			return err
 		}
-		select {
-		case <-ctx.Done():
-			return nil, errors.Join(err, ctx.Err())
-		case <-time.After(min(max(refused.RetryAfter, pauseMin), time.Until(end))):
+		if !sleep(ctx, min(max(refused.RetryAfter, pauseMin), time.Until(end))) {
+			return errors.Join(err, ctx.Err())
 		}
 	}
 }
@@ -225,13 +248,18 @@ func (r *Reservation) Confirm(ctx context.Context) error {
 	if r.Confirmed() {
 		return nil
 	}
+	// After this refusal, a deferred Cancel must still release the hold.
+	if err := checkCall(ctx, "reservations:confirm"); err != nil {
+		return err
+	}
+
 	r.isConfirming.Store(true)
 	r.lease.isReporting.Store(true)
 	c := r.client
 	// All tries share an id, which the server remembers for longer than a confirmed hold.
 	id, done := c.changeIDs.begin()
 	confirm := func(ctx context.Context) error {
-		err := c.do(ctx, request{call: "reservations:confirm", body: r.ref(), id: &id}, nil)
+		err := c.do(unscoped(ctx), request{call: "reservations:confirm", body: r.ref(), id: &id}, nil)
 		if err == nil {
 			r.isConfirmed.Store(true)
 		}

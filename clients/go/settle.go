@@ -13,9 +13,9 @@ import (
 // undecidedPause is when a caller should retry work that may have run before a restore.
 const undecidedPause = 5 * time.Second
 
-// Settle decides an unknown outcome without a person, by asking the provider or a ledger. Once and
-// Idempotent call it if they find such an outcome. An error or a panic is logged, and leaves the
-// outcome undecided. Settle cannot be combined with Retry, Skip or Webhook.
+// Settle decides an unknown outcome without a person, by asking a provider or a ledger. Step, Once
+// and Idempotent call it if they find such an outcome. An error or a panic is logged, and leaves
+// the outcome undecided. Settle cannot be combined with Retry, Skip or Webhook.
 //
 // For a day after the cluster was restored from a backup, Settle is also called before the work of
 // a new key, because the restore may have lost its record.
@@ -30,12 +30,9 @@ func (s Settle) apply(o *options) error {
 }
 
 func (s Settle) ask(ctx context.Context, unknown UnknownAttempt) (_ Verdict, err error) {
-	defer func() {
-		if value := recover(); value != nil {
-			err = fmt.Errorf("panic: %v", value)
-		}
-	}()
-	return s(ctx, unknown)
+	defer catchPanic(&err)
+	verdict, err := s(ctx, unknown)
+	return verdict, readable(err)
 }
 
 func (Settle) forOnce()       {}
@@ -48,19 +45,30 @@ type UnknownAttempt struct {
 	EffectKey string        // what the work got from Attempt.Key or EffectKey
 	Number    int           // 1 for the first attempt
 	Reason    string        // its error or status; empty if its process died or lost contact
-	Age       time.Duration // the time since it began, or since a later restore
+	Age       time.Duration // the time since it failed or its lease ended, or since a later restore
 	Request   *http.Request // with Idempotent, the retry of its request
 }
 
 // Verdict is the result of a Settle function. The zero value is undecided.
 type Verdict struct {
-	isDecided, wasDone bool
-	result             any
+	isDecided bool
+	hasEnded  bool // the work has a result or a failure
+	result    any
+	failure   *FailedError
 }
 
 // WasDone stores a result, as if the work had returned it. It must have the type that the work
 // returns. With Idempotent, it must be a [Response].
-func WasDone(result any) Verdict { return Verdict{isDecided: true, wasDone: true, result: result} }
+//
+// For a step, nil means "no value", which only work that returns struct{} or any accepts.
+func WasDone(result any) Verdict { return Verdict{isDecided: true, hasEnded: true, result: result} }
+
+// Failed stores a failure, as if the work had returned this error and [FailsWith] had declared it.
+// To choose its Type, Code and Message, pass a *FailedError. With Idempotent, it decides nothing.
+func Failed(err error) Verdict {
+	failure := describeFailure(readable(err))
+	return Verdict{isDecided: true, hasEnded: true, failure: &failure}
+}
 
 // NotDone lets the work run again.
 func NotDone() Verdict { return Verdict{isDecided: true} }
@@ -101,12 +109,20 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 	if err != nil || !verdict.isDecided {
 		return false, err
 	}
+
 	body := key.with(Fields{"attempt": token})
-	if !verdict.wasDone {
+	switch {
+	case verdict.failure != nil:
+		body["fail"], err = o.encodeSettled(verdict)
+	case verdict.hasEnded:
+		body["complete"], err = o.encodeSettled(verdict)
+	default:
 		body["release"] = true
-	} else if body["complete"], err = o.encodeSettled(verdict.result); err != nil {
+	}
+	if err != nil {
 		return false, err
 	}
+
 	err = c.Change(ctx, "idempotency:reconcile", body, nil)
 	if err != nil && !isAny(err, ErrConflict, ErrFenced, ErrNotFound, ErrInFlight) {
 		return false, err
@@ -116,7 +132,7 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 
 // settleRestored asks the Settle function about work whose record a restore may have lost. The
 // attempt stays open only if the work was not done, and may start now.
-func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o options) (wasDone bool, _ error) {
+func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o options) (hasEnded bool, _ error) {
 	asking, returned := a.start(ctx, false)
 	defer returned()
 	defer a.release()
@@ -135,20 +151,24 @@ func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o optio
 		Reason: "the cluster was restored from a backup",
 	})
 	var result Fields
-	if err == nil && verdict.wasDone {
-		result, err = o.encodeSettled(verdict.result)
+	if err == nil && verdict.hasEnded {
+		result, err = o.encodeSettled(verdict)
 	}
 	switch {
 	case err != nil || !verdict.isDecided:
-	case verdict.wasDone:
-		err = a.end(ctx, "complete", Fields{"result": result})
+	case verdict.hasEnded:
+		if verdict.failure != nil {
+			err = a.end(ctx, "fail", Fields{"final": result})
+		} else {
+			err = a.end(ctx, "complete", Fields{"result": result})
+		}
 		isDecided = err == nil || isTemporary(err) // the backlog delivers it
 	default:
 		err = cmp.Or(a.Check(), ctx.Err())
 		isDecided = err == nil
 	}
 	if isDecided {
-		return verdict.wasDone, err
+		return verdict.hasEnded, err
 	}
 	if err != nil {
 		a.client.log.Warn("tenure: could not settle an unknown outcome", "key", key, "error", err)
@@ -160,8 +180,16 @@ func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o optio
 	return false, errors.Join(refused, ctx.Err())
 }
 
-// encodeSettledResult returns the stored form of the argument of WasDone, for Once.
-func encodeSettledResult[T any](value any) (Fields, error) {
+// encodeSettledResult returns the stored form of a verdict, for Once and Step.
+func encodeSettledResult[T any](verdict Verdict, isStep bool) (Fields, error) {
+	if verdict.failure != nil {
+		return verdict.failure.encode(), nil
+	}
+	value := verdict.result
+	if isStep && value == nil {
+		return Fields{"headers": []Fields{{"name": valueHeader, "value": "none"}}}, nil
+	}
+
 	result, ok := value.(T)
 	if !ok && value != nil {
 		return nil, invalid("WasDone got a %T, but the work returns a %T", value, result)
@@ -170,11 +198,19 @@ func encodeSettledResult[T any](value any) (Fields, error) {
 	if err != nil {
 		return notRetained(body), nil
 	}
+	if isStep && len(body) == 0 { // without a header, the server would take it for "no value"
+		media = cmp.Or(media, "text/plain")
+	}
 	return resultContent(media, body), nil
 }
 
-// encodeSettledResponse returns the stored form of the argument of WasDone, for Idempotent.
-func encodeSettledResponse(value any) (Fields, error) {
+// encodeSettledResponse returns the stored form of a verdict, for Idempotent.
+func encodeSettledResponse(verdict Verdict) (Fields, error) {
+	if verdict.failure != nil {
+		return nil, invalid("Failed decides nothing for a request: use WasDone with a tenure.Response, such as a 402")
+	}
+
+	value := verdict.result
 	response, ok := value.(Response)
 	if !ok {
 		return nil, invalid("WasDone got a %T, but Idempotent needs a tenure.Response", value)

@@ -133,4 +133,31 @@ func TestAfterARestoreOnlyAVerdictInTimeStartsTheWork(t *testing.T) {
 	if err != nil || done != (Done[string]{Result: "the cluster was restored from a backup"}) {
 		t.Fatal(done, err)
 	}
+
+	_, err = client.Once(t.Context(), "declined", returning("paid"), deciding(Failed(errDeclined), nil))
+	if failed, _ := err.(*FailedError); failed == nil || failed.Message != errDeclined.Error() {
+		t.Fatal(err)
+	}
+}
+
+func TestOnlyAnOperatorCanDecideThatARequestHasFailed(t *testing.T) {
+	t.Parallel()
+	refs := make(chan Fields, 1)
+	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
+		refs <- r.Context().Value(runContextKey{}).(*keyedRun).attempt.ref
+		w.WriteHeader(504)
+	}, deciding(Failed(errDeclined), nil))
+	wantsStatus := func(want int) {
+		t.Helper()
+		if status, body, _ := s.ask(t, "/failed", "ann", "k", ""); status != want {
+			t.Fatal(status, body)
+		}
+	}
+
+	wantsStatus(504)
+	wantsStatus(409)
+
+	decision := (<-refs).with(Fields{"fail": Fields{"status": 1, "body": "declined"}})
+	check(t, connect(t).Change(t.Context(), "idempotency:reconcile", decision, nil))
+	wantsStatus(500)
 }

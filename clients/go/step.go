@@ -2,73 +2,161 @@ package tenure
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
+	"regexp"
+	"strings"
+
+	"tenure/internal/devserver"
 )
 
-// Step runs one effect of a job once, and returns its result. Later attempts of the job get the
-// stored result, encoded as in [OnceJSON]. Each step has its own effect key.
+// Step runs one effect of a job once, and returns its stored value, encoded as in [OnceJSON]. Work
+// that has no value returns struct{}. Each step has its own effect key.
 //
 // Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
 // without commas or control characters, and a job has at most 100. Using a name twice in one
-// attempt is ErrInvalid, unless the earlier call has failed.
+// attempt is ErrInvalid.
 //
-// A result that cannot be stored is returned with a warning, and later attempts get
-// ErrResultNotRetained. If the handler returns while a step is running, the attempt fails.
+// If the work returns Reject, or an error that [FailsWith] declares, that failure is stored, and
+// every attempt gets the same *FailedError. The handler may then continue. If it returns that
+// error, wrapped or not, the job becomes a dead letter.
 //
-// Return the error from the handler, wrapped or not. It decides what happens to the job:
-//   - An error of the work fails the attempt. As in [Client.Once], the step's outcome is unknown.
+// Any other error wraps ErrAttemptEnded. From then on, further steps and changes with the handler's
+// context are refused. Whatever the handler returns, the step's error decides about the job:
+//   - An error or a panic of the work fails the attempt. As in [Client.Once], the step's outcome is
+//     unknown, unless the error is ErrRetryable or Snooze.
 //   - With ErrNeedsReconcile or ErrInFlight, the job waits without losing an attempt, until the
 //     outcome is decided or the earlier attempt at the step has ended.
 //   - With ErrQuota or ErrRateLimited from a full or busy server, it also waits.
-//   - With a *FailedError or ErrResultNotRetained, the job becomes a dead letter.
+//   - With ErrResultNotRetained, the work is done, but its value was not stored, or an operator
+//     has given none. The job becomes a dead letter, as it does if the stored value is not a T.
 //   - With ErrCancelled, the job is cancelled, and the handler's context ends.
 //   - With ErrLost, this worker no longer has the job, and the handler's context ends.
+//
+// Steps in other goroutines continue, and the worker waits for them. If the handler returns nil
+// while a step is running, the attempt fails, unless another step has returned a *FailedError.
 func Step[T any](
 	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
 	options ...StepOption,
-) (result T, _ error) {
+) (value T, _ error) {
+	if job.steps == nil {
+		return value, invalid("Step needs a job that a Worker has delivered")
+	}
+	caller := job.steps.callerOf(ctx)
+	if err := caller.check(fmt.Sprintf("the step %q", name)); err != nil {
+		return value, err
+	}
+	endAttempt := func(err error) error {
+		if job.steps.isCancelledByProgram(ctx) && rankOf(err) == rankFails && !isRejection(err) {
+			err = cancelledStepError{err}
+		}
+		caller.end(err)
+		return fmt.Errorf("tenure: %w at the step %q: %w", ErrAttemptEnded, name, err)
+	}
+
+	if err := job.steps.begin(ctx, caller, name); errors.Is(err, ErrAttemptEnded) {
+		return value, err
+	} else if err != nil {
+		return value, endAttempt(err)
+	}
+	defer job.steps.finish(name)
+
+	err := recovering(func() (err error) {
+		value, err = runStep(ctx, job, name, work, options)
+		return err
+	})
+	if _, isStored := err.(*FailedError); isStored {
+		job.steps.hasFailure.Store(true)
+	} else if err != nil {
+		err = endAttempt(err)
+	}
+	return value, err
+}
+
+func runStep[T any](
+	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
+	options []StepOption,
+) (value T, _ error) {
 	o, err := collect(options)
 	if err != nil {
-		return result, err
+		return value, err
 	}
-	if job.handler == nil {
-		return result, invalid("Step needs a job that a Worker has delivered")
+	if work == nil {
+		return value, invalid("the work of the step %q is nil", name)
 	}
-	if _, isUsed := job.stepNames.LoadOrStore(name, true); isUsed {
-		return result, invalid("the step %q is used twice in this attempt: in a loop, add the item's id to the name", name)
-	}
-	o.scope, o.fields = job.stepScope, Fields{"job_id": job.ID, "job_token": job.Token}
-	key, ran := name+"@"+job.EffectKey, false
-	job.runningSteps.Add(1)
-	defer job.runningSteps.Add(-1)
-	done, err := tracedOnce(ctx, job.client, key, o, func(ctx context.Context, a Attempt) (T, error) {
-		ran = true
+	o.step, o.scope = name, job.stepScope
+	o.fields = Fields{"job_id": job.ID, "job_token": job.Token}
+	key := name + "@" + job.EffectKey
+
+	hasRun := false
+	run := func(ctx context.Context, a Attempt) (_ T, err error) {
+		hasRun = true
+		defer catchPanic(&err)
 		return work(ctx, a)
-	})
-	if err == nil {
-		return done.Result, nil
 	}
-	job.stepNames.Delete(name)
-	switch refused, _ := err.(*RefusedError); {
-	case ran: // the work's own errors say nothing about the job
-	case refused != nil && refused.Code == ErrFenced:
+	done, err := tracedOnce(ctx, job.client, job.steps.callerOf(ctx), key, o, run)
+
+	refused, _ := err.(*RefusedError)
+	_, isUndecodable := err.(undecodableError)
+	switch {
+	case err == errNoValue:
+		err = Reject(&RefusedError{Code: ErrResultNotRetained, Detail: fmt.Sprintf(
+			"the step `%s` is done, but its value was not stored: supply it with "+
+				"`tenure once reconcile %s complete --body VALUE`, and continue with `tenure job retry %s`",
+			name, shellWord(key), job.ID)})
+	case hasRun: // the work's own errors say nothing about the job
+	case isUndecodable:
+		err = Reject(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, job.ID))
+	case refused == nil:
+	case refused.Code == ErrFenced:
 		job.lease.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
 		err = job.Check()
-	case refused != nil && refused.Code == ErrCancelled:
+	case refused.Code == ErrCancelled:
 		job.handler.failedCheck.Store(true)
 		job.handler.stop(err)
-	case refused != nil && isAny(err, ErrQuota, ErrRateLimited):
+	case isAny(err, ErrQuota, ErrRateLimited):
 		refused.setFact("step", name)
-	case refused != nil && refused.Code == ErrResultNotRetained:
-		refused.Detail = fmt.Sprintf("the step `%s` is done, but its value was not stored: supply it with "+
-			"`tenure once reconcile %s complete --body VALUE`, and continue with `tenure job retry %s`",
-			name, key, job.ID)
-		err = Reject(err)
-	case errors.As(err, new(*FailedError)):
-		err = Reject(err)
 	}
-	return result, err
+	return done.Result, err
+}
+
+// valueHeader is "none" in the result of a step that was declared done without a value.
+const valueHeader = "Tenure-Value"
+
+var errNoValue = errors.New("the step is done, but has no stored value")
+
+// replayedValue decodes the value of a step. Unlike Once, it never takes a missing value for the
+// zero value, because false may mean "sold out".
+func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
+	valueType := reflect.TypeFor[T]()
+	if valueType.Kind() == reflect.Struct && valueType.NumField() == 0 {
+		return done, nil
+	}
+	if replay.header(valueHeader) == "none" {
+		if valueType == reflect.TypeFor[any]() {
+			return done, nil
+		}
+		return done, errNoValue
+	}
+
+	done, err := replayedResult[T](key, replay)
+	if err != nil || replay.Unconfirmed {
+		return done, err
+	}
+	switch any(&done.Result).(type) {
+	case *string, *[]byte, *any: // these can hold any text
+		return done, nil
+	}
+
+	// encoding/json accepts null for every type.
+	if body := strings.TrimSpace(replay.body()); body == "" || body == "null" {
+		if encoded, _ := json.Marshal(done.Result); string(encoded) != body {
+			return done, undecodable[T](key, fmt.Errorf("it is %q", body))
+		}
+	}
+	return done, nil
 }
 
 // waitForStep returns the release of a job whose handler cannot continue until a step has ended
@@ -76,8 +164,67 @@ func Step[T any](
 // returns nil.
 func waitForStep(err error) error {
 	mayEndByItself := errors.Is(err, errUndecided) || errors.Is(err, errStepBlocked) || errors.Is(err, ErrStoreUnavailable)
-	if !mayEndByItself && !errors.Is(err, errStepUnknown) {
+	if !mayEndByItself && !errors.Is(err, errStepUnknown) || errors.As(err, new(verdict)) {
 		return nil
 	}
 	return &snoozeError{Fields{"reason": shortReason(err), "awaits_decision": !mayEndByItself}}
+}
+
+// uncaughtFailure returns the failure of a step in a handler's error, unless that asks for a retry.
+func uncaughtFailure(err error) *FailedError {
+	var failed *FailedError
+	errors.As(err, &failed)
+	if failed == nil || failed.Step == "" || isSnooze(err) || errors.Is(err, ErrRetryable) {
+		return nil
+	}
+	return failed
+}
+
+// rejectIfFailed rejects a job with an uncaught failure, which every retry would meet again.
+func rejectIfFailed(err error, job *Job) error {
+	failed := uncaughtFailure(err)
+	if failed == nil {
+		return err
+	}
+
+	hint := fmt.Sprintf("; to run the step again, use `tenure once delete %s`, and then `tenure job retry %s`",
+		shellWord(failed.Key), job.ID)
+	reason := truncate(err.Error(), max(reasonMax-len(hint), 0)) + hint
+	return verdict{err, Fields{"dead": true, "reason": reason}}
+}
+
+var plainShellWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
+
+func shellWord(text string) string {
+	if plainShellWord.MatchString(text) {
+		return text
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+}
+
+// mustCrash reports whether a test has called CrashStep for this run of a step.
+func (c *Client) mustCrash(step string) bool {
+	if step == "" || devserver.Default.Load() == nil {
+		return false
+	}
+	target, _, err := c.redirect("idempotency:fail", Fields{})
+	if err != nil {
+		return false
+	}
+	crash := devserver.Crash{Server: devserver.Address(target.endpoints[0]), Step: step}
+	_, isPlanned := devserver.Crashes.LoadAndDelete(crash)
+	return isPlanned
+}
+
+// crash ends a step and its job's attempt as the death of the worker would.
+func (a *attempt) crash(ctx context.Context, policy OnUnknown) error {
+	var err error
+	if policy == Skip { // it does not cover a reported failure, so the lease must expire
+		a.stopRenewals()
+		shortLease := a.ref.with(Fields{"attempt_ttl_ms": ttlMin.Milliseconds()})
+		err = a.client.Change(ctx, "idempotency:heartbeat", shortLease, nil)
+	} else {
+		err = a.end(ctx, "fail", unknownOutcome(""))
+	}
+	return verdict{errors.Join(errors.New("a test has crashed the step"), err), Fields{"delay_ms": 0}}
 }

@@ -10,7 +10,10 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"os/exec"
+	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -25,50 +28,277 @@ func working(t *testing.T, client *Client, handle func(context.Context, *Job) er
 	return added
 }
 
-func TestAStepThatHasFailedCanBeCalledAgain(t *testing.T) {
-	t.Parallel()
-	added := working(t, connect(t), Returning(func(ctx context.Context, job *Job) (limits, error) {
-		Step(ctx, job, "charge", failing(&RefusedError{Code: ErrFenced}), Retry) // not about the job
-		return Step(ctx, job, "charge", returning(limits{7}), Retry)
-	}))
-	var result limits
-	check(t, added.Result(t.Context(), &result, Forever))
-	if result != (limits{7}) {
-		t.Fatal(result)
+// wantsDead waits until a job is dead, with this text in its error.
+func wantsDead(t *testing.T, added EnqueuedJob, text string) {
+	t.Helper()
+	err := added.Result(t.Context(), nil, Wait(time.Minute))
+	if !errors.As(err, new(*JobFailedError)) || !strings.Contains(err.Error(), text) {
+		t.Fatalf("got %v, not a dead job with %q", err, text)
 	}
 }
 
-func TestOnlyALaterAttemptMissesAResultThatCannotBeStored(t *testing.T) {
-	t.Parallel()
-	seen := make(chan float64, 1)
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		value, err := Step(ctx, job, "charge", returning(math.NaN()))
-		if err != nil {
-			return err
-		}
-		seen <- value
-		return Snooze(time.Millisecond)
-	})
-	err := added.Result(t.Context(), nil, Forever)
-	if !strings.Contains(fmt.Sprint(err), "once reconcile charge@") || len(seen) != 1 || !math.IsNaN(<-seen) {
-		t.Fatal(err)
+func wantsSteps(t *testing.T, added EnqueuedJob, states string) {
+	t.Helper()
+	var reply struct {
+		Job struct{ Steps []struct{ State string } }
 	}
+	check(t, added.client.Read(t.Context(), "jobs:get", Fields{"id": added.ID}, &reply))
+	if got := fmt.Sprint(reply.Job.Steps); got != states {
+		t.Fatalf("the steps are %s, not %s", got, states)
+	}
+}
+
+// stepBeside starts a step in a goroutine, and returns when its work has begun.
+func stepBeside(ctx context.Context, job *Job, work func(context.Context) error) {
+	begun := make(chan struct{})
+	go Step(ctx, job, "beside", func(ctx context.Context, _ Attempt) (struct{}, error) {
+		close(begun)
+		return struct{}{}, work(ctx)
+	}, Retry)
+	<-begun
+}
+
+// awaitReturn waits until the handler of a job has returned.
+func awaitReturn(t *testing.T, job *Job) {
+	eventually(t, "the handler has returned", func() bool {
+		job.steps.mu.Lock()
+		defer job.steps.mu.Unlock()
+		return job.steps.root.hasReturned
+	})
+}
+
+func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
+	t.Parallel()
+	client, other, name := connect(t), connect(t), unique()
+	check(t, client.Pool(name).Create(t.Context(), 1))
+	errorOf := func(_ any, err error) error { return err }
+
+	added := working(t, client, func(ctx context.Context, job *Job) error {
+		hold, _ := client.Reserve(ctx, name, 1)
+		lock, _ := client.Lock(ctx, name)
+		for i, err := range []error{
+			errorOf(Step(ctx, job, "charge", failing(ErrConflict), Retry)),
+			errorOf(Step(context.Background(), job, "restock", returning(""))),
+			errorOf(other.Put(context.WithoutCancel(ctx), name, "")),
+			errorOf(client.Enqueue(lock.Context(), name, nil)),
+			errorOf(client.Once(ctx, name, returning(""))),
+			errorOf(client.Lock(ctx, unique())),
+			errorOf(client.Pool(name).Take(ctx, 7, 1)),
+			errorOf(client.Transaction().Then(OpPut(name, "")).Commit(ctx)),
+			client.Read(ctx, "kv:put", Fields{"key": name}, nil),
+			hold.Confirm(ctx),
+		} {
+			if !errors.Is(err, ErrAttemptEnded) {
+				t.Errorf("call %d got %v", i, err)
+			}
+		}
+
+		released := errors.Join(hold.Cancel(ctx), lock.Release(ctx))
+		if free, err := client.Pool(name).Available(ctx); released != nil || free != 1 {
+			t.Error(released, free, err)
+		}
+		return Snooze(time.Hour)
+	})
+	wantsDead(t, added, "CONFLICT")
+}
+
+func TestTheNameOfAFailedStepStaysUsed(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		Step(ctx, job, "charge", failing(Reject(nil)))
+		Step(ctx, job, "charge", returning("paid"))
+		return nil
+	})
+	wantsDead(t, added, "used twice")
+}
+
+func TestTheHintOfAFailedStepRunsItAgain(t *testing.T) {
+	t.Parallel()
+	var runs atomic.Int32
+	charge := func(context.Context, Attempt) (string, error) {
+		if runs.Add(1) == 1 {
+			return "", errDeclined
+		}
+		return "paid", nil
+	}
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		if _, err := Step(ctx, job, "Ann's card", charge, FailsWith(errDeclined)); err != nil {
+			return fmt.Errorf("%s: %w", strings.Repeat("long ", 500), err)
+		}
+		return nil
+	})
+
+	dead := fmt.Sprint(added.Result(t.Context(), nil, Forever))
+	for _, hint := range regexp.MustCompile("`tenure (.*?)`").FindAllStringSubmatch(dead, 2) {
+		command := exec.Command("sh", "-c", `"$TENURE" `+hint[1]+" --endpoints "+address)
+		output, err := command.CombinedOutput()
+		t.Logf("%s: %s", hint[0], output)
+		check(t, err)
+	}
+	check(t, added.Result(t.Context(), nil, Forever))
+}
+
+func TestANestedCallDecidesNothingAboutItsStep(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for states, nested := range map[string]func(context.Context, *Job) (string, error){
+		"[{abandoned} {failed}]": func(ctx context.Context, job *Job) (string, error) {
+			_, err := Step(ctx, job, "inner", failing(Reject(errDeclined)))
+			return "", Reject(err)
+		},
+		"[{abandoned} {abandoned}]": func(ctx context.Context, job *Job) (string, error) {
+			Step(ctx, job, "inner", failing(errDeclined), Retry)
+			return "ignored", nil
+		},
+		"[{abandoned}]": func(ctx context.Context, _ *Job) (string, error) {
+			_, err := client.Once(ctx, unique(), failing(Reject(errDeclined)))
+			return "", err
+		},
+	} {
+		added := working(t, client, func(ctx context.Context, job *Job) error {
+			work := func(ctx context.Context, _ Attempt) (string, error) { return nested(ctx, job) }
+			_, err := Step(ctx, job, "outer", work, Retry)
+			if isRejection(err) || errors.As(err, new(*FailedError)) {
+				t.Error(states, err)
+			}
+			return nil
+		})
+		wantsDead(t, added, "declined")
+		wantsSteps(t, added, states)
+	}
+}
+
+func TestAnErrorBesideASnoozeUsesAnAttempt(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		stepBeside(ctx, job, func(context.Context) error {
+			awaitReturn(t, job)
+			panic("a bug")
+		})
+		_, err := Step(ctx, job, "charge", failing(Snooze(time.Hour)))
+		return err
+	})
+	wantsDead(t, added, "a bug")
+}
+
+func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	groupWith := func(cause error) EnqueuedJob {
+		return working(t, client, func(ctx context.Context, job *Job) error {
+			ctx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			stepBeside(ctx, job, func(ctx context.Context) error {
+				<-ctx.Done()
+				return ctx.Err()
+			})
+			_, err := Step(ctx, job, "charge", failing(cause))
+			return err
+		})
+	}
+
+	awaitState(t, client, groupWith(Snooze(time.Hour)).ID, "backoff")
+	wantsDead(t, groupWith(Reject(errDeclined)), "once delete")
+}
+
+func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		limited, cancel := context.WithCancel(ctx)
+		stepBeside(limited, job, func(context.Context) error {
+			awaitReturn(t, job)
+			return nil
+		})
+		cancel()
+		Step(ctx, job, "restock", returning(""))
+		return nil
+	})
+	wantsDead(t, added, "was cancelled")
+	wantsSteps(t, added, "[{completed}]")
 }
 
 func TestAHandlerThatReturnsDuringAStepHasFailed(t *testing.T) {
 	t.Parallel()
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		begun := make(chan struct{})
-		go Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
-			close(begun)
-			<-t.Context().Done()
-			return "", nil
-		}, Retry)
-		<-begun
+		stepBeside(ctx, job, func(context.Context) error {
+			awaitReturn(t, job)
+			return nil
+		})
 		return nil
 	})
-	if err := added.Result(t.Context(), nil, Forever); !strings.Contains(fmt.Sprint(err), "a step was running") {
-		t.Fatal(err)
+	wantsDead(t, added, "a step was running")
+	wantsSteps(t, added, "[{completed}]")
+}
+
+func TestAStepWhoseRecordIsGoneHasNoOutcome(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for _, workErr := range []error{nil, Reject(errDeclined)} {
+		added := working(t, client, func(ctx context.Context, job *Job) error {
+			Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+				client.Change(ctx, "idempotency:delete", Fields{"scope": job.stepScope, "key": "charge@" + job.EffectKey}, nil)
+				return "paid", workErr
+			})
+			return nil
+		})
+		wantsDead(t, added, "could not be stored")
+	}
+}
+
+type panickingValue struct{}
+
+func (panickingValue) MarshalJSON() ([]byte, error) { panic("a bug") }
+
+func TestEvenTheFirstAttemptMissesAValueThatCannotBeStored(t *testing.T) {
+	t.Parallel()
+	for _, value := range []any{math.NaN(), panickingValue{}} {
+		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+			Step(ctx, job, "charge", returning(value))
+			return nil
+		})
+		wantsDead(t, added, "once reconcile charge@")
+		wantsSteps(t, added, "[{completed}]")
+	}
+}
+
+// settledStep adds a job whose step gets its value from a verdict.
+func settledStep[T any](t *testing.T, verdict Verdict) EnqueuedJob {
+	client, queue := connect(t), unique()
+	check(t, client.ConfigureQueue(t.Context(), queue, Backoff(time.Millisecond, time.Millisecond)))
+	work := func(context.Context, Attempt) (value T, _ error) { return value, errProbe }
+	started(t, client.Worker(queue, Returning(func(ctx context.Context, job *Job) (T, error) {
+		return Step(ctx, job, "stock", work, deciding(verdict, nil))
+	})))
+
+	added, err := client.Enqueue(t.Context(), queue, nil)
+	check(t, err)
+	return added
+}
+
+func TestAMissingValueIsNotTheZeroValue(t *testing.T) {
+	t.Parallel()
+	wantsDead(t, settledStep[bool](t, WasDone(nil)), "once reconcile stock@")
+	for _, added := range []EnqueuedJob{
+		settledStep[struct{}](t, WasDone(nil)), settledStep[any](t, WasDone(nil)),
+		settledStep[string](t, WasDone("")), settledStep[*limits](t, WasDone((*limits)(nil))),
+	} {
+		check(t, added.Result(t.Context(), nil, Forever))
+	}
+}
+
+func TestAStoredValueOfAnotherTypeMakesTheJobDead(t *testing.T) {
+	t.Parallel()
+	for _, value := range []any{nil, "", "yes"} {
+		var isDeployed atomic.Bool
+		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+			if isDeployed.Swap(true) {
+				Step(ctx, job, "stock", returning(true))
+				return nil
+			}
+			Step(ctx, job, "stock", returning(value))
+			return Snooze(time.Millisecond)
+		})
+		wantsDead(t, added, "is not a bool")
 	}
 }
 

@@ -26,6 +26,8 @@ const (
 	reasonMax = 1024
 	// abandonAfter is how long a handler may take to return after its attempt has timed out.
 	abandonAfter = 5 * time.Second
+	// delayMax is the longest pause of a job that the server accepts.
+	delayMax = 366 * 24 * time.Hour
 )
 
 // Worker runs a handler for each job of one or more queues.
@@ -110,7 +112,7 @@ func (Grace) forSchedule() {}
 //
 // The limit is the deadline of the handler's context. When it passes, the handler has 5 more
 // seconds to return, during which no other worker gets the job:
-//   - Reject, RetryIn and Snooze apply as usual.
+//   - Reject, RetryableAfter and Snooze apply as usual.
 //   - After any other error, the attempt fails with ErrJobTimeout.
 //   - For nil, see [Client.Worker].
 //
@@ -146,7 +148,7 @@ func OnError(report func(err error, job *Job)) WorkerOption {
 	return workerOption(func(w *Worker) { w.onError = report })
 }
 
-// PanicError is a panic of a handler.
+// PanicError is a panic of a handler, or of the work of a step.
 type PanicError struct {
 	Value any    // the argument of panic
 	Stack string // stack trace of the goroutine that panicked
@@ -154,18 +156,19 @@ type PanicError struct {
 }
 
 // Error returns the location and the value of the panic.
-func (p *PanicError) Error() string { return fmt.Sprintf("panic%s: %v", p.where, p.Value) }
+func (p *PanicError) Error() string { return fmt.Sprintf("panic%s: %v", p.where, panicText(p.Value)) }
 
 // Unwrap returns the value of the panic, if that is an error.
 func (p *PanicError) Unwrap() error {
 	err, _ := p.Value.(error)
-	return err
+	return readable(err)
 }
 
 // Worker creates a worker, which Run starts.
 //
 // If handle returns nil, the job is done. If it returns an error, the job is retried after a pause.
-// To decide otherwise, return Reject, RetryIn or Snooze. To store a result, use [Returning].
+// To decide otherwise, return Reject, RetryableAfter or Snooze. To store a result, use [Returning].
+// The *FailedError of a [Step] counts as Reject. Its other errors override what handle returns.
 //
 // If it returns nil after its context has ended, it may have given up. The first match decides:
 //   - The job's Check has failed: the job is retried.
@@ -194,7 +197,7 @@ func Snooze(delay time.Duration) error {
 	if delay <= 0 {
 		return &snoozeError{}
 	}
-	return &snoozeError{Fields{"delay_ms": min(delay, 366*24*time.Hour).Milliseconds()}}
+	return &snoozeError{Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
 }
 
 // snoozeError releases a job, with these fields in the call.
@@ -205,14 +208,13 @@ func (*snoozeError) Error() string { return "the job is snoozed" }
 func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
 
 // Reject moves a job to the dead letters, because no later attempt can succeed.
-func Reject(err error) error { return verdict{err, Fields{"dead": true}} }
+//
+// In the work of a Step, it declares err as the failure of that step instead, like [FailsWith].
+func Reject(err error) error { return verdict{readable(err), Fields{"dead": true}} }
 
-// RetryIn retries a job after this time. If the delay is negative, the queue decides when.
-func RetryIn(delay time.Duration, err error) error {
-	if delay < 0 {
-		return verdict{err, nil}
-	}
-	return verdict{err, Fields{"delay_ms": delay.Milliseconds()}}
+func isRejection(err error) bool {
+	var v verdict
+	return errors.As(err, &v) && v.how["dead"] != nil
 }
 
 type verdict struct {
@@ -233,6 +235,9 @@ func (v verdict) Error() string {
 // errStopping cancels a job's context when the worker's grace period is over.
 var errStopping = errors.New("tenure: the worker stops")
 
+// errJobCancelled cancels the context of a job that was cancelled.
+var errJobCancelled = errors.New("cancelled")
+
 // Run runs until ctx has ended and all handlers have returned or were abandoned. The context of a
 // handler does not end with ctx. Run returns an error only if no later call could succeed, for
 // example if the name of the queue is invalid.
@@ -248,7 +253,7 @@ func (w *Worker) Run(ctx context.Context) error {
 	if len(w.handlers) < len(w.queues) {
 		return invalid("a worker can have only one handler for each queue, but has the queues %q", w.queues)
 	}
-	ctx, stop := context.WithCancel(ctx)
+	ctx, stop := context.WithCancel(unscoped(ctx))
 	defer stop()
 	graceCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(nil)
@@ -471,7 +476,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, job *Job) (isDone bool) 
 
 	result, late := w.runHandler(working, job)
 	err, stopped := result.err, result.stopped
-	if wait := waitForStep(err); wait != nil && stopped == nil && !errors.As(err, new(verdict)) {
+	if wait := waitForStep(err); wait != nil && stopped == nil {
 		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
 			"queue", job.Queue, "job", job.ID, "error", err)
 		err = wait
@@ -534,10 +539,12 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		defer cancel()
 		abandon = time.After(time.Until(deadline.Add(w.abandonAfter)))
 	}
+	job.steps = newStepTracker(ctx)
+	ctx = context.WithValue(ctx, workScopeKey{}, job.steps.root)
+
 	returned := make(chan handlerResult, 1)
 	go func() {
-		handle := w.handlers[job.Queue]
-		err := recovering(func() error { return handle(observedContext{ctx, &job.handler.contextUse}, job) })
+		err := w.handleAndAwaitSteps(ctx, job)
 		// A socket with the same deadline may time out just before the context does.
 		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
 			<-ctx.Done()
@@ -545,9 +552,6 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		stopped := context.Cause(ctx)
 		if err == nil && stopped != nil {
 			err = job.handler.lateOutcome(stopped)
-		}
-		if err == nil && job.runningSteps.Load() > 0 {
-			err = invalid("the handler returned while a step was running: wait for its goroutine")
 		}
 		if err != nil && stopped != nil {
 			job.handler.isAbandoned.Store(true) // it may have left goroutines behind
@@ -562,8 +566,38 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
 			"queue", job.Queue, "job", job.ID, "attempt", job.Attempt)
+		if ended := job.steps.root.endedBy(); ended != nil {
+			return handlerResult{ended, timeout}, nil
+		}
 		return handlerResult{timeout, timeout}, returned
 	}
+}
+
+// handleAndAwaitSteps calls the handler, and waits for the steps that it leaves running. A step's
+// error overrides what the handler returns.
+func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
+	handle := w.handlers[job.Queue]
+	err := recovering(func() error {
+		err := handle(observedContext{ctx, &job.handler.contextUse}, job)
+		return rejectIfFailed(readable(err), job)
+	})
+
+	if job.steps.handlerReturned() {
+		// Only after a failure can a handler know its result without the other steps.
+		if err == nil && !job.steps.hasFailure.Load() {
+			err = invalid("the handler returned while a step was running: wait for its goroutine")
+		}
+		select {
+		case <-job.steps.idle:
+		case <-ctx.Done():
+		}
+		select {
+		case <-job.steps.idle:
+		case <-time.After(w.stopLimit()): // a cancelled step needs a moment for its report
+		}
+	}
+
+	return job.steps.outcome(err)
 }
 
 // sendLateOutcome waits for an abandoned handler. Its attempt has already failed, so another
@@ -587,7 +621,7 @@ func (w *Worker) report(err error, job *Job) {
 	log := func(message string, err error) {
 		details := []any{"queue", job.Queue, "job", job.ID, "attempt", job.Attempt, "error", err}
 		var panicked *PanicError
-		if errors.As(err, &panicked) {
+		if errors.As(err, &panicked) && panicked != nil {
 			details = append(details, "stack", panicked.Stack)
 		}
 		w.client.log.Error(message, details...)
@@ -608,15 +642,18 @@ func recovering(run func() error) error {
 	ended := make(chan error)
 	go func() {
 		err := errors.New("the function has ended its goroutine")
-		defer func() {
-			if value := recover(); value != nil {
-				err = &PanicError{Value: value, Stack: string(debug.Stack()), where: panicLocation()}
-			}
-			ended <- err
-		}()
-		err = run()
+		defer func() { ended <- err }()
+		defer catchPanic(&err)
+		err = readable(run())
 	}()
 	return <-ended
+}
+
+// catchPanic turns a panic into a *PanicError. Defer it.
+func catchPanic(err *error) {
+	if value := recover(); value != nil {
+		*err = &PanicError{Value: value, Stack: string(debug.Stack()), where: panicLocation()}
+	}
 }
 
 // panicLocation returns the line that has panicked. Its caller must be a deferred function.
@@ -668,10 +705,7 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	}
 }
 
-func shortReason(err error) string {
-	reason := err.Error()
-	return reason[:min(len(reason), reasonMax)]
-}
+func shortReason(err error) string { return truncate(messageOf(err), reasonMax) }
 
 // ackReceipts returns the receipts of an ack, with the job's result.
 func (w *Worker) ackReceipts(job *Job) []Fields {
@@ -692,9 +726,9 @@ func (w *Worker) ackReceipts(job *Job) []Fields {
 type Job struct {
 	ID  string // as in EnqueuedJob
 	Key string // the IdempotencyKey that the job was enqueued with, or empty
-	// EffectKey is the same for all attempts of this job, even after a redrive or a restore, and no
-	// other work has it. If you send it to a provider that supports idempotency keys, the effect
-	// happens once even if the job runs again.
+	// EffectKey is the same for all attempts of this job, even after a redrive or a restore. If you
+	// send it to a provider that supports idempotency keys, the effect happens once even if the job
+	// runs again. A later job that reuses the Key has the same EffectKey.
 	EffectKey   string
 	Token       uint64            // fencing token, larger than that of every earlier delivery
 	Queue       string            // the queue that has delivered the job
@@ -706,15 +740,14 @@ type Job struct {
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
 
-	client       *Client
-	lease        workLease
-	stepScope    string
-	stepNames    sync.Map // the steps of this attempt that are running or have succeeded
-	runningSteps atomic.Int32
-	result       []byte // JSON, or nil if there is none
-	resultErr    error  // why the result cannot be stored
+	client    *Client
+	lease     workLease
+	stepScope string
+	result    []byte // JSON, or nil if there is none
+	resultErr error  // why the result cannot be stored
 	// These are nil until the attempt starts.
 	handler       *handlerRun
+	steps         *stepTracker
 	stopHeartbeat func()
 }
 
@@ -769,7 +802,7 @@ func (j *Job) heartbeat(timeout time.Duration) (time.Duration, error) {
 	c := j.client
 	err := c.once(context.Background(), timeout, c.renewals, "queues:heartbeat", j.receipt(), &reply)
 	if reply.CancelRequested {
-		j.handler.stop(errors.New("cancelled"))
+		j.handler.stop(errJobCancelled)
 	}
 	return millis(reply.Remaining), err
 }

@@ -79,7 +79,7 @@ func TestAHandlerDecisionAppliesEvenIfTheWorkerStops(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	blocked := errors.New("the card is blocked")
-	verdicts := map[string]error{"dead": Reject(blocked), "backoff": RetryIn(time.Hour, blocked)}
+	verdicts := map[string]error{"dead": Reject(blocked), "backoff": RetryableAfter(time.Hour, blocked)}
 	for wanted, verdict := range verdicts {
 		added, err := client.Enqueue(t.Context(), "blocked", []byte("a"))
 		check(t, err)
@@ -146,7 +146,7 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		}
 		switch string(job.Payload) {
 		case "later":
-			return RetryIn(100*time.Millisecond, errors.New("no route"))
+			return RetryableAfter(100*time.Millisecond, errors.New("no route"))
 		case "never":
 			return Reject(errors.New("no such address"))
 		case "not now":
@@ -154,9 +154,9 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		case "lost lock":
 			return ErrLost // refers to a lock of the handler: the worker still owns the job
 		case "past":
-			return RetryIn(time.Until(time.Now().Add(-time.Hour)), errors.New("at noon"))
+			return RetryableAfter(time.Until(time.Now().Add(-time.Hour)), errors.New("at noon"))
 		case "no reason":
-			return RetryIn(time.Hour, nil)
+			return RetryableAfter(time.Hour, nil)
 		case "never, no reason":
 			return Reject(nil)
 		case "long":

@@ -4,7 +4,6 @@ package main
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -48,7 +47,7 @@ type line struct {
 		GivesUp                                bool   `json:"gives_up"`
 		IfRefused                              bool   `json:"if_refused"`
 		MergeKey                               string `json:"merge_key"`
-		Once                                   string
+		Once, Lock                             string
 		Renew                                  *bool
 		Fingerprint                            any
 		Slow                                   any
@@ -86,22 +85,6 @@ type line struct {
 			Value *string
 		}
 	}
-}
-
-// step is a step of a job that calls the provider.
-type step struct {
-	Name, URL, Settle string
-	OnUnknown         string `json:"on_unknown"`
-}
-
-func (s step) work(_ context.Context, attempt tenure.Attempt) (string, error) {
-	status, body, err := callProvider("POST", s.URL, 0, attempt.EffectKey)
-	if status == http.StatusTooManyRequests {
-		err = tenure.Snooze(100 * time.Millisecond)
-	} else if status >= 300 {
-		err = statusError{status}
-	}
-	return body, err
 }
 
 type ms int64
@@ -186,7 +169,7 @@ func errorOf(err error) response {
 	case errors.As(err, &refused):
 		return response{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
 	case errors.As(err, &failed):
-		return response{"kind": "failed", "status": failed.Status, "output": failed.Output}
+		return response{"kind": "failed", "status": failed.Status, "output": failed.Message}
 	case errors.As(err, &jobFailed):
 		return response{"kind": "job_failed", "state": jobFailed.State, "detail": jobFailed.LastError}
 	case errors.As(err, new(workError)):
@@ -505,6 +488,9 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"value": settings.Get()}, nil
 	case "pool":
 		return nil, c.Pool(a.Name).Create(ctx, a.Size)
+	case "pool.take":
+		taken, err := c.Pool(a.Pool).Take(ctx, a.Key, a.Amount)
+		return response{"taken": taken}, err
 	case "reserve":
 		options := []tenure.ReserveOption{tenure.TTL(a.TTL.duration())}
 		if a.Key != "" {
@@ -565,6 +551,8 @@ func settleAt(url string) tenure.Settle {
 		switch {
 		case status == http.StatusNotFound:
 			return tenure.NotDone(), err
+		case status == http.StatusPaymentRequired:
+			return tenure.Failed(refusedWith(status)), err
 		case status != http.StatusOK:
 			return tenure.Undecided(), err
 		case attempt.Request != nil:
@@ -649,15 +637,11 @@ type runningWorker struct {
 
 // handle runs a job as the call `work` describes.
 func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (any, error) {
-	var values []string
-	for _, s := range l.Args.Steps {
-		onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
-		value, err := tenure.Step(ctx, job, s.Name, s.work, onUnknown, settleAt(s.Settle), tenure.TTL(10*time.Minute))
-		if err != nil {
-			return nil, workError{err}
-		}
-		values = append(values, value)
+	values, err := runSteps(ctx, w.client, job, l.Args.Steps, l.Args.Lock)
+	if err != nil {
+		return nil, workError{err}
 	}
+
 	result := l.Args.Returns
 	if text, isText := result.(string); isText {
 		result = strings.Repeat(text, max(l.Args.Repeat, 1))

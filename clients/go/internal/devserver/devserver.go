@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -79,3 +80,9 @@ func Start(binary string, flags ...string) (address string, stop func(), err err
 	}
 	return strings.TrimSpace(line), stop, nil
 }
+
+// Crash names a step whose next run must end as if its worker had died.
+type Crash struct{ Server, Step string }
+
+// Crashes has a key for each Crash that a test has asked for, until it happens.
+var Crashes sync.Map

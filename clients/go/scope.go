@@ -1,0 +1,234 @@
+package tenure
+
+// A handler continues only with stored outcomes. Go cannot stop one that ignores a step's error, so
+// the client remembers that error, and refuses the handler's further changes.
+//
+// The handler and each running work are nested scopes, which calls find in their context. A step's
+// error ends the scopes that enclose the step. Work that runs beside it can finish.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+)
+
+// ErrAttemptEnded means that a step has no stored outcome, so this attempt of its job cannot
+// continue. Return from the handler. See [Step].
+var ErrAttemptEnded = errors.New("the attempt has ended")
+
+// stepTracker holds the steps of one attempt of a job.
+type stepTracker struct {
+	ctx        context.Context // the handler's
+	root       *workScope
+	hasFailure atomic.Bool // a step has returned a *FailedError
+
+	mu      sync.Mutex      // also guards the scopes
+	names   map[string]bool // every name that the attempt has used
+	running map[string]runningStep
+	idle    chan struct{} // closed when the handler has returned, and no step is running
+}
+
+type runningStep struct {
+	ctx    context.Context // the caller's
+	caller *workScope
+}
+
+// workScope is a handler, or the work of a step or Once in it. It is nil outside a worker.
+type workScope struct {
+	steps       *stepTracker
+	parent      *workScope
+	err         error // the step's error that has ended this scope
+	hasReturned bool
+}
+
+func newStepTracker(ctx context.Context) *stepTracker {
+	t := &stepTracker{
+		ctx:     ctx,
+		names:   map[string]bool{},
+		running: map[string]runningStep{},
+		idle:    make(chan struct{}),
+	}
+	t.root = &workScope{steps: t}
+	return t
+}
+
+// callerOf returns the scope that calls a step, even if ctx does not come from the handler.
+func (t *stepTracker) callerOf(ctx context.Context) *workScope {
+	if scope := workScopeOf(ctx); scope != nil && scope.steps == t {
+		return scope
+	}
+	return t.root
+}
+
+// begin counts a step as running until finish is called.
+func (t *stepTracker) begin(ctx context.Context, caller *workScope, name string) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	caller = caller.active()
+	if caller.hasReturned || t.isIdle() {
+		return fmt.Errorf("tenure: %w: its handler returned before the step %q began", ErrAttemptEnded, name)
+	}
+	if t.names[name] {
+		return invalid("the step %q is used twice in this attempt: in a loop, add the item's id to the name", name)
+	}
+
+	t.names[name] = true
+	t.running[name] = runningStep{unobserved(ctx), caller}
+	return nil
+}
+
+func (t *stepTracker) finish(name string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	delete(t.running, name)
+	if t.isIdle() {
+		close(t.idle)
+	}
+}
+
+// handlerReturned lets only running work begin further steps, and reports whether a step runs.
+func (t *stepTracker) handlerReturned() (hasRunningSteps bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	t.root.hasReturned = true
+	if t.isIdle() {
+		close(t.idle)
+	}
+	return len(t.running) > 0
+}
+
+func (t *stepTracker) isIdle() bool { return t.root.hasReturned && len(t.running) == 0 }
+
+// isCancelledByProgram reports whether a step's context has ended, but the handler's has not.
+func (t *stepTracker) isCancelledByProgram(ctx context.Context) bool {
+	return t.ctx.Err() == nil && ctx.Err() != nil
+}
+
+// outcome returns the outcome of the attempt, given what its handler has returned.
+func (t *stepTracker) outcome(returned error) error {
+	ended := t.root.endedBy()
+	if ended == nil || rankOf(ended) == rankCancelled && uncaughtFailure(returned) != nil {
+		return returned
+	}
+	return ended
+}
+
+type workScopeKey struct{}
+
+func workScopeOf(ctx context.Context) *workScope {
+	scope, _ := ctx.Value(workScopeKey{}).(*workScope)
+	return scope
+}
+
+// unscoped returns a context for calls that must be sent even after the attempt has ended.
+func unscoped(ctx context.Context) context.Context {
+	return context.WithValue(ctx, workScopeKey{}, nil)
+}
+
+// enter returns a context with a new scope inside this one.
+func (s *workScope) enter(ctx context.Context) (_ context.Context, leave func()) {
+	if s == nil {
+		return ctx, func() {}
+	}
+	inner := &workScope{steps: s.steps, parent: s}
+	return context.WithValue(ctx, workScopeKey{}, inner), func() {
+		s.steps.mu.Lock()
+		defer s.steps.mu.Unlock()
+		inner.hasReturned = true
+	}
+}
+
+// active skips the scopes of work that has returned, whose context may still be in use.
+func (s *workScope) active() *workScope {
+	for s.hasReturned && s.parent != nil {
+		s = s.parent
+	}
+	return s
+}
+
+// end ends this scope and all around it. The first error of the highest rank stays.
+func (s *workScope) end(err error) {
+	s.steps.mu.Lock()
+	defer s.steps.mu.Unlock()
+	s.endLocked(err)
+}
+
+func (s *workScope) endLocked(err error) {
+	for ; s != nil; s = s.parent {
+		if s.err == nil || rankOf(err) > rankOf(s.err) {
+			s.err = err
+		}
+	}
+}
+
+// The ranks of the errors of steps. A cancellation is usually the result of another step's error,
+// as in an errgroup. A job that keeps failing must use its attempts, even if another step snoozes.
+const (
+	rankCancelled = iota
+	rankWaits
+	rankFails
+)
+
+func rankOf(err error) int {
+	if _, isCancelled := err.(cancelledStepError); isCancelled {
+		return rankCancelled
+	}
+	if isSnooze(err) || waitForStep(err) != nil {
+		return rankWaits
+	}
+	return rankFails
+}
+
+// cancelledStepError is the error of a step that the program has cancelled.
+type cancelledStepError struct{ error }
+
+func (e cancelledStepError) Unwrap() error { return e.error }
+
+// endedBy returns the error that has ended this scope, or nil.
+func (s *workScope) endedBy() error {
+	if s == nil {
+		return nil
+	}
+	s.steps.mu.Lock()
+	defer s.steps.mu.Unlock()
+
+	// A program that cancels a step in another goroutine may continue before that has returned.
+	s = s.active()
+	for name, step := range s.steps.running {
+		if step.caller == s && s.steps.isCancelledByProgram(step.ctx) {
+			err := fmt.Errorf("the step %q was cancelled while it ran: %w", name, step.ctx.Err())
+			s.endLocked(cancelledStepError{err})
+		}
+	}
+	return s.err
+}
+
+// check returns ErrAttemptEnded if this scope has ended. It does not wrap the step's error, which
+// the caller could mistake for the response to its own call.
+func (s *workScope) check(call string) error {
+	if err := s.endedBy(); err != nil {
+		return fmt.Errorf("tenure: %s is refused, because %w: %s", call, ErrAttemptEnded, shortReason(err))
+	}
+	return nil
+}
+
+// checkCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
+// lease, or reports on work that has begun.
+func checkCall(ctx context.Context, call string) error {
+	switch _, verb, _ := strings.Cut(call, ":"); verb {
+	case "", "get", "range", "history", "watch", "poll", "heartbeat", "cancel-wait":
+		return nil
+	}
+	switch call {
+	case "sessions:renew", "sessions:end", "locks:release", "reservations:extend", "reservations:cancel",
+		"services:drain", "services:deregister", "idempotency:complete", "idempotency:fail":
+		return nil
+	}
+	return workScopeOf(ctx).check(call)
+}
