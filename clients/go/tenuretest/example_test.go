@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"time"
 
 	"tenure"
 	"tenure/tenuretest"
@@ -33,6 +34,32 @@ func TestAfterACrashTheNextCallerMustReconcile(t *testing.T) {
 		}
 		return "", tenure.ErrUnknown
 	})
+}
+
+func TestAWorkerRepeatsACrashedStepWithTheSameKey(t *testing.T) {
+	server := tenuretest.Start(t)
+	keys := make(chan string, 10)
+	charge := func(_ context.Context, attempt tenure.Attempt) (string, error) {
+		keys <- attempt.EffectKey
+		return "receipt", nil
+	}
+	checkout := func(ctx context.Context, job *tenure.Job) (string, error) {
+		return tenure.Step(ctx, job, "charge", charge, tenure.Retry)
+	}
+	go server.Client.Worker("checkouts", tenure.Returning(checkout)).Run(t.Context())
+
+	server.CrashStep("charge")
+	job, err := server.Client.Enqueue(t.Context(), "checkouts", []byte("order-7"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if err := job.Result(t.Context(), nil, tenure.Wait(time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	if len(keys) != 2 || <-keys != <-keys {
+		t.Fatal("the provider must get the same key twice")
+	}
 }
 
 func TestALostLockCannotWrite(t *testing.T) {

@@ -6,7 +6,7 @@
 //	}
 //
 // It runs the program that TENURE_BINARY names, or else tenure from PATH. example_test.go shows how
-// to test a retry, a crash and a lost lock.
+// to test a retry, a crash, a worker and a lost lock.
 package tenuretest
 
 import (
@@ -138,8 +138,9 @@ func (r *registry) publish() {
 }
 
 // ExpireAttempt ends the running attempt for a key, as if its process had died. The key is that of
-// Once, or the Idempotency-Key of a request. Call it while the work runs. With Skip, it takes a
-// second, and the work can no longer store its result.
+// Once, the Idempotency-Key of a request, or the name of a step. Call it while the work runs. With
+// Skip, it takes a second, and the work can no longer store its result. To make a job recover from
+// the loss of a step's value, use [Server.CrashStep].
 func (s *Server) ExpireAttempt(key tenure.Key) {
 	s.t.Helper()
 	text, isText := key.(string)
@@ -158,7 +159,9 @@ func (s *Server) ExpireAttempt(key tenure.Key) {
 		s.check(err)
 	}
 	s.check(s.Client.Read(ctx, "idempotency", tenure.Fields{"all_scopes": true, "state": "running", "limit": 1000}, &found))
-	attempts := slices.DeleteFunc(found.Records, func(r record) bool { return r.Key != cmp.Or(found.Record.Key, text) })
+	attempts := slices.DeleteFunc(found.Records, func(r record) bool {
+		return r.Key != cmp.Or(found.Record.Key, text) && r.stepName() != text
+	})
 	if len(attempts) == 0 {
 		s.t.Fatalf("tenuretest: no attempt is running for the key %q: call ExpireAttempt during the work", text)
 	}
@@ -179,6 +182,14 @@ type record struct {
 	Fingerprint                      any
 }
 
+// stepName returns "" if the record is not a step.
+func (r record) stepName() string {
+	if !strings.HasPrefix(r.Scope, "job-steps/") {
+		return ""
+	}
+	return r.Key[:strings.LastIndex(r.Key, "@")]
+}
+
 // replaceAndExpire replaces an attempt with one that is never renewed, and waits until that has
 // expired. Skip does not cover a reported failure.
 func (s *Server) replaceAndExpire(r record) {
@@ -187,12 +198,58 @@ func (s *Server) replaceAndExpire(r record) {
 	fail := tenure.Fields{"scope": r.Scope, "key": r.Key, "attempt": r.Attempt, "retryable": true}
 	begin := tenure.Fields{"scope": r.Scope, "key": r.Key, "note": r.Note, "on_unknown": r.OnUnknown,
 		"retention_ms": r.Retention, "fingerprint": r.Fingerprint, "attempt_ttl_ms": 1000}
+	if r.stepName() != "" {
+		id := strings.TrimPrefix(r.Note, "a step of job ")
+		var reply struct{ Job struct{ Token string } }
+		s.check(s.Client.Read(ctx, "jobs:get", tenure.Fields{"id": id}, &reply))
+		begin["job_id"], begin["job_token"] = id, reply.Job.Token
+	}
+
 	replace := []tenure.Fields{{"idempotency_fail": fail}, {"idempotency_begin": begin}}
 	s.check(s.Client.Change(ctx, "txn:run", tenure.Fields{"then": replace}, nil))
 	for found := (struct{ Record record }{r}); found.Record.State == "running"; {
 		time.Sleep(50 * time.Millisecond)
 		s.check(s.Client.Read(ctx, "idempotency:get", tenure.Fields{"scope": r.Scope, "key": r.Key}, &found))
 	}
+}
+
+// CrashStep makes the next run of a step end after its work, as if the worker had died before it
+// could store the outcome. The step's OnUnknown applies, and the job's next attempt follows at
+// once, or with Skip after a second.
+//
+// The worker must run in this process. The test fails if it ends before the step has run.
+func (s *Server) CrashStep(name string) {
+	s.t.Helper()
+	crash := devserver.Crash{Server: s.Endpoint, Step: name}
+	if _, isPending := devserver.Crashes.LoadOrStore(crash, true); isPending {
+		s.t.Fatalf("tenuretest: the step %q has not run since the last call of CrashStep", name)
+	}
+
+	s.t.Cleanup(func() {
+		if _, isPending := devserver.Crashes.LoadAndDelete(crash); isPending {
+			s.t.Errorf("tenuretest: CrashStep did nothing, because no step %q has run in this process", name)
+		}
+	})
+}
+
+// SkipBackoff waits until a job of the queue pauses after a failed attempt, and ends the pause of
+// all such jobs. The test fails if none gets there within 30 s.
+func (s *Server) SkipBackoff(queue string) {
+	s.t.Helper()
+	body := tenure.Fields{"queue": queue, "backoff": true}
+	for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+		var reply struct {
+			Count int `json:"count,string"`
+		}
+		err := s.Client.Change(context.Background(), "queues:redrive", body, &reply)
+		if !errors.Is(err, tenure.ErrNotFound) { // the first job creates the queue
+			s.check(err)
+		}
+		if reply.Count > 0 {
+			return
+		}
+	}
+	s.t.Fatalf("tenuretest: no job of the queue %q pauses after a failed attempt", queue)
 }
 
 // RevokeLock takes a lock or a leadership from its holders. Writes with RequireLock fail at once.

@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+	"time"
 
 	"tenure"
 	"tenure/internal/member"
@@ -142,5 +143,54 @@ func TestAnExpiredAttemptIsSkipped(t *testing.T) {
 	s.Client.Once(t.Context(), "mail-7", work, options...)
 	if done, err := s.Client.Once(t.Context(), "mail-7", work, options...); !done.Unconfirmed {
 		t.Fatal(done, err)
+	}
+}
+
+func TestAStepThatIsCrashedOrExpiredIsSkipped(t *testing.T) {
+	s := Start(t)
+	s.check(s.Client.ConfigureQueue(t.Context(), "mails", tenure.Backoff(time.Hour, time.Hour)))
+	handle := func(ctx context.Context, job *tenure.Job) (string, error) {
+		name := string(job.Payload)
+		return tenure.Step(ctx, job, name, func(context.Context, tenure.Attempt) (string, error) {
+			if name == "expired" {
+				s.ExpireAttempt(name)
+			}
+			return "sent", nil
+		}, tenure.Skip, tenure.TTL(time.Hour))
+	}
+	go s.Client.Worker("mails", tenure.Returning(handle)).Run(t.Context())
+
+	s.CrashStep("crashed")
+	for _, name := range []string{"crashed", "expired"} {
+		job, err := s.Client.Enqueue(t.Context(), "mails", []byte(name))
+		s.check(err)
+		if name == "expired" {
+			s.SkipBackoff("mails")
+		}
+
+		var result string
+		s.check(job.Result(t.Context(), &result, tenure.Wait(member.Timeout)))
+		if result != "" {
+			t.Errorf("the %s step has stored %q", name, result)
+		}
+	}
+}
+
+type failureRecorder struct {
+	testing.TB
+	hasFailed bool
+}
+
+func (r *failureRecorder) Errorf(string, ...any) { r.hasFailed = true }
+
+func TestACrashThatNeverHappensFailsTheTest(t *testing.T) {
+	recorder := new(failureRecorder)
+	t.Run("mistyped", func(t *testing.T) {
+		recorder.TB = t
+		server := &Server{t: recorder}
+		server.CrashStep("chrage")
+	})
+	if !recorder.hasFailed {
+		t.Fatal("the test has passed")
 	}
 }
