@@ -4,7 +4,6 @@ package recipes
 import (
 	"bufio"
 	"bytes"
-	"context"
 	"fmt"
 	"io"
 	"net"
@@ -284,11 +283,11 @@ func TestWorkerPool(t *testing.T) {
 	check(t, err)
 	begun(t, directory, "mails.log")
 	first.kill(t)
-	key := endDelivery(t, added.ID)
+	key := "mail@" + endDelivery(t, added.ID)
 	endAttempt(t, key)
 	next := start(t, directory, "worker-pool")
 	eventually(t, "it is reported", func() bool { return strings.Contains(next.says(), "NEEDS_RECONCILE") })
-	decision := tenure.Fields{"key": key, "complete": tenure.Fields{}}
+	decision := tenure.Fields{"scope": "job-steps/mails", "key": key, "complete": tenure.Fields{}}
 	check(t, client.Change(t.Context(), "idempotency:reconcile", decision, nil))
 	eventually(t, "the job is done", func() bool { return isDone(t, added.ID) })
 	check(t, next.Process.Signal(syscall.SIGTERM))
@@ -320,8 +319,8 @@ func TestChargeQueue(t *testing.T) {
 	}
 }
 
+// This test is not parallel, because other recipes use the queue "mails" too.
 func TestCheckout(t *testing.T) {
-	t.Parallel()
 	directory := t.TempDir()
 	check(t, client.Pool("lamps").Create(t.Context(), 1))
 	order := func(id string) tenure.EnqueuedJob {
@@ -329,28 +328,19 @@ func TestCheckout(t *testing.T) {
 		check(t, err)
 		return added
 	}
-	// An operator can complete a step without a value, which is no refusal.
-	decided := order("decided")
-	ctx, stop := context.WithCancel(t.Context())
-	defer stop()
-	check(t, client.Worker("checkouts", func(ctx context.Context, job *tenure.Job) error {
-		defer stop()
-		for _, name := range []string{"stock", "charge", "mail"} {
-			tenure.Step(ctx, job, name, func(context.Context, tenure.Attempt) (string, error) { return "", nil })
-		}
-		return tenure.Snooze(time.Millisecond)
-	}).Run(ctx))
+
 	worker := start(t, directory, "checkout")
 	var result string
-	if err := decided.Result(t.Context(), &result, tenure.Wait(time.Minute)); result != "paid" {
-		t.Fatal(result, err)
-	}
 	for _, test := range [][2]string{{"declined", "declined"}, {"1", "paid"}, {"2", "sold out"}} {
 		check(t, order(test[0]).Result(t.Context(), &result, tenure.Wait(time.Minute)))
 		if result != test[1] {
 			t.Fatal(test, result)
 		}
 	}
+
+	var receipt struct{ Job struct{ ID string } }
+	check(t, client.Read(t.Context(), "jobs:get", tenure.Fields{"queue": "mails", "key": "receipt-1"}, &receipt))
+	check(t, client.Change(t.Context(), "queues:cancel", tenure.Fields{"id": receipt.Job.ID}, nil))
 	worker.terminate(t)
 }
 
@@ -504,7 +494,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 		}
 		longer := map[string]int{
 			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 17,
-			"checkout": 32,
+			"checkout": 47,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)

@@ -27,13 +27,9 @@ func ChargeIdempotently(ctx context.Context, key, _ string) error {
 	return err
 }
 
-func Pay(ctx context.Context, key, order string) (bool, error) {
-	err := ChargeIdempotently(ctx, key, order)
-	if errors.Is(err, ErrDeclined) {
-		return false, nil
-	}
-	return err == nil, err
-}
+func Pay(ctx context.Context, key, _ string) (string, error) { return call(ctx, "charge?"+key) }
+
+func IsDeclined(err error) bool { return errors.Is(err, ErrDeclined) }
 
 type statusError struct{ StatusCode int }
 

@@ -47,7 +47,7 @@ func askProvider(_ context.Context, attempt tenure.UnknownAttempt) (tenure.Verdi
 	if receipt != "" {
 		return tenure.WasDone(tenure.Response{Status: 200, Body: receipt}), nil
 	}
-	if err != nil || attempt.Age < 5*time.Minute { // the charge may still be under way
+	if err != nil || attempt.Age < 2*time.Minute { // the provider's timeout of 80 s, plus a margin
 		return tenure.Undecided(), err
 	}
 	return tenure.NotDone(), nil

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"log"
 	"os/signal"
 	"syscall"
@@ -14,26 +15,44 @@ import (
 
 const keep = tenure.KeyRetention(90 * 24 * time.Hour) // long enough for refunds
 
-type shop struct{ stock tenure.Pool }
+type shop struct{ client *tenure.Client }
 
-// The steps return `any`, because as a bool, an operator's decision without a value would be false.
 func (s shop) checkout(ctx context.Context, job *tenure.Job) (string, error) {
-	var c struct{ Order string }
-	if err := json.Unmarshal(job.Payload, &c); err != nil {
+	var cart struct{ Order string }
+	if err := json.Unmarshal(job.Payload, &cart); err != nil {
 		return "", tenure.Reject(err)
 	}
-	take := func(ctx context.Context, _ tenure.Attempt) (any, error) { return s.stock.Take(ctx, c.Order, 1, keep) }
-	pay := func(ctx context.Context, a tenure.Attempt) (any, error) { return world.Pay(ctx, a.EffectKey, c.Order) }
-	mail := func(context.Context, tenure.Attempt) (any, error) { return nil, world.Mail(c.Order) }
-	if taken, err := tenure.Step(ctx, job, "stock", take, tenure.Retry); err != nil || taken == false {
-		return "sold out", err
-	}
-	if paid, err := tenure.Step(ctx, job, "charge", pay, tenure.Retry); err != nil {
+	order, stock := cart.Order, s.client.Pool("lamps")
+
+	taken, err := tenure.Step(ctx, job, "stock", func(ctx context.Context, _ tenure.Attempt) (bool, error) {
+		return stock.Take(ctx, order, 1, keep)
+	}, tenure.Retry)
+	if err != nil {
 		return "", err
-	} else if paid == false {
-		return "declined", s.stock.GiveBack(ctx, c.Order, 1)
 	}
-	_, err := tenure.Step(ctx, job, "mail", mail)
+	if !taken {
+		return "sold out", nil
+	}
+
+	_, err = tenure.Step(ctx, job, "charge", func(ctx context.Context, step tenure.Attempt) (struct{}, error) {
+		_, err := world.Pay(ctx, step.EffectKey, order)
+		return struct{}{}, err
+	}, tenure.Retry, tenure.FailsWith(world.IsDeclined))
+	var declined *tenure.FailedError
+	if errors.As(err, &declined) {
+		_, err = tenure.Step(ctx, job, "restock", func(ctx context.Context, _ tenure.Attempt) (struct{}, error) {
+			return struct{}{}, stock.GiveBack(ctx, order, 1)
+		}, tenure.Retry)
+		return "declined", err
+	}
+	if err != nil {
+		return "", err
+	}
+
+	_, err = tenure.Step(ctx, job, "receipt", func(ctx context.Context, _ tenure.Attempt) (struct{}, error) {
+		_, err := s.client.Enqueue(ctx, "mails", []byte(order), tenure.IdempotencyKey("receipt-"+order))
+		return struct{}{}, err
+	}, tenure.Retry)
 	return "paid", err
 }
 
@@ -43,7 +62,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := client.Worker("checkouts", tenure.Returning(shop{client.Pool("lamps")}.checkout)).Run(ctx); err != nil {
+	if err := client.Worker("checkouts", tenure.Returning(shop{client}.checkout)).Run(ctx); err != nil {
 		log.Fatal(err)
 	}
 }

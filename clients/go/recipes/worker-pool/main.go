@@ -17,8 +17,8 @@ func main() {
 		log.Fatal(err)
 	}
 	send := func(ctx context.Context, job *tenure.Job) error {
-		_, err := client.Once(ctx, job.EffectKey, func(context.Context, tenure.Attempt) (string, error) {
-			return "", tenure.RetryableIfRefused(world.Mail(string(job.Payload)))
+		_, err := tenure.Step(ctx, job, "mail", func(context.Context, tenure.Attempt) (struct{}, error) {
+			return struct{}{}, tenure.RetryableIfRefused(world.Mail(string(job.Payload)))
 		})
 		return err
 	}

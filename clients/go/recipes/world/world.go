@@ -33,13 +33,16 @@ func ChargeIdempotently(_ context.Context, key, order string) error {
 	return err
 }
 
-// Pay is ChargeIdempotently, but a decline is a result instead of an error.
-func Pay(ctx context.Context, key, order string) (isPaid bool, err error) {
-	if err = ChargeIdempotently(ctx, key, order); errors.Is(err, ErrDeclined) {
-		return false, nil
+// Pay is like ChargeIdempotently, and returns the id of the payment.
+func Pay(ctx context.Context, key, order string) (string, error) {
+	if err := ChargeIdempotently(ctx, key, order); err != nil {
+		return "", err
 	}
-	return err == nil, err
+	return "payment-" + order, nil
 }
+
+// IsDeclined reports whether an error of Pay proves that the card was not charged.
+func IsDeclined(err error) bool { return errors.Is(err, ErrDeclined) }
 
 // FindCharge asks the payment provider for the charge with a key. It returns "" if there is none.
 func FindCharge(key string) (receipt string, err error) {
