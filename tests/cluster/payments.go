@@ -205,6 +205,7 @@ func (p *paymentsRun) command(args ...string) error {
 // installCheckout copies the recipes, unchanged, next to the modules that they import.
 const installCheckout = `cp -r cluster/checkout "$0"
 cp ../clients/python/recipes/checkout.py ../clients/typescript/recipes/checkout.js "$0"
+cp ../clients/python/recipes/worker_pool.py ../clients/typescript/recipes/worker-pool.js "$0"
 echo '{"type": "module"}' > "$0/package.json"
 mkdir -p "$0/node_modules/tenure-client"
 cd ../clients/typescript
@@ -240,10 +241,12 @@ func (p *paymentsRun) startApplications(provider net.Addr) error {
 	// By default, a worker runs one job at a time, so a higher rate needs more processes.
 	count := 2 + min(p.o.rate, 200)/20
 	p.workers = map[string][]*launch.Member{
-		"Go":      start("go-worker", 2*count, roleVariable+"=worker "+self),
-		"Python":  start("python-worker", count, "TENURE_NAMESPACE=python "+python+" checkout.py"),
-		"Node":    start("node-worker", count, "TENURE_NAMESPACE=node node checkout.js"),
-		"control": start("control-worker", count, roleVariable+"=control-worker "+self),
+		"Go":          start("go-worker", 2*count, roleVariable+"=worker "+self),
+		"Python":      start("python-worker", count, "TENURE_NAMESPACE=python "+python+" checkout.py"),
+		"Node":        start("node-worker", count, "TENURE_NAMESPACE=node node checkout.js"),
+		"Python mail": start("python-mailer", 2, "TENURE_NAMESPACE=python "+python+" worker_pool.py"),
+		"Node mail":   start("node-mailer", 2, "TENURE_NAMESPACE=node node worker-pool.js"),
+		"control":     start("control-worker", count, roleVariable+"=control-worker "+self),
 	}
 	for _, group := range p.servers {
 		err = cmp.Or(err, awaitServer(group[0]), awaitServer(group[1]))
@@ -386,7 +389,7 @@ func (p *paymentsRun) pay(id int) {
 		case status == http.StatusNotFound:
 			method = "POST"
 		case status == http.StatusAccepted:
-			if method = "GET"; time.Since(began) > 5*time.Second && p.awaitsMailDecision(id) {
+			if method = "GET"; time.Since(began) > 5*time.Second && !usesTenure(id) && p.awaitsMailDecision(id) {
 				outcome = unknownMail
 			}
 		}

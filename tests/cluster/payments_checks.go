@@ -36,6 +36,8 @@ type payment struct {
 	jobLoss      string        // the evidence that it is lost, if any
 	ledger       []string      // its rows, as receipts
 	order        string        // the receipt in its order, if its route writes one
+
+	mailHasEnded, mailAwaitsDecision bool // the state of its job in the queue "mails"
 }
 
 func (r route) namespace() string {
@@ -45,18 +47,40 @@ func (r route) namespace() string {
 	return "default"
 }
 
-// awaitsMailDecision looks at a pending checkout as an operator would.
+// awaitsMailDecision looks at a pending checkout of the control as an operator would.
 func (p *paymentsRun) awaitsMailDecision(id int) bool {
-	if routeOf(id).entry != viaCheckout {
-		return false
-	}
-	if !usesTenure(id) {
-		return p.controlDB.QueryRow("select id from checkouts where id = $1 and state = 'mailing' and due < now()", id).Scan(&id) == nil
-	}
+	return p.controlDB.QueryRow("select id from checkouts where id = $1 and state = 'mailing' and due < now()", id).Scan(&id) == nil
+}
+
+// findUnknownMails marks the payments whose mail waits for a decision, and counts them. The recipes
+// send a mail from its own job, so the customer's result does not show this.
+func (p *paymentsRun) findUnknownMails(namespace string) (count int, _ error) {
 	type step struct{ Name, State string }
-	var reply struct{ Job struct{ Steps []step } }
-	job := tenure.Fields{"namespace": routeOf(id).namespace(), "queue": "checkouts", "key": fmt.Sprint(id)}
-	return p.client.Read(context.Background(), "jobs:get", job, &reply) == nil && slices.Contains(reply.Job.Steps, step{"mail", "needs-reconcile"})
+	for id := range p.payments {
+		it := &p.payments[id]
+		if !usesTenure(id) || routeOf(id).namespace() != namespace || it.mailHasEnded {
+			continue
+		}
+
+		var reply struct {
+			Job struct {
+				State string
+				Steps []step
+			}
+		}
+		job := tenure.Fields{"namespace": namespace, "queue": "mails", "key": fmt.Sprint("receipt-", id)}
+		err := p.client.Read(context.Background(), "jobs:get", job, &reply)
+		if except(except(err, tenure.ErrNotFound), tenure.ErrResultNotRetained) != nil {
+			return 0, err
+		}
+
+		it.mailHasEnded = reply.Job.State == "done"
+		it.mailAwaitsDecision = slices.Contains(reply.Job.Steps, step{"mail", "needs-reconcile"})
+		if it.mailAwaitsDecision {
+			count++
+		}
+	}
+	return count, nil
 }
 
 // findLostJobs looks up the recent jobs by id. Customers alone would miss a lost job whose key the
@@ -86,18 +110,19 @@ func (p *paymentsRun) findLostJobs() error {
 // awaitIdle waits until the provider is idle, and the only open jobs are those with unknown mails.
 func (p *paymentsRun) awaitIdle() error {
 	return launch.Until(patience, func() error {
-		for namespace, queue := range map[string]string{"default": "payments", "python": "checkouts", "node": "checkouts"} {
-			var reply struct {
-				Queue struct {
-					Scheduled, Backoff, Ready, Leased, Dead int `json:",string"`
-				}
+		if err := p.checkIdle("default", "payments", 0); err != nil {
+			return err
+		}
+		for _, namespace := range []string{"python", "node"} {
+			if err := p.checkIdle(namespace, "checkouts", 0); err != nil {
+				return err
 			}
-			err := p.client.Read(context.Background(), "queues:get", tenure.Fields{"namespace": namespace, "name": queue}, &reply)
-			waiting := p.count(func(id int, it *payment) bool { return routeOf(id).server == namespace && mailIsUnknown(id, it) })
-			if q := reply.Queue; err != nil || q.Ready+q.Leased+q.Dead > 0 || q.Scheduled+q.Backoff > waiting {
-				return errors.Join(err, fmt.Errorf("%s/%s has the jobs %+v", namespace, queue, q))
+			waiting, err := p.findUnknownMails(namespace)
+			if err := errors.Join(err, p.checkIdle(namespace, "mails", waiting)); err != nil {
+				return err
 			}
 		}
+
 		p.provider.mu.Lock()
 		defer p.provider.mu.Unlock()
 		if p.provider.open > 0 {
@@ -105,6 +130,20 @@ func (p *paymentsRun) awaitIdle() error {
 		}
 		return nil
 	})
+}
+
+// checkIdle fails if a queue has open jobs other than the given number of waiting ones.
+func (p *paymentsRun) checkIdle(namespace, queue string, waiting int) error {
+	var reply struct {
+		Queue struct {
+			Scheduled, Backoff, Ready, Leased, Dead int `json:",string"`
+		}
+	}
+	err := p.client.Read(context.Background(), "queues:get", tenure.Fields{"namespace": namespace, "name": queue}, &reply)
+	if q := reply.Queue; err != nil || q.Ready+q.Leased+q.Dead > 0 || q.Scheduled+q.Backoff > waiting {
+		return errors.Join(err, fmt.Errorf("%s/%s has the jobs %+v", namespace, queue, q))
+	}
+	return nil
 }
 
 // countStock returns the units taken minus the orders charged, for each checkout route.
@@ -176,12 +215,15 @@ func on(route int) filter { return func(id int, _ *payment) bool { return id%len
 // promised selects the payments that must never be charged twice or need a person.
 func promised(id int, _ *payment) bool { return usesTenure(id) && routeOf(id).provider != withNeither }
 
-func charged(_ int, it *payment) bool       { return len(it.charges) > 0 }
-func chargedTwice(_ int, it *payment) bool  { return len(it.charges) > 1 }
-func mailedTwice(_ int, it *payment) bool   { return len(it.mails) > 1 }
-func jobIsLost(_ int, it *payment) bool     { return it.jobLoss != "" }
-func needsPerson(_ int, it *payment) bool   { return slices.Contains(it.outcomes, askPerson) }
-func mailIsUnknown(_ int, it *payment) bool { return slices.Contains(it.outcomes, unknownMail) }
+func charged(_ int, it *payment) bool      { return len(it.charges) > 0 }
+func chargedTwice(_ int, it *payment) bool { return len(it.charges) > 1 }
+func mailedTwice(_ int, it *payment) bool  { return len(it.mails) > 1 }
+func jobIsLost(_ int, it *payment) bool    { return it.jobLoss != "" }
+func needsPerson(_ int, it *payment) bool  { return slices.Contains(it.outcomes, askPerson) }
+
+func mailIsUnknown(_ int, it *payment) bool {
+	return it.mailAwaitsDecision || slices.Contains(it.outcomes, unknownMail)
+}
 
 func mailIsLost(id int, it *payment) bool {
 	return routeOf(id).entry == viaCheckout && charged(id, it) && len(it.mails) == 0 && !mailIsUnknown(id, it)
@@ -215,7 +257,9 @@ func misbooked(id int, it *payment) bool {
 
 // inLostPeriod selects the payments that were open in the period that the restore has lost.
 func (p *paymentsRun) inLostPeriod(_ int, it *payment) bool {
-	return it.began <= p.lostPeriod.to && it.ended >= p.lostPeriod.from
+	// A mail can follow long after the customer's result.
+	isMailedLater := len(it.mails) > 0 && it.mails[0] >= p.lostPeriod.from
+	return it.began <= p.lostPeriod.to && (it.ended >= p.lostPeriod.from || isMailedLater)
 }
 
 // defect describes what must not have happened to a payment, or returns "".
@@ -237,7 +281,8 @@ func (p *paymentsRun) defect(id int, it *payment) string {
 		return "has lost its job"
 	case mailedTwice(id, it) && !isExcused(it.mails):
 		return "is mailed twice"
-	case mailIsLost(id, it):
+	// Such a checkout does not run again, so nothing replaces a mail job that was lost with it.
+	case mailIsLost(id, it) && !(p.inLostPeriod(id, it) && slices.Contains(it.outcomes, finished)):
 		return "has no mail"
 	}
 	return ""
@@ -289,8 +334,8 @@ func (p *paymentsRun) selfcheck() {
 		{"a second ledger row", "wrongly", job, func(it *payment) { it.ledger = slices.Repeat(it.ledger, 2) }},
 		{"another receipt for a repeat", "wrongly", job, func(it *payment) { it.outcomes = append(it.outcomes, receipt(job, 2)) }},
 		{"a job that is lost early", "its job", job, func(it *payment) { it.jobLoss = "planted" }},
-		{"a second mail", "mailed twice", checkout, func(it *payment) { it.mails = twice }},
-		{"a missing mail", "no mail", checkout, func(it *payment) { it.mails, it.outcomes = nil, []string{"paid"} }},
+		{"a second mail", "mailed twice", checkout, func(it *payment) { it.mails = []time.Duration{it.ended, p.took} }},
+		{"a missing mail", "no mail", checkout, func(it *payment) { it.mails, it.mailAwaitsDecision = nil, false }},
 		{"a missing unit", "the stock", checkout, func(*payment) { p.stockBefore[checkout]++ }},
 	} {
 		original := p.payments[planted.id]

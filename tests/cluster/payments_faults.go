@@ -287,7 +287,7 @@ func (p *paymentsRun) disturbingApplications(work func() error) error {
 		servers := p.servers[strings.ToLower(language)]
 		repeat(2, kill(language+" shop", servers), deploy(language+" shop", servers))
 	}
-	for _, kind := range []string{"Go", "Python", "Node", "control"} {
+	for _, kind := range []string{"Go", "Python", "Node", "Python mail", "Node mail", "control"} {
 		name, workers := kind+" worker", p.workers[kind]
 		freeze := disturbance{"SIGSTOP of a " + name, func(i int) {
 			_ = workers[i].Freeze()

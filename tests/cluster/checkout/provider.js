@@ -1,4 +1,4 @@
-// The module that the Node checkout recipe imports. It calls the provider of the payments proof.
+// The module that the Node recipes import. It calls the provider of the payments proof.
 
 async function call(path, query) {
   const url = `${process.env.PROVIDER}${path}?${new URLSearchParams(query)}`;
@@ -7,8 +7,12 @@ async function call(path, query) {
   return response.text();
 }
 
-export async function chargeIdempotently(payment, key) {
-  return (await call("/charge", { payment, key })) !== "declined";
+export class CardError extends Error {}
+
+export async function pay(payment, key) {
+  const receipt = await call("/charge", { payment, key });
+  if (receipt === "declined") throw new CardError("the card was declined");
+  return receipt;
 }
 
 export async function sendMail(payment) {

@@ -1,4 +1,4 @@
-"""The module that the Python checkout recipe imports. It calls the provider of the payments proof."""
+"""The module that the Python recipes import. It calls the provider of the payments proof."""
 
 import os
 from urllib.parse import urlencode
@@ -10,8 +10,13 @@ def call(path, **query):
         return response.read().decode()
 
 
+class CardError(Exception):
+    pass
+
+
 def pay(order, key):
-    return call("/charge", payment=order, key=key) != "declined"
+    if call("/charge", payment=order, key=key) == "declined":
+        raise CardError("declined")
 
 
 def send_mail(order):
