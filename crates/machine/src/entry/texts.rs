@@ -48,6 +48,7 @@ frozen! {
     NO_REASON = "no reason given";
     JOB_UNCONFIRMED = "it may have finished: check before you retry it";
     ATTEMPT_RESTORED = "the cluster was restored from a backup";
+    EARLIER_ATTEMPT_DIED = "an earlier attempt died or lost contact";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -139,6 +140,6 @@ mod tests {
     #[test]
     fn stored_texts_never_change() {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
-        assert_eq!(&digest[..16], "f8b7f0657f3d06a5", "add a new text, and use it from a new cluster version");
+        assert_eq!(&digest[..16], "faf53f05f8d600c2", "add a new text, and use it from a new cluster version");
     }
 }

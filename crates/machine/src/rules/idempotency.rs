@@ -78,7 +78,7 @@ use crate::entry::store::StoreLookup;
 use crate::entry::texts;
 use crate::release::NextChange;
 use crate::rules::calls::Rule;
-use crate::rules::queues::steps::{check_ordinary_scope, check_step, step_name};
+use crate::rules::queues::steps::{check_ordinary_scope, check_step, lacks_value, mark_missing_value, step_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
@@ -217,6 +217,8 @@ fn run_begin(begin: &Begin, commit: &mut Commit<'_>) -> Result<v1::IdempotencyBe
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
     let now = commit.m.stamp;
     commit.keeps_changes = commit.extend_retention(&key, begin) && commit.alone;
+    commit.keeps_changes |= commit.escalate_unknown(&key, begin) && commit.alone;
+
     let record = commit.record(&key)?;
     let record = record.as_deref();
     // A replay grows by this much when the member has read the record.
@@ -494,9 +496,10 @@ impl Rule for v1::IdempotencyFailRequest {
             || commit.m.has_capacity(key.namespace(), Tier::Request, self.reason.len() as u64);
         let reason = if fits { self.reason.trim() } else { open.given_up.as_deref().unwrap_or_default() };
         open.given_up = matches!(self.how, Some(How::Unknown(_))).then(|| reason.into());
+
         match self.how {
             Some(How::NothingRan(_)) => commit.undo_attempt(&key, record, open)?,
-            _ if is_retryable => commit.stop_attempt(&key, record, open, AttemptPhase::Released)?,
+            _ if is_retryable => commit.release_attempt(&key, record, open)?,
             _ => commit.end_unknown(&key, record, open)?,
         }
         Ok(v1::IdempotencyFailReply::default())
@@ -530,10 +533,14 @@ impl Rule for v1::IdempotencyReconcileRequest {
 
     fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
-        if let Some(Decision::Complete(result)) = &mut self.decision {
-            normalize_result("complete", result)?;
+        match &mut self.decision {
+            Some(Decision::Complete(result)) => {
+                mark_missing_value(&self.scope, result);
+                normalize_result("complete", result)
+            }
+            Some(Decision::Fail(result)) => normalize_result("fail", result),
+            Some(Decision::Release(_)) | None => Ok(()),
         }
-        Ok(())
     }
 
     fn check(&self) -> Result<(), RuleError> {
@@ -541,9 +548,10 @@ impl Rule for v1::IdempotencyReconcileRequest {
         check_token("attempt", self.attempt)?;
         match &self.decision {
             Some(Decision::Complete(result)) => check_result("complete", result),
+            Some(Decision::Fail(result)) => check_result("fail", result),
             Some(Decision::Release(true)) => Ok(()),
             Some(Decision::Release(false)) | None => {
-                Err(RuleError::invalid("decision", "set `complete` with a result, or `release`"))
+                Err(RuleError::invalid("decision", "set `complete` or `fail` with a result, or `release`"))
             }
         }
     }
@@ -557,6 +565,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
             return Err(fenced(name, attempt, Some(&record), now));
         }
+
         let open = match &record.state {
             RecordState::Open(open) if open.phase == AttemptPhase::Running => {
                 return Err(running(name, &record, now));
@@ -572,30 +581,33 @@ impl Rule for v1::IdempotencyReconcileRequest {
             }
             RecordState::Open(open) => Some((**open).clone()),
             // A job cannot continue without the value of its step, so an operator may supply it.
-            RecordState::Done(done) if is_step(&key) && done.stored_result().not_retained.is_some() => None,
+            RecordState::Done(done) if is_step(&key) && lacks_value(done) => None,
             RecordState::Done(_) => {
                 let reason = format!("`{name}` already has a result, so there is nothing to decide");
                 return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
             }
         };
+
         let record = IdempotencyRecord { decided_by: Some(commit.txn.principal.clone()), ..record };
-        let mut reply = v1::IdempotencyReconcileReply::default();
-        match &self.decision {
-            Some(Decision::Complete(result)) => {
-                // Unlike a worker's report, a decision can wait until its result fits.
-                commit.check_result_fits(&record, result, Tier::Data)?;
-                reply.retention_remaining_ms =
-                    commit.store_attempt_result(&key, record, false, result.encode_to_vec().into());
-                reply.not_retained = result.not_retained.is_some();
-            }
-            Some(Decision::Release(_)) | None => {
+        let (result, failed) = match (&self.decision, open) {
+            (Some(Decision::Complete(result)), _) => (result, false),
+            (_, None) => {
                 let reason = "this step has run, and only its value is missing: use `complete`";
-                let open = open.ok_or_else(|| RuleError::invalid("decision", reason))?;
+                return Err(RuleError::invalid("decision", reason).into());
+            }
+            (Some(Decision::Fail(result)), _) => (result, true),
+            (Some(Decision::Release(_)) | None, Some(open)) => {
                 let open = OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
                 commit.stop_attempt(&key, record, open, AttemptPhase::Released)?;
+                return Ok(v1::IdempotencyReconcileReply::default());
             }
-        }
-        Ok(reply)
+        };
+
+        // Unlike a worker's report, a decision can wait until its result fits.
+        commit.check_result_fits(&record, result, Tier::Data)?;
+        let retention_remaining_ms = commit.store_attempt_result(&key, record, failed, result.encode_to_vec().into());
+        let not_retained = result.not_retained.is_some();
+        Ok(v1::IdempotencyReconcileReply { retention_remaining_ms, not_retained, ..Default::default() })
     }
 }
 
@@ -831,13 +843,43 @@ impl IdempotencyRecord {
         if !is_longer || !is_comparable || self.fingerprint_mismatch(begin).is_some() {
             return None;
         }
-        let mut record = Self { retention_ms, key_retention_ms, ..self.clone() };
+        Some(Self { key_retention_ms, ..self.with_retention(retention_ms) })
+    }
+
+    /// The record with another retention, which still counts from the end of its attempt.
+    pub(super) fn with_retention(&self, retention_ms: u64) -> Self {
+        let mut record = Self { retention_ms, ..self.clone() };
         if let RecordState::Open(open) = &mut record.state
             && open.phase != AttemptPhase::Running
         {
-            open.until = open.until.plus(retention_ms - self.retention_ms);
+            open.until = self.attempt_end(open).plus(retention_ms);
         }
-        Some(record)
+        record
+    }
+
+    /// The record of work that nobody is going to repeat. Its unknown outcome needs a decision, now
+    /// or when the running attempt ends without a result.
+    pub(super) fn without_retry(mut self) -> Self {
+        let RecordState::Open(open) = &mut self.state else { return self };
+        if open.on_unknown == OnUnknown::Retry {
+            open.on_unknown = OnUnknown::Ask;
+        }
+
+        let earlier_phase = open.before.as_mut().map(|before| &mut before.phase);
+        for phase in earlier_phase.into_iter().chain([&mut open.phase]) {
+            if *phase == AttemptPhase::Abandoned {
+                *phase = AttemptPhase::NeedsReconcile;
+            }
+        }
+        self
+    }
+
+    /// When the newest attempt has ended, or will end without another heartbeat.
+    fn attempt_end(&self, open: &OpenRecord) -> LogTime {
+        match open.phase {
+            AttemptPhase::Running => open.until,
+            _ => LogTime(open.until.0.saturating_sub(self.retention_ms)),
+        }
     }
 
     pub fn checkpoints(&self) -> &[Checkpoint] {
@@ -932,7 +974,10 @@ impl IdempotencyRecord {
     /// Converts the record to a message, without checkpoints and result.
     fn to_message(&self, scope: &str, key: &str, now: LogTime) -> v1::IdempotencyRecord {
         let (since, on_unknown) = match &self.state {
-            RecordState::Open(open) => (open.began, open.on_unknown),
+            RecordState::Open(open) if self.attempt_end(open) > now => (open.began, open.on_unknown),
+            // `settle` relies on this age to rule out a request that is still under way, and the
+            // attempt may have sent one at its last moment.
+            RecordState::Open(open) => (self.attempt_end(open), open.on_unknown),
             RecordState::Done(done) => (done.at, OnUnknown::Ask),
         };
         v1::IdempotencyRecord {
@@ -1022,6 +1067,31 @@ impl Commit<'_> {
         });
         let Some(extended) = extended else { return false };
         self.set_record(key, Some(extended));
+        true
+    }
+
+    /// Makes an unknown outcome need a decision, and so raise the alarm, if a deployment has taken
+    /// away the policy that would have let its job continue. Returns whether it did so.
+    fn escalate_unknown(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
+        let is_step = !begin.job_id.is_empty();
+        if !is_step && !begin.has_settle {
+            return false;
+        }
+
+        let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
+        let RecordState::Open(open) = &record.state else { return false };
+        let has_lost_policy = match open.phase {
+            AttemptPhase::Abandoned => !may_repeat(begin),
+            // A handler that does not say `SKIP` would take the missing value for an empty one.
+            AttemptPhase::Skipped => is_step && begin.on_unknown() != OnUnknown::Skip,
+            _ => false,
+        };
+        if !has_lost_policy || record.fingerprint_mismatch(begin).is_some() {
+            return false;
+        }
+
+        let open = OpenRecord { phase: AttemptPhase::NeedsReconcile, on_unknown: OnUnknown::Ask, ..(**open).clone() };
+        self.put_object(key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record.clone() });
         true
     }
 
@@ -1296,6 +1366,27 @@ impl Commit<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Ends an attempt whose work has failed without any effect.
+    fn release_attempt(
+        &mut self,
+        key: &ObjectKey,
+        record: IdempotencyRecord,
+        mut open: OpenRecord,
+    ) -> Result<(), Rejection> {
+        // A refused retry says nothing about the attempt that timed out before it. A released step
+        // would vanish with its job, or be repeated by code that does not say `RETRY`.
+        let mut phase = AttemptPhase::Released;
+        if let Some(before) = open.before.as_ref().filter(|_| is_step(key))
+            && matches!(before.phase, AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile)
+        {
+            phase = before.phase;
+            // Without a reason, a delayed heartbeat would revive this attempt.
+            open.given_up = Some(before.given_up.clone().unwrap_or_else(|| texts::EARLIER_ATTEMPT_DIED.into()));
+            self.wake_job_of_step(key);
+        }
+        self.stop_attempt(key, record, open, phase)
     }
 
     /// Undoes an attempt that did nothing. Restores the earlier state of the record, or removes it.

@@ -10,6 +10,8 @@
 //! A hold ends when it expires, when its session ends, or when it is cancelled. Its units then
 //! return to the pool. A confirmed hold takes its units out of the pool until they are returned.
 //!
+//! A call with `confirm` takes its units without a hold, so a crash cannot leave it halfway.
+//!
 //! Later calls name a hold by its number and its token. The end of a hold is remembered for a
 //! minute, so that a repeated call succeeds again.
 //!
@@ -221,7 +223,10 @@ impl Rule for v1::ReserveRequest {
         check_key(&self.key, self.key_retention_ms)?;
         session_id("session", self.session)?;
         ensure(self.owner_id.len() <= OWNER_BYTES_MAX, "owner_id", "an owner id can have at most 1,024 bytes")?;
+
         self.check_wait()?;
+        let needs_hold = self.may_wait() || self.session != 0;
+        ensure(!(self.confirm && needs_hold), "confirm", "`confirm` cannot be combined with a wait or a session")?;
         let can_end = self.session != 0 || self.waits() != Wait::Forever;
         ensure(can_end, "forever", "`forever` needs a session, whose end also ends the wait")
     }
@@ -259,7 +264,11 @@ impl Rule for v1::ReserveRequest {
         }
         let waiters = commit.m.waits.len(&key);
         if waiters == 0 && self.quantity <= pool.available() {
-            let reply = commit.grant_hold(&key, &mut pool, self, 0);
+            let reply = if self.confirm {
+                commit.take_units(&mut pool, self, work_key.as_ref())
+            } else {
+                commit.grant_hold(&key, &mut pool, self, 0)
+            };
             commit.put_object(&key, pool);
             return Ok(reply);
         }
@@ -314,8 +323,7 @@ impl Rule for v1::ReservationConfirmRequest {
         commit.put_object(&key, hold.clone());
         commit.put_object(&pool_of(&key), pool);
         if let Some(work_key) = &hold.key {
-            let index = hold.quantity.try_into().unwrap_or(0);
-            commit.end_work(key.namespace(), work_key, WorkEnd { revision: hold.token, index, state: CONFIRMED }, 0);
+            commit.confirm_key(work_key, hold.token, hold.quantity);
         }
         Ok(commit.hold_reply(at, &hold, pool))
     }
@@ -493,6 +501,30 @@ impl Commit<'_> {
             self.put_object(key, pool);
         }
         pool
+    }
+
+    /// Confirms available units without a hold. The caller stores the pool.
+    fn take_units(&mut self, pool: &mut Pool, reserve: &v1::ReserveRequest, key: Option<&WorkKey>) -> v1::ReserveReply {
+        pool.confirmed += reserve.quantity;
+        if let Some(key) = key {
+            self.confirm_key(key, self.at, reserve.quantity);
+        }
+
+        v1::ReserveReply {
+            pool: reserve.pool.clone(),
+            token: self.at.0,
+            quantity: reserve.quantity,
+            available: pool.available(),
+            confirmed: true,
+            effect_key: key.map(|key| key.effect_key(self.m, self.txn.namespace)).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
+    /// Remembers that a key has its units, so that a repeat takes no more.
+    fn confirm_key(&mut self, key: &WorkKey, token: Revision, quantity: u64) {
+        let end = WorkEnd { revision: token, index: quantity.try_into().unwrap_or(0), state: CONFIRMED };
+        self.end_work(self.txn.namespace, key, end, 0);
     }
 
     /// Takes available units for a new hold. The caller stores the pool.

@@ -1,5 +1,6 @@
 //! The steps and the result of a job, and the pace of a queue.
 
+use tenure_machine::v1::OnUnknown;
 use tenure_machine::v1::idempotency_begin_reply::Result as Begun;
 use tenure_machine::v1::idempotency_fail_request::How;
 use tenure_machine::v1::idempotency_reconcile_request::Decision;
@@ -38,7 +39,12 @@ fn started(max_attempts: u32) -> (Log, v1::DeliveredJob) {
 }
 
 fn begin(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> Result<Begun, String> {
-    match call(log, of_step!(IdempotencyBeginRequest, job, name, job_id: &job.id, job_token: job.token))? {
+    begin_with(log, job, name, OnUnknown::Ask)
+}
+
+fn begin_with(log: &mut Log, job: &v1::DeliveredJob, name: &str, policy: OnUnknown) -> Result<Begun, String> {
+    let begin = of_step!(IdempotencyBeginRequest, job, name, job_id: &job.id, job_token: job.token, on_unknown: policy);
+    match call(log, begin)? {
         CallReply::IdempotencyBegin(reply) => Ok(reply.result.unwrap()),
         other => panic!("{other:?}"),
     }
@@ -56,6 +62,119 @@ fn read(log: &Log) -> Result<v1::Job, RuleError> {
     match query.run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT))? {
         QueryReply::JobGet(reply) => Ok(reply.job.unwrap()),
         _ => panic!(),
+    }
+}
+
+/// Begins the step `charge` with the policy `RETRY`, and returns its token.
+fn begin_charge(log: &mut Log, job: &v1::DeliveredJob) -> u64 {
+    match begin_with(log, job, "charge", OnUnknown::Retry) {
+        Ok(Begun::Granted(granted)) => granted.attempt,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn fail_charge(log: &mut Log, job: &v1::DeliveredJob, how: How) {
+    let attempt = begin_charge(log, job);
+    log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: how));
+}
+
+fn read_charge(log: &Log, job: &v1::DeliveredJob) -> Option<v1::IdempotencyRecord> {
+    let query = Query::IdempotencyGet(of_step!(IdempotencyGetRequest, job, "charge"));
+    match query.run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT)).ok()? {
+        QueryReply::IdempotencyGet(reply) => reply.record,
+        _ => panic!(),
+    }
+}
+
+#[test]
+fn no_end_of_a_job_hides_an_unknown_outcome() {
+    let (mut timed_out, job) = started(3);
+    let [mut running, mut only_refused] = [(); 2].map(|()| timed_out.fork());
+    begin_charge(&mut running, &job);
+    fail_charge(&mut only_refused, &job, How::Retryable(true));
+    fail_charge(&mut timed_out, &job, How::Unknown(true));
+    let mut then_refused = timed_out.fork();
+    fail_charge(&mut then_refused, &job, How::Retryable(true));
+
+    let ends: [Op; 4] = [
+        m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]).into(),
+        m!(JobCancelRequest, id: &job.id, force: true).into(),
+        m!(PurgeRequest, queue: "q", confirm: "q", states: ["leased".to_owned()]).into(),
+        m!(NackRequest, id: &job.id, token: job.token, dead: true).into(),
+    ];
+    for (mut before, is_unknown) in [(timed_out, true), (running, true), (then_refused, true), (only_refused, false)] {
+        for end in &ends {
+            let mut log = before.fork();
+            log.run(end.clone());
+            log.apply(400 * DAY_MS, Vec::new());
+            let state = read_charge(&log, &job).map(|record| record.state);
+            assert_eq!(state.as_deref(), is_unknown.then_some("needs-reconcile"), "{end:?}");
+        }
+    }
+}
+
+#[test]
+fn a_retry_that_does_nothing_after_its_job_has_ended_leaves_the_outcome_unknown() {
+    for how in [How::Retryable(true), How::NothingRan(true)] {
+        let (mut log, job) = started(3);
+        fail_charge(&mut log, &job, How::Unknown(true));
+        let attempt = begin_charge(&mut log, &job);
+        log.run(m!(JobCancelRequest, id: &job.id, force: true));
+
+        log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: how));
+        assert_eq!(read_charge(&log, &job).unwrap().state, "needs-reconcile");
+    }
+}
+
+#[test]
+fn a_step_repeats_only_if_its_last_attempt_and_the_running_code_say_retry() {
+    use OnUnknown::{Ask, Retry, Skip};
+    for (old_policy, new_policy) in [(Retry, Ask), (Retry, Skip), (Ask, Retry)] {
+        let (mut log, job) = started(3);
+        let Ok(Begun::Granted(first)) = begin_with(&mut log, &job, "charge", old_policy) else { panic!() };
+        log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: first.attempt, how: How::Unknown(true)));
+
+        assert!(begin_with(&mut log, &job, "charge", new_policy).unwrap_err().contains("NeedsReconcile"));
+        assert_eq!(read_charge(&log, &job).unwrap().state, "needs-reconcile");
+        log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
+
+        // A decided failure wakes the job, like any other decision.
+        log.run(of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Fail(Default::default())));
+        log.apply(1, Vec::new());
+        let job = receive(&mut log, "q").remove(0);
+        assert!(matches!(begin(&mut log, &job, "charge"), Ok(Begun::Replay(replay)) if replay.failed));
+    }
+}
+
+#[test]
+fn a_step_is_skipped_only_by_code_that_says_skip() {
+    let (mut log, job) = started(3);
+    begin_with(&mut log, &job, "charge", OnUnknown::Skip).unwrap();
+    log.apply(61_000, Vec::new());
+    let job = receive(&mut log, "q").remove(0);
+
+    assert!(matches!(begin_with(&mut log, &job, "charge", OnUnknown::Skip), Ok(Begun::Replay(_))));
+    assert!(begin(&mut log, &job, "charge").unwrap_err().contains("NeedsReconcile"));
+    assert_eq!(read_charge(&log, &job).unwrap().state, "needs-reconcile");
+}
+
+#[test]
+fn the_age_of_an_unknown_outcome_counts_from_the_end_of_its_attempt() {
+    let (mut failed, job) = started(3);
+    let attempt = granted(&mut failed, &job, "charge");
+    failed.apply(20_000, Vec::new());
+    assert_eq!(read_charge(&failed, &job).unwrap().since_ms, 20_000);
+
+    let mut expired = failed.fork();
+    expired.apply(40_000, Vec::new());
+    failed.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: How::Unknown(true)));
+
+    for mut log in [failed, expired] {
+        log.apply(3_000, Vec::new());
+        assert_eq!(read_charge(&log, &job).unwrap().since_ms, 3_000);
+        // This shortens the record's retention.
+        log.run(m!(JobCancelRequest, id: &job.id, force: true));
+        assert_eq!(read_charge(&log, &job).unwrap().since_ms, 3_000);
     }
 }
 

@@ -1731,9 +1731,9 @@ pub struct DeliveredJob {
     #[prost(string, tag = "16")]
     pub last_error: ::prost::alloc::string::String,
     /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal
-    /// digits. It is the same for all attempts of this job, even after a redrive or a restore, and no
-    /// other work has it. A job that a restore has lost gets it again, if it has a `key` or is a
-    /// schedule's tick.
+    /// digits. It is the same for all attempts of this job, even after a redrive or a restore. A
+    /// later job with the same `key` in this queue gets it again, and so does a schedule's tick that a
+    /// restore has lost.
     #[prost(string, tag = "17")]
     pub effect_key: ::prost::alloc::string::String,
     /// The idempotency key that the job was enqueued with.
@@ -2979,7 +2979,8 @@ pub mod idempotency_fail_request {
     /// Required.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum How {
-        /// The work may be tried again at once. Must be `true` if set.
+        /// The work may be tried again at once. Must be `true` if set. If an earlier attempt at a job's
+        /// step has an unknown outcome, the step stays abandoned.
         #[prost(bool, tag = "4")]
         Retryable(bool),
         /// The work failed permanently: later callers get this result.
@@ -3029,7 +3030,7 @@ pub struct IdempotencyCancelWaitReply {
     #[prost(bool, tag = "2")]
     pub cancelled: bool,
 }
-/// Set exactly one of `complete` and `release`.
+/// Set exactly one of `complete`, `fail` and `release`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdempotencyReconcileRequest {
     /// The scope that was passed to Begin. Default: the empty scope.
@@ -3046,7 +3047,7 @@ pub struct IdempotencyReconcileRequest {
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
     /// Required.
-    #[prost(oneof = "idempotency_reconcile_request::Decision", tags = "4, 5")]
+    #[prost(oneof = "idempotency_reconcile_request::Decision", tags = "4, 5, 6")]
     pub decision: ::core::option::Option<idempotency_reconcile_request::Decision>,
 }
 /// Nested message and enum types in `IdempotencyReconcileRequest`.
@@ -3054,12 +3055,17 @@ pub mod idempotency_reconcile_request {
     /// Required.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Decision {
-        /// The work was done, with this result.
+        /// The work was done, with this result. For a job's step, a result with neither body nor
+        /// headers is stored with the header `Tenure-Value: none`, so that no handler takes it for an
+        /// empty value.
         #[prost(message, tag = "4")]
         Complete(super::IdempotencyResult),
         /// The work may be tried again, from its checkpoints. Must be `true` if set.
         #[prost(bool, tag = "5")]
         Release(bool),
+        /// The work has failed for good, as with `final` in Fail. Later callers get this failure.
+        #[prost(message, tag = "6")]
+        Fail(super::IdempotencyResult),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3122,8 +3128,9 @@ pub struct IdempotencyRecord {
     /// Milliseconds since the first attempt began.
     #[prost(uint64, tag = "6")]
     pub first_seen_ms: u64,
-    /// Milliseconds since the newest attempt began or, if it has a result, since it finished. An
-    /// attempt that was restored without a result counts from the restore.
+    /// Milliseconds since the newest attempt ended: it reported a result or a failure, or its lease
+    /// expired. A running attempt counts from its begin, and an attempt that was restored without a
+    /// result counts from the restore.
     #[prost(uint64, tag = "7")]
     pub since_ms: u64,
     /// Milliseconds until the lease expires or the record is deleted. 0: the record stays until it is
@@ -5219,6 +5226,10 @@ pub struct ReserveRequest {
     /// Default: 604,800,000 (7 days).
     #[prost(uint64, optional, tag = "9")]
     pub key_retention_ms: ::core::option::Option<u64>,
+    /// Confirm the units in the same commit, without a hold. This cannot be combined with a wait or a
+    /// session.
+    #[prost(bool, tag = "10")]
+    pub confirm: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// Recommended for calls that wait: a retry with the same id finds the same waiter or hold.
@@ -5269,7 +5280,8 @@ pub struct ReserveReply {
     /// The units that are still available in the pool.
     #[prost(uint64, tag = "8")]
     pub available: u64,
-    /// The `key` was confirmed before. No units were taken, and there is no hold: `id` is 0.
+    /// The units are confirmed, by `confirm` or by an earlier call with this `key`. There is no hold:
+    /// `id` is 0.
     #[prost(bool, tag = "9")]
     pub confirmed: bool,
     /// The idempotency key to pass to other systems, such as a payment provider: 64 hexadecimal

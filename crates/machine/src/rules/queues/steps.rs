@@ -5,8 +5,9 @@
 //! delivery can begin a step.
 //!
 //! A step never expires while its job can run, not even if that is dead. It is deleted with the
-//! job's payload, and leaves a summary. A step that is still running or undecided then remains as
-//! an ordinary record.
+//! job's payload, and leaves a summary. A step that is still running, or whose outcome is unknown,
+//! then remains as an ordinary record. No attempt will repeat it, so it needs a decision even if
+//! its policy was `RETRY`.
 //!
 //! A worker that meets a running or undecided step releases the job. The step's end wakes it.
 
@@ -21,13 +22,15 @@ use crate::rules::idempotency::{RETENTION_DEFAULT_MS, RETENTION_MS};
 use crate::rules::queues::finish::fenced;
 use crate::state::Machine;
 use crate::tables::schema::{
-    AttemptPhase, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord, RecordState, STEP_SCOPE_PREFIX,
-    StepSummary,
+    AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord, RecordState,
+    RecordTombstone, STEP_SCOPE_PREFIX, StepSummary,
 };
 use crate::types::{LogTime, Revision};
 
 const STEPS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
+/// Marks a step that was decided without a value.
+const NO_VALUE_HEADER: &str = "Tenure-Value";
 
 pub(in crate::rules) fn step_name(key: &str) -> &str {
     key.rsplit_once('@').map_or("", |(name, _)| name)
@@ -50,6 +53,21 @@ pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
     Receipt::new("job_id", &begin.job_id, begin.job_token).map(drop)
 }
 
+/// Keeps a handler from taking a decision without a value for an empty value, such as "sold out".
+pub(in crate::rules) fn mark_missing_value(scope: &str, result: &mut v1::IdempotencyResult) {
+    let has_body = !result.body.is_empty() || !result.body_bytes.is_empty() || result.not_retained.is_some();
+    if scope.starts_with(STEP_SCOPE_PREFIX) && !has_body && result.headers.is_empty() {
+        result.headers.push(v1::IdempotencyHeader { name: NO_VALUE_HEADER.into(), value: "none".into() });
+    }
+}
+
+/// Whether a step has succeeded, but its value was not stored or never given.
+pub(in crate::rules) fn lacks_value(step: &DoneRecord) -> bool {
+    let result = step.stored_result();
+    let is_marked = result.headers.iter().any(|header| header.name == NO_VALUE_HEADER);
+    !step.failed && (is_marked || result.not_retained.is_some())
+}
+
 impl Job {
     fn steps(&self) -> Option<&JobSteps> {
         self.options.as_ref()?.steps.as_deref()
@@ -65,20 +83,26 @@ impl Job {
 }
 
 impl Machine {
-    /// The records of a job's steps. A step that was undone has none.
-    fn step_records(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, ObjectKey, &IdempotencyRecord)> {
+    /// Where the records of a job's steps are stored.
+    fn step_keys(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, ObjectKey)> {
         let Some(steps) = job.steps() else { return Vec::new() };
         let effect_key = job.effect_key(JobId::of_key(job_key), self);
-        let records = steps.names.iter().filter_map(|name| {
+        let keys = steps.names.iter().map(|name| {
             let name = RecordName::new(&steps.scope, &format!("{name}@{effect_key}"));
             let key = ObjectKey::of::<IdempotencyRecord>(job_key.namespace(), &name.object_name());
-            self.objects.get(&key).map(|record| (name, key, record))
+            (name, key)
         });
-        records.collect()
+        keys.collect()
+    }
+
+    /// The records of a job's steps. A step that was undone has none.
+    fn step_records(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, &IdempotencyRecord)> {
+        let keys = self.step_keys(job_key, job);
+        keys.into_iter().filter_map(|(name, key)| Some((name, self.objects.get(&key)?))).collect()
     }
 
     pub(super) fn step_summaries(&self, job_key: &ObjectKey, job: &Job) -> Vec<StepSummary> {
-        self.step_records(job_key, job).iter().map(|(name, _, it)| StepSummary::of(name, it, self.stamp)).collect()
+        self.step_records(job_key, job).iter().map(|(name, step)| StepSummary::of(name, step, self.stamp)).collect()
     }
 
     pub(super) fn step_messages(&self, job_key: &ObjectKey, now: LogTime) -> Vec<v1::JobStep> {
@@ -89,7 +113,7 @@ impl Machine {
             ..StepSummary::of(name, record, self.stamp).to_message(now)
         };
         let mut steps: Vec<_> =
-            self.step_records(job_key, job).iter().map(|(name, _, it)| of_record(name, it)).collect();
+            self.step_records(job_key, job).iter().map(|(name, step)| of_record(name, step)).collect();
         for step in job.state.finished().into_iter().flat_map(|end| &end.steps) {
             // A step that was unresolved when its job ended still has its record.
             let remaining = || {
@@ -132,7 +156,9 @@ fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
 }
 
 fn is_unresolved(record: &IdempotencyRecord) -> bool {
-    open(record).is_some_and(|it| matches!(it.phase, AttemptPhase::Running | AttemptPhase::NeedsReconcile))
+    open(record).is_some_and(|open| {
+        matches!(open.phase, AttemptPhase::Running | AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile)
+    })
 }
 
 impl Commit<'_> {
@@ -206,17 +232,20 @@ impl Commit<'_> {
         }
     }
 
-    /// Deletes the steps of a job that will never run again.
+    /// Deletes the steps of a job that will never run again, except those without a known outcome.
     pub(super) fn forget_steps(&mut self, job_key: &ObjectKey, job: &Job) {
-        let steps = self.m.step_records(job_key, job).into_iter().map(|(_, key, record)| {
-            (
-                key,
-                is_unresolved(record)
-                    .then(|| IdempotencyRecord { retention_ms: RETENTION_DEFAULT_MS, ..record.clone() }),
-            )
-        });
-        for (key, record) in steps.collect::<Vec<_>>() {
-            self.set_record(&key, record);
+        for (_, key) in self.m.step_keys(job_key, job) {
+            if let Some(record) = self.object::<IdempotencyRecord>(&key) {
+                let orphan = is_unresolved(record).then(|| record.with_retention(RETENTION_DEFAULT_MS).without_retry());
+                self.set_record(&key, orphan);
+            }
+
+            // An operator may have deleted the step to run it again. Like the step, its tombstone
+            // would never expire.
+            let tombstone = key.sibling::<RecordTombstone>();
+            if self.object::<RecordTombstone>(&tombstone).is_some() {
+                self.set_object_silently(&tombstone, None);
+            }
         }
     }
 }

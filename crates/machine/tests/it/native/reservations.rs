@@ -34,6 +34,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 owner_id: line.option("owner").unwrap_or_default().into(),
                 wait: Some(wait),
                 key: key(),
+                confirm: line.has("confirm"),
                 ..Default::default()
             };
             request.into()
