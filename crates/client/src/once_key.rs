@@ -37,8 +37,8 @@ fn mistake_in(key: &str) -> Option<String> {
     }
     let refuse = |mistake: &str, advice: &str| Some(format!("the key `{key}` contains {mistake}: {advice}"));
     let contains = |parts: &[&'static str]| parts.iter().copied().find(|part| key.contains(part));
-    let words: Vec<&str> =
-        key.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let masked = mask_null_in_addresses(key);
+    let words: Vec<&str> = words_of(&masked).collect();
 
     // Allow "not null": a migration may be called `email-not-null`.
     let is_missing = |(before, word): &(&&str, &&str)| {
@@ -64,6 +64,34 @@ fn mistake_in(key: &str) -> Option<String> {
         return refuse("a printed set, whose order can change between runs", "sort the items and join them");
     }
     None
+}
+
+fn words_of(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty())
+}
+
+/// Writes `null` in capitals wherever it is part of a mail address, because Null is a surname.
+/// `null@example.org` stays as it is: that is a missing user name.
+fn mask_null_in_addresses(key: &str) -> String {
+    let mut masked = key.to_owned();
+    for (at, _) in key.match_indices('@') {
+        let start = key[..at].trim_end_matches(|c: char| c.is_ascii_alphanumeric() || "._+".contains(c)).len();
+        let has_name = words_of(&key[start..at]).any(|word| word != "null");
+        if let Some(length) = domain_length(&key[at + 1..]).filter(|_| has_name) {
+            let address = start..at + 1 + length;
+            masked.replace_range(address.clone(), &key[address].replace("null", "NULL"));
+        }
+    }
+    masked
+}
+
+/// The length of the domain with which `text` begins. Its last label has only letters.
+fn domain_length(text: &str) -> Option<usize> {
+    let labels = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c)).next()?;
+    labels.rmatch_indices('.').find_map(|(dot, _)| {
+        let letters = labels[dot + 1..].bytes().take_while(u8::is_ascii_alphabetic).count();
+        (dot > 0 && letters > 0).then_some(dot + 1 + letters)
+    })
 }
 
 #[cfg(test)]
